@@ -319,7 +319,11 @@ impl Client {
 
 /// Whether the error guarantees that nothing was proposed.
 pub(crate) fn is_refusal(status: &Status) -> bool {
-    REFUSALS.contains(&status.message())
+    REFUSALS.contains(&status.message()) || status.message() == ApiError::NotProposed.text()
+}
+
+fn is_in_doubt(code: Code) -> bool {
+    matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown)
 }
 
 /// Whether the rejection concerns only this member, so that another one may accept the request.
@@ -329,17 +333,14 @@ fn concerns_member(status: &Status) -> bool {
 }
 
 fn classify(status: Status) -> Attempt {
-    if is_refusal(&status) {
+    // Refused calls of locks and elections have the code `Unknown`, so the text decides.
+    let code = ApiError::of_text(status.message()).map_or(status.code(), ApiError::code);
+    if is_refusal(&status) || !is_in_doubt(code) {
         return Attempt::Refused(status);
     }
-    match status.code() {
-        Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
-            // The underlying error says more than the status.
-            let broke = std::error::Error::source(&status).map(root_cause);
-            Attempt::Open(broke.unwrap_or_else(|| status.message().to_owned()))
-        }
-        _ => Attempt::Refused(status),
-    }
+    // The underlying error says more than the status.
+    let broke = std::error::Error::source(&status).map(root_cause);
+    Attempt::Open(broke.unwrap_or_else(|| status.message().to_owned()))
 }
 
 /// Sends a status request, which every member answers, leader or not. It detects a broken

@@ -167,7 +167,8 @@ impl Draft {
 
 /// Fields in every successful gRPC response. The client's header table holds them after their first
 /// use.
-const COMMON: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc-status", "0")];
+const COMMON: [(&str, &str); 3] =
+    [("content-type", "application/grpc"), ("grpc-status", "0"), ("grpc-message", "")];
 
 /// `:status: 200` in the static table, and the index of the name alone.
 const STATUS_OK: u8 = 0x88;
@@ -176,8 +177,8 @@ const STATUS: usize = 8;
 /// Encodes the header blocks of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseEncoder {
-    /// The fields of [`COMMON`] in the client's table, in the order of their insertion.
-    known: Vec<usize>,
+    /// The index of each field of [`COMMON`] in the client's table.
+    known: [Option<u8>; COMMON.len()],
     /// Whether the client's table is too small to use, and whether the client still has to receive
     /// that size.
     without: bool,
@@ -191,7 +192,7 @@ impl ResponseEncoder {
         // 4.3.1).
         let without = table_bytes < TABLE_BYTES as u32;
         if without && !self.without {
-            self.known.clear();
+            self.known.fill(None);
             self.to_tell = true;
         }
         // Stays off for good: a client that reduces its table once gains nothing from a later
@@ -228,6 +229,7 @@ impl ResponseEncoder {
     pub(crate) fn call_end(&mut self, out: &mut Vec<u8>) {
         self.begin(out);
         self.common(1, out);
+        self.common(2, out);
     }
 
     fn begin(&mut self, out: &mut Vec<u8>) {
@@ -249,15 +251,21 @@ impl ResponseEncoder {
     }
 
     fn common(&mut self, field: usize, out: &mut Vec<u8>) {
-        if let Some(place) = self.known.iter().rev().position(|known| *known == field) {
-            return write_integer(0x80, 7, STATIC_ENTRIES + 1 + place, out);
+        match self.known[field] {
+            Some(index) => out.push(0x80 | index),
+            None => self.insert(field, out),
         }
+    }
+
+    #[cold]
+    fn insert(&mut self, field: usize, out: &mut Vec<u8>) {
         let (name, value) = COMMON[field];
         if self.without {
             return literal(0x00, name.as_bytes(), value.as_bytes(), out);
         }
         literal(0x40, name.as_bytes(), value.as_bytes(), out);
-        self.known.push(field);
+        self.known.iter_mut().flatten().for_each(|index| *index += 1);
+        self.known[field] = Some(STATIC_ENTRIES as u8 + 1);
     }
 }
 
@@ -372,7 +380,7 @@ mod tests {
                 let (fields, bytes) = read(&mut |out| encoder.call_head(out));
                 assert_eq!(fields, ["200", "application/grpc"]);
                 assert!(round == 0 || table_bytes == 0 || bytes == 2);
-                assert_eq!(read(&mut |out| encoder.call_end(out)).0, ["0"]);
+                assert_eq!(read(&mut |out| encoder.call_end(out)).0, ["0", ""]);
                 assert_eq!(read(&mut |out| encoder.trailers(&headers, out)).0, ["no", "0"]);
                 let head = read(&mut |out| encoder.head(StatusCode::NOT_FOUND, &headers, out));
                 assert_eq!(head.0, ["404", "no", "0"]);

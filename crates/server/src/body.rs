@@ -5,10 +5,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http::HeaderMap;
 use http_body::{Frame, SizeHint};
+use tonic::Status;
 
-use crate::grpc::{OnceThenPending, Outgoing};
+use crate::grpc::{OnceThenPending, Outgoing, framing};
 
 /// Error of a body's source.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
@@ -98,9 +98,7 @@ impl http_body::Body for Body {
             }
             Body::Trailers => {
                 *self = Body::Empty;
-                let mut trailers = HeaderMap::with_capacity(1);
-                trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
-                Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+                Poll::Ready(Some(Ok(Frame::trailers(framing::trailers(&Status::ok(""))))))
             }
             Body::OnceThenPending(standing) => {
                 standing.poll(context).map(|response| response.map(Ok))

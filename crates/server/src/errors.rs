@@ -161,6 +161,9 @@ pub enum ApiError {
     /// The member was killed and may lack entries that it had applied. etcd does not serve clients
     /// at that time.
     Crashed,
+    /// No leader accepted a write in time, and it will never be applied. etcd's Go client repeats
+    /// a write by itself only with this code.
+    NotProposed,
     /// The client cancelled the request.
     Canceled,
     /// The client's deadline has passed.
@@ -171,7 +174,7 @@ pub enum ApiError {
 type Row = (ApiError, Code, &'static str);
 
 /// The texts and codes, as of etcd 3.6.
-const TABLE: [Row; 65] = {
+const TABLE: [Row; 66] = {
     use ApiError as E;
     use Code as C;
     [
@@ -310,6 +313,11 @@ const TABLE: [Row; 65] = {
             C::Unavailable,
             "jangada: restarted after a crash; waiting for a leader to confirm the commit index",
         ),
+        (
+            E::NotProposed,
+            C::DeadlineExceeded,
+            "context deadline exceeded: no leader accepted the write, so it was not applied",
+        ),
         (E::Canceled, C::Cancelled, "etcdserver: request canceled"),
         (E::DeadlineExceeded, C::DeadlineExceeded, "etcdserver: context deadline exceeded"),
     ]
@@ -410,6 +418,7 @@ impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> ApiError {
         match error {
             RequestError::NoLeader => ApiError::NoLeader,
+            RequestError::NotProposed => ApiError::NotProposed,
             RequestError::NotLeader => ApiError::NotLeader,
             RequestError::LeaderChanged => ApiError::LeaderChanged,
             RequestError::Timeout => ApiError::Timeout,

@@ -32,11 +32,13 @@ const COMMAND_BYTES: usize = 512;
 
 /// Why the member could not complete a request. A proposal certainly does not take effect after
 /// [`RequestError::Busy`], [`RequestError::TooLarge`], [`RequestError::NotCapable`] or
-/// [`RequestError::NoLeader`]. After any other error it is in doubt.
+/// [`RequestError::NotProposed`]. After any other error it is in doubt.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum RequestError {
     /// The member knows no leader.
     NoLeader,
+    /// No leader accepted the proposal in time.
+    NotProposed,
     /// The member is not the leader, and only the leader can serve the request.
     NotLeader,
     /// The leader changed while the request was in flight.

@@ -53,7 +53,7 @@ pub(crate) async fn read_length(body: &mut Incoming, limit: usize) -> Result<usi
             check_prefix(prefix[0], length, limit)?;
             Ok(length)
         }
-        None if prefix.is_empty() => Err(Status::internal("the request has no message")),
+        None if prefix.is_empty() => Err(no_message()),
         None => Err(cut_short()),
     }
 }
@@ -78,7 +78,7 @@ pub(crate) async fn read_rest(body: &mut Incoming, length: usize) -> Result<Byte
 /// The message is compressed, or longer than `limit`.
 pub(crate) fn check_prefix(flag: u8, length: usize, limit: usize) -> Result<(), Status> {
     if flag != 0 {
-        return Err(Status::unimplemented("compressed messages are not supported"));
+        return Err(Status::internal("grpc: compressed flag set with identity or empty encoding"));
     }
     if limit < length {
         return Err(Status::resource_exhausted(format!(
@@ -92,11 +92,15 @@ pub(crate) fn broke_off(error: &impl std::fmt::Display) -> Status {
     Status::cancelled(format!("cannot read the request: {error}"))
 }
 
+pub(super) fn no_message() -> Status {
+    Status::internal("the request has no message")
+}
+
 fn cut_short() -> Status {
     Status::internal("the request's message is truncated")
 }
 
-fn several() -> Status {
+pub(super) fn several() -> Status {
     Status::internal("the request has more than one message")
 }
 
@@ -152,7 +156,7 @@ impl Gathered {
 
     fn message(self) -> Result<Bytes, Status> {
         let bytes = match self {
-            Gathered::Nothing => return Err(Status::internal("the request has no message")),
+            Gathered::Nothing => return Err(no_message()),
             Gathered::One(bytes) => bytes,
             Gathered::Many(bytes) => bytes.freeze(),
         };
@@ -294,19 +298,28 @@ pub(crate) fn response(answer: ServerResponse<Body>) -> Response<Body> {
     }
 }
 
-/// The trailers that end a stream.
+/// The trailers that end a call, as grpc-go writes them. Clients without a gRPC library expect
+/// `grpc-message` even after a success, and compare it without decoding it.
 pub(crate) fn trailers(status: &Status) -> HeaderMap {
-    let mut trailers = HeaderMap::with_capacity(2);
-    if status.add_header(&mut trailers).is_err() {
-        // The text contains characters that a header cannot, so only the code is sent.
-        trailers.insert("grpc-status", HeaderValue::from(status.code() as i32));
+    let mut text = String::new();
+    // A field's value must not begin or end with a blank (RFC 9113 §8.2.1).
+    for byte in status.message().trim().bytes() {
+        match byte {
+            b' '..=b'~' if byte != b'%' => text.push(char::from(byte)),
+            _ => text.push_str(&format!("%{byte:02X}")),
+        }
     }
+    let mut trailers = HeaderMap::with_capacity(2);
+    trailers.insert("grpc-status", HeaderValue::from(status.code() as i32));
+    trailers.insert("grpc-message", HeaderValue::try_from(text).expect("it is printable ASCII"));
     trailers
 }
 
 /// A response with an error and no message.
 pub(crate) fn failure(status: Status) -> Response<Body> {
-    status.into_http::<()>().map(|()| Body::Empty)
+    let mut response = success(Body::Empty);
+    response.headers_mut().extend(trailers(&status));
+    response
 }
 
 #[cfg(test)]
@@ -358,7 +371,7 @@ mod tests {
             (&[0, 0, 0], Code::Internal),
             (&[0, 0, 0, 0, 2, 7], Code::Internal),
             (&[0, 0, 0, 0, 1, 7, 7], Code::Internal),
-            (&[1, 0, 0, 0, 1, 7], Code::Unimplemented),
+            (&[1, 0, 0, 0, 1, 7], Code::Internal),
             (&[0, 0, 0, 0, 4, 1, 2, 3, 4], Code::ResourceExhausted),
         ];
         for (bytes, code) in cases {
@@ -385,6 +398,12 @@ mod tests {
         assert_eq!(decode::<PutRequest>(given_back.clone()).expect("it is one"), put);
         let status = decode_of_stream::<PutRequest>(given_back).expect_err("too many fields");
         assert_eq!(status.code(), Code::ResourceExhausted);
+    }
+
+    #[test]
+    fn a_status_text_keeps_its_blanks_and_escapes_the_rest() {
+        let trailers = trailers(&Status::unknown("100 % of \"\u{e9}\"\n#1 "));
+        assert_eq!(trailers["grpc-message"], "100 %25 of \"%C3%A9\"%0A#1");
     }
 
     #[tokio::test]

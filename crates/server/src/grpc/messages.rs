@@ -3,10 +3,13 @@
 //! Invariants:
 //! 1. The buffer never holds more than one message and one frame of the connection.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
+use futures_util::stream::{BoxStream, StreamExt};
+use jangada_http2::Incoming;
 use tonic::Status;
 
 use super::framing::{PREFIX_BYTES, broke_off, check_prefix, message_bytes};
@@ -28,25 +31,26 @@ impl Requests for Box<dyn Requests + Send> {
     }
 }
 
+impl Requests for BoxStream<'static, Result<Bytes, Status>> {
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        self.poll_next_unpin(context)
+    }
+}
+
 /// The messages of a request's body.
 pub(crate) fn of_body<B: MemberApi>(
     context: &api_service::Context<B>,
     body: RequestBody,
 ) -> Box<dyn Requests + Send> {
-    let limit = message_bytes_max(context);
     match body {
-        RequestBody::Wire(body) => {
-            let api = context.api.clone();
-            let pause = Box::new(move || api.pause(MESSAGE_TIMEOUT));
-            Box::new(WireMessages { body, limit, length: None, pause, deadline: None })
-        }
-        body @ RequestBody::Local(_) => Box::new(Messages::new(body, limit)),
+        RequestBody::Wire(body) => Box::new(WireMessages::new(context, body)),
+        body @ RequestBody::Local(_) => Box::new(Messages::new(body, message_bytes_max(context))),
     }
 }
 
 /// The messages from a connection, which buffers each within the client's budget.
-struct WireMessages {
-    body: jangada_http2::Incoming,
+pub(super) struct WireMessages {
+    body: Incoming,
     limit: usize,
     /// The length in the current message's prefix.
     length: Option<usize>,
@@ -55,34 +59,65 @@ struct WireMessages {
     deadline: Option<Pause>,
 }
 
+/// A message's compression flag and length; `None` at the end of the stream.
+type Prefix = Option<(u8, usize)>;
+
 impl WireMessages {
+    pub(super) fn new<B: MemberApi>(context: &api_service::Context<B>, body: Incoming) -> Self {
+        let (api, limit) = (context.api.clone(), message_bytes_max(context));
+        let pause = Box::new(move || api.pause(MESSAGE_TIMEOUT));
+        WireMessages { body, limit, length: None, pause, deadline: None }
+    }
+
+    pub(super) async fn prefix(&mut self) -> Result<Prefix, Status> {
+        poll_fn(|context| self.poll_prefix(context)).await
+    }
+
+    /// The message after its prefix.
+    pub(super) async fn rest(&mut self, length: usize) -> Result<Bytes, Status> {
+        poll_fn(|context| self.poll_rest(context, length)).await
+    }
+
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        let cut_short = || Status::internal("the last message is truncated");
-        let length = match self.length {
-            Some(length) => length,
-            None => {
-                let prefix = ready!(self.body.poll_take(context, PREFIX_BYTES));
-                let prefix = prefix.map_err(|error| broke_off(&error))?;
-                if prefix.is_empty() {
-                    return Poll::Ready(Ok(None));
-                }
-                let length = message_bytes(&prefix).ok_or_else(cut_short)?;
-                check_prefix(prefix[0], length, self.limit)?;
-                *self.length.insert(length)
-            }
-        };
+        if self.length.is_none()
+            && let Some((flag, length)) = ready!(self.poll_prefix(context))?
+        {
+            check_prefix(flag, length, self.limit)?;
+            self.length = Some(length);
+        }
+        let Some(length) = self.length else { return Poll::Ready(Ok(None)) };
+        // Copied, so that the small message does not keep the receive buffer alive.
+        self.poll_rest(context, length).map_ok(|message| Some(Bytes::copy_from_slice(&message)))
+    }
+
+    fn poll_prefix(&mut self, context: &mut Context<'_>) -> Poll<Result<Prefix, Status>> {
+        let prefix = ready!(self.body.poll_take(context, PREFIX_BYTES));
+        let prefix = prefix.map_err(|error| broke_off(&error))?;
+        let Some(flag) = prefix.first() else { return Poll::Ready(Ok(None)) };
+        Poll::Ready(Ok(Some((*flag, message_bytes(&prefix).ok_or_else(truncated)?))))
+    }
+
+    fn poll_rest(
+        &mut self,
+        context: &mut Context<'_>,
+        length: usize,
+    ) -> Poll<Result<Bytes, Status>> {
         if let Poll::Ready(message) = self.body.poll_take(context, length) {
             (self.length, self.deadline) = (None, None);
             let message = message.map_err(|error| broke_off(&error))?;
-            if message.len() < length {
-                return Poll::Ready(Err(cut_short()));
-            }
-            // Copied, so that the small message does not keep the receive buffer alive.
-            return Poll::Ready(Ok(Some(Bytes::copy_from_slice(&message))));
+            return Poll::Ready(if message.len() < length {
+                Err(truncated())
+            } else {
+                Ok(message)
+            });
         }
         let deadline = self.deadline.get_or_insert_with(&self.pause);
         deadline.as_mut().poll(context).map(|()| Err(not_in_time()))
     }
+}
+
+fn truncated() -> Status {
+    Status::internal("the last message is truncated")
 }
 
 impl Requests for WireMessages {
@@ -133,9 +168,7 @@ where
                 return Poll::Ready(Some(message));
             }
             if self.ended {
-                let cut = !self.gathered.is_empty();
-                let error = || Err(Status::internal("the last message is truncated"));
-                return Poll::Ready(cut.then(error));
+                return Poll::Ready((!self.gathered.is_empty()).then(|| Err(truncated())));
             }
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 None => self.ended = true,
@@ -203,7 +236,7 @@ mod tests {
         let cases: [(&[u8], Code); 4] = [
             (&[0, 0, 0], Code::Internal),
             (&[0, 0, 0, 0, 2, 7], Code::Internal),
-            (&[1, 0, 0, 0, 1, 7], Code::Unimplemented),
+            (&[1, 0, 0, 0, 1, 7], Code::Internal),
             (&[0, 0, 0, 0, 4, 1], Code::ResourceExhausted),
         ];
         for (bytes, code) in cases {

@@ -13,6 +13,7 @@ pub mod cluster;
 mod election;
 mod encoded_response;
 pub(crate) mod framing;
+mod gzip;
 mod header;
 mod health;
 mod kv;
@@ -51,6 +52,7 @@ use crate::metrics::Metrics;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use crate::shutdown::Ended;
 pub(crate) use encoded_response::EncodedResponse;
+use gzip::Encoding;
 use methods::{Flow, Method};
 pub use once_then_pending::OnceThenPending;
 pub use outgoing::Outgoing;
@@ -71,23 +73,38 @@ pub(crate) async fn answer<B: MemberApi>(
         }
     };
     let call = Call::begin(&context.metrics, method);
+    // The JSON gateway passes its client's metadata on, but never compresses.
+    let encoding = match &body {
+        RequestBody::Wire(_) => Encoding::of(credentials.headers),
+        RequestBody::Local(_) => Ok(Encoding::Identity),
+    };
+    let encoding = match encoding {
+        Ok(encoding) => encoding,
+        Err(status) => return call.failed(status),
+    };
     if let Err(status) = check_call(context, method, credentials).await {
         return call.failed(status);
     }
-    if method.description().flow != Flow::Unary {
+    let response = if method.description().flow == Flow::Unary {
+        let message = match receive(context, method, credentials, body, encoding).await {
+            Ok(message) => message,
+            Err(status) => return call.failed(status),
+        };
+        match unary(context, method, credentials, message).await {
+            Ok(response) => call.succeeded(context.backlog.count(response)),
+            Err(status) => call.failed(status),
+        }
+    } else {
         // Rare, and larger than the rest. Boxed, so that the future of every other call stays
         // small.
-        return ServerResponse::Http(
-            Box::pin(answer_with_many(context, method, credentials, body, call)).await,
-        );
-    }
-    let message = match receive(context, method, credentials, body).await {
-        Ok(message) => message,
-        Err(status) => return call.failed(status),
+        let streaming = answer_with_many(context, method, credentials, body, encoding, call);
+        ServerResponse::Http(Box::pin(streaming).await)
     };
-    match unary(context, method, credentials, message).await {
-        Ok(response) => call.succeeded(context.backlog.count(response)),
-        Err(status) => call.failed(status),
+    match encoding {
+        Encoding::Identity => response,
+        Encoding::Gzip => {
+            ServerResponse::Http(gzip::response(context, framing::response(response)))
+        }
     }
 }
 
@@ -97,13 +114,19 @@ async fn answer_with_many<B: MemberApi>(
     method: Method,
     credentials: Credentials<'_>,
     body: RequestBody,
+    encoding: Encoding,
     call: Call,
 ) -> Response<Body> {
     if let Method::Watch | Method::LeaseKeepAlive = method {
-        let requests = messages::of_body(context, body);
+        let requests = match body {
+            RequestBody::Wire(body) if encoding == Encoding::Gzip => {
+                Box::new(gzip::requests(context, method, credentials, body))
+            }
+            body => messages::of_body(context, body),
+        };
         return call.streaming(|call| stream_of(context, method, credentials, requests, call));
     }
-    let message = match receive(context, method, credentials, body).await {
+    let message = match receive(context, method, credentials, body, encoding).await {
         Ok(message) => message,
         Err(status) => return call.refused(status),
     };
@@ -304,20 +327,12 @@ async fn dispatch_other<B: MemberApi>(
         Method::LeaseLeases => {
             lease::leases(context, credentials, decode(context, message).await?).await
         }
-        Method::Lock => lock::lock(context, credentials, decode(context, message).await?).await,
-        Method::Campaign => {
-            election::campaign(context, credentials, decode(context, message).await?).await
-        }
-        Method::Unlock => lock::unlock(context, credentials, decode(context, message).await?).await,
-        Method::Proclaim => {
-            election::proclaim(context, credentials, decode(context, message).await?).await
-        }
-        Method::Resign => {
-            election::resign(context, credentials, decode(context, message).await?).await
-        }
-        Method::Leader => {
-            election::leader(context, credentials, decode(context, message).await?).await
-        }
+        Method::Lock
+        | Method::Unlock
+        | Method::Campaign
+        | Method::Proclaim
+        | Method::Resign
+        | Method::Leader => dispatch_concurrency(context, method, credentials, message).await,
         Method::Alarm => {
             maintenance::alarm(context, credentials, decode(context, message).await?).await
         }
@@ -350,6 +365,34 @@ async fn dispatch_other<B: MemberApi>(
     }
 }
 
+/// Handles the methods of locks and elections.
+async fn dispatch_concurrency<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    user: Credentials<'_>,
+    message: Bytes,
+) -> Result<Bytes, Status> {
+    let response = match method {
+        Method::Lock => lock::lock(context, user, decode(context, message).await?).await,
+        Method::Unlock => lock::unlock(context, user, decode(context, message).await?).await,
+        Method::Campaign => {
+            election::campaign(context, user, decode(context, message).await?).await
+        }
+        Method::Proclaim => {
+            election::proclaim(context, user, decode(context, message).await?).await
+        }
+        Method::Resign => election::resign(context, user, decode(context, message).await?).await,
+        Method::Leader => election::leader(context, user, decode(context, message).await?).await,
+        other => panic!("{other:?} belongs to another service"),
+    };
+    // etcd serves them through its own client, which drops the code of a refusal. The codes that
+    // make clients retry are kept.
+    response.map_err(|status| match status.code() {
+        Code::Unavailable | Code::DeadlineExceeded => status,
+        _ => Status::unknown(status.message()),
+    })
+}
+
 /// A request's message and its encoded size in bytes.
 pub(crate) struct Received<M> {
     message: M,
@@ -363,9 +406,13 @@ async fn receive<B: MemberApi>(
     method: Method,
     credentials: Credentials<'_>,
     body: RequestBody,
+    encoding: Encoding,
 ) -> Result<Bytes, Status> {
-    let was_there = body.size_hint().exact().is_some();
+    let was_there = body.size_hint().exact().is_some() && encoding == Encoding::Identity;
     let message = match body {
+        RequestBody::Wire(body) if encoding == Encoding::Gzip => {
+            Box::pin(gzip::request(context, method, credentials, body)).await?
+        }
         RequestBody::Wire(body) if !was_there => {
             Box::pin(wait_for_message(context, method, credentials, body)).await?
         }

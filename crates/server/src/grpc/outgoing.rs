@@ -6,7 +6,6 @@
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::HeaderMap;
 use http_body::Frame;
 use tonic::{Code, Status};
 
@@ -59,12 +58,7 @@ impl Outgoing {
         self.messages.made.close();
         self.ended = true;
         self.call.end(status.code());
-        let mut trailers = HeaderMap::with_capacity(2);
-        // If a header cannot contain the text, only the code is sent.
-        if status.add_header(&mut trailers).is_err() {
-            trailers.insert("grpc-status", http::HeaderValue::from(status.code() as i32));
-        }
-        Poll::Ready(Some(Frame::trailers(trailers)))
+        Poll::Ready(Some(Frame::trailers(framing::trailers(&status))))
     }
 
     pub(crate) fn is_ended(&self) -> bool {

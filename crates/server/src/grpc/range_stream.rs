@@ -33,7 +33,11 @@ pub(crate) async fn range_stream<B: MemberApi>(
     request: Received<pb::RangeRequest>,
 ) -> Result<Answer<B>, Status> {
     let serializable = request.message.serializable;
-    let range = convert::range(request.message)?;
+    let mut range = convert::range(request.message)?;
+    // Unlike in a range request, a sort target without an order does not sort.
+    if range.sort_order == SortOrder::None {
+        range.sort_target = SortTarget::Key;
+    }
     check(&range)?;
     kv::before_read(context, serializable).await?;
     let (key, range_end) = (range.key.clone(), range.range_end.clone());

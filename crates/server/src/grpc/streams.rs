@@ -19,7 +19,7 @@ use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use prost::Message;
 use tokio::sync::mpsc;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::framing::{self, PREFIX_BYTES};
 use super::messages::Requests;
@@ -195,22 +195,11 @@ impl Body for Streaming {
                 return Poll::Ready(None);
             };
             streaming.call.end(status.code());
-            return Poll::Ready(Some(Ok(Frame::trailers(trailers(&status)))));
+            return Poll::Ready(Some(Ok(Frame::trailers(framing::trailers(&status)))));
         }
     }
 
     fn is_end_stream(&self) -> bool {
         self.work.is_none() && self.status.is_none() && self.answers.is_empty()
     }
-}
-
-fn trailers(status: &Status) -> HeaderMap {
-    let mut trailers = HeaderMap::with_capacity(2);
-    let written = status.add_header(&mut trailers);
-    if written.is_err() {
-        // If a header cannot contain the text, only the code is sent.
-        let code = http::HeaderValue::from(Code::Unknown as i32);
-        trailers.insert("grpc-status", code);
-    }
-    trailers
 }

@@ -223,20 +223,23 @@ impl<T: Timer> LocalMember<T> {
         let _pending = Pending(&counts.pending);
         let again = (buffer.len() <= member.retry_bytes_max).then(|| buffer.clone());
         let waits_for_leader = AtomicBool::new(false);
+        let began = timer.now();
+        let is_late = || began + *request_timeout <= timer.now() + EXPIRY_MARGIN;
         let first = handle.propose_buffer(buffer, COMMAND_VERSION);
         let proposed = async {
             match (first.await, again) {
                 // Rare, and larger than the rest. Boxed, so that the future of every other put
                 // stays small.
-                (Err(ProposeError::NoLeader), Some(copy)) => {
-                    Box::pin(self.propose_again(copy, &waits_for_leader)).await
+                (Err(ProposeError::NoLeader), Some(copy)) if !is_late() => {
+                    Box::pin(self.propose_again(copy, &waits_for_leader, &is_late)).await
                 }
                 (answer, _) => answer,
             }
         };
-        let answer = match timer.within(*request_timeout, proposed).await {
+        let answer = match timer.within(*request_timeout + EXPIRY_MARGIN, proposed).await {
             Some(Ok(reply)) => Ok(reply),
-            Some(Err(ProposeError::NoLeader)) => Err(RequestError::NoLeader),
+            Some(Err(ProposeError::NoLeader)) => Err(RequestError::NotProposed),
+            Some(Err(ProposeError::Busy)) if is_late() => Err(RequestError::NotProposed),
             Some(Err(ProposeError::Busy)) => Err(RequestError::Busy),
             Some(Err(ProposeError::TooLarge)) => Err(RequestError::TooLarge),
             Some(Err(ProposeError::UnsupportedVersion)) => Err(RequestError::NotCapable),
@@ -244,8 +247,9 @@ impl<T: Timer> LocalMember<T> {
             Some(Err(ProposeError::Quarantined)) => Err(RequestError::Corrupt),
             Some(Err(ProposeError::Stopped)) => Err(RequestError::Stopped),
             // Whatever else fails, the command may still be applied.
+            Some(Err(_)) if is_late() => Err(RequestError::Timeout),
             Some(Err(_)) => Err(RequestError::InDoubt),
-            None if waits_for_leader.load(Ordering::Relaxed) => Err(RequestError::NoLeader),
+            None if waits_for_leader.load(Ordering::Relaxed) => Err(RequestError::NotProposed),
             None => Err(RequestError::Timeout),
         };
         match answer {
@@ -264,6 +268,7 @@ impl<T: Timer> LocalMember<T> {
         &self,
         buffer: BytesMut,
         waits_for_leader: &AtomicBool,
+        is_late: impl Fn() -> bool,
     ) -> Result<Reply, ProposeError> {
         let Inner { member, timer, .. } = &*self.inner;
         for _ in 0..AGAIN_MAX {
@@ -271,13 +276,17 @@ impl<T: Timer> LocalMember<T> {
             timer.within(LEADER_PAUSE, std::future::pending::<()>()).await;
             waits_for_leader.store(false, Ordering::Relaxed);
             match member.handle.propose_buffer(buffer.clone(), COMMAND_VERSION).await {
-                Err(ProposeError::NoLeader) => {}
+                Err(ProposeError::NoLeader) if !is_late() => {}
                 answer => return answer,
             }
         }
         Err(ProposeError::NoLeader)
     }
 }
+
+/// The node gives up a proposal after the request timeout, and only the node knows whether it has
+/// reached a log. So the timer of a write expires this much later.
+const EXPIRY_MARGIN: Duration = Duration::from_millis(250);
 
 /// The most concurrent scans of the whole store: each takes a processor and keeps the storage
 /// engine from reusing pages. Further ones wait.

@@ -426,8 +426,12 @@ impl Workload {
     fn failed(&mut self, world: &mut World<StoreApplication>, pending: Pending, outcome: Outcome) {
         let Pending { place, request, kind, features, attempts, .. } = pending;
         self.coverage.ended(kind, features, outcome);
-        let promised_nothing =
-            matches!(outcome, Outcome::Refused(ApiError::NoLeader | ApiError::TooManyRequests));
+        let promised_nothing = matches!(
+            outcome,
+            Outcome::Refused(
+                ApiError::NoLeader | ApiError::NotProposed | ApiError::TooManyRequests
+            )
+        );
         // After a write in doubt most clients move on, and some repeat it.
         if !kind.is_logged() || promised_nothing || self.choices.below(3) == 0 {
             return self.ask_again(world, place, request, attempts);
@@ -486,7 +490,8 @@ impl Workload {
                 self.pause(world, pending.place, BACK_OFF_US);
             }
             Outcome::Refused(error)
-                if error.code() == unavailable || error == ApiError::TooManyRequests =>
+                if error.code() == unavailable
+                    || matches!(error, ApiError::NotProposed | ApiError::TooManyRequests) =>
             {
                 self.failed(world, pending, learned.outcome);
             }

@@ -399,6 +399,10 @@ impl Oracle {
                 require(needs_leader, || "the call needs no leader".to_owned())?;
                 self.never_happened(open)?;
             }
+            ApiError::NotProposed => {
+                require(kind.is_logged(), || "the call proposes nothing".to_owned())?;
+                self.never_happened(open)?;
+            }
             // A member that has crashed rejects reads that it would serve from its local state.
             ApiError::Crashed => {
                 require(!kind.is_logged() && !kind.is_linearizable_read(), || {

@@ -19,7 +19,7 @@ use jangada_kv::{HistoryPart, KvError, WatchError, WatchOutput, WatchStep, Watch
 use tonic::Status;
 
 use super::leader::LeaderWatch;
-use super::outgoing::Outgoing;
+use super::outgoing::{Outgoing, SHARED_BYTES};
 use super::requests::{NO_WATCHER, answer};
 use super::ticks::Ticks;
 use crate::api_service::Context;
@@ -344,8 +344,11 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
             return Poll::Pending;
         }
         if let Some(piece) = body.outgoing.take() {
-            body.pieces += 1;
-            body.stream.report();
+            // Small messages that were encoded together count as one piece.
+            if body.outgoing.bytes() == 0 || SHARED_BYTES <= piece.len() {
+                body.pieces += 1;
+                body.stream.report();
+            }
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
         let status = body.ended.take().unwrap_or_else(|| ApiError::WatchCanceled.into());

@@ -1,11 +1,12 @@
 //! Buffers a watch stream's responses.
 //!
-//! Responsible for joining small responses, so that many leave in one write, and for passing large
-//! ones on without a copy.
+//! Each piece becomes a DATA frame, and some clients take each frame for one message. So no piece
+//! holds two messages, and a message that fits into a frame is one piece.
 
 use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use jangada_http2::frames::PAYLOAD_MAX;
 use prost::Message;
 use tonic::Status;
 
@@ -14,7 +15,7 @@ use crate::proto::etcdserverpb as pb;
 
 /// Larger pieces are passed on without a copy, in bytes: copying costs more than a write of its
 /// own.
-const SHARED_BYTES: usize = 4 << 10;
+pub(super) const SHARED_BYTES: usize = 4 << 10;
 
 /// Data that waits to be sent.
 #[derive(Default)]
@@ -42,26 +43,25 @@ impl Outgoing {
     ) -> Result<usize, Status> {
         let length = head.encoded_len() + slices_bytes;
         let prefix = framing::prefix(length)?;
-        self.tail.reserve(PREFIX_BYTES + length.min(SHARED_BYTES));
+        let fits_frame = PREFIX_BYTES + length <= PAYLOAD_MAX;
+        self.tail.reserve(PREFIX_BYTES + if fits_frame { length } else { SHARED_BYTES });
         self.tail.put_slice(&prefix);
         head.encode(&mut self.tail).expect("a buffer grows");
         for slice in slices {
-            if slice.len() < SHARED_BYTES {
+            if fits_frame || slice.len() < SHARED_BYTES {
                 self.tail.extend_from_slice(&slice);
             } else {
                 self.end_tail();
                 self.whole.push_back(slice);
             }
         }
+        self.end_tail();
         self.bytes += PREFIX_BYTES + length;
         Ok(length)
     }
 
     /// Takes the next piece.
     pub(super) fn take(&mut self) -> Option<Bytes> {
-        if self.whole.is_empty() {
-            self.end_tail();
-        }
         let piece = self.whole.pop_front()?;
         self.bytes -= piece.len();
         Some(piece)
