@@ -381,13 +381,12 @@ async fn lose(cluster: &mut Cluster, member: usize) {
 }
 
 #[test]
-fn a_new_cluster_is_not_forced_out_of_nothing() {
+fn force_new_cluster_is_ignored_with_a_warning_if_there_is_no_data() {
     run(LIMIT, async {
-        let mut cluster = Plan::new(Program::Jangada, 1).prepare();
-        cluster.start_with(0, FORCE);
-        let status = cluster.process(0).ended().await;
-        assert_eq!(status.code(), Some(1), "{}", cluster.process(0).tail());
-        assert!(cluster.process(0).log().contains("no log to recover from"));
+        let mut cluster =
+            Plan::new(Program::Jangada, 2).flag("force-new-cluster", true).start().await;
+        assert_eq!(listed(&cluster, 0).await.len(), 2);
+        cluster.process(0).logged("--force-new-cluster is ignored").await;
     });
 }
 

@@ -84,7 +84,7 @@ fn sound(config: &Config) {
     for url in config.listen_peer_urls.iter().chain(&config.listen_client_urls) {
         assert!(url.scheme() == Scheme::Http, "configuration invariant 2");
         let local = url.host() == "localhost" || url.host().parse::<std::net::IpAddr>().is_ok();
-        assert!(local, "configuration invariant 2");
+        assert!(local || url.socket_path().is_some(), "configuration invariant 2");
     }
     assert!(!config.listen_peer_urls.is_empty() && !config.listen_client_urls.is_empty());
     assert!(5 * config.heartbeat_interval <= config.election_timeout, "configuration invariant 3");
@@ -95,7 +95,10 @@ fn sound(config: &Config) {
 /// A printed configuration is a valid configuration file with the same settings. An empty setting
 /// in a file means its default, so a text that was set to nothing cannot be compared.
 fn reads_back(config: &Config, text: &str) {
-    if text.lines().any(|line| line.contains(": \"\"  # ") && !line.ends_with("# default")) {
+    // Secrets are not printed.
+    if config.discovery_service.is_some()
+        || text.lines().any(|line| line.contains(": \"\"  # ") && !line.ends_with("# default"))
+    {
         return;
     }
     let again = with_file(text);
@@ -137,6 +140,7 @@ fn file(text: &str) {
 
 fn url(text: &str) {
     match text.parse::<Url>() {
+        Ok(url) if url.socket_path().is_some() => assert_eq!(url.as_str(), text),
         Ok(url) => {
             assert_eq!(url.to_string(), text, "a URL keeps its spelling");
             let scheme = if url.scheme() == Scheme::Http { "http" } else { "https" };

@@ -2,6 +2,7 @@
 
 mod auth;
 mod discovery;
+mod gateway;
 #[cfg(feature = "lab")]
 mod lab;
 mod leases;
@@ -25,6 +26,7 @@ pub(crate) use auth::{
     UserAdd, UserCommand,
 };
 pub(crate) use discovery::Discover;
+pub(crate) use gateway::{Gateway, GatewayStart};
 #[cfg(feature = "lab")]
 pub(crate) use lab::*;
 pub(crate) use leases::{Elect, Lease, LeaseCommand, Lock};
@@ -321,6 +323,9 @@ Example:
     /// Copy keys to another cluster, and keep them up to date.
     #[command(after_help = MIRROR_AFTER_HELP)]
     MakeMirror(MakeMirror),
+    /// Run a TCP proxy in front of the members.
+    #[command(subcommand)]
+    Gateway(Gateway),
     /// Show the health, status or hash of each endpoint.
     Endpoint(Endpoint),
     /// Release unused space; members also do this by themselves.

@@ -14,12 +14,14 @@ use std::time::{Duration, Instant};
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use jangada_server::config::Url;
 use jangada_server::errors::ApiError;
 use jangada_server::proto::etcdserverpb::auth_client::AuthClient;
 use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_server::proto::etcdserverpb::{AuthenticateRequest, StatusRequest};
-use jangada_tls::{Dialer, TlsStream};
-use tokio::net::TcpStream;
+use jangada_tls::Dialer;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -30,7 +32,7 @@ use crate::arguments;
 use crate::failure::Failure;
 
 /// Timeout for opening a connection; etcdctl's dial timeout.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Errors after which nothing was proposed, although their gRPC code leaves that open.
 const REFUSALS: &[&str] = &[
     "etcdserver: no leader",
@@ -275,25 +277,26 @@ impl Client {
     }
 
     /// Opens the connection explicitly, so that a failure to connect is known to have sent nothing.
-    async fn connect(&self, endpoint: &str, time: Duration) -> Result<transport::Channel, String> {
-        let authority = endpoint.split_once("://").map_or(endpoint, |(_, authority)| authority);
-        let authority = authority.trim_end_matches('/').to_owned();
-        let at = |scheme: &str| format!("{scheme}://{authority}");
-        let channel = Endpoint::from_shared(at("http"))
-            .map_err(|_| "this is not an endpoint; write host:port".to_owned())?
-            .connect_timeout(time)
-            .tcp_nodelay(true);
-        let connecting = async {
-            if !self.tls.secures(endpoint) {
-                return channel.connect().await;
-            }
-            let dialer = self.dialer.get_or_init(|| self.tls.dialer().map(Arc::new)).clone();
-            let origin = at("https").parse().expect("it was parsed with another scheme");
-            let authority = authority.clone();
-            let connect =
-                tower::service_fn(move |_: Uri| secured(authority.clone(), dialer.clone()));
-            channel.origin(origin).connect_with_connector(connect).await
-        };
+    pub(crate) async fn connect(
+        &self,
+        endpoint: &str,
+        time: Duration,
+    ) -> Result<transport::Channel, String> {
+        let url = endpoint.parse::<Url>().ok();
+        let path = url.and_then(|url| url.socket_path().map(str::to_owned));
+        let authority = if path.is_some() { "localhost" } else { authority_of(endpoint) };
+        let open_dialer = || self.dialer.get_or_init(|| self.tls.dialer().map(Arc::new)).clone();
+        let dialer = self.tls.secures(endpoint).then(open_dialer).transpose()?;
+        let scheme = if dialer.is_some() { "https" } else { "http" };
+        let channel = Endpoint::from_shared(format!("http://{authority}"))
+            .map_err(|_| "this is not an endpoint; write host:port".to_owned())?;
+        let origin = format!("{scheme}://{authority}").parse();
+        let channel = channel
+            .origin(origin.expect("it was parsed with another scheme"))
+            .connect_timeout(time);
+        let connecting = channel.connect_with_connector(tower::service_fn(move |uri| {
+            open(uri, path.clone(), dialer.clone())
+        }));
         match tokio::time::timeout(time, connecting).await {
             Ok(Ok(channel)) => Ok(channel),
             Ok(Err(error)) => Err(root_cause(&error)),
@@ -367,21 +370,35 @@ fn refused(status: &Status) -> Failure {
     }
 }
 
-/// Opens a TLS connection.
-async fn secured(
-    authority: String,
-    dialer: Result<Arc<Dialer>, String>,
-) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
-    let dialer = dialer.map_err(io::Error::other)?;
-    let stream = TcpStream::connect(&authority).await?;
-    stream.set_nodelay(true)?;
-    Ok(TokioIo::new(dialer.connect(host_of(&authority), stream).await?))
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// Connects to the Unix socket at `path` if there is one, and otherwise over TCP.
+async fn open(
+    uri: Uri,
+    path: Option<String>,
+    dialer: Option<Arc<Dialer>>,
+) -> io::Result<TokioIo<Box<dyn Stream>>> {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let stream: Box<dyn Stream> = match path {
+        Some(path) => Box::new(UnixStream::connect(path).await?),
+        None => {
+            let port = uri.port_u16().unwrap_or(if dialer.is_some() { 443 } else { 80 });
+            let stream = TcpStream::connect((host, port)).await?;
+            stream.set_nodelay(true)?;
+            Box::new(stream)
+        }
+    };
+    Ok(TokioIo::new(match dialer {
+        Some(dialer) => Box::new(dialer.connect(host, stream).await?),
+        None => stream,
+    }))
 }
 
-/// `host` of `host:port`, without the brackets of an IPv6 address.
-fn host_of(authority: &str) -> &str {
-    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
-    host.trim_start_matches('[').trim_end_matches(']')
+/// `host:port` of an endpoint, which may have a scheme.
+pub(crate) fn authority_of(endpoint: &str) -> &str {
+    endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest).trim_end_matches('/')
 }
 
 /// The last error in the chain of sources, which is the most specific.

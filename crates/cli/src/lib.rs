@@ -14,6 +14,7 @@ mod arguments;
 mod client;
 mod commands;
 mod dev;
+mod discovery_service;
 mod failure;
 mod huge_pages;
 mod server;
@@ -78,6 +79,7 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
         Command::Snapshot(snapshot) => commands::snapshot::run(client, snapshot),
         Command::MakeMirror(mirror) => commands::mirror::run(client, mirror),
         Command::Endpoint(endpoint) => commands::endpoint::run(client, endpoint),
+        Command::Gateway(arguments::Gateway::Start(start)) => commands::gateway::run(client, start),
         Command::Defrag(defrag) => commands::endpoint::defrag(client, defrag),
         Command::Check(check) => commands::check::run(client, check),
         Command::Completion(completion) => commands::completion::run(completion),
@@ -103,7 +105,7 @@ fn name_of(program: &OsString) -> String {
 /// The server's flags, if the command line is for the server: the program is called `etcd`, the
 /// first word is `server`, or it is a flag that the client does not have.
 fn server_flags<'a>(program: &OsString, words: &'a [OsString]) -> Option<&'a [OsString]> {
-    if name_of(program) == "etcd" {
+    if name_of(program) == "etcd" && words.first().is_none_or(|word| word != "gateway") {
         return Some(words);
     }
     let first = words.first()?.to_str()?;
@@ -143,6 +145,7 @@ mod tests {
     fn the_line_that_does_not() {
         check("jangada", "", None);
         check("jangada", "get a", None);
+        check("etcd", "gateway start", None);
         check("jangada", "--endpoints a:1 get a", None);
         check("jangada", "--endpoints=a:1 get a", None);
         check("jangada", "-o json get a", None);

@@ -4,11 +4,11 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 
 use jangada_server::RunError;
-use jangada_server::config::{FATAL_TARGET, Invocation, install_log};
+use jangada_server::config::{Config, FATAL_TARGET, Invocation, install_log};
 use rustix::process::{Pid, Signal};
 
 use crate::failure::Failure;
-use crate::huge_pages;
+use crate::{discovery_service, huge_pages};
 
 /// Set by `jangada dev`: the ID of the parent process, which this member must not outlive.
 pub(crate) const PARENT_VARIABLE: &str = "JANGADA_DEV_PARENT";
@@ -27,13 +27,23 @@ pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
         Invocation::Serve(config) => config,
     };
     install_log(&config.log)?;
-    jangada_server::run(*config).map_err(|error| {
+    serve(*config).inspect_err(|error| {
         tracing::error!(target: FATAL_TARGET, error = %error, "the member cannot run");
-        match error {
-            RunError::Config(error) => error.into(),
-            error => Failure::Failed(error.to_string()),
-        }
     })
+}
+
+fn serve(mut config: Config) -> Result<(), Failure> {
+    let failure = |error| match error {
+        RunError::Config(error) => error.into(),
+        error => Failure::Failed(error.to_string()),
+    };
+    if let Some(service) = config.discovery_service.clone()
+        && !jangada_server::has_log(&config).map_err(failure)?
+    {
+        let members = discovery_service::members(&config, service)?;
+        config.set_initial_members(&members)?;
+    }
+    jangada_server::run(config).map_err(failure)
 }
 
 /// Requests SIGTERM for this process when its parent ends.

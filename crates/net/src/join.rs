@@ -17,7 +17,7 @@ use crate::handshake::{
     PublicKey, RECORD_BYTES_MAX, RecordError, addresses_in, finish, put_addresses, split_record_of,
     start_with,
 };
-use crate::security::{Secured, Security, host_of, is_secured, not_secured};
+use crate::security::{Secured, Security, host_of, is_secured, not_secured, socket_to};
 
 /// The first bytes of a member list request.
 const MAGIC: [u8; 8] = *b"jangada?";
@@ -305,8 +305,10 @@ fn open(
     };
     let timeout = timeout.max(Duration::from_millis(1));
     let mut stream = Err(std::io::ErrorKind::AddrNotAvailable.into());
-    for socket in host_port(address).to_socket_addrs()? {
-        stream = TcpStream::connect_timeout(&socket, timeout);
+    for target in host_port(address).to_socket_addrs()? {
+        stream = socket_to(target, security).and_then(|socket| {
+            socket.connect_timeout(&target.into(), timeout).map(|()| TcpStream::from(socket))
+        });
         if stream.is_ok() {
             break;
         }

@@ -8,10 +8,11 @@
 
 use std::future::Future;
 use std::io::{self, IoSlice, Read, Write};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::pin::Pin;
 
+use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -25,6 +26,24 @@ pub trait Security: Send + Sync {
     /// # Errors
     /// If no connection can be secured, with the reason.
     fn dial(&self, host: &str) -> io::Result<Box<dyn Secured>>;
+
+    /// The address to dial from, for peers that compare it with this member's certificate. `None`
+    /// lets the system choose.
+    fn source_address(&self) -> Option<IpAddr> {
+        None
+    }
+}
+
+/// A socket for a connection to `target`, bound to the source address if that can reach it.
+pub(crate) fn socket_to(target: SocketAddr, security: Option<&dyn Security>) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(target), Type::STREAM, None)?;
+    if let Some(source) = security.and_then(Security::source_address)
+        && source.is_ipv4() == target.is_ipv4()
+        && (target.ip().is_loopback() || !source.is_loopback())
+    {
+        socket.bind(&SocketAddr::new(source, 0).into())?;
+    }
+    Ok(socket)
 }
 
 /// A handshake in progress on the accepting side.

@@ -33,7 +33,7 @@ pub struct ApiService<B> {
 }
 
 /// Behind one reference count, because every request clones a handle.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Inner<B> {
     context: Context<B>,
     http: axum::Router,
@@ -188,6 +188,11 @@ impl<B: MemberApi> ApiService<B> {
         let slots = ConnectionSlots::new(METRICS_CONNECTIONS_MAX);
         let admission = self.inner.admission.clone();
         ApiService { inner: Arc::new(Inner { context, http, calls: false, slots, admission }) }
+    }
+
+    /// The service for `--listen-client-http-urls`.
+    pub(crate) fn without_grpc(&self) -> ApiService<B> {
+        ApiService { inner: Arc::new(Inner { calls: false, ..Inner::clone(&self.inner) }) }
     }
 
     /// The service for another connection, with its own backlog and admission limits.

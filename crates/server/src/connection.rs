@@ -22,7 +22,8 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -36,7 +37,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use jangada_http2::Limits;
 use jangada_tls::{Certificate, Handshakes, Socket, Stream};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -89,13 +90,42 @@ const TLS_RECORD: u8 = 0x16;
 
 /// Whether connections use TLS.
 #[derive(Clone, Debug)]
-pub enum Security {
+pub(crate) enum Security {
     /// No connection uses TLS.
     Plain,
     /// Every connection uses TLS.
     Tls(Arc<Handshakes>),
     /// Detected from the first byte, where `http` and `https` URLs share a port.
     Either(Arc<Handshakes>),
+}
+
+pub(crate) enum ClientListener {
+    Tcp(TcpListener),
+    Unix(UnixListener),
+}
+
+impl ClientListener {
+    /// Registers a listening socket with the current runtime.
+    pub(crate) fn new(socket: socket2::Socket) -> io::Result<ClientListener> {
+        match socket.local_addr()?.is_unix() {
+            true => UnixListener::from_std(socket.into()).map(ClientListener::Unix),
+            false => TcpListener::from_std(socket.into()).map(ClientListener::Tcp),
+        }
+    }
+
+    async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        match self {
+            ClientListener::Tcp(tcp) => {
+                tcp.accept().await.inspect(|(stream, _)| tune_socket(stream))
+            }
+            // From here on both kinds of stream need the same system calls, so they share a type.
+            // These clients have no address, and share the limits of the loopback address.
+            ClientListener::Unix(unix) => {
+                let stream = OwnedFd::from(unix.accept().await?.0.into_std()?);
+                Ok((TcpStream::from_std(stream.into())?, (Ipv4Addr::LOCALHOST, 0).into()))
+            }
+        }
+    }
 }
 
 /// State that the connections of one listener share.
@@ -108,22 +138,23 @@ struct Shared {
     ends: watch::Receiver<bool>,
 }
 
-/// Serves clients in plain text on the current runtime; see [`serve_secured`].
+/// Serves clients in plain text on the current runtime, until `stop` resolves.
 pub async fn serve<B: MemberApi>(
     service: ApiService<B>,
     listener: TcpListener,
     stop: impl Future<Output = ()>,
 ) {
-    serve_secured(service, listener, Security::Plain, Handle::current(), stop).await;
+    serve_secured(service, ClientListener::Tcp(listener), Security::Plain, Handle::current(), stop)
+        .await;
 }
 
 /// Serves clients on `listener` until `stop` resolves. Then waits for requests in flight, for at
 /// most [`Settings::stop_timeout`](crate::Settings::stop_timeout).
 ///
 /// Accepts connections on the current runtime and serves their requests on `calls`.
-pub async fn serve_secured<B: MemberApi>(
+pub(crate) async fn serve_secured<B: MemberApi>(
     service: ApiService<B>,
-    listener: TcpListener,
+    listener: ClientListener,
     security: Security,
     calls: Handle,
     stop: impl Future<Output = ()>,
@@ -141,7 +172,7 @@ pub async fn serve_secured<B: MemberApi>(
             () = &mut stop => break,
             accepted = accept(&listener, &slots) => accepted,
         };
-        let (stream, remote, slot) = match accepted {
+        let (stream, address, slot) = match accepted {
             Ok(accepted) => accepted,
             Err(error) if concerns_one_connection(&error) => continue,
             Err(error) => {
@@ -150,7 +181,7 @@ pub async fn serve_secured<B: MemberApi>(
                 continue;
             }
         };
-        let remote = Some(remote);
+        let remote = Some(address);
         let Some(slot) = slot else {
             rejections.report(remote, &"too many connections from this address");
             continue;
@@ -174,7 +205,7 @@ pub async fn serve_secured<B: MemberApi>(
             let (finished, rejections) = (finished.clone(), Arc::clone(&rejections));
             let handshakes = Arc::clone(&acceptor.0);
             tokio::spawn(async move {
-                let secured = slot.hold(secure(stream, acceptor, &rejections)).await;
+                let secured = slot.hold(secure(stream, address, acceptor, &rejections)).await;
                 finished.0.store(true, Ordering::Relaxed);
                 if let Some((stream, certificate)) = secured.flatten() {
                     let transport = match stream {
@@ -257,10 +288,10 @@ impl Rejections {
 /// connection was rejected.
 async fn secure(
     stream: TcpStream,
+    remote: SocketAddr,
     (acceptor, always): (Arc<Handshakes>, bool),
     rejections: &Rejections,
 ) -> Option<(Stream<Socket>, Option<Certificate>)> {
-    let remote = stream.peer_addr().ok()?;
     let shaking = async {
         let mut first = [0];
         if !always && (stream.peek(&mut first).await? == 0 || first[0] != TLS_RECORD) {
@@ -388,18 +419,17 @@ async fn serve_http1<B: MemberApi>(
 /// Accepts the next connection and waits for its slot. The slot is `None` if the connection must be
 /// rejected (invariant 1).
 async fn accept(
-    listener: &TcpListener,
+    listener: &ClientListener,
     slots: &Arc<ConnectionSlots>,
 ) -> io::Result<(TcpStream, SocketAddr, Option<ConnectionSlot>)> {
     let (stream, remote) = listener.accept().await?;
-    tune(&stream);
     let slot = slots.take(admission::client(Some(&remote))).await;
     Ok((stream, remote, slot))
 }
 
 /// Sets `TCP_NODELAY`, since small responses must leave at once, and keepalive, to detect vanished
 /// clients. The connection also works without either.
-fn tune(stream: &TcpStream) {
+pub fn tune_socket(stream: &TcpStream) {
     let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "a client's socket refused TCP_NODELAY");

@@ -45,10 +45,11 @@ pub mod shutdown;
 pub mod slow;
 
 pub use api_service::ApiService;
+pub use connection::tune_socket;
 pub use jangada_proto as proto;
 pub use member::{
     BackgroundTask, LessorDriver, LocalMember, LocalMemberOptions, RunError, Space,
-    SpaceObservation, Timer, TokioTimer, run,
+    SpaceObservation, Timer, TokioTimer, has_log, raise_open_files_limit, run,
 };
 pub use member_api::MemberApi;
 pub use metrics::Metrics;

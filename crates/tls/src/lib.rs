@@ -32,7 +32,7 @@ pub use error::TlsError;
 pub use expiry::{Expiry, expiries};
 pub use files::KeyPair;
 pub use handshakes::{Handshakes, Socket};
-pub use protocol::{CIPHER_SUITES, Protocol, TlsVersion};
+pub use protocol::{CIPHER_SUITES, Protocol, TlsVersion, is_weak_suite};
 pub use rustls::ClientConnection;
 pub use san_check::check_san;
 pub use self_signed::{SELF_SIGNED_CERTIFICATE, self_signed};

@@ -140,15 +140,18 @@ impl Protocol {
     }
 }
 
+/// Whether a cipher suite lacks forward secrecy or authenticated encryption.
+#[must_use]
+pub fn is_weak_suite(name: &str) -> bool {
+    let weak = ["_CBC_", "_RC4_", "_3DES_", "TLS_RSA_WITH_"];
+    name.starts_with("TLS_") && weak.iter().any(|part| name.contains(part))
+}
+
 fn suite(name: &str) -> Result<SupportedCipherSuite, TlsError> {
     if let Some((_, suite)) = CIPHER_SUITES.iter().find(|(known, _)| *known == name) {
         return Ok(*suite);
     }
-    let weak = ["_CBC_", "_RC4_", "_3DES_", "TLS_RSA_WITH_"];
-    let why = match name.starts_with("TLS_") && weak.iter().any(|part| name.contains(part)) {
-        true => "is weak and not offered",
-        false => "is unknown",
-    };
+    let why = if is_weak_suite(name) { "is weak and not offered" } else { "is unknown" };
     let known: Vec<&str> = CIPHER_SUITES.iter().map(|(name, _)| *name).collect();
     Err(TlsError::Setting(format!(
         "the cipher suite {name:?} {why}; there are {}",

@@ -37,6 +37,11 @@ pub(crate) struct Found {
 }
 
 impl Discover {
+    /// Whether discovered endpoints must prove themselves, which is the default of the gateway.
+    pub(crate) fn needs_verification(&self) -> bool {
+        self.discovery_srv.is_some() && self.insecure_discovery != Some(true)
+    }
+
     /// Queries DNS if a domain was given.
     pub(crate) fn find(&self) -> Result<Option<Found>, String> {
         let domain = self.discovery_srv.clone().or_else(|| variable("DISCOVERY_SRV"));

@@ -66,8 +66,8 @@ impl Tls {
     /// Whether to connect to an endpoint over TLS. The endpoint's scheme decides or, without one,
     /// whether there are TLS options.
     pub(crate) fn secures(&self, endpoint: &str) -> bool {
-        match endpoint.split_once("://") {
-            Some((scheme, _)) => scheme == "https",
+        match endpoint.split_once(":/") {
+            Some((scheme, _)) => matches!(scheme, "https" | "unixs"),
             None => self.is_wanted(),
         }
     }

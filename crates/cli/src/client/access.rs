@@ -14,7 +14,7 @@ impl Client {
         let mut access = Access::default();
         let mut endpoints = Vec::new();
         for endpoint in &self.endpoints {
-            let authority = endpoint.split_once("://").map_or(&**endpoint, |(_, rest)| rest);
+            let authority = super::authority_of(endpoint);
             let is_secured = self.tls.secures(endpoint);
             if is_secured && access.dialer.is_none() {
                 let dialer = self.dialer.get_or_init(|| self.tls.dialer().map(Arc::new)).clone();

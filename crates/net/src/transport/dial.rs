@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use jangada_raft::NodeId;
 use tokio::io::Interest;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::{TcpSocket, lookup_host};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
@@ -18,7 +18,7 @@ use super::refusals::By;
 use super::state::{Condition, Misdirected, Shared};
 use super::{DownReason, TransportEvent, socket};
 use crate::handshake::{PeerIdentity, RECORD_BYTES_MAX, Refusal, RefusalCode};
-use crate::security::{host_of, is_secured, not_secured};
+use crate::security::{host_of, is_secured, not_secured, socket_to};
 use crate::session::{Outgoing, SendQueue};
 use crate::{ConnectionClass, host_port};
 
@@ -142,7 +142,19 @@ pub(super) async fn open(shared: &Shared, address: &str) -> Result<Link, Failure
         (None, true) => return Err(insecure(not_secured(address))),
     };
     let sockets = lookup_host(host_port(address)).await.map_err(|_| Failure::Unresolved)?;
-    let stream = TcpStream::connect(&*sockets.collect::<Vec<_>>()).await?;
+    let connect = async |target| {
+        let socket = socket_to(target, shared.security.as_deref())?;
+        socket.set_nonblocking(true)?;
+        TcpSocket::from_std_stream(socket.into()).connect(target).await
+    };
+    let mut stream = Err(ErrorKind::AddrNotAvailable.into());
+    for target in sockets {
+        stream = connect(target).await;
+        if stream.is_ok() {
+            break;
+        }
+    }
+    let stream = stream?;
     socket::configure(&stream, shared.limits.keepalive)?;
     Link::open(stream, secured).await.map_err(|error| match error.kind() {
         ErrorKind::InvalidData => insecure(error),

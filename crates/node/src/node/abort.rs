@@ -7,7 +7,7 @@ use std::time::Duration;
 /// The disk or the state machine has failed. After a failed write or sync, nothing is known about
 /// the file, so the write is never retried.
 pub(super) fn broken(error: &impl Display) -> ! {
-    tracing::error!("{error}");
+    tracing::error!(target: "jangada::fatal", "{error}");
     eprintln!("jangada: {error}");
     std::process::abort()
 }

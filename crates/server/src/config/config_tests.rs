@@ -141,11 +141,59 @@ fn settings_of_etcd_that_do_nothing_here_get_one_warning_each() {
 fn settings_that_must_not_be_ignored_are_refused() {
     refused("--auth-token jwt,pub-key=a", "names no sign-method");
     refused("--auth-token other", "there are no such tokens");
-    refused("--discovery https://example.com/1", "use --initial-cluster or --discovery-srv");
+    refused("--discovery https://example.com/1", "use --initial-cluster or --discovery-endpoints");
     let both = "--discovery-srv example.com --initial-cluster default=http://localhost:2380";
     refused(both, "set only one of the two");
     let harmless = config("--client-cert-auth=false --auth-token simple");
     assert_eq!(harmless.expect("defaults are good").warnings, []);
+}
+
+#[test]
+fn two_names_of_a_setting_must_agree() {
+    refused("--max-learners 2 --experimental-max-learners 3", "cannot set both");
+    refused("--corrupt-check-time 1s --experimental-corrupt-check-time 2s", "cannot set both");
+    let equal = config("--max-learners 2 --experimental-max-learners 2").expect("they agree");
+    assert_eq!(equal.limits.learners_max, 2);
+}
+
+#[test]
+fn modes_that_etcd_has_dropped_are_rejected() {
+    refused("--v2-deprecation not-yet", "write-only");
+    config("--v2-deprecation write-only").expect("it is the default of etcd");
+}
+
+#[test]
+fn feature_gates_are_those_of_etcd() {
+    let gates = "--feature-gates SetMemberLocalAddr=true,InitialCorruptCheck=true";
+    let urls = "--initial-advertise-peer-urls http://127.0.0.2:1,http://192.0.2.1:1";
+    let with = config(&format!("{gates} {urls}")).expect("a good line");
+    assert_eq!(with.peer_source_address, "192.0.2.1".parse().ok());
+    assert_eq!(config(urls).expect("a good line").peer_source_address, None);
+    refused("--feature-gates SetMemberLocalAdr=true", "SetMemberLocalAddr");
+    refused("--feature-gates SetMemberLocalAddr", "NAME=true");
+}
+
+#[test]
+fn unix_sockets_are_for_clients_only() {
+    config("--listen-client-urls unix:///run/a --advertise-client-urls unix:/run/a")
+        .expect("valid");
+    refused("--listen-peer-urls unix://a:1", "over TCP");
+    refused("--initial-advertise-peer-urls unix://a:1", "names no host");
+}
+
+#[test]
+fn a_discovery_service_needs_a_token_and_excludes_other_member_lists() {
+    refused("--discovery-endpoints a:1", "must be set");
+    refused("--discovery-token t", "must be set");
+    refused("--discovery-endpoints a:1 --discovery-token t --discovery-srv b", "set only one");
+}
+
+#[test]
+fn weak_cipher_suites_get_a_warning_unless_no_other_is_left() {
+    let weak = "--cipher-suites TLS_RSA_WITH_AES_128_GCM_SHA256";
+    let mixed = config(&format!("{weak},TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256")).expect("valid");
+    assert!(warnings(&mixed)[0].contains("TLS_RSA_WITH_AES_128_GCM_SHA256"));
+    refused(weak, "is weak");
 }
 
 #[test]

@@ -57,6 +57,13 @@ pub enum ConfigError {
         /// The flag that shadows it.
         flag: &'static str,
     },
+    /// The current and the older name of a setting have different values.
+    TwoValues {
+        /// The current name.
+        name: &'static str,
+        /// The name with the prefix `experimental-`.
+        older: &'static str,
+    },
     /// A setting whose feature does not exist, and that would be dangerous to ignore.
     Refused {
         /// The setting.
@@ -205,6 +212,10 @@ impl Display for ConfigError {
                 f,
                 "conflicting environment variable \"{variable}\" is shadowed by corresponding \
                  command-line flag --{flag} (either unset environment variable or disable flag)"
+            ),
+            ConfigError::TwoValues { name, older } => write!(
+                f,
+                "cannot set both --{name} and --{older} to different values; remove --{older}"
             ),
             ConfigError::Refused { name, source, reason } => {
                 write!(f, "{} cannot be honoured: {reason}", source.label(name))

@@ -61,6 +61,7 @@ fn section_prefix(key: &str) -> Option<&'static str> {
         "client-transport-security" => Some(""),
         "peer-transport-security" => Some("peer-"),
         "socket-options" => Some("socket-"),
+        "discovery-config" => Some("discovery-"),
         _ => None,
     }
 }
@@ -79,6 +80,11 @@ fn read_section(
     };
     for (key, node) in map {
         let name = match (key.as_str(), prefix) {
+            ("client" | "secure" | "auth", "discovery-") => {
+                read_section(path, &format!("{section}.{key}"), prefix, node, settings)?;
+                continue;
+            }
+            ("username", "discovery-") => "discovery-user".to_owned(),
             ("allowed-cn", "peer-") => "peer-cert-allowed-cn".to_owned(),
             ("allowed-hostname", "peer-") => "peer-cert-allowed-hostname".to_owned(),
             ("allowed-hostname", _) => "client-cert-allowed-hostname".to_owned(),

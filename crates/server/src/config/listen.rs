@@ -5,7 +5,9 @@
 //! the host has one.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::{UnixListener, UnixStream};
 
 use jangada::net::PeerListener;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -23,14 +25,14 @@ pub struct Listener {
     /// The configured URL.
     pub url: Url,
     /// The socket, non-blocking.
-    pub socket: TcpListener,
+    pub socket: Socket,
     /// The scheme of a second URL with the same address, if it differs.
     pub also: Option<Scheme>,
 }
 
 impl From<Listener> for PeerListener {
     fn from(Listener { url, socket, .. }: Listener) -> PeerListener {
-        PeerListener { socket, secured: url.scheme() == Scheme::Https }
+        PeerListener { socket: socket.into(), secured: url.scheme() == Scheme::Https }
     }
 }
 
@@ -41,6 +43,8 @@ pub struct Listeners {
     pub peer: Vec<Listener>,
     /// For clients.
     pub client: Vec<Listener>,
+    /// For clients, without gRPC.
+    pub http: Vec<Listener>,
     /// Only for metrics and health.
     pub metrics: Vec<Listener>,
 }
@@ -55,22 +59,26 @@ impl Config {
         let open = |name, urls: &[Url]| {
             urls.iter().map(|url| self.open(name, url)).collect::<Result<Vec<Listener>, _>>()
         };
-        let mut shared: Vec<(Url, Option<Scheme>)> = Vec::new();
-        for url in &self.listen_client_urls {
-            // An `http` and an `https` URL may share a port.
-            match shared.iter_mut().find(|(other, _)| other.authority() == url.authority()) {
-                Some((other, also)) if other.scheme() != url.scheme() => *also = Some(url.scheme()),
-                _ => shared.push((url.clone(), None)),
-            }
-        }
-        let client = shared
-            .into_iter()
-            .map(|(url, also)| Ok(Listener { also, ..self.open("listen-client-urls", &url)? }));
         Ok(Listeners {
             peer: open("listen-peer-urls", &self.listen_peer_urls)?,
-            client: client.collect::<Result<_, _>>()?,
+            client: self.open_shared("listen-client-urls", &self.listen_client_urls)?,
+            http: self.open_shared("listen-client-http-urls", &self.listen_client_http_urls)?,
             metrics: open("listen-metrics-urls", &self.listen_metrics_urls)?,
         })
+    }
+
+    /// An `http` and an `https` URL may share a port.
+    fn open_shared(&self, name: &'static str, urls: &[Url]) -> Result<Vec<Listener>, ConfigError> {
+        let mut opened: Vec<Listener> = Vec::new();
+        for url in urls {
+            match opened.iter_mut().find(|other| other.url.authority() == url.authority()) {
+                Some(other) if other.url.scheme() != url.scheme() => {
+                    other.also = Some(url.scheme())
+                }
+                _ => opened.push(self.open(name, url)?),
+            }
+        }
+        Ok(opened)
     }
 
     fn open(&self, name: &'static str, url: &Url) -> Result<Listener, ConfigError> {
@@ -83,20 +91,39 @@ impl Config {
 /// Checks that a listen URL has an IP address or `localhost`.
 pub(super) fn check(name: &'static str, url: &Url) -> Result<(), ConfigError> {
     let host = url.host();
-    if host == "localhost" || host.parse::<IpAddr>().is_ok() {
-        return Ok(());
-    }
-    let problem =
-        format!("expected IP in URL for binding, not '{host}'; 0.0.0.0 stands for all addresses");
+    let problem = match url.socket_path() {
+        Some(_) if name == "listen-peer-urls" => "members connect over TCP".to_owned(),
+        None if host != "localhost" && host.parse::<IpAddr>().is_err() => {
+            format!(
+                "expected IP in URL for binding, not '{host}'; 0.0.0.0 stands for all addresses"
+            )
+        }
+        _ => return Ok(()),
+    };
     Err(ConfigError::UnusableUrl { name, url: url.to_string(), problem })
 }
 
-fn bind(url: &Url, reuse_port: bool) -> io::Result<TcpListener> {
+fn bind(url: &Url, reuse_port: bool) -> io::Result<Socket> {
+    if let Some(path) = url.socket_path() {
+        return bind_path(path);
+    }
     match url.host().parse::<IpAddr>() {
         Ok(ip) if ip.is_unspecified() => bind_everywhere(url.port(), reuse_port),
         Ok(ip) => bind_address(SocketAddr::new(ip, url.port()), reuse_port),
         Err(_) => bind_address(resolve(url)?, reuse_port),
     }
+}
+
+/// Replaces the socket of an earlier run, but no other file and no socket that is in use.
+fn bind_path(path: &str) -> io::Result<Socket> {
+    let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+    let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+    if is_socket && UnixStream::connect(path).is_err_and(is_refused) {
+        std::fs::remove_file(path)?;
+    }
+    let listener = UnixListener::bind(path)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener.into())
 }
 
 fn resolve(url: &Url) -> io::Result<SocketAddr> {
@@ -107,7 +134,7 @@ fn resolve(url: &Url) -> io::Result<SocketAddr> {
 }
 
 /// Binds to all IPv6 and IPv4 addresses, or only to IPv4 if the host has no IPv6.
-fn bind_everywhere(port: u16, reuse_port: bool) -> io::Result<TcpListener> {
+fn bind_everywhere(port: u16, reuse_port: bool) -> io::Result<Socket> {
     match bind_address(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port), reuse_port) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
             bind_address(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port), reuse_port)
@@ -116,7 +143,7 @@ fn bind_everywhere(port: u16, reuse_port: bool) -> io::Result<TcpListener> {
     }
 }
 
-fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
+fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
         socket.set_only_v6(false)?;
@@ -127,7 +154,7 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
-    Ok(socket.into())
+    Ok(socket)
 }
 
 #[cfg(test)]
@@ -144,7 +171,7 @@ mod tests {
     fn localhost_and_addresses_are_reached_over_ipv4() {
         for host in ["localhost", "127.0.0.1", "0.0.0.0"] {
             let listener = bind(&url(&format!("http://{host}:0")), false).expect("a free port");
-            let port = listener.local_addr().expect("a bound socket").port();
+            let port = listener.local_addr().expect("bound").as_socket().expect("TCP").port();
             assert!(TcpStream::connect(("127.0.0.1", port)).is_ok(), "{host}");
         }
     }
@@ -152,7 +179,7 @@ mod tests {
     #[test]
     fn a_port_in_use_gets_a_specific_error() {
         let first = bind(&url("http://127.0.0.1:0"), false).expect("a free port");
-        let port = first.local_addr().expect("a bound socket").port();
+        let port = first.local_addr().expect("bound").as_socket().expect("TCP").port();
         for host in ["127.0.0.1", "0.0.0.0", "localhost"] {
             let url = url(&format!("http://{host}:{port}"));
             let error = bind(&url, false).expect_err("the port is taken");
@@ -161,6 +188,19 @@ mod tests {
             assert!(sentence.contains("already in use"), "{sentence}");
             assert!(sentence.contains("--listen-client-urls"), "{sentence}");
         }
+    }
+
+    #[test]
+    fn only_an_unused_unix_socket_is_replaced() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let [socket, file] =
+            ["socket", "file"].map(|name| format!("{}/{name}", folder.path().display()));
+        let first = bind_path(&socket).expect("the path is free");
+        bind_path(&socket).expect_err("it is in use");
+        drop(first);
+        bind_path(&socket).expect("it is left over");
+        std::fs::write(&file, "data").expect("the folder is writable");
+        bind_path(&file).expect_err("it is not a socket");
     }
 
     #[test]

@@ -7,15 +7,17 @@
 //!
 //! Invariants of a [`Config`]:
 //! 1. `initial` has at least one member.
-//! 2. Every listen URL has an IP address or `localhost`; with `https`, it has certificate files.
+//! 2. Every listen URL has an IP address, `localhost` or a path; with TLS, it has certificates.
 //! 3. The election timeout is at least five heartbeat intervals.
 
 mod arguments;
 pub(crate) mod cluster;
 mod compaction;
 mod directory;
+mod discovery_service;
 mod environment;
 mod error;
+mod feature_gates;
 mod file;
 mod help;
 mod ids;
@@ -36,6 +38,7 @@ mod warning;
 mod config_tests;
 
 use std::ffi::OsString;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -43,6 +46,7 @@ pub use cluster::{InitialCluster, Member};
 pub use compaction::AutoCompaction;
 pub use directory::Directories;
 pub(crate) use directory::{RESTORING, real};
+pub use discovery_service::DiscoveryService;
 pub use environment::variable_of;
 pub use error::ConfigError;
 pub use ids::{ClusterId, MemberId};
@@ -150,6 +154,8 @@ pub struct Config {
     pub listen_peer_urls: Vec<Url>,
     /// Listen addresses for clients.
     pub listen_client_urls: Vec<Url>,
+    /// Additional listen addresses for clients, without gRPC.
+    pub listen_client_http_urls: Vec<Url>,
     /// Additional listen addresses for metrics and health.
     pub listen_metrics_urls: Vec<Url>,
     /// The peer URLs that other members connect to.
@@ -162,6 +168,11 @@ pub struct Config {
     pub initial: InitialCluster,
     /// Finds the initial members through DNS. `initial` has only this member in that case.
     pub discovery: Option<Discovery>,
+    /// The cluster at which the initial members register. The caller of [`run`](crate::run) does
+    /// that, and passes the result to [`Config::set_initial_members`].
+    pub discovery_service: Option<DiscoveryService>,
+    /// The address from which peers are dialled; `None` lets the system choose.
+    pub peer_source_address: Option<IpAddr>,
     /// Whether the settings name a cluster, as opposed to this member alone by default.
     pub names_cluster: bool,
     /// Distinguishes clusters with the same URLs.
@@ -218,14 +229,8 @@ impl Config {
     /// The first error, as a sentence.
     pub fn from_settings(settings: &Settings) -> Result<Config, ConfigError> {
         let name = settings.text("name").to_owned();
-        let data_dir = match settings.text("data-dir") {
-            "" => PathBuf::from(format!("{name}.etcd")),
-            path => PathBuf::from(path),
-        };
-        let wal_dir = match settings.text("wal-dir") {
-            "" => data_dir.join("wal"),
-            path => PathBuf::from(path),
-        };
+        let data_dir = settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into());
+        let wal_dir = settings.path("wal-dir").unwrap_or_else(|| data_dir.join("wal"));
         let (heartbeat_interval, election_timeout) = timers(settings)?;
         let listen_peer_urls = listen_urls(settings, "listen-peer-urls")?;
         let listen_client_urls = listen_urls(settings, "listen-client-urls")?;
@@ -234,15 +239,24 @@ impl Config {
         for url in &advertise_peer_urls {
             cluster::check_peer_url("initial-advertise-peer-urls", url)?;
         }
-        let token = settings.text("initial-cluster-token");
+        let discovery_service = DiscoveryService::from_settings(settings)?;
+        let token = settings.text(match discovery_service {
+            Some(_) => "discovery-token",
+            None => "initial-cluster-token",
+        });
         let discovery = discovery(settings)?;
         let initial = first_members(settings, &name, &advertise_peer_urls, token)?;
         let mut warnings = settings.warnings().to_vec();
         let limits = limits(settings, &mut warnings);
         let tls = Tls::from_settings(settings, &mut warnings)?;
-        let listen_metrics_urls = metrics_urls(settings)?;
-        let addresses =
-            tls::exposed(&[&listen_client_urls, &listen_peer_urls, &listen_metrics_urls]);
+        let listen_metrics_urls = optional_listen_urls(settings, "listen-metrics-urls")?;
+        let listen_client_http_urls = optional_listen_urls(settings, "listen-client-http-urls")?;
+        let addresses = tls::exposed(&[
+            &listen_client_urls,
+            &listen_client_http_urls,
+            &listen_peer_urls,
+            &listen_metrics_urls,
+        ]);
         if !addresses.is_empty() {
             warnings.push(Warning::PlainText { addresses });
         }
@@ -251,13 +265,18 @@ impl Config {
             wal_dir,
             listen_peer_urls,
             listen_client_urls,
+            listen_client_http_urls,
             listen_metrics_urls,
+            peer_source_address: feature_gates::peer_source_address(settings, &mut warnings)?,
             advertise_peer_urls,
             advertise_peer_urls_set: settings.source("initial-advertise-peer-urls")
                 != Source::Default,
             advertise_client_urls,
             initial,
-            names_cluster: !settings.text("initial-cluster").is_empty() || discovery.is_some(),
+            names_cluster: !settings.text("initial-cluster").is_empty()
+                || discovery.is_some()
+                || discovery_service.is_some(),
+            discovery_service,
             discovery,
             cluster_token: token.to_owned(),
             cluster_state: match settings.text("initial-cluster-state") {
@@ -278,16 +297,8 @@ impl Config {
             strict_reconfig: settings.flag("strict-reconfig-check"),
             auto_compaction: AutoCompaction::from_settings(settings)?,
             metrics_extensive: settings.text("metrics") == "extensive",
-            warning_unary_request: settings.duration(given(
-                settings,
-                "warning-unary-request-duration",
-                "experimental-warning-unary-request-duration",
-            )),
-            warning_apply: settings.duration(given(
-                settings,
-                "warning-apply-duration",
-                "experimental-warning-apply-duration",
-            )),
+            warning_unary_request: settings.duration("warning-unary-request-duration"),
+            warning_apply: settings.duration("warning-apply-duration"),
             reuse_port: settings.flag("socket-reuse-port"),
             reported_version: reported_version(settings)?,
             log: LogConfig::from_settings(settings),
@@ -338,7 +349,16 @@ impl Config {
         let members = discovery.members(&self.name, &self.advertise_peer_urls);
         let members = members.map_err(ConfigError::Discovery)?;
         tracing::info!(domain = discovery.domain, "the records name the members {members}");
-        self.initial = InitialCluster::parse(&members, &self.cluster_token)?;
+        self.set_initial_members(&members)
+    }
+
+    /// Replaces the initial members by discovered ones, in the form of `--initial-cluster`.
+    ///
+    /// # Errors
+    ///
+    /// [`ConfigError::InitialCluster`] if they form no valid cluster.
+    pub fn set_initial_members(&mut self, members: &str) -> Result<(), ConfigError> {
+        self.initial = InitialCluster::parse(members, &self.cluster_token)?;
         Ok(())
     }
 }
@@ -357,7 +377,7 @@ fn timers(settings: &Settings) -> Result<(Duration, Duration), ConfigError> {
 }
 
 fn listen_urls(settings: &Settings, name: &'static str) -> Result<Vec<Url>, ConfigError> {
-    let urls = metrics_or_listen(settings, name)?;
+    let urls = optional_listen_urls(settings, name)?;
     if urls.is_empty() {
         return Err(ConfigError::InvalidValue {
             name,
@@ -369,11 +389,7 @@ fn listen_urls(settings: &Settings, name: &'static str) -> Result<Vec<Url>, Conf
     Ok(urls)
 }
 
-fn metrics_urls(settings: &Settings) -> Result<Vec<Url>, ConfigError> {
-    metrics_or_listen(settings, "listen-metrics-urls")
-}
-
-fn metrics_or_listen(settings: &Settings, name: &'static str) -> Result<Vec<Url>, ConfigError> {
+fn optional_listen_urls(settings: &Settings, name: &'static str) -> Result<Vec<Url>, ConfigError> {
     let urls = settings.urls(name);
     urls.iter().try_for_each(|url| listen::check(name, url))?;
     Ok(urls.to_vec())
@@ -388,7 +404,7 @@ fn advertised(settings: &Settings) -> Result<Vec<Url>, ConfigError> {
         return Err(ConfigError::AdvertiseMissing);
     }
     let urls = settings.urls(name);
-    match urls.iter().find(|url| url.host().is_empty()) {
+    match urls.iter().find(|url| url.host().is_empty() && url.socket_path().is_none()) {
         Some(url) => Err(ConfigError::UnusableUrl {
             name,
             url: url.to_string(),
@@ -486,25 +502,16 @@ fn limits(settings: &Settings, warnings: &mut Vec<Warning>) -> Limits {
         keepalive_interval: (!keepalive.is_zero()).then_some(keepalive),
         keepalive_timeout: settings.duration("grpc-keepalive-timeout"),
         keepalive_interval_min: settings.duration("grpc-keepalive-min-time"),
-        learners_max: count(given(settings, "max-learners", "experimental-max-learners")),
-        watch_progress_interval: watch_progress_interval(settings),
+        learners_max: count("max-learners"),
+        watch_progress_interval: settings
+            .duration("watch-progress-notify-interval")
+            .max(WATCH_PROGRESS_INTERVAL_MIN),
         ready_timeout: settings.duration("experimental-wait-cluster-ready-timeout"),
     }
 }
 
 /// The minimum interval; etcd's value.
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
-
-/// The name by which a setting was given: its current one, or else its deprecated one.
-fn given(settings: &Settings, name: &'static str, older: &'static str) -> &'static str {
-    if settings.source(name) == Source::Default { older } else { name }
-}
-
-fn watch_progress_interval(settings: &Settings) -> Duration {
-    let name = "watch-progress-notify-interval";
-    let name = given(settings, name, "experimental-watch-progress-notify-interval");
-    settings.duration(name).max(WATCH_PROGRESS_INTERVAL_MIN)
-}
 
 /// Clients parse each part as an integer.
 fn reported_version(settings: &Settings) -> Result<String, ConfigError> {

@@ -52,6 +52,7 @@ impl Settings {
             settings.warnings.push(Warning::UnknownVariable { variable, nearest });
         }
         settings.validate()?;
+        settings.join_names()?;
         settings.fill_defaults();
         Ok(settings)
     }
@@ -123,6 +124,23 @@ impl Settings {
         Ok(())
     }
 
+    /// Gives a setting and its older name, with the prefix `experimental-`, the same value.
+    fn join_names(&mut self) -> Result<(), ConfigError> {
+        for older in table::all().map(|setting| setting.name) {
+            let current = older.strip_prefix("experimental-").and_then(table::find);
+            let Some(&Setting { name, .. }) = current else { continue };
+            match (self.values.get(name).cloned(), self.values.get(older).cloned()) {
+                (Some((one, _)), Some((other, _))) if one != other => {
+                    return Err(ConfigError::TwoValues { name, older });
+                }
+                (Some(value), None) => self.values.insert(older, value),
+                (None, Some(value)) => self.values.insert(name, value),
+                _ => None,
+            };
+        }
+        Ok(())
+    }
+
     fn fill_defaults(&mut self) {
         for setting in table::all() {
             self.values
@@ -159,6 +177,11 @@ impl Settings {
             Value::Text(text) => text,
             other => panic!("settings invariant 1: {name} is {other:?}, not a text"),
         }
+    }
+
+    /// `None` for an empty path.
+    pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
     }
 
     pub(super) fn flag(&self, name: &str) -> bool {

@@ -9,7 +9,8 @@ const COUNT: Kind = Integer { min: 0, max: i64::MAX };
 const MILLISECONDS: Kind = Integer { min: 1, max: 600_000 };
 
 const OLD_CA: &str = "use --trusted-ca-file and --client-cert-auth, or the same with --peer-";
-const DISCOVERY: &str = "there is no discovery service; use --initial-cluster or --discovery-srv";
+const DISCOVERY: &str = "v2 discovery is gone; use --initial-cluster or --discovery-endpoints";
+const DISCOVERY_POLLS: &str = "--discovery-request-timeout limits each request";
 const PROXY: &str = "there is no v2 proxy; any member takes any request";
 const GONE: &str = "etcd no longer has it";
 const NO_BBOLT: &str = "the storage engine is not bbolt";
@@ -46,7 +47,7 @@ const MEMBER: &[Setting] = &[
         "listen-client-urls",
         Urls,
         "http://localhost:2379",
-        "addresses to listen on for clients, with gRPC and HTTP",
+        "addresses or unix:// sockets for clients, with gRPC and HTTP",
     ),
     Setting::supported(
         "heartbeat-interval",
@@ -103,13 +104,18 @@ const MEMBER: &[Setting] = &[
     Setting::ignored("raft-read-timeout", Duration, "5s", FIXED_TIMEOUT),
     Setting::ignored("raft-write-timeout", Duration, "5s", FIXED_TIMEOUT),
     Setting::supported("enable-grpc-gateway", Bool, "true", "serve the API as JSON, at /v3/..."),
-    Setting::ignored("feature-gates", Text, "", "there are no feature gates"),
+    Setting::supported(
+        "feature-gates",
+        List,
+        "",
+        "SetMemberLocalAddr=true dials peers from the advertised address",
+    ),
     Setting::ignored("unsafe-no-fsync", Bool, "false", "the log is always synced"),
-    Setting::rejected(
+    Setting::supported(
         "listen-client-http-urls",
         Urls,
         "",
-        "use --listen-client-urls, which also serves HTTP, or --listen-metrics-urls",
+        "additional addresses for clients, with HTTP and without gRPC",
     ),
 ];
 
@@ -165,8 +171,18 @@ const CLUSTERING: &[Setting] = &[
         "history to keep: hours, a duration such as 30m, or revisions (0: all)",
     ),
     Setting::rejected("discovery", Text, "", DISCOVERY),
-    Setting::rejected("discovery-token", Secret, "", DISCOVERY),
-    Setting::rejected("discovery-endpoints", Text, "", DISCOVERY),
+    Setting::supported(
+        "discovery-token",
+        Secret,
+        "",
+        "name of this cluster at the discovery service",
+    ),
+    Setting::supported(
+        "discovery-endpoints",
+        List,
+        "",
+        "members of another cluster, at which the first members register",
+    ),
     Setting::supported(
         "discovery-srv",
         Text,
@@ -187,17 +203,32 @@ const CLUSTERING: &[Setting] = &[
     ),
     Setting::rejected("discovery-proxy", Text, "", DISCOVERY),
     Setting::ignored("discovery-fallback", Text, "exit", DISCOVERY),
-    Setting::ignored("discovery-dial-timeout", Duration, "2s", DISCOVERY),
-    Setting::ignored("discovery-request-timeout", Duration, "5s", DISCOVERY),
-    Setting::ignored("discovery-keepalive-time", Duration, "2s", DISCOVERY),
-    Setting::ignored("discovery-keepalive-timeout", Duration, "6s", DISCOVERY),
-    Setting::ignored("discovery-insecure-transport", Bool, "true", DISCOVERY),
-    Setting::ignored("discovery-insecure-skip-tls-verify", Bool, "false", DISCOVERY),
-    Setting::rejected("discovery-cert", Path, "", DISCOVERY),
-    Setting::rejected("discovery-key", Path, "", DISCOVERY),
-    Setting::rejected("discovery-cacert", Path, "", DISCOVERY),
-    Setting::rejected("discovery-user", Text, "", DISCOVERY),
-    Setting::rejected("discovery-password", Secret, "", DISCOVERY),
+    Setting::ignored("discovery-dial-timeout", Duration, "2s", DISCOVERY_POLLS),
+    Setting::supported(
+        "discovery-request-timeout",
+        Duration,
+        "5s",
+        "time limit of a request to the discovery service",
+    ),
+    Setting::ignored("discovery-keepalive-time", Duration, "2s", DISCOVERY_POLLS),
+    Setting::ignored("discovery-keepalive-timeout", Duration, "6s", DISCOVERY_POLLS),
+    Setting::supported(
+        "discovery-insecure-transport",
+        Bool,
+        "true",
+        "allow plain text to the discovery service",
+    ),
+    Setting::supported(
+        "discovery-insecure-skip-tls-verify",
+        Bool,
+        "false",
+        "do not verify the certificate of the discovery service",
+    ),
+    Setting::supported("discovery-cert", Path, "", "client certificate for the discovery service"),
+    Setting::supported("discovery-key", Path, "", "private key of --discovery-cert"),
+    Setting::supported("discovery-cacert", Path, "", "CA certificates of the discovery service"),
+    Setting::supported("discovery-user", Secret, "", "user at the discovery service"),
+    Setting::supported("discovery-password", Secret, "", "password of --discovery-user"),
 ];
 
 const LIMITS: &[Setting] = &[
@@ -274,7 +305,7 @@ const SECURITY: &[Setting] = &[
     ),
     Setting::supported(
         "client-cert-allowed-hostname",
-        Text,
+        List,
         "",
         "host names, one of which a client certificate must have",
     ),
@@ -331,13 +362,13 @@ const SECURITY: &[Setting] = &[
     ),
     Setting::supported(
         "peer-cert-allowed-cn",
-        Text,
+        List,
         "",
         "common names, one of which a peer certificate must have",
     ),
     Setting::supported(
         "peer-cert-allowed-hostname",
-        Text,
+        List,
         "",
         "host names, one of which a peer certificate must have",
     ),
@@ -469,7 +500,12 @@ const FEATURES: &[Setting] = &[
 
 const OLDER: &[Setting] = &[
     Setting::ignored("enable-v2", Bool, "false", GONE),
-    Setting::ignored("v2-deprecation", Text, "", GONE),
+    Setting::ignored(
+        "v2-deprecation",
+        Choice(&["", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"]),
+        "",
+        GONE,
+    ),
     Setting::ignored("debug", Bool, "false", "use --log-level=debug"),
     Setting::ignored("log-output", Text, "default", "use --log-outputs"),
     Setting::ignored("log-package-levels", Text, "", "use --log-level"),
@@ -494,7 +530,7 @@ const OLDER: &[Setting] = &[
         "experimental-watch-progress-notify-interval",
         Duration,
         "10m",
-        "same as --watch-progress-notify-interval, which takes precedence",
+        "same as --watch-progress-notify-interval",
     ),
     Setting::supported(
         "experimental-peer-skip-client-san-verification",
@@ -506,13 +542,13 @@ const OLDER: &[Setting] = &[
         "experimental-warning-apply-duration",
         Duration,
         "100ms",
-        "same as --warning-apply-duration, which takes precedence",
+        "same as --warning-apply-duration",
     ),
     Setting::supported(
         "experimental-warning-unary-request-duration",
         Duration,
         "300ms",
-        "same as --warning-unary-request-duration, which takes precedence",
+        "same as --warning-unary-request-duration",
     ),
     Setting::ignored("experimental-backend-bbolt-freelist-type", Text, "map", NO_BBOLT),
     Setting::ignored("experimental-memory-mlock", Bool, "false", NO_BBOLT),
@@ -528,12 +564,7 @@ const OLDER: &[Setting] = &[
         "0",
         "space is reused in the background",
     ),
-    Setting::supported(
-        "experimental-max-learners",
-        COUNT,
-        "1",
-        "same as --max-learners, which takes precedence",
-    ),
+    Setting::supported("experimental-max-learners", COUNT, "1", "same as --max-learners"),
     Setting::supported(
         "experimental-wait-cluster-ready-timeout",
         Duration,
@@ -559,11 +590,11 @@ const OLDER: &[Setting] = &[
     Setting::ignored("experimental-snapshot-catchup-entries", COUNT, "5000", NO_SNAPSHOT),
     Setting::ignored("experimental-snapshot-catch-up-entries", COUNT, "5000", NO_SNAPSHOT),
     Setting::ignored("experimental-downgrade-check-time", Duration, "5s", GONE),
-    Setting::ignored(
+    Setting::supported(
         "experimental-set-member-localaddr",
         Bool,
         "false",
-        "the system chooses the address",
+        "same as --feature-gates=SetMemberLocalAddr=true",
     ),
 ];
 

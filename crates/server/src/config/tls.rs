@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use jangada_tls::{KeyPair, Protocol, TlsError, TlsVersion};
+use jangada_tls::{KeyPair, Protocol, TlsError, TlsVersion, is_weak_suite};
 
 use super::error::ConfigError;
 use super::settings::Settings;
@@ -75,7 +75,7 @@ const CLIENT: Names = Names {
     auto: "auto-tls",
     common_names: None,
     host_names: "client-cert-allowed-hostname",
-    listen: &["listen-client-urls", "listen-metrics-urls"],
+    listen: &["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"],
 };
 
 const PEER: Names = Names {
@@ -102,14 +102,19 @@ impl Tls {
             "" => Ok(None),
             text => TlsVersion::parse(text).map(Some).map_err(ConfigError::Tls),
         };
-        let suites = settings.list("cipher-suites");
+        let suites = settings.list("cipher-suites").iter().cloned();
+        let (weak, strong): (Vec<_>, Vec<_>) = suites.partition(|name| is_weak_suite(name));
+        // If all are weak, the error names the first.
+        let suites = if strong.is_empty() { &weak } else { &strong };
         let protocol =
             Protocol::new(suites, version("tls-min-version")?, version("tls-max-version")?)
                 .map_err(ConfigError::Tls)?;
+        if !weak.is_empty() {
+            warnings.push(Warning::WeakCipherSuites(weak));
+        }
         let years = settings.integer("self-signed-cert-validity");
         let mut peer = side(settings, &PEER, warnings)?;
-        peer.check_origin = !settings.flag("peer-skip-client-san-verification")
-            && !settings.flag("experimental-peer-skip-client-san-verification");
+        peer.check_origin = !settings.flag("peer-skip-client-san-verification");
         Ok(Tls {
             protocol,
             self_signed_years: u32::try_from(years).unwrap_or(u32::MAX),
@@ -128,19 +133,13 @@ fn side(
     names: &Names,
     warnings: &mut Vec<Warning>,
 ) -> Result<TlsSide, ConfigError> {
-    let path = |name| match settings.text(name) {
-        "" => None,
-        path => Some(PathBuf::from(path)),
-    };
+    let path = |name| settings.path(name);
     let pair = |certificate, key| match (path(certificate), path(key)) {
         (Some(certificate), Some(key)) => Ok(Some(KeyPair { certificate, key })),
         (None, None) => Ok(None),
         _ => Err(wrong(format!("--{certificate} and --{key} must both be present or both absent"))),
     };
-    let names_of = |name| -> Vec<String> {
-        let items = settings.text(name).split(',').map(str::trim);
-        items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
-    };
+    let names_of = |name| settings.list(name).to_vec();
     let found = TlsSide {
         own: pair(names.certificate, names.key)?,
         dialling: pair(names.dialling_certificate, names.dialling_key)?,
@@ -217,6 +216,7 @@ fn check_urls(
 pub(super) fn exposed(urls: &[&[Url]]) -> Vec<String> {
     let is_exposed = |url: &&Url| {
         let is_local = url.host() == "localhost"
+            || url.socket_path().is_some()
             || url.host().parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
         url.scheme() == Scheme::Http && !is_local
     };

@@ -15,13 +15,14 @@ pub enum Scheme {
     Https,
 }
 
-/// A valid URL `scheme://host:port`.
+/// A valid URL `scheme://host:port`, or `unix://path`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Url {
     text: String,
     scheme: Scheme,
     host: String,
     port: u16,
+    socket_path: Option<String>,
 }
 
 impl Url {
@@ -43,9 +44,18 @@ impl Url {
         self.port
     }
 
-    /// `host:port`, with brackets around an IPv6 address.
+    /// The path of a Unix domain socket. Such a URL has no host.
+    #[must_use]
+    pub fn socket_path(&self) -> Option<&str> {
+        self.socket_path.as_deref()
+    }
+
+    /// `host:port`, with brackets around an IPv6 address, or the path of a socket.
     #[must_use]
     pub fn authority(&self) -> String {
+        if let Some(path) = &self.socket_path {
+            return path.clone();
+        }
         if self.host.contains(':') {
             return format!("[{}]:{}", self.host, self.port);
         }
@@ -81,12 +91,23 @@ impl FromStr for Url {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Url, UrlError> {
+        if let Some((scheme @ ("unix" | "unixs"), rest)) = text.split_once(':') {
+            let scheme = if scheme == "unix" { Scheme::Http } else { Scheme::Https };
+            let socket_path = match rest.strip_prefix("//").unwrap_or(rest) {
+                "" => return Err(UrlError("sockets with a path, such as unix:///run/etcd.sock")),
+                path => Some(path.to_owned()),
+            };
+            return Ok(Url {
+                text: text.to_owned(),
+                scheme,
+                host: String::new(),
+                port: 0,
+                socket_path,
+            });
+        }
         let (scheme, rest) = match text.split_once("://") {
             Some(("http", rest)) => (Scheme::Http, rest),
             Some(("https", rest)) => (Scheme::Https, rest),
-            Some(("unix" | "unixs", _)) => {
-                return Err(UrlError("TCP addresses only; unix sockets are not built"));
-            }
             _ => return Err(UrlError("URLs that begin with http:// or https://")),
         };
         if rest.contains(['/', '?', '#']) {
@@ -106,7 +127,7 @@ impl FromStr for Url {
             (None, None) if !host.contains(':') => host,
             _ => return Err(UrlError("IPv6 addresses in brackets, such as http://[::1]:2379")),
         };
-        Ok(Url { text: text.to_owned(), scheme, host: host.to_owned(), port })
+        Ok(Url { text: text.to_owned(), scheme, host: host.to_owned(), port, socket_path: None })
     }
 }
 
@@ -140,6 +161,8 @@ mod tests {
         check("http://localhost:2379", "localhost", 2379, "localhost:2379");
         check("https://10.0.0.1:1", "10.0.0.1", 1, "10.0.0.1:1");
         check("http://[::1]:2380", "::1", 2380, "[::1]:2380");
+        check("unix://a:1", "", 0, "a:1");
+        check("unixs:/run/a", "", 0, "/run/a");
         check("http://:2379", "", 2379, ":2379");
     }
 
@@ -149,7 +172,7 @@ mod tests {
             "",
             "localhost:2379",
             "ftp://localhost:1",
-            "unix://a:1",
+            "unix://",
             "http://localhost",
             "http://localhost:",
             "http://localhost:70000",

@@ -49,6 +49,8 @@ pub enum Warning {
         /// The setting with the TLS files.
         files: &'static str,
     },
+    /// Cipher suites that were configured and are not used.
+    WeakCipherSuites(Vec<String>),
     /// Plain-text addresses that other hosts can reach.
     PlainText {
         /// The URLs.
@@ -97,6 +99,11 @@ impl fmt::Display for Warning {
             Warning::AutoTlsIgnored { name, files } => {
                 write!(f, "--{name} is ignored since --{files} is set")
             }
+            Warning::WeakCipherSuites(names) => write!(
+                f,
+                "weak cipher suites are not used; remove them from --cipher-suites: {}",
+                names.join(", ")
+            ),
             Warning::PlainText { addresses } => write!(
                 f,
                 "PLAIN TEXT: {} can be reached from other machines, and an eavesdropper can read \

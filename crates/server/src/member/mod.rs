@@ -39,10 +39,10 @@ use std::time::Duration;
 use jangada::net::{MemberListError, PeerListener, Security, TransportLimits};
 use jangada::raft::NodeId;
 use jangada::wal::{FileDisk, OpenError};
-use jangada::{ForceError, NodeError, Options};
+use jangada::{NodeError, Options};
 use jangada_kv::EngineError;
 
-use crate::config::{ClusterState, Config, ConfigError, Url};
+use crate::config::{ClusterState, Config, ConfigError, FATAL_TARGET, Url};
 use crate::member_api::Startup;
 use crate::names;
 use crate::settings::Versions;
@@ -53,9 +53,11 @@ use join::JoinError;
 pub use lessor_driver::{BackgroundTask, LessorDriver};
 pub use local_member::{LocalMember, LocalMemberOptions, Timer, TokioTimer};
 pub(crate) use machine::STORE_FILE;
+pub use rlimit::raise_open_files_limit;
 pub(crate) use slow_disk::SlowSyncs;
 pub use space::{Space, SpaceObservation};
 pub(crate) use start::Start;
+pub use start::has_log;
 
 /// Why a member failed to start, or stopped by itself.
 #[derive(Debug)]
@@ -151,7 +153,7 @@ impl From<std::io::Error> for RunError {
 /// Handles a violated invariant or a broken disk: logs the error and aborts the process before it
 /// can do harm.
 fn broken<T>(error: &dyn std::fmt::Display) -> T {
-    tracing::error!("{error}");
+    tracing::error!(target: FATAL_TARGET, "{error}");
     eprintln!("jangada: {error}");
     std::process::abort()
 }
@@ -168,10 +170,15 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let has_log = start::has_log(&config)?;
     if !has_log {
         config.discover()?;
+        // Installers pass the flag at every start of a first member, and etcd ignores it, too.
+        if std::mem::take(&mut config.force_new_cluster) {
+            let directory = config.wal_dir.display();
+            tracing::warn!(%directory, "--force-new-cluster is ignored: this member has no data");
+        }
     }
     start::check_flags(&config, has_log)?;
-    rlimit::raise_limit();
-    let listeners = config.listen()?;
+    raise_open_files_limit();
+    let mut listeners = config.listen()?;
     // Holds the locks until the member has stopped.
     let directories = config.open_directories()?;
     config.check_restored()?;
@@ -181,9 +188,6 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let disk = directories.log.clone();
     let start = match jangada::wal::owner(&disk)? {
         Some(found) if has_log => Start::of_log(&config, found),
-        _ if config.force_new_cluster => {
-            return Err(NodeError::Force(ForceError::NoLog).into());
-        }
         _ if config.cluster_state == ClusterState::New => Start::first(&config)?,
         unused => match (join::join(&config, &*peer_security), unused) {
             // The member was accepted before, and the others will connect to it.
@@ -212,7 +216,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     }));
     names::learn(config.initial.members.iter().map(|member| (member.id.0, &*member.name)));
     reports::learn_names(&store);
-    let peer_listeners = listeners.peer.into_iter().map(PeerListener::from).collect();
+    let peer_listeners = listeners.peer.drain(..).map(PeerListener::from).collect();
     let ids = (start.cluster, start.member);
     let security = Arc::clone(&peer_security);
     let node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
@@ -249,8 +253,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         .enable_all()
         .build()?;
     let outside = serve::Outside {
-        clients: listeners.client,
-        metrics: listeners.metrics,
+        listeners,
         acceptor,
         security,
         accepting: accepting.handle().clone(),

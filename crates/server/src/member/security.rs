@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSlice, Read, Write};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -63,7 +63,9 @@ impl<'a> Files<'a> {
         let own = match &side.own {
             None if side.is_self_signed && secured().next().is_some() => {
                 let folder = fixtures(config, name);
-                let hosts: Vec<String> = secured().map(|url| url.host().to_owned()).collect();
+                let host =
+                    |url: &Url| url.socket_path().map_or(url.host(), |_| "localhost").to_owned();
+                let hosts: Vec<String> = secured().map(host).collect();
                 Some(self_signed(&folder, &hosts, config.tls.self_signed_years)?)
             }
             own => own.clone(),
@@ -125,7 +127,11 @@ impl<'a> Files<'a> {
 /// # Errors
 /// A file cannot be used.
 pub(super) fn of_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, ConfigError> {
-    let urls = [&*config.listen_client_urls, &*config.listen_metrics_urls];
+    let urls = [
+        &*config.listen_client_urls,
+        &*config.listen_client_http_urls,
+        &*config.listen_metrics_urls,
+    ];
     let files = Files::open(config, &config.tls.client, "client", &urls);
     let acceptor = |files: Files<'_>| {
         files.acceptor(&CLIENT_PROTOCOLS, client_threads(), CLIENT_HANDSHAKES_MAX)
@@ -169,6 +175,7 @@ pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError
         Ok(Peers {
             acceptor: files.acceptor(&[], 1, PEER_HANDSHAKES_MAX)?,
             dialer: files.dialer()?,
+            source: config.peer_source_address,
         })
     };
     open().map(|peers| Arc::new(peers) as Arc<dyn Security>).map_err(ConfigError::Tls)
@@ -179,6 +186,7 @@ pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError
 struct Peers {
     acceptor: Option<Arc<Handshakes>>,
     dialer: Dialer,
+    source: Option<IpAddr>,
 }
 
 impl Security for Peers {
@@ -190,6 +198,10 @@ impl Security for Peers {
             let (stream, _) = acceptor.accept(stream, remote).await?;
             Ok(Box::new(Stream::Tls(Box::new(stream))) as Box<dyn Duplex>)
         })
+    }
+
+    fn source_address(&self) -> Option<IpAddr> {
+        self.source
     }
 
     fn dial(&self, host: &str) -> io::Result<Box<dyn Secured>> {

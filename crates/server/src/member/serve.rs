@@ -26,8 +26,8 @@ use super::reports::Reports;
 use super::{
     CleanShutdown, RunError, certificates, compaction, membership_log, probe, texts, watch,
 };
-use crate::config::{Config, Listener, MemberId, Scheme};
-use crate::connection::{self, Security};
+use crate::config::{Config, Listener, Listeners, MemberId, Scheme};
+use crate::connection::{ClientListener, Security, serve_secured};
 use crate::lease::Lessor;
 use crate::member_api::{MemberApi, Startup};
 use crate::{ApiService, Metrics};
@@ -37,9 +37,7 @@ const STOPPED_AT_ONCE: i32 = 1;
 
 /// The member's interfaces to clients and peers.
 pub(super) struct Outside {
-    pub(super) clients: Vec<Listener>,
-    /// Listeners that serve only metrics and health.
-    pub(super) metrics: Vec<Listener>,
+    pub(super) listeners: Listeners,
     /// Accepts TLS connections, on listeners whose URLs use `https`.
     pub(super) acceptor: Option<Arc<Handshakes>>,
     /// Secures the connections between members.
@@ -66,36 +64,22 @@ pub(super) async fn serve(
     let election_timeout = config.election_timeout;
     let (stop, stopping) = tokio::sync::watch::channel(false);
     let mut accepting = Vec::new();
-    let Outside { clients, metrics: for_metrics, acceptor, security, .. } = outside;
-    let Outside { accepting: runtime, clean_shutdown, .. } = outside;
+    let Outside { listeners, acceptor, security, accepting: runtime, clean_shutdown } = outside;
     let shutdown = service.shutdown().clone();
-    let for_metrics =
-        for_metrics.into_iter().map(|listener| (listener, service.for_metrics(), "metrics"));
-    let clients =
-        clients.into_iter().map(|listener| (listener, service.clone(), "client requests"));
-    for (Listener { url, socket, also }, service, what) in clients.chain(for_metrics) {
-        let address = socket.local_addr()?;
-        let listener = {
+    for (listeners, service, what) in [
+        (listeners.client, service.clone(), "client requests"),
+        (listeners.http, service.without_grpc(), "HTTP requests"),
+        (listeners.metrics, service.for_metrics(), "metrics"),
+    ] {
+        for listener in listeners {
+            tracing::info!("listening for {what} on {}", listener.url.authority());
+            let security = security_of(&listener, acceptor.clone())?;
+            let (calls, stopped) = (Runtime::current(), stopped(stopping.clone()));
             let _entered = runtime.enter();
-            tokio::net::TcpListener::from_std(socket)?
-        };
-        tracing::info!("listening for {what} on {}", url.authority());
-        let schemes = [Some(url.scheme()), also];
-        let security = match acceptor.clone().filter(|_| schemes.contains(&Some(Scheme::Https))) {
-            None => Security::Plain,
-            Some(acceptor) if schemes.contains(&Some(Scheme::Http)) => Security::Either(acceptor),
-            Some(acceptor) => Security::Tls(acceptor),
-        };
-        if !matches!(security, Security::Plain) {
-            tracing::info!(address = %address, "serving client traffic securely");
+            let listener = ClientListener::new(listener.socket)?;
+            let serving = serve_secured(service.clone(), listener, security, calls, stopped);
+            accepting.push(runtime.spawn(serving));
         }
-        if !matches!(security, Security::Tls(_)) {
-            tracing::info!(address = %address, "serving client traffic insecurely");
-        }
-        let stopped = stopped(stopping.clone());
-        let calls = Runtime::current();
-        let serving = connection::serve_secured(service, listener, security, calls, stopped);
-        accepting.push(runtime.spawn(serving));
     }
     let ids = api.status();
     tracing::info!(
@@ -127,7 +111,7 @@ pub(super) async fn serve(
     tracing::info!(by_itself = ended.is_some(), "stopping");
     let orderly = async {
         if ended.is_none() {
-            hand_over(&handle, election_timeout).await;
+            transfer_leadership(&handle, election_timeout).await;
         }
         publishing.abort();
         logging.abort();
@@ -175,6 +159,25 @@ pub(super) async fn serve(
     }
 }
 
+/// Logs the result in etcd's words, which start scripts wait for.
+fn security_of(listener: &Listener, acceptor: Option<Arc<Handshakes>>) -> io::Result<Security> {
+    let Listener { url, socket, also } = listener;
+    let address = socket.local_addr()?.as_socket().map_or(url.authority(), |tcp| tcp.to_string());
+    let schemes = [Some(url.scheme()), *also];
+    let security = match acceptor.filter(|_| schemes.contains(&Some(Scheme::Https))) {
+        None => Security::Plain,
+        Some(acceptor) if schemes.contains(&Some(Scheme::Http)) => Security::Either(acceptor),
+        Some(acceptor) => Security::Tls(acceptor),
+    };
+    if !matches!(security, Security::Plain) {
+        tracing::info!(address, "serving client traffic securely");
+    }
+    if !matches!(security, Security::Tls(_)) {
+        tracing::info!(address, "serving client traffic insecurely; this is strongly discouraged!");
+    }
+    Ok(security)
+}
+
 /// Termination signals.
 struct Signals {
     terminate: Signal,
@@ -201,7 +204,7 @@ impl Signals {
 
 /// Transfers leadership if this member leads, so that clients do not have to wait for an election.
 /// Waits for at most an election timeout.
-async fn hand_over(handle: &Handle<KvMachine>, election_timeout: Duration) {
+async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) {
     let standing = handle.status().soft_state;
     if standing.role != jangada::raft::RoleKind::Leader {
         return;

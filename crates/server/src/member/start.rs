@@ -41,7 +41,7 @@ pub(crate) struct Start {
 ///
 /// # Errors
 /// The log's folder cannot be read.
-pub(super) fn has_log(config: &Config) -> Result<bool, RunError> {
+pub fn has_log(config: &Config) -> Result<bool, RunError> {
     if !config.wal_dir.exists() {
         return Ok(false);
     }
@@ -98,7 +98,9 @@ impl Start {
     pub(super) fn of_log(config: &Config, found: Identity) -> Start {
         let flags = (config.initial.id.0, config.own().ok().map(|own| own.id.0));
         let differ = flags != (found.cluster, Some(found.member));
-        let says = config.cluster_state == ClusterState::New && config.discovery.is_none();
+        let says = config.cluster_state == ClusterState::New
+            && config.discovery.is_none()
+            && config.discovery_service.is_none();
         if differ && says {
             tracing::warn!(
                 member = %MemberId(found.member),

@@ -1,0 +1,35 @@
+//! The options of `gateway`, as in etcd.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::duration;
+
+const AFTER_HELP: &str = "\
+Example:
+  jangada gateway start --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379
+
+Applications connect to one local address, whichever members there are. The
+gateway passes bytes on unchanged, so TLS ends at the members.";
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Gateway {
+    /// Pass each connection on to one of --endpoints, until interrupted.
+    #[command(after_help = AFTER_HELP)]
+    Start(GatewayStart),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct GatewayStart {
+    /// Own address
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
+    pub(crate) listen_addr: String,
+    /// Time to avoid a failed member
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = duration)]
+    pub(crate) retry_delay: Duration,
+    /// CA that verifies the members of --discovery-srv
+    #[arg(long, value_name = "FILE")]
+    pub(crate) trusted_ca_file: Option<PathBuf>,
+}

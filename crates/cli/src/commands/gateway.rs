@@ -1,0 +1,142 @@
+//! `jangada gateway start`: a TCP proxy that spreads connections over the members.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+
+use crate::arguments::{self, GatewayStart, Tls};
+use crate::client::{CONNECT_TIMEOUT, Client, authority_of};
+use crate::failure::Failure;
+use crate::signals::Signals;
+
+/// Each connection takes 16 KiB of buffers. Further ones wait in the kernel's accept queue.
+const CONNECTIONS_MAX: usize = 16 << 10;
+
+/// How long to wait after accept failed for lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+struct Member {
+    address: String,
+    /// When the last connection failed, unless one has succeeded since.
+    failed: Mutex<Option<Instant>>,
+}
+
+pub(crate) fn run(client: &arguments::Client, options: &GatewayStart) -> Result<(), Failure> {
+    jangada_server::raise_open_files_limit();
+    Client::block_on(async {
+        let mut signals = Signals::open()?;
+        let addresses = addresses(client, options).await?;
+        let listener = listen(&options.listen_addr, &addresses).await?;
+        tell!(
+            "ready to proxy client requests on {} to {}",
+            options.listen_addr,
+            addresses.join(",")
+        );
+        let member = |address| Member { address, failed: Mutex::default() };
+        tokio::spawn(accept(
+            listener,
+            addresses.into_iter().map(member).collect(),
+            options.retry_delay,
+        ));
+        while !signals.next().await.is_end() {}
+        Ok(())
+    })
+}
+
+/// The members' addresses. DNS is not authenticated, so those from SRV records must show a
+/// certificate first.
+async fn addresses(
+    client: &arguments::Client,
+    options: &GatewayStart,
+) -> Result<Vec<String>, Failure> {
+    let tls = Tls::alone([options.trusted_ca_file.clone(), None, None], false, Some(false));
+    let verifier = Client::new(&arguments::Client { tls, ..client.clone() });
+    let mut addresses = Vec::new();
+    for address in verifier.endpoints().iter().map(|endpoint| authority_of(endpoint)) {
+        if client.discover.needs_verification()
+            && let Err(problem) = verifier.connect(address, CONNECT_TIMEOUT).await
+        {
+            tell!("ignoring discovered endpoint {address}: {problem}");
+            continue;
+        }
+        addresses.push(address.to_owned());
+    }
+    if addresses.is_empty() {
+        let problem = "no usable endpoint; check --trusted-ca-file, or set --insecure-discovery";
+        return Err(Failure::Failed(problem.to_owned()));
+    }
+    Ok(addresses)
+}
+
+async fn listen(address: &str, members: &[String]) -> Result<TcpListener, Failure> {
+    let unusable = |error| {
+        Failure::Failed(format!("cannot listen on {address}: {error}; check --listen-addr"))
+    };
+    // In Go, an address without a host means all addresses.
+    let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
+    let listener = TcpListener::bind(format!("{host}{address}")).await.map_err(unusable)?;
+    let own = listener.local_addr().map_err(unusable)?;
+    for member in members {
+        let mut targets = tokio::net::lookup_host(member).await.into_iter().flatten();
+        let is_own_ip = |ip| ip == own.ip() || own.ip().is_unspecified() && is_local(ip);
+        if targets.any(|target| target.port() == own.port() && is_own_ip(target.ip())) {
+            let problem = format!("{member} is the gateway itself; remove it from --endpoints");
+            return Err(Failure::Usage(problem));
+        }
+    }
+    Ok(listener)
+}
+
+fn is_local(ip: std::net::IpAddr) -> bool {
+    std::net::UdpSocket::bind((ip, 0)).is_ok()
+}
+
+async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Duration) {
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    for first in (0..members.len()).cycle() {
+        let slot = Arc::clone(&slots).acquire_owned().await;
+        let Ok((mut client, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        let members = Arc::clone(&members);
+        tokio::spawn(async move {
+            let _slot = slot;
+            let mut member = connect(&members, first, retry_delay).await?;
+            jangada_server::tune_socket(&client);
+            jangada_server::tune_socket(&member);
+            tokio::io::copy_bidirectional(&mut client, &mut member).await.ok()
+        });
+    }
+}
+
+/// Tries all members, from `first` on. Those that have failed recently come last, so a cluster that
+/// returns is reachable at once.
+async fn connect(members: &[Member], first: usize, retry_delay: Duration) -> Option<TcpStream> {
+    let mut order: Vec<&Member> = members.iter().collect();
+    order.rotate_left(first);
+    order.sort_by_cached_key(|member| {
+        let failed = member.failed.lock().expect("nothing panics under the lock");
+        failed.is_some_and(|failed| failed.elapsed() < retry_delay)
+    });
+    for Member { address, failed } in order {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+        let mut failed = failed.lock().expect("nothing panics under the lock");
+        match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(stream) => {
+                if failed.take().is_some() {
+                    tell!("activated endpoint {address}");
+                }
+                return Some(stream);
+            }
+            Err(error) => {
+                if failed.replace(Instant::now()).is_none() {
+                    tell!("deactivated endpoint {address}: {error}");
+                }
+            }
+        }
+    }
+    None
+}
