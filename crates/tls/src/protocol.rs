@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::crypto::CryptoProvider;
+#[cfg(feature = "aws-lc")]
+use rustls::crypto::aws_lc_rs as library;
+#[cfg(not(feature = "aws-lc"))]
+use rustls::crypto::ring as library;
 use rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 
 use crate::error::TlsError;
@@ -38,7 +42,7 @@ impl TlsVersion {
 /// The configurable cipher suites, with etcd's names. As in etcd, those of TLS 1.3 are always
 /// enabled with it.
 pub const CIPHER_SUITES: [(&str, SupportedCipherSuite); 11] = {
-    use aws_lc_rs::cipher_suite as suite;
+    use library::cipher_suite as suite;
     [
         ("TLS_AES_128_GCM_SHA256", suite::TLS13_AES_128_GCM_SHA256),
         ("TLS_AES_256_GCM_SHA384", suite::TLS13_AES_256_GCM_SHA384),
@@ -108,7 +112,7 @@ impl Protocol {
         }
         let chosen: Vec<SupportedCipherSuite> =
             suites.iter().map(|name| suite(name)).collect::<Result<_, _>>()?;
-        let mut provider = aws_lc_rs::default_provider();
+        let mut provider = library::default_provider();
         if !chosen.is_empty() {
             provider
                 .cipher_suites

@@ -176,7 +176,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder is made");
         let path = folder.path().join("trusted.pem");
         std::fs::write(&path, own.pem() + &for_clients.pem()).expect("it can be written");
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let provider = crate::Protocol::default().provider();
         let servers = Servers::read(&path, provider).expect("it holds certificates");
         let name = |name: &'static str| ServerName::try_from(name).expect("it is a name");
         let judge = |shown: &rcgen::Certificate, host, seconds| {

@@ -19,8 +19,9 @@
 
 use std::fmt;
 
-use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use ring::rand::{SecureRandom, SystemRandom};
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 use super::RecordError;
 use super::record::{finish, split_record_of, start_with};
@@ -82,6 +83,7 @@ impl std::str::FromStr for PublicKey {
 /// A member's key pair. The private key is never printed.
 pub struct PeerKey {
     pair: Ed25519KeyPair,
+    pkcs8: Vec<u8>,
     public: PublicKey,
 }
 
@@ -98,27 +100,22 @@ impl PeerKey {
     /// If the system has no source of randomness.
     #[must_use]
     pub fn generate() -> PeerKey {
-        PeerKey::of(Ed25519KeyPair::generate().expect("the system has randomness"))
+        let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new());
+        PeerKey::from_pkcs8(pkcs8.expect("the system has randomness").as_ref()).expect("it is new")
     }
 
     /// Decodes a key pair; `None` if it is invalid or inconsistent.
     #[must_use]
     pub fn from_pkcs8(bytes: &[u8]) -> Option<PeerKey> {
-        Ed25519KeyPair::from_pkcs8(bytes).ok().map(PeerKey::of)
+        let pair = Ed25519KeyPair::from_pkcs8(bytes).ok()?;
+        let public = pair.public_key().as_ref().try_into().expect("an Ed25519 key has 32 bytes");
+        Some(PeerKey { pair, pkcs8: bytes.to_vec(), public: PublicKey(public) })
     }
 
     /// Encodes the key pair, including the private key.
-    ///
-    /// # Panics
-    /// If memory runs out.
     #[must_use]
     pub fn to_pkcs8(&self) -> Vec<u8> {
-        self.pair.to_pkcs8().expect("a key pair has an encoding").as_ref().to_vec()
-    }
-
-    fn of(pair: Ed25519KeyPair) -> PeerKey {
-        let public = pair.public_key().as_ref().try_into().expect("an Ed25519 key has 32 bytes");
-        PeerKey { pair, public: PublicKey(public) }
+        self.pkcs8.clone()
     }
 
     /// The public key.
@@ -252,7 +249,7 @@ fn is_signed(key: PublicKey, statement: &[u8], signature: &[u8]) -> bool {
 
 fn random() -> [u8; KEY_BYTES] {
     let mut number = [0; KEY_BYTES];
-    aws_lc_rs::rand::fill(&mut number).expect("the system has randomness");
+    SystemRandom::new().fill(&mut number).expect("the system has randomness");
     number
 }
 

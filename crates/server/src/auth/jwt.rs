@@ -68,6 +68,7 @@ impl Jwt {
     /// # Errors
     /// The option is invalid, or a file cannot be used.
     pub fn of_options(text: &str) -> Result<Jwt, JwtError> {
+        super::jwt_algorithms::install();
         let options = Options::parse(text)?;
         let method = options.sign_method.ok_or_else(|| {
             problem("it names no sign-method; write sign-method=RS256 or another")
@@ -95,12 +96,15 @@ impl Jwt {
         let ttl = options.ttl.unwrap_or(TTL_DEFAULT);
         let jwt = Jwt { inner: Arc::new(Inner { algorithm, ttl, signing, verifying }) };
         // With keys that are no pair, this member would issue tokens that no member accepts.
-        if let Some(token) = jwt.issue("probe", 1)
-            && jwt.read(token.as_bytes()).is_none()
-        {
-            return Err(problem("its public and private keys do not belong together"));
+        match jwt.issue("probe", 1) {
+            None if private.is_some() => Err(problem(
+                "priv-key does not fit the sign-method; RSA keys must have 2048 to 4096 bits",
+            )),
+            Some(token) if jwt.read(token.as_bytes()).is_none() => {
+                Err(problem("its public and private keys do not belong together"))
+            }
+            _ => Ok(jwt),
         }
-        Ok(jwt)
     }
 
     /// Issues a token; `None` if this member has no key to sign with.
@@ -212,22 +216,11 @@ mod tests {
 
     /// A temporary folder with a new key pair for the test.
     fn keys() -> (tempfile::TempDir, PathBuf, PathBuf) {
-        use aws_lc_rs::encoding::{AsDer, PublicKeyX509Der};
-        use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair};
-        use base64::Engine as _;
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key is made");
-        let private = pair.to_pkcs8v1().expect("it has a form");
-        let public: PublicKeyX509Der<'_> = pair.public_key().as_der().expect("it has a form");
+        let pair = rcgen::KeyPair::generate().expect("a key is made");
         let folder = tempfile::tempdir().expect("a folder is made");
-        let pem = |name: &str, label: &str, der: &[u8]| {
-            let path = folder.path().join(name);
-            let body = base64::engine::general_purpose::STANDARD.encode(der);
-            let text = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n");
-            std::fs::write(&path, text).expect("the folder can be written");
-            path
-        };
-        let private = pem("private", "PRIVATE KEY", private.as_ref());
-        let public = pem("public", "PUBLIC KEY", public.as_ref());
+        let [private, public] = ["private", "public"].map(|name| folder.path().join(name));
+        std::fs::write(&private, pair.serialize_pem()).expect("the folder can be written");
+        std::fs::write(&public, pair.public_key_pem()).expect("the folder can be written");
         (folder, private, public)
     }
 

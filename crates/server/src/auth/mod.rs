@@ -14,6 +14,7 @@
 
 mod hash_queue;
 mod jwt;
+mod jwt_algorithms;
 mod open_call;
 mod passwords;
 mod simple;

@@ -13,10 +13,11 @@ use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use aws_lc_rs::{constant_time, hmac};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use jangada_kv::auth::{Auth, AuthInfo};
+use ring::hmac;
+use subtle::ConstantTimeEq;
 
 /// The first byte of a token: the version of its format.
 const FORM: u8 = 1;
@@ -118,7 +119,7 @@ fn verified(auth: &Auth, token: &[u8]) -> Option<(Tag, u64, String)> {
     let bytes = BASE64.decode(token).ok()?;
     let (signed, shown) = bytes.split_at_checked(bytes.len().checked_sub(TAG_BYTES)?)?;
     let own = tag(auth, signed)?;
-    constant_time::verify_slices_are_equal(&own, shown).ok()?;
+    bool::from(own.ct_eq(shown)).then_some(())?;
     let (head, user) = signed.split_at_checked(HEAD_BYTES)?;
     let number = |at: usize| head[at..at + 8].try_into().map(u64::from_le_bytes).ok();
     let (made_ms, generation) = (number(1)?, number(9)?);

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use aws_lc_rs::digest::{Context, SHA256};
 use jangada_bolt::{ReadError, Reader, Source};
 use jangada_kv::ImportError;
+use ring::digest::{Context, SHA256};
 
 /// Length of the checksum, in bytes.
 const SUM_BYTES: u64 = 32;

@@ -4,8 +4,8 @@
 //! 1. Memory holds only one piece, and a page for each level of a tree.
 //! 2. The length is known before the first piece. Computing it takes a separate scan of the rows.
 
-use aws_lc_rs::digest::{Context, SHA256};
 use jangada_kv::EngineError;
+use ring::digest::{Context, SHA256};
 
 use super::Exported;
 use super::buckets::{Buckets, fill};

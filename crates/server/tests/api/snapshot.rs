@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use jangada_kv::auth::{AuthCommand, PasswordHash};
 use jangada_kv::{
     AlarmAction, AlarmKind, Command, DeleteRangeRequest, LeaseCommand, Options, PutRequest,
@@ -14,6 +13,7 @@ use jangada_server::etcd_file::{Restoration, Restored, SnapshotFileError, restor
 use jangada_server::member_api::MemberApi;
 use jangada_server::proto::etcdserverpb as pb;
 use pb::maintenance_client::MaintenanceClient;
+use ring::digest::{SHA256, digest};
 use tempfile::TempDir;
 
 use crate::support::{Fake, Server, bytes};
