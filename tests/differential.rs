@@ -154,7 +154,7 @@ fn jangada_answers_as_etcd_does() {
 fn the_gateway_answers_as_etcds_does() {
     third_party::compare_with_etcds(LIMIT, async |etcd| {
         let (reference, _) = reference(etcd).await;
-        let (cluster, _) = ours().await;
+        let cluster = Plan::like(etcd, 3).start().await;
         let mut theirs = Http::connect(&reference.members[0].client_url).await;
         let mut ours = Http::connect(&cluster.members[1].client_url).await;
         gateway::compare(seed(), &etcd.version, &mut theirs, &mut ours).await;

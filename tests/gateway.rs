@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(180);
 fn the_gateway_answers_as_etcds_does() {
     third_party::compare_with_etcds(LIMIT, async |etcd| {
         let theirs = Plan::new(Program::Etcd(etcd.clone()), 1).start().await;
-        let ours = Plan::new(Program::Jangada, 1).start().await;
+        let ours = Plan::like(etcd, 1).start().await;
         let (theirs, ours) = (&theirs.members[0], &ours.members[0]);
         transcript::compare_all(&etcd.version, theirs, ours).await;
         websocket::compare(&etcd.version, &theirs.client_url, &ours.client_url).await;
@@ -52,7 +52,8 @@ fn hosts_and_origins_are_let_in_as_etcd_does() {
 #[test]
 fn calls_over_websockets_end_with_a_sentence_and_a_goodbye() {
     run(LIMIT, async {
-        let cluster = Plan::new(Program::Jangada, 1).start().await;
+        let cluster =
+            Plan::new(Program::Jangada, 1).flag("reported-version", "3.5.0").start().await;
         let url = &cluster.members[0].client_url;
         let open = async |path| websocket::open(url, path, &[]).await.expect("it is served");
 
@@ -110,10 +111,7 @@ fn a_token_is_shown_by_a_header_or_by_a_websockets_protocol() {
         assert_eq!((answered.status, answered.json()["code"].clone()), (400, json!(3)));
         assert_eq!(answered.json()["message"], "etcdserver: user name is empty");
         let answered = http.post("/v3/maintenance/snapshot", "{}").await;
-        assert_eq!(
-            (answered.status, answered.json()["error"]["grpc_code"].clone()),
-            (400, json!(3))
-        );
+        assert_eq!((answered.status, answered.json()["error"]["code"].clone()), (400, json!(3)));
         let wrong = http.post("/v3/auth/authenticate", r#"{"name":"root","password":"x"}"#).await;
         assert_eq!(wrong.status, 400);
 

@@ -69,7 +69,6 @@ fn heard(request: &Request, answered: &Answered) -> (u16, Value, Answer) {
     assert_eq!(answered.kind(), "application/json");
     let answer = match request {
         _ if answered.status != 200 => {
-            assert_eq!(value["error"], value["message"], "{value}");
             let code = value["code"].as_i64().and_then(|code| i32::try_from(code).ok());
             let text = value["message"].as_str().expect("a refusal is a sentence").to_owned();
             Answer::Refused(code.expect("a refusal has a code"), text)

@@ -242,11 +242,16 @@ fn compare(what: &str, version: &str, known: Known, etcd: &Answered, ours: &Answ
     match known {
         Known::Newer(_) if version.starts_with("3.4.") => return,
         Known::Equal | Known::Newer(_) => {}
+        Known::Answer(200, AS_3_6) if "3.6" < version => {}
         Known::Text => {
             for (_, _, lines) in [&mut etcd, &mut ours] {
                 for line in lines {
                     let text = line["message"].take();
-                    assert!(text == line["error"].take() && text != "", "{what}: {text}");
+                    let again = line.get_mut("error").map(Value::take);
+                    assert!(
+                        text != "" && again.is_none_or(|again| again == text),
+                        "{what}: {text}"
+                    );
                 }
             }
         }

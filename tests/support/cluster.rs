@@ -24,6 +24,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 pub(crate) enum Program {
     /// The binary under test.
     Jangada,
+    /// An earlier build of Jangada.
+    Earlier(PathBuf),
     /// A real etcd.
     Etcd(Etcd),
 }
@@ -36,6 +38,7 @@ impl Program {
                 command.arg("server");
                 command
             }
+            Program::Earlier(path) => Command::new(path),
             Program::Etcd(etcd) => Command::new(&etcd.path),
         }
     }
@@ -44,6 +47,7 @@ impl Program {
     pub(crate) fn name(&self) -> String {
         match self {
             Program::Jangada => "jangada".to_owned(),
+            Program::Earlier(path) => path.display().to_string(),
             Program::Etcd(etcd) => format!("etcd {}", etcd.version),
         }
     }
@@ -63,6 +67,11 @@ impl Plan {
     pub(crate) fn new(program: Program, members: usize) -> Plan {
         let token = format!("token-{}", fastrand::u64(..));
         Plan { program, members, flags: Vec::new(), folders: vec![None; members], token }
+    }
+
+    /// Members of the binary under test that report the version of this etcd.
+    pub(crate) fn like(etcd: &Etcd, members: usize) -> Plan {
+        Plan::new(Program::Jangada, members).flag("reported-version", &etcd.version)
     }
 
     /// Adds a flag for every member.

@@ -95,6 +95,10 @@ impl Versions {
         }
     }
 
+    pub(crate) fn is_before(&self, major: u32, minor: u32) -> bool {
+        self.server.split('.').map_while(|part| part.parse::<u32>().ok()).lt([major, minor])
+    }
+
     /// The cluster version as `major.minor`.
     #[must_use]
     pub fn cluster_minor(&self) -> String {

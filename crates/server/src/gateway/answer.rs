@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 
 use super::request::Refusal;
 use super::translate::{Pending, Translator};
-use super::{Described, status_of, too_late};
+use super::{Described, ErrorFormat, too_late};
 use crate::backlog::Backlog;
 use crate::body::{Body, BodyError};
 use crate::grpc::framing::PREFIX_BYTES;
@@ -61,31 +61,6 @@ fn failure_of(trailers: &HeaderMap) -> Option<Status> {
 /// The text before and after a message of a stream.
 const LINE: [&str; 2] = ["{\"result\":", "}\n"];
 
-/// The last line of a stream that failed.
-pub(super) fn failure_line(status: &Status) -> Bytes {
-    #[derive(serde::Serialize)]
-    struct Line<'a> {
-        error: Failure<'a>,
-    }
-    #[derive(serde::Serialize)]
-    struct Failure<'a> {
-        grpc_code: i32,
-        http_code: u16,
-        message: &'a str,
-        http_status: &'a str,
-    }
-    let http = status_of(status.code());
-    let error = Failure {
-        grpc_code: status.code() as i32,
-        http_code: http.as_u16(),
-        message: status.message(),
-        http_status: http.canonical_reason().unwrap_or("Client Closed Request"),
-    };
-    let mut line = serde_json::to_vec(&Line { error }).expect("numbers and texts are JSON");
-    line.push(b'\n');
-    line.into()
-}
-
 /// A stream of messages, each as a line `{"result":...}`. An error is the last line.
 pub(super) struct Lines {
     body: Body,
@@ -99,6 +74,7 @@ pub(super) struct Lines {
     /// The client's deadline.
     deadline: Option<Pin<Box<Sleep>>>,
     refusal: Refusal,
+    errors: ErrorFormat,
     is_over: bool,
 }
 
@@ -114,6 +90,7 @@ impl Lines {
         translator: Translator,
         deadline: Option<Pin<Box<Sleep>>>,
         refusal: Refusal,
+        errors: ErrorFormat,
     ) -> Result<Lines, Status> {
         let mut lines = Lines {
             body,
@@ -124,6 +101,7 @@ impl Lines {
             ahead: None,
             deadline,
             refusal,
+            errors,
             is_over: false,
         };
         lines.ahead = poll_fn(|context| lines.poll_line(context)).await.transpose()?;
@@ -180,7 +158,7 @@ impl http_body::Body for Lines {
             return Poll::Ready(Some(Ok(Frame::data(line))));
         }
         let line = ready!(self.poll_line(context));
-        let line = line.map(|line| line.unwrap_or_else(|status| failure_line(&status)));
+        let line = line.map(|line| line.unwrap_or_else(|status| self.errors.line(&status)));
         Poll::Ready(line.map(|line| Ok(Frame::data(line))))
     }
 }
@@ -188,21 +166,6 @@ impl http_body::Body for Lines {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_failure_is_said_in_the_words_of_grpc_and_of_http() {
-        let line = |code, text| failure_line(&Status::new(code, text));
-        assert_eq!(
-            line(Code::Unavailable, "no"),
-            "{\"error\":{\"grpc_code\":14,\"http_code\":503,\"message\":\"no\",\
-             \"http_status\":\"Service Unavailable\"}}\n"
-        );
-        assert_eq!(
-            line(Code::Cancelled, "\"gone\""),
-            "{\"error\":{\"grpc_code\":1,\"http_code\":499,\"message\":\"\\\"gone\\\"\",\
-             \"http_status\":\"Client Closed Request\"}}\n"
-        );
-    }
 
     #[test]
     fn messages_are_split_across_any_fragments() {

@@ -9,6 +9,7 @@
 //! the conversion, so a new method needs only a row there.
 
 mod answer;
+mod errors;
 mod json;
 mod paths;
 mod request;
@@ -25,9 +26,9 @@ use crate::auth::Credentials;
 use crate::body::RequestBody;
 use crate::grpc;
 use crate::grpc::methods::{Flow, Method};
-use crate::http_api;
 use crate::member_api::MemberApi;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
+use errors::{ErrorFormat, status_of};
 use request::{JsonMessages, Refused, Rest};
 use timeout::Deadline;
 use translate::Translator;
@@ -47,21 +48,20 @@ pub(crate) async fn answer<B: MemberApi>(
     request: Request<axum::body::Body>,
 ) -> Answer {
     let context = &context.for_request(request.extensions());
+    let errors = ErrorFormat::of(&context.settings.version);
     let Some(method) = paths::method_of(request.uri().path()) else {
-        return http_api::text(StatusCode::NOT_FOUND, "Not Found");
+        return errors.not_found();
     };
     if websocket::is_asked_for(request.headers()) {
         return websocket::open(context, method, request).await;
     }
     if request.method() != HttpMethod::POST {
-        let mut answer = http_api::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-        answer.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
-        return answer;
+        return errors.wrong_method();
     }
     let (head, body) = request.into_parts();
     let deadline = match timeout::of(&head.headers) {
         Ok(deadline) => deadline,
-        Err(status) => return failed(&status),
+        Err(status) => return errors.response(&status),
     };
     let sender =
         Sender { metadata: metadata(&head.headers), remote: head.extensions.get().copied() };
@@ -83,6 +83,7 @@ async fn answer_post<B: MemberApi>(
     body: axum::body::Body,
     rest: Rest,
 ) -> Answer {
+    let errors = ErrorFormat::of(&context.settings.version);
     let described = json::described(method);
     // A watch continues after its last request; other streams end with theirs.
     let refused = if method == Method::Watch { Refused::Break } else { Refused::End };
@@ -107,7 +108,7 @@ async fn answer_post<B: MemberApi>(
         if rest == Rest::Read {
             messages.discard().await;
         }
-        return failed(&status);
+        return errors.response(&status);
     }
     let refusal = messages.refusal();
     let row = method.description();
@@ -127,16 +128,18 @@ async fn answer_post<B: MemberApi>(
         });
         return match answered.await {
             Ok(text) => with_json(StatusCode::OK, context.backlog.count_text(text)),
-            Err(status) => failed(&status),
+            Err(status) => errors.response(&status),
         };
     }
     let begun = match answering.await {
-        Ok(body) => answer::Lines::begin(body, &described, translator, deadline, refusal).await,
+        Ok(body) => {
+            answer::Lines::begin(body, &described, translator, deadline, refusal, errors).await
+        }
         Err(status) => Err(status),
     };
     match begun {
         Ok(lines) => with_json(StatusCode::OK, axum::body::Body::new(lines)),
-        Err(status) => with_json(status_of(status.code()), answer::failure_line(&status)),
+        Err(status) => with_json(status_of(status.code()), errors.line(&status)),
     }
 }
 
@@ -167,43 +170,9 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     metadata
 }
 
-/// The HTTP status of a gRPC code.
-fn status_of(code: Code) -> StatusCode {
-    match code {
-        Code::Ok => StatusCode::OK,
-        Code::Cancelled => StatusCode::from_u16(499).expect("it is within the range"),
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
-            StatusCode::BAD_REQUEST
-        }
-        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
-    }
-}
-
 /// The error of a call that has exceeded its client's deadline.
 fn too_late() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
-}
-
-/// The error format of etcd's gateway up to 3.5, which includes all fields of the later one.
-fn failed(status: &Status) -> Answer {
-    #[derive(serde::Serialize)]
-    struct Failure<'a> {
-        error: &'a str,
-        code: i32,
-        message: &'a str,
-    }
-    let message = status.message();
-    let failure = Failure { error: message, code: status.code() as i32, message };
-    let text = serde_json::to_vec(&failure).expect("a number and texts are JSON");
-    with_json(status_of(status.code()), text)
 }
 
 fn with_json(status: StatusCode, body: impl Into<axum::body::Body>) -> Answer {

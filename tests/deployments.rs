@@ -1,0 +1,174 @@
+//! Settings and commands that installers and images use to start etcd.
+
+mod support;
+
+use std::process::Command;
+use std::time::Duration;
+
+use support::certificates::Authority;
+use support::client::Client;
+use support::cluster::{Cluster, Plan, Program, get_http};
+use support::ports::free_port;
+use support::process::Process;
+use support::{run, third_party, until, users};
+
+/// The hang guard.
+const LIMIT: Duration = Duration::from_secs(180);
+
+fn jangada(line: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    command.args(line.split(' '));
+    command
+}
+
+#[test]
+fn clients_connect_to_unix_sockets_and_to_a_port_for_http() {
+    run(LIMIT, async {
+        let http = format!("127.0.0.1:{}", free_port());
+        let plan = Plan::new(Program::Jangada, 1).flag("auto-tls", true);
+        let mut cluster = plan.flag("listen-client-http-urls", format!("http://{http}")).prepare();
+        let sockets = ["unix", "unixs"]
+            .map(|scheme| format!("{scheme}://{}/{scheme}", cluster.home().display()));
+        let listen = format!("--listen-client-urls={},{}", cluster.endpoints(), sockets.join(","));
+        // The second start finds the sockets of the first.
+        for _ in 0..2 {
+            cluster.start_with(0, &[&listen]);
+            cluster.ready(0).await;
+            for socket in &sockets {
+                let line = format!(
+                    "put a b --timeout 60s --insecure-skip-tls-verify --endpoints {socket}"
+                );
+                let output = jangada(&line).output().expect("it runs");
+                assert!(output.status.success(), "{output:?}");
+            }
+            let version = until(async || get_http(&http, "/version").await).await;
+            assert!(version.contains("etcdserver"), "{version}");
+            Client::new(&format!("http://{http}")).status().await.expect_err("it has no gRPC");
+            cluster.kill(0).await;
+        }
+    });
+}
+
+#[cfg(target_os = "linux")] // other systems have a single loopback address
+#[test]
+fn members_dial_from_the_address_in_their_certificate() {
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 2).flag("peer-client-cert-auth", true);
+        let mut cluster = plan.flag("feature-gates", "SetMemberLocalAddr=true").prepare();
+        let authority = Authority::new(cluster.home(), "peers");
+        let hosts = ["127.0.0.2", "127.0.0.3"];
+        for (member, host) in cluster.members.iter_mut().zip(hosts) {
+            member.peer_url = format!("https://{host}:{}", free_port());
+        }
+        for (member, host) in hosts.into_iter().enumerate() {
+            let own = authority.issue("member", &[host]);
+            let files =
+                [("cert", &own.certificate), ("key", &own.key), ("trusted-ca", &authority.file)];
+            let flags = files.map(|(name, path)| format!("--peer-{name}-file={}", path.display()));
+            cluster.start_with(member, &flags.each_ref().map(String::as_str));
+        }
+        cluster.ready(0).await;
+    });
+}
+
+#[test]
+fn the_first_members_at_a_discovery_service_form_the_cluster() {
+    run(LIMIT, async {
+        let mut service = Plan::new(Program::Jangada, 1).start().await;
+        let plan = Plan::new(Program::Jangada, 3).flag("initial-cluster", "");
+        let plan = plan.flag("discovery-endpoints", service.endpoints());
+        let mut cluster = plan.flag("discovery-token", "secret-token").prepare();
+        cluster.start(0);
+        cluster.process(0).logged("size key not found").await;
+        assert!(!cluster.process(0).ended().await.success());
+
+        let size = "/_etcd/registry/secret-token/_config/size";
+        until(async || service.client(0).put_key(size, "2").await.ok()).await;
+        cluster.start(0);
+        cluster.process(0).logged("1 of 2 have registered").await;
+        cluster.start(1);
+        cluster.ready(1).await;
+        let listed = until(async || cluster.client(1).member_list().await.ok()).await;
+        assert_eq!(listed.members.len(), 2);
+        cluster.start(2);
+        cluster.process(2).logged("cluster is full").await;
+
+        // A member with data no longer needs the service.
+        service.kill(0).await;
+        cluster.kill(0).await;
+        cluster.start(0);
+        cluster.ready(0).await;
+        assert!(!cluster.process(0).log().contains("secret-token"));
+    });
+}
+
+#[test]
+fn the_gateway_spreads_connections_over_the_members_that_run() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let address = format!("127.0.0.1:{}", free_port());
+        let start =
+            |to: &str| jangada(&format!("gateway start --listen-addr {address} --endpoints {to}"));
+        let output = start(&address).output().expect("it runs");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("is the gateway itself"));
+
+        let log = cluster.home().join("gateway.log");
+        let mut gateway = Process::start("gateway", start(&cluster.endpoints()), &log);
+        gateway.logged("ready to proxy").await;
+        for running in [3, 2, 1] {
+            let mut reached = std::collections::BTreeSet::new();
+            for _ in 0..3 {
+                let status = Client::new(&format!("http://{address}")).status().await;
+                reached
+                    .insert(status.expect("a member runs").header.map(|header| header.member_id));
+            }
+            assert_eq!(reached.len(), running);
+            cluster.kill(running - 1).await;
+        }
+    });
+}
+
+/// With keys as operators make them. A real etcd checks our signatures.
+#[test]
+fn etcd_accepts_our_tokens_for_each_family_of_signatures() {
+    let Some(etcd) = third_party::etcds().pop() else { return third_party::skip("etcd") };
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let openssl = |line: &str| {
+        let output = Command::new("openssl").args(line.split(' ')).current_dir(&folder).output();
+        output.is_ok_and(|output| output.status.success())
+    };
+    for (method, algorithm) in [
+        ("RS256", "RSA"),
+        ("PS512", "RSA"),
+        ("HS384", "RSA"),
+        ("ES384", "EC -pkeyopt ec_paramgen_curve:P-384"),
+    ] {
+        if !openssl(&format!("genpkey -out private -algorithm {algorithm}"))
+            || !openssl("pkey -in private -pubout -out public")
+        {
+            return third_party::skip("openssl");
+        }
+        let path = folder.path().display();
+        let verifies = format!("jwt,sign-method={method},pub-key={path}/public");
+        let signs = format!("{verifies},priv-key={path}/private");
+        run(LIMIT, async {
+            let start = async |program, tokens| {
+                let plan = Plan::new(program, 1).flag("auth-token", tokens).flag("bcrypt-cost", 4);
+                let cluster = plan.start().await;
+                users::enable(&mut users::users(&cluster, 0)).await;
+                cluster
+            };
+            let ours = start(Program::Jangada, &signs).await;
+            let is_symmetric = method.starts_with("HS");
+            let theirs =
+                start(Program::Etcd(etcd.clone()), if is_symmetric { &signs } else { &verifies })
+                    .await;
+            let token = users::login(&ours, 0).await;
+            let (claims, signature) = token.rsplit_once('.').expect("it is signed");
+            let forged = format!("{claims}.{}", "A".repeat(signature.len()));
+            users::disable(&ours, 0, &forged).await.expect_err(method);
+            users::disable(&theirs, 0, &token).await.expect(method);
+            users::disable(&ours, 0, &token).await.expect(method);
+        });
+    }
+}

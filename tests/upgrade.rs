@@ -1,0 +1,73 @@
+//! A cluster of an earlier build is upgraded member by member, and downgraded again.
+//!
+//! `JANGADA_EARLIER` names the earlier binary. `.ci/nightly` builds it.
+
+mod support;
+
+use std::time::Duration;
+
+use support::cluster::{Cluster, Plan, Program};
+use support::{run, until};
+
+/// Writes through every running member.
+async fn write(cluster: &Cluster, written: &mut Vec<String>) {
+    for member in (0..cluster.members.len()).filter(|member| cluster.is_running(*member)) {
+        let mut client = cluster.client(member);
+        for _ in 0..10 {
+            let key = format!("key {}", written.len());
+            until(async || client.put_key(&key, &key.repeat(4096)).await.ok()).await;
+            written.push(key);
+        }
+    }
+}
+
+/// Restarts each member with the cluster's program, and lets it lead the others.
+async fn roll(cluster: &mut Cluster, flags: &[&str], written: &mut Vec<String>) {
+    for member in 0..cluster.members.len() {
+        // After a crash, the other build has to replay the log.
+        match member {
+            1 => cluster.kill(member).await,
+            _ => assert!(cluster.terminate(member).await.success()),
+        }
+        write(cluster, written).await;
+        cluster.start_with(member, flags);
+        cluster.ready(member).await;
+        let id = cluster.id(member).await;
+        until(async || cluster.client(cluster.leader().await).move_leader(id).await.ok()).await;
+        write(cluster, written).await;
+        check(cluster, written).await;
+    }
+}
+
+async fn check(cluster: &Cluster, written: &[String]) {
+    let revision = until(async || cluster.client(0).put_key("mark", "").await.ok()).await;
+    let mut hashes = Vec::new();
+    for member in 0..cluster.members.len() {
+        let mut client = cluster.client(member);
+        for key in written {
+            let value = until(async || client.get_key(key).await.ok()).await;
+            assert!(value == Some(key.repeat(4096)), "member {member} has lost {key}");
+        }
+        hashes.push(client.hash_kv(revision).await.expect("it has caught up").hash);
+    }
+    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+}
+
+#[test]
+fn a_rolling_upgrade_and_downgrade_lose_no_write() {
+    let Some(earlier) = std::env::var_os("JANGADA_EARLIER") else {
+        return eprintln!("skipped: JANGADA_EARLIER is not set");
+    };
+    run(Duration::from_secs(300), async {
+        let earlier = Program::Earlier(earlier.into());
+        let mut cluster = Plan::new(earlier.clone(), 3).start().await;
+        let mut written = Vec::new();
+        write(&cluster, &mut written).await;
+        cluster.program = Program::Jangada;
+        roll(&mut cluster, &[], &mut written).await;
+        // The way back that `docs/operations.md` describes.
+        roll(&mut cluster, &["--peer-proof=false"], &mut written).await;
+        cluster.program = earlier;
+        roll(&mut cluster, &[], &mut written).await;
+    });
+}
