@@ -34,8 +34,15 @@ impl KeyPair {
 
     /// The error for a key that does not match the certificate, or whose type is not supported.
     pub(crate) fn refused(&self, error: &rustls::Error) -> TlsError {
+        let remedy = match error {
+            rustls::Error::General(_) if !cfg!(feature = "aws-lc") => {
+                "; keys on the curve P-521 and RSA keys above 4096 bits need a release, or a build \
+                 with --features aws-lc"
+            }
+            _ => "",
+        };
         TlsError::Refused(format!(
-            "the certificate in {} and the key in {} cannot be used together: {error}",
+            "the certificate in {} and the key in {} cannot be used together: {error}{remedy}",
             self.certificate.display(),
             self.key.display()
         ))

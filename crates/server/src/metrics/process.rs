@@ -48,11 +48,11 @@ pub(super) fn expose(exposition: &mut Exposition) {
         .sample(&[], processor_seconds());
 }
 
-/// The process in the format of Go's `expvar`: its command line, which contains no secrets of a
-/// running server, and the memory statistics that are not specific to Go.
+/// The process in the format of Go's `expvar`: its command line, and the memory statistics that are
+/// not specific to Go.
 pub(crate) fn variables() -> Value {
-    let command_line: Vec<String> =
-        std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let command_line = crate::config::table::without_secrets(words);
     let (virtual_bytes, resident_bytes) = memory().unwrap_or_default();
     json!({
         "cmdline": command_line,
