@@ -556,3 +556,33 @@ fn a_second_termination_signal_stops_at_once_without_data_loss() {
         assert_eq!(kept.as_deref(), Some("yes"));
     });
 }
+
+#[test]
+fn the_copy_of_a_single_member_does_not_start_as_its_second() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        cluster.process(0).logged("ready to serve client requests").await;
+        cluster.terminate(0).await;
+        let copy = cluster.lay_out();
+        let folders = cluster.members.iter().map(|member| &member.data);
+        let copied = std::process::Command::new("cp").arg("-a").args(folders).status();
+        assert!(copied.expect("cp runs").success());
+        cluster.start(0);
+        cluster.join(copy, 0, false).await;
+        cluster.process(copy).logged("it holds the data of member m1, not of m2").await;
+        assert!(!cluster.process(copy).ended().await.success());
+    });
+}
+
+#[test]
+fn a_first_member_that_lost_its_disk_is_reported_as_a_second_cluster() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        let second = cluster.lay_out();
+        cluster.join(second, 0, false).await;
+        cluster.ready(second).await;
+        lose(&mut cluster, 0).await;
+        cluster.start(0);
+        cluster.process(0).logged("SECOND CLUSTER").await;
+    });
+}

@@ -343,6 +343,10 @@ fn classify(status: Status) -> Attempt {
     }
     // The underlying error says more than the status.
     let broke = std::error::Error::source(&status).map(root_cause);
+    if status.message() == ApiError::TimeoutWaitingApplied.text() {
+        let cause = "the member lags, or its disk is full; see 'jangada status'";
+        return Attempt::Open(format!("{}: {cause}", status.message()));
+    }
     Attempt::Open(broke.unwrap_or_else(|| status.message().to_owned()))
 }
 

@@ -147,6 +147,7 @@ pub fn check_hello(
     if hello.to != identity.member {
         return Err(Refusal::wrong_member(hello.from, hello.to, identity));
     }
+    let knows_other_life = hello.to_incarnation.is_some_and(|met| met != identity.incarnation);
     let incarnation = match known(hello) {
         Known::Member(incarnation) => incarnation,
         Known::Guest(incarnation) if !hello.addresses.is_empty() => incarnation,
@@ -155,6 +156,9 @@ pub fn check_hello(
         Known::ClonedDirectory { here, other } => {
             return Err(Refusal::fork(hello.from, here, other, identity.member));
         }
+        Known::Guest(_) | Known::Stranger if knows_other_life => {
+            return Err(Refusal::forgotten_member(hello.from, identity));
+        }
         Known::Guest(_) | Known::Stranger => {
             return Err(Refusal::unknown_member(hello.from, identity));
         }
@@ -162,7 +166,7 @@ pub fn check_hello(
     if incarnation.is_some_and(|incarnation| incarnation != hello.incarnation) {
         return Err(Refusal::wiped(hello.from, identity));
     }
-    if hello.to_incarnation.is_some_and(|wanted| wanted != identity.incarnation) {
+    if knows_other_life {
         return Err(Refusal::incarnation(identity.member, hello.from));
     }
     let version = common_version((hello.oldest, hello.newest), (identity.oldest, identity.newest))

@@ -42,6 +42,8 @@ fn fill(disk: &FaultDisk, wal: &mut Wal<FaultDisk>) {
         append(wal, Weight::Ordinary).expect("a segment is ready");
     }
     assert_eq!(wal.space(), Space::Plenty, "there was no attempt yet");
+    prepare(disk, wal).expect("a smaller segment may fit");
+    assert_eq!(wal.space(), Space::Plenty, "only the largest segment has failed");
     assert!(matches!(prepare(disk, wal), Err(WalError::Full)));
 }
 

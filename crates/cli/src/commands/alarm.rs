@@ -69,6 +69,9 @@ async fn disarm(client: &Client, listed: AlarmResponse) -> Result<Answer, Failur
             Ok(MaintenanceClient::new(channel).alarm(request).await?.into_inner())
         });
         let answer = answer.await?;
+        if answer.alarms.is_empty() && alarm == pb::AlarmType::Nospace as i32 {
+            tell!("NOSPACE of member {member_id:x} stays while its disk is full; free some space");
+        }
         header = answer.header;
         ended.extend(answer.alarms);
     }

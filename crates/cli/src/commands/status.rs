@@ -30,8 +30,8 @@ pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Fa
             let mut out = io::stdout().lock();
             for (endpoint, answer) in &rows {
                 let errors = match answer {
-                    Ok(status) => &status.errors,
-                    Err(problem) => &vec![problem.clone()],
+                    Ok(status) => errors(status),
+                    Err(problem) => vec![problem.clone()],
                 };
                 errors.iter().try_for_each(|error| writeln!(out, "{endpoint}: {error}"))?;
             }
@@ -140,7 +140,7 @@ fn row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
         status.raft_index.to_string(),
         status.raft_applied_index.to_string(),
         name(status.leader),
-        status.errors.join(", "),
+        errors(status).join(", "),
     ]
 }
 
@@ -168,4 +168,13 @@ fn row_json((endpoint, answer): &Answer, names: &Names) -> Value {
             "errors": status.errors,
         },
     })
+}
+
+/// The member's errors, with member IDs in hexadecimal like everywhere else.
+fn errors(status: &StatusResponse) -> Vec<String> {
+    let readable = |error: &str| {
+        let (id, rest) = error.strip_prefix("memberID:")?.split_once(' ')?;
+        Some(format!("memberID:{:x} {rest}", id.parse::<u64>().ok()?))
+    };
+    status.errors.iter().map(|error| readable(error).unwrap_or_else(|| error.clone())).collect()
 }

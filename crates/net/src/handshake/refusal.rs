@@ -131,6 +131,19 @@ impl Refusal {
         }
     }
 
+    /// The acceptor cannot verify this claim, so it must not stop for it.
+    pub(super) fn forgotten_member(dialer: NodeId, acceptor: &Identity) -> Refusal {
+        let member = acceptor.member;
+        Refusal {
+            code: RefusalCode::UnknownMember,
+            sentence: format!(
+                "member {member} does not know member {dialer}, which met it with another data \
+                 directory; if member {member} has lost its disk, it runs a SECOND CLUSTER: stop \
+                 it now, remove it, and add it again with an empty data directory"
+            ),
+        }
+    }
+
     pub(super) fn removed(dialer: NodeId, acceptor: &Identity) -> Refusal {
         let member = acceptor.member;
         Refusal {
@@ -166,7 +179,7 @@ impl Refusal {
             sentence: format!(
                 "member {witness} met member {changed} with another data directory before; give \
                  member {changed} its data directory back, or remove it from the cluster and add \
-                 it as a new member"
+                 it as a new member; after a restore of the cluster, restore member {witness}, too"
             ),
         }
     }

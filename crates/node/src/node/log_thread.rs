@@ -32,6 +32,9 @@ pub(super) enum Job {
 /// How long the log waits before it tries a full disk again.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
+/// A full disk may also hold the text log, which must not grow by a line for each retry.
+const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
 /// How often it checks, in the meantime, whether the member must stop.
 const STOP_POLL: Duration = Duration::from_millis(20);
 
@@ -201,6 +204,7 @@ impl<M: StateMachine> LogThread<M> {
         &mut self,
         mut act: impl FnMut(&mut Wal<FileDisk>) -> Result<T, WalError>,
     ) -> Option<T> {
+        let mut report_at = Instant::now();
         let done = loop {
             let error = match act(&mut self.wal) {
                 Ok(done) => break done,
@@ -208,7 +212,10 @@ impl<M: StateMachine> LogThread<M> {
                 Err(error) => broken(&error),
             };
             self.tell_space(Space::Reserve);
-            tracing::error!("{error}; nothing is acknowledged until then");
+            if report_at <= Instant::now() {
+                report_at += FULL_REPORT_INTERVAL;
+                tracing::error!("{error}; nothing is acknowledged until then");
+            }
             let retry_at = Instant::now() + FULL_RETRY;
             while Instant::now() < retry_at {
                 if self.shared.is_stopping() {

@@ -137,6 +137,12 @@ impl SnapshotFile {
         let length = if has_sum { whole - SUM_BYTES } else { whole };
         match (check, has_sum) {
             (Check::Always, false) => return Err(SnapshotFileError::NoChecksum(path.to_owned())),
+            // A database without a checksum consists of whole pages.
+            (Check::IfThere, false)
+                if whole % SECTOR_BYTES != 0 && Reader::open(&file, whole).is_ok() =>
+            {
+                return Err(SnapshotFileError::NoChecksum(path.to_owned()));
+            }
             (Check::Always | Check::IfThere, true) => {
                 let mut noted = [0; SUM_BYTES as usize];
                 file.read_at(length, &mut noted).map_err(io)?;

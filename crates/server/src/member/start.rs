@@ -10,6 +10,7 @@ use jangada::net::handshake::PublicKey;
 use jangada::raft::{Configuration, LogId, NodeId};
 use jangada::wal::{FileDisk, Identity, LastApplied, Options, Wal};
 use jangada::{InitialClusterState, MemberAddress};
+use jangada_kv::ReadHandle;
 
 use super::{RunError, texts};
 use crate::config::{ClusterState, Config, ConfigError, Member, MemberId};
@@ -77,6 +78,27 @@ pub(super) fn others_hold_the_state(disk: &FileDisk, own: u64) -> bool {
 /// etcd's errors about `--initial-cluster`.
 pub(super) fn check_flags(config: &Config, has_log: bool) -> Result<(), ConfigError> {
     if has_log { Ok(()) } else { config.own_urls().map(|_| ()) }
+}
+
+/// Rejects the copy of a single member's data directory on a server that is meant to join it. No
+/// third member exists that could recognise the clone, so both would accept writes.
+pub(super) fn check_owner(config: &Config, id: u64, store: &ReadHandle) -> Result<(), ConfigError> {
+    let published = store.read().members();
+    let [owner] = &*published else { return Ok(()) };
+    let is_listed = |name: &str| config.initial.members.iter().any(|member| member.name == name);
+    let is_other = owner.id == id && owner.name != config.name;
+    if !is_other || config.force_new_cluster || !is_listed(&owner.name) || !is_listed(&config.name)
+    {
+        return Ok(());
+    }
+    Err(ConfigError::Directory {
+        name: "data-dir",
+        path: config.data_dir.clone(),
+        problem: format!(
+            "it holds the data of member {}, not of {}; a new member needs an empty directory",
+            owner.name, config.name
+        ),
+    })
 }
 
 impl Start {

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use jangada_kv::AlarmKind;
+use jangada_kv::{Alarm, AlarmKind};
 
 use crate::errors::ApiError;
 use crate::member::SlowSyncs;
@@ -388,7 +388,7 @@ fn expose_member(exposition: &mut Exposition, api: &impl MemberApi, settings: &S
 
 fn expose_store(exposition: &mut Exposition, api: &impl MemberApi) {
     let watching = api.store().watch_metrics();
-    let (revision, compact_revision, keys, alarms, auth_revision) = {
+    let (revision, compact_revision, keys, mut alarms, auth_revision) = {
         let guard = api.store().read();
         let auth_revision = guard.auth().revision();
         (guard.revision(), guard.compact_revision(), guard.keys(), guard.alarms(), auth_revision)
@@ -462,6 +462,10 @@ fn expose_store(exposition: &mut Exposition, api: &impl MemberApi) {
         Kind::Gauge,
         "1 for each alarm, with the member that it is about.",
     );
+    let full_disk = Alarm { kind: AlarmKind::NoSpace, member: status.member_id };
+    if api.is_disk_full() && !alarms.contains(&full_disk) {
+        alarms.push(full_disk);
+    }
     for alarm in alarms {
         let kind = match alarm.kind {
             AlarmKind::NoSpace => "NOSPACE",

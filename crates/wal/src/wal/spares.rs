@@ -65,11 +65,11 @@ impl<D: Disk> Wal<D> {
     /// Accepts the result of the [`Preallocation`] in progress.
     ///
     /// # Errors
-    /// [`WalError::Full`] if there was no space. The log continues with the segments that it has,
-    /// and the next [`Wal::preallocation`] tries a smaller one. [`WalError::Io`] if the disk
-    /// failed: the log is poisoned.
+    /// [`WalError::Full`] if not even the smallest segment fits. The log continues with the
+    /// segments that it has. [`WalError::Io`] if the disk failed: the log is poisoned.
     pub fn prepared(&mut self, prepared: Prepared) -> Result<(), WalError> {
         self.preparing = false;
+        let bytes_min = sectors(self.options.segment_bytes_min);
         match prepared.result {
             Ok(spare) => {
                 self.spares.extend(spare);
@@ -78,9 +78,12 @@ impl<D: Disk> Wal<D> {
                 Ok(())
             }
             Err(WalError::Io(error)) => Err(self.poison(error)),
+            // A disk without space for a large segment may have plenty for smaller ones.
+            Err(_) if bytes_min < self.segment_bytes => {
+                self.segment_bytes = sectors(self.segment_bytes / 4).max(bytes_min);
+                Ok(())
+            }
             Err(error) => {
-                let smaller = sectors(self.segment_bytes / 2);
-                self.segment_bytes = smaller.max(sectors(self.options.segment_bytes_min));
                 self.batches_until_retry = RETRY_BATCHES;
                 self.short = true;
                 Err(error)
