@@ -8,6 +8,7 @@ use std::time::Duration;
 use support::certificates::Authority;
 use support::client::Client;
 use support::cluster::{Cluster, Plan, Program, get_http};
+use support::disk::SmallDisk;
 use support::ports::free_port;
 use support::process::Process;
 use support::{run, third_party, until, users};
@@ -171,4 +172,34 @@ fn etcd_accepts_our_tokens_for_each_family_of_signatures() {
             users::disable(&ours, 0, &token).await.expect(method);
         });
     }
+}
+
+#[test]
+fn clients_move_away_from_a_member_with_a_full_disk() {
+    run(LIMIT, async {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let Some(disk) = SmallDisk::mount(folder.path(), 32) else {
+            return eprintln!("skipped: mounting a small disk needs root");
+        };
+        let plan = Plan::new(Program::Jangada, 3).folder(0, &folder.path().join("data"));
+        let cluster = plan.start().await;
+        let client =
+            |line| jangada(&format!("{line} --timeout 60s --endpoints {}", cluster.endpoints()));
+        let mut watch =
+            Process::start("watch", client("watch a --rev 1"), &cluster.home().join("watch.log"));
+        until(async || cluster.client(1).put_key("a", "before").await.ok()).await;
+        watch.logged("before").await;
+
+        disk.fill();
+        let is_cut_off = async || {
+            cluster.client(1).put_key("large", &"x".repeat(512 << 10)).await.ok()?;
+            let mut full = cluster.client(0);
+            let put = tokio::time::timeout(Duration::from_secs(1), full.put_key("b", "")).await;
+            put.ok()?.err().filter(|status| status.message().contains("on this member's disk"))
+        };
+        assert_eq!(until(is_cut_off).await.code(), tonic::Code::DeadlineExceeded);
+        until(async || client("put a afterwards").output().ok().filter(|put| put.status.success()))
+            .await;
+        watch.logged("afterwards").await;
+    });
 }

@@ -85,7 +85,7 @@ impl Attempt {
     fn problem(self) -> String {
         match self {
             Attempt::NotSent(problem) | Attempt::Open(problem) => problem,
-            Attempt::Refused(status) => status.message().to_owned(),
+            Attempt::Refused(status) => refused(&status).to_string(),
         }
     }
 }
@@ -239,7 +239,7 @@ impl Client {
                     refused => refused,
                 });
             }
-            Err(_) => return Err(Attempt::NotSent(late())),
+            Err(_) => return Err(Attempt::NotSent(format!("{}; a login needs one", late()))),
         };
         let left = time.saturating_sub(begin.elapsed());
         match tokio::time::timeout(left, call(channel)).await {
@@ -322,7 +322,11 @@ impl Client {
 
 /// Whether the error guarantees that nothing was proposed.
 pub(crate) fn is_refusal(status: &Status) -> bool {
-    REFUSALS.contains(&status.message()) || status.message() == ApiError::NotProposed.text()
+    REFUSALS.contains(&status.message())
+        || matches!(
+            ApiError::of_text(status.message()),
+            Some(ApiError::NotProposed | ApiError::DiskFull)
+        )
 }
 
 fn is_in_doubt(code: Code) -> bool {
@@ -331,7 +335,7 @@ fn is_in_doubt(code: Code) -> bool {
 
 /// Whether the rejection concerns only this member, so that another one may accept the request.
 fn concerns_member(status: &Status) -> bool {
-    let own = [ApiError::NotSupportedForLearner, ApiError::Corrupt];
+    let own = [ApiError::NotSupportedForLearner, ApiError::Corrupt, ApiError::DiskFull];
     own.iter().any(|error| error.text() == status.message())
 }
 

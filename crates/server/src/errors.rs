@@ -164,6 +164,9 @@ pub enum ApiError {
     /// No leader accepted a write in time, and it will never be applied. etcd's Go client repeats
     /// a write by itself only with this code.
     NotProposed,
+    /// This member has no disk space to follow the log, and has proposed nothing. The code makes
+    /// clients repeat the request, as for [`ApiError::NotProposed`].
+    DiskFull,
     /// The client cancelled the request.
     Canceled,
     /// The client's deadline has passed.
@@ -174,7 +177,7 @@ pub enum ApiError {
 type Row = (ApiError, Code, &'static str);
 
 /// The texts and codes, as of etcd 3.6.
-const TABLE: [Row; 66] = {
+const TABLE: [Row; 67] = {
     use ApiError as E;
     use Code as C;
     [
@@ -318,6 +321,11 @@ const TABLE: [Row; 66] = {
             C::DeadlineExceeded,
             "context deadline exceeded: no leader accepted the write, so it was not applied",
         ),
+        (
+            E::DiskFull,
+            C::DeadlineExceeded,
+            "etcdserver: mvcc: database space exceeded on this member's disk; use another member",
+        ),
         (E::Canceled, C::Cancelled, "etcdserver: request canceled"),
         (E::DeadlineExceeded, C::DeadlineExceeded, "etcdserver: context deadline exceeded"),
     ]
@@ -419,6 +427,7 @@ impl From<RequestError> for ApiError {
         match error {
             RequestError::NoLeader => ApiError::NoLeader,
             RequestError::NotProposed => ApiError::NotProposed,
+            RequestError::DiskFull => ApiError::DiskFull,
             RequestError::NotLeader => ApiError::NotLeader,
             RequestError::LeaderChanged => ApiError::LeaderChanged,
             RequestError::Timeout => ApiError::Timeout,

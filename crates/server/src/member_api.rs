@@ -61,6 +61,8 @@ pub enum RequestError {
     NotCapable,
     /// The disk of the leader's log is nearly full; nothing was proposed.
     NoSpace,
+    /// This member has no disk space to follow the log; nothing was proposed.
+    DiskFull,
     /// The member is quarantined: its state differs from the majority's. Nothing was proposed.
     Corrupt,
 }
@@ -233,7 +235,7 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ApiError::Timeout`] if the storage engine does not persist it in time;
-    /// [`ApiError::NoSpace`] or [`ApiError::Corrupt`] if it cannot be read.
+    /// [`ApiError::DiskFull`] or [`ApiError::Corrupt`] if it cannot be read.
     fn export(&self) -> impl Future<Output = Result<Exported, ApiError>> + Send;
 
     /// The member's current status.

@@ -19,8 +19,8 @@ use crate::errors::ApiError;
 
 /// The server is shutting down.
 const STOPPED: u8 = 1;
-/// The member is quarantined: its responses could be wrong.
-const QUARANTINED: u8 = 2;
+/// The member's state could be wrong, or no longer follows the log.
+const UNHEALTHY: u8 = 2;
 
 /// Whether a member serves. Clones share the same state.
 #[derive(Clone, Debug, Default)]
@@ -47,14 +47,14 @@ impl ShutdownSignal {
         self.inner.changed.notify_waiters();
     }
 
-    /// Enters or leaves quarantine. A quarantined member sends no data to clients.
-    pub fn set_quarantined(&self, quarantined: bool) {
-        let before = if quarantined {
-            self.inner.state.fetch_or(QUARANTINED, Ordering::SeqCst)
+    /// An unhealthy member ends its streams, so that their clients move to another.
+    pub fn set_unhealthy(&self, is_unhealthy: bool) {
+        let before = if is_unhealthy {
+            self.inner.state.fetch_or(UNHEALTHY, Ordering::SeqCst)
         } else {
-            self.inner.state.fetch_and(!QUARANTINED, Ordering::SeqCst)
+            self.inner.state.fetch_and(!UNHEALTHY, Ordering::SeqCst)
         };
-        if quarantined && before & QUARANTINED == 0 {
+        if is_unhealthy && before & UNHEALTHY == 0 {
             self.inner.changed.notify_waiters();
         }
     }

@@ -114,6 +114,7 @@ fn a_full_disk_rejects_no_write_at_other_members() {
         faults.add(&report.faults);
         raised += clients.alarms_raised();
         refused += clients.coverage().of_outcome(Outcome::Refused(ApiError::NoSpace));
+        refused += clients.coverage().of_outcome(Outcome::Refused(ApiError::DiskFull));
         assert_eq!(clients.oracle().refused_for_one_disk, 0, "seed {seed}");
     }
     println!("{faults}; {raised} alarms were raised, {refused} requests refused");

@@ -214,6 +214,14 @@ pub(crate) fn defrag(options: &arguments::Client, defrag: &Defrag) -> Result<(),
         }
         Ok::<_, Failure>(answers)
     })?;
+    if options.output == Some(Format::Json) {
+        let rows = answers.iter().map(|(endpoint, answer)| match answer {
+            Ok(took) => json!({"endpoint": endpoint, "took": format!("{took:?}")}),
+            Err(error) => json!({"endpoint": endpoint, "error": error}),
+        });
+        output::print_json(&rows.collect::<serde_json::Value>())?;
+        return all_answered(&answers, "did not answer");
+    }
     let mut out = io::stdout().lock();
     for (endpoint, answer) in &answers {
         match answer {

@@ -98,8 +98,12 @@ fn role(status: &StatusResponse) -> &'static str {
 
 /// A row of the table.
 fn table_row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
-    let Ok(status) = answer else {
-        return vec![endpoint.clone(), String::new(), "no answer".to_owned()];
+    let status = match answer {
+        Ok(status) => status,
+        Err(problem) => {
+            let state = if problem.starts_with("etcdserver:") { "refused" } else { "no answer" };
+            return vec![endpoint.clone(), String::new(), state.to_owned()];
+        }
     };
     let member = member_of(status);
     vec![

@@ -68,6 +68,8 @@ pub enum ForceError {
     },
     /// This member is quarantined: its state differs from the majority's.
     Quarantined,
+    /// This member was removed from its cluster.
+    Removed,
     /// The member's metadata cannot be decoded.
     Metadata(MetadataError),
     /// The log cannot be read or written.
@@ -105,6 +107,7 @@ impl std::fmt::Display for ForceError {
                     "this member's state differed from what a majority of the members had: {ELSE}"
                 )
             }
+            ForceError::Removed => write!(f, "this member was removed from the cluster: {ELSE}"),
             ForceError::Metadata(error) => error.fmt(f),
             ForceError::Log(error) => error.fmt(f),
         }
@@ -167,6 +170,9 @@ pub fn continue_alone<D: Disk + Clone>(
     let metadata = MemberMetadata::decode(&recovered.metadata).map_err(ForceError::Metadata)?;
     if metadata.quarantine.is_some() {
         return Err(ForceError::Quarantined);
+    }
+    if applied_state.membership.removed().contains(&own) {
+        return Err(ForceError::Removed);
     }
     let last = recovered.range.last_log_id();
     if recovered.recovering || !recovered.faulty.is_empty() {

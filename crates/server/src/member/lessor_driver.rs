@@ -151,8 +151,8 @@ impl<T: Timer> LessorDriver<T> {
             Some(true) => tracing::error!(
                 is_log_full,
                 is_engine_full,
-                "no space left on the disk of this member; it does not lead, and lags until \
-                 there is space; the other members continue"
+                "no space left on the disk of this member; it lags until there is space, and \
+                 leaves leadership to a member that has some"
             ),
             Some(false) => tracing::info!("the disk of this member has space again"),
             None => {}

@@ -190,7 +190,7 @@ impl<T: Timer> LocalMember<T> {
     }
 
     /// Whether requests would only time out, because this member has no space to follow the log.
-    fn is_cut_off(&self) -> bool {
+    pub(super) fn is_cut_off(&self) -> bool {
         lock(&self.inner.disks).is_cut_off()
     }
 
@@ -217,7 +217,7 @@ impl<T: Timer> LocalMember<T> {
         let Inner { member, timer, counts, .. } = &*self.inner;
         let LocalMemberOptions { handle, request_timeout, .. } = member;
         if self.is_cut_off() {
-            return Err(RequestError::NoSpace);
+            return Err(RequestError::DiskFull);
         }
         counts.pending.fetch_add(1, Ordering::Relaxed);
         let _pending = Pending(&counts.pending);
@@ -630,7 +630,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         let durable = async {
             while member.store.durable_index() < applied {
                 if member.store.is_short_of_space() {
-                    return Err(ApiError::NoSpace);
+                    return Err(ApiError::DiskFull);
                 }
                 timer.within(DURABLE_PAUSE, std::future::pending::<()>()).await;
             }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use jangada_kv::{AlarmAction, AlarmKind, Command};
+use jangada_kv::{Alarm, AlarmAction, AlarmKind, Command};
 
 use super::broken;
 use super::local_member::LocalMember;
@@ -35,7 +35,7 @@ const LOG_WARNING_BYTES: u64 = 1 << 30;
 ///   from a majority is repaired without it);
 /// - aborts the process if the storage engine could not be read, because its content is then
 ///   unknown;
-/// - ends the streams of a quarantined member.
+/// - ends the streams of a member that is quarantined, or has no space to follow the log.
 pub(super) async fn watch(
     metrics: Arc<jangada::NodeMetrics>,
     api: LocalMember,
@@ -47,6 +47,7 @@ pub(super) async fn watch(
     let mut warn_at = LOG_WARNING_BYTES;
     let mut compacted = store.read().compact_revision();
     let mut snapshots = (0, 0);
+    let mut alarms = Vec::new();
     let mut space = Space::default();
     let mut corrupt_reported: Option<Instant> = None;
     let mut time_asked = begin;
@@ -67,7 +68,9 @@ pub(super) async fn watch(
             compacted = compact_revision;
         }
         let standing = api.node_status();
-        shutdown.set_quarantined(standing.quarantine.is_some());
+        shutdown.set_unhealthy(standing.quarantine.is_some() || api.is_cut_off());
+        let raised = store.read().alarms();
+        log_alarms(&mut alarms, raised);
         if snapshots.0 < standing.snapshots_sent {
             tracing::info!(count = standing.snapshots_sent - snapshots.0, "sent database snapshot");
         }
@@ -79,10 +82,7 @@ pub(super) async fn watch(
             broken(&fault)
         }
         if let Some(command) = space.step(begin.elapsed(), &observed(&api)) {
-            tracing::info!(
-                ?command,
-                "the store is below its quota again; ending the alarm NOSPACE"
-            );
+            tracing::info!("the store is below its quota again; ending the alarm NOSPACE");
             // The checks must not wait for the proposal. If it is lost, it is repeated.
             let api = api.clone();
             tokio::task::spawn_local(async move { api.propose(command).await });
@@ -114,6 +114,16 @@ pub(super) async fn watch(
             warn_at = LOG_WARNING_BYTES;
         }
     }
+}
+
+fn log_alarms(known: &mut Vec<Alarm>, raised: Vec<Alarm>) {
+    for (these, others, change) in [(&raised, &*known, "raised"), (&*known, &raised, "disarmed")] {
+        for Alarm { kind, member } in these.iter().filter(|alarm| !others.contains(alarm)) {
+            let alarm = format!("{kind:?}").to_uppercase();
+            tracing::warn!(alarm, from = format!("{member:x}"), "alarm {change}");
+        }
+    }
+    *known = raised;
 }
 
 fn observed(api: &LocalMember) -> SpaceObservation {

@@ -84,7 +84,8 @@ pub fn steps(
                 NewRole::Learner => wanted.learners.insert(id),
                 NewRole::Voter | NewRole::VoterAtOnce => wanted.voters.insert(id),
             };
-            let skip = *role == NewRole::VoterAtOnce;
+            // A second voter would have to commit its own addition, without which it cannot join.
+            let skip = *role == NewRole::VoterAtOnce && 1 < wanted.present.len();
             Ok(vec![wanted.change(if skip { CatchUp::Skip } else { CatchUp::First })])
         }
         Change::Remove { id } => {
@@ -217,6 +218,8 @@ mod tests {
         let three = configuration(&[1, 2, 3], &[], &[]);
         check(&three, &add(4, NewRole::Voter), &[(&[1, 2, 3, 4], &[], false)]);
         check(&three, &add(4, NewRole::VoterAtOnce), &[(&[1, 2, 3, 4], &[], true)]);
+        let one = configuration(&[1], &[], &[]);
+        check(&one, &add(2, NewRole::VoterAtOnce), &[(&[1, 2], &[], false)]);
         check(&three, &add(4, NewRole::Learner), &[(&[1, 2, 3], &[4], false)]);
         check(&three, &Change::Remove { id: 2 }, &[(&[1, 3], &[], false)]);
         let learner = configuration(&[1, 2, 3], &[4], &[]);

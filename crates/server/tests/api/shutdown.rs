@@ -109,7 +109,7 @@ async fn a_member_that_is_set_aside_ends_its_streams_and_opens_none() {
     let server = Server::start().await;
     let open = Open::of(&server).await;
     server.fake.script(|script| script.is_quarantined = true);
-    server.shutdown.set_quarantined(true);
+    server.shutdown.set_unhealthy(true);
     open.assert_ended(ApiError::Unhealthy).await;
 
     let watching = Watching::with(&server, |_| {}).await.map(|_| Response::new(()));
@@ -126,7 +126,7 @@ async fn a_member_that_is_set_aside_ends_its_streams_and_opens_none() {
 
     // After its repair, it serves again.
     server.fake.script(|script| script.is_quarantined = false);
-    server.shutdown.set_quarantined(false);
+    server.shutdown.set_unhealthy(false);
     server.kv().await.range(request).await.expect("it is served");
     Watching::open(&server).await.create(on("a")).await;
 }

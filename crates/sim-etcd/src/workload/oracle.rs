@@ -426,7 +426,7 @@ impl Oracle {
             // There are three reasons. Too few members have free space for a quorum. A leader with
             // a full disk finds no successor. Or this member cannot follow because its own disk is
             // full.
-            ApiError::NoSpace => {
+            ApiError::NoSpace | ApiError::DiskFull => {
                 require(kind.is_logged(), || "a read is refused for want of space".to_owned())?;
                 require(!answered.full.is_empty(), || "every disk has space".to_owned())?;
                 let has_space = !answered.full.contains(&open.member);
