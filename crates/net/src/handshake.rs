@@ -29,6 +29,7 @@ use jangada_raft::NodeId;
 
 use crate::ConnectionClass;
 
+pub use crate::wire::{NEWEST_VERSION, OLDEST_VERSION};
 pub use boots::{Boot, BootHistory};
 pub use known_peer::KnownPeer;
 pub(crate) use proof::Challenge;
@@ -39,12 +40,6 @@ pub use record::{
 };
 pub(crate) use record::{addresses_in, finish, put_addresses, split_record_of, start_with};
 pub use refusal::{Refusal, RefusalCode};
-
-/// The oldest protocol version that this build supports.
-pub const OLDEST_VERSION: u16 = 1;
-
-/// The newest protocol version that this build supports.
-pub const NEWEST_VERSION: u16 = 1;
 
 /// This member's identity, as sent in every handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

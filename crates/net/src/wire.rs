@@ -34,7 +34,7 @@ pub use error::{DecodeError, EncodeError};
 pub use leader_call::LEADER_CALL_BYTES_MAX;
 #[cfg(any(test, feature = "next-wire"))]
 pub use versions::NEXT_VERSION;
-pub use versions::{decode_as, encode_as};
+pub use versions::{NEWEST_VERSION, OLDEST_VERSION, decode_as, encode_as};
 pub(crate) use versions::{put_in_version, take_from_version};
 
 /// The size of a message's header in bytes.

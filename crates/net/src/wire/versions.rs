@@ -11,9 +11,15 @@ use bytes::{Bytes, BytesMut};
 use super::{DecodeError, EncodeError, HEADER_BYTES, decode, encode};
 use crate::PeerMessage;
 
+/// The oldest protocol version that this build supports.
+pub const OLDEST_VERSION: u16 = 1;
+
+/// The newest protocol version that this build supports.
+pub const NEWEST_VERSION: u16 = 1;
+
 /// The next version, for tests.
 #[cfg(any(test, feature = "next-wire"))]
-pub const NEXT_VERSION: u16 = crate::handshake::NEWEST_VERSION + 1;
+pub const NEXT_VERSION: u16 = NEWEST_VERSION + 1;
 
 /// Encodes a complete message in `version`, which both sides must support.
 ///
@@ -99,7 +105,7 @@ mod tests {
 
     use super::*;
     use crate::ConnectionClass;
-    use crate::handshake::{Advertised, Identity, Known, NEWEST_VERSION, OLDEST_VERSION};
+    use crate::handshake::{Advertised, Identity, Known};
     use crate::session::{HandshakeOutcome, Incoming, Outgoing};
 
     const GROUP: u64 = 0x0102;
