@@ -6,6 +6,7 @@
 
 #[cfg(feature = "lab")]
 mod access;
+pub(crate) mod leader;
 
 use std::cell::Cell;
 use std::io;

@@ -2,13 +2,14 @@
 
 use std::io::{self, Write};
 
+use jangada_server::proto::etcdserverpb::MoveLeaderRequest;
 use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_server::proto::etcdserverpb::{MoveLeaderRequest, StatusRequest};
 use serde_json::json;
 
 use super::{advice, member};
 use crate::arguments::{self, Format, MemberRef};
 use crate::client::Client;
+use crate::client::leader::leader_among;
 use crate::failure::Failure;
 use crate::output;
 
@@ -49,29 +50,4 @@ async fn hand_over(client: &Client, to: u64) -> Result<u64, Failure> {
     });
     response.await.map_err(Failure::Failed)?;
     Ok(from)
-}
-
-/// The leader's endpoint and ID, or why it was not found among these endpoints.
-pub(crate) async fn leader_among(
-    client: &Client,
-    endpoints: &[String],
-) -> Result<(String, u64), String> {
-    let mut problem = "no member is the leader; wait for an election, or name more of them with \
-                       --endpoints"
-        .to_owned();
-    for endpoint in endpoints {
-        let status = client.ask(endpoint, async |channel| {
-            Ok(MaintenanceClient::new(channel).status(StatusRequest {}).await?.into_inner())
-        });
-        match status.await {
-            Ok(status) => {
-                let own = status.header.map_or(0, |header| header.member_id);
-                if own != 0 && own == status.leader {
-                    return Ok((endpoint.clone(), own));
-                }
-            }
-            Err(error) => problem = format!("{endpoint}: {error}"),
-        }
-    }
-    Err(problem)
 }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use crate::arguments::{self, Dev};
 use crate::client::Client;
-use crate::commands::leader::leader_among;
+use crate::client::leader::leader_among;
 use crate::failure::Failure;
 use crate::signals::{Signals, Wake};
 use child::Child;
