@@ -13,9 +13,10 @@ use jangada_raft::{Index, NodeId, SoftState};
 use crate::handle::{Handle, Inbox};
 use crate::machine::StateMachine;
 use crate::member::{
-    Effect, Event, LogBatch, LogPurge, LogRead, Member, Now, Peers, Quarantine, RepairCommand,
-    SnapshotWork, StopReason,
+    Effect, Event, LogBatch, LogPurge, LogRead, Member, Now, Peers, RepairCommand, SnapshotWork,
+    StopReason,
 };
+use crate::metadata::Quarantine;
 use crate::pending_requests::PendingRequests;
 use crate::saved::UnsavedState;
 

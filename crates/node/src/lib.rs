@@ -128,11 +128,11 @@ pub use machine::{ApplyResult, StateMachine};
 pub use member::{
     Bound, ChangeError, Effect, Event, FEATURE_LEVEL, LeaderCall, LeaderCallError, LeaderCaller,
     LogBatch, LogPurge, LogRead, LogReader, LogWritten, Member, MemberStart, Now, Options,
-    Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, Quarantine, ReadBatch,
-    RepairCommand, RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning,
-    Status, StopReason, TransferError,
+    Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, ReadBatch, RepairCommand,
+    RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning, Status,
+    StopReason, TransferError,
 };
-pub use metadata::MemberMetadata;
+pub use metadata::{MemberMetadata, Quarantine};
 pub use node::{
     Config, ForceError, InitialClusterState, MemberAddress, Node, NodeError, NodeMetrics, Opened,
     SyncObserver, open,

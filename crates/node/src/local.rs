@@ -34,8 +34,9 @@ use crate::log::{Log, MemoryLog};
 use crate::machine::StateMachine;
 use crate::member::{
     Event, FEATURE_LEVEL, LogBatch, LogPurge, LogRead, Member, MemberStart, Now, Options,
-    PeerRejection, Peers, Quarantine, RepairCommand, SnapshotWork, StartError,
+    PeerRejection, Peers, RepairCommand, SnapshotWork, StartError,
 };
+use crate::metadata::Quarantine;
 use crate::saved::{StateSaved, UnsavedState};
 use crate::snapshot::StepResult;
 

@@ -13,7 +13,6 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;
 
-use crate::member::Quarantine;
 use crate::record::{MetadataError, PeerIncarnations};
 
 /// The version of metadata that holds a quarantine.
@@ -21,6 +20,17 @@ const QUARANTINED: u16 = 2;
 
 /// The bytes of the version and the quarantine.
 const QUARANTINE_BYTES: usize = 2 + 24;
+
+/// Why a member is quarantined.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Quarantine {
+    /// The index at which its state differed from the majority's.
+    pub index: Index,
+    /// Its own hash there.
+    pub own: u64,
+    /// The majority's hash there.
+    pub others: u64,
+}
 
 /// A member's private metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

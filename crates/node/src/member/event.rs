@@ -11,8 +11,9 @@ use jangada_raft::{Configuration, Index, LogId, MemberChange, NodeId, SoftState,
 
 use super::{
     ChangeError, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead, LogReader,
-    LogWritten, Quarantine, ReadBatch, RepairCommand, RepairResult, SnapshotWork, TransferError,
+    LogWritten, ReadBatch, RepairCommand, RepairResult, SnapshotWork, TransferError,
 };
+use crate::metadata::Quarantine;
 use crate::record::Membership;
 use crate::saved::{StateSaved, UnsavedState};
 

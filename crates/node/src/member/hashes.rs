@@ -26,6 +26,7 @@ use jangada_raft::{Index, Input, NodeId, RoleKind};
 
 use super::{Effect, Member, ProposeError};
 use crate::machine::StateMachine;
+use crate::metadata::Quarantine;
 use crate::snapshot::SnapshotSupport;
 
 /// How often the leader requests hashes (microseconds). A request is a message of a few bytes for
@@ -62,17 +63,6 @@ enum Verdict {
     Diverged { right: u64, diverged: Vec<NodeId> },
     /// The hashes differ, and the missing responses cannot give any of them a majority.
     Split,
-}
-
-/// Why a member is quarantined.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Quarantine {
-    /// The index at which its state differed from the majority's.
-    pub index: Index,
-    /// Its own hash there.
-    pub own: u64,
-    /// The majority's hash there.
-    pub others: u64,
 }
 
 /// The comparison of hashes.

@@ -53,7 +53,6 @@ pub use bounds::{Bound, Overshoot};
 pub use event::{
     Effect, Event, PeerRejection, Peers, ProposeError, RequestId, SpaceReport, StopReason,
 };
-pub use hashes::Quarantine;
 pub use leader_calls::{LeaderCall, LeaderCallError, LeaderCaller};
 pub use log::{LogBatch, LogPurge, LogRead, LogReader, LogWritten};
 pub use log_repair::{RepairCommand, RepairResult};

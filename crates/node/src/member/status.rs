@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState};
 
-use super::{Member, PeerSnapshots, Quarantine};
+use super::{Member, PeerSnapshots};
 use crate::machine::StateMachine;
+use crate::metadata::Quarantine;
 use crate::record::AppliedState;
 use crate::snapshot::SnapshotSupport;
 

@@ -34,9 +34,10 @@ use crate::driver::{Driver, Io};
 use crate::handle::{Inbox, Shared};
 use crate::machine::StateMachine;
 use crate::member::{
-    Event, LogBatch, LogPurge, LogRead, PeerRejection, Peers, Quarantine, RepairCommand,
-    SnapshotWork, StopReason,
+    Event, LogBatch, LogPurge, LogRead, PeerRejection, Peers, RepairCommand, SnapshotWork,
+    StopReason,
 };
+use crate::metadata::Quarantine;
 use crate::saved::UnsavedState;
 
 impl<M: StateMachine> Opened<M> {
