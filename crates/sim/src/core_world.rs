@@ -29,11 +29,11 @@ use crate::choices::{Choices, MILLION};
 use crate::faults::{Fault, FaultCounts, FaultRates};
 use crate::invariants::{Violation, require};
 use crate::run::Failure;
-use crate::run::panics::caught;
-use crate::run::trace::Trace;
 use crate::specification::{Fact, Glimpse, Name, Specification, observe, recovery};
 use crate::world::fault_injector::{FaultInjector, Suppressed};
+use crate::world::panics::caught;
 use crate::world::queue::{Queue, take_first};
+use crate::world::trace::Trace;
 
 use network::{Network, Way};
 use node::{CoreNode, Look};

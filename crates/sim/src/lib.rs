@@ -2,7 +2,7 @@
 //! disks, a simulated network and a simulated clock, with injected faults.
 //!
 //! A seed determines the whole run ([`choices`]). Two runs of one seed produce the same trace hash
-//! ([`trace`](run::trace)). The code under test is not modified for the simulator:
+//! ([`trace`](world::trace)). The code under test is not modified for the simulator:
 //!
 //! - The log opens its files through [`jangada_wal::Disk`] ([`disk`]). A persistent state machine
 //!   uses the same disk, and both suffer the same disk faults.
@@ -16,7 +16,7 @@
 //! store.
 //!
 //! [`sweep()`] runs consecutive seeds on several threads. [`explore()`] also explains the first
-//! failure: it prints a timeline ([`timeline`](run::timeline)), shrinks the run
+//! failure: it prints a timeline ([`timeline`](world::timeline)), shrinks the run
 //! ([`shrink`](run::shrink)) and returns a file that replays it ([`regression`](run::regression)).
 //! Both build on [`run()`], one run of an [`Application`] and its [`Clients`]: first with faults,
 //! then without, until all work has finished.
@@ -82,8 +82,8 @@ pub use run::plan::{FaultPlan, Plan};
 pub use run::scenario::{Held, Scenario};
 pub use run::seed::Seed;
 pub use run::sweep::{SweepOptions, sweep};
-pub use run::trace::Trace;
 pub use run::{Clients, Failure, Report, Rest, run};
 pub use world::operator::OperatorActions;
 pub use world::topology::Topology;
+pub use world::trace::Trace;
 pub use world::{World, WorldOptions};

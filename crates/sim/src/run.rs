@@ -8,10 +8,6 @@ pub mod scenario;
 pub mod seed;
 pub mod shrink;
 pub mod sweep;
-pub mod timeline;
-pub mod trace;
-
-pub(crate) mod panics;
 
 use crate::application::Application;
 use crate::bounds::Bounds;
@@ -19,9 +15,9 @@ use crate::choices::Choices;
 use crate::disk::ledger::CorruptionCounts;
 use crate::faults::FaultCounts;
 use crate::invariants::Violation;
-use crate::run::panics::caught;
-use crate::run::timeline::Line;
 use crate::world::operator::OperatorActions;
+use crate::world::panics::caught;
+use crate::world::timeline::Line;
 use crate::world::{World, WorldOptions};
 
 /// The time limit for all members to settle once faults stop, in microseconds. It covers the

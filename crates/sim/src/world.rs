@@ -11,6 +11,7 @@
 //! | `chaos`, [`fault_injector`], `gray_failures`, `copies` | fault injection |
 //! | `operator`, `staff`, [`forced`], [`restored`] | the operator's actions |
 //! | `watch`, `service`, `liveness` | checking the [`Invariants`] |
+//! | [`trace`], [`timeline`], `panics` | recording what happens |
 //!
 //! 1. Only events of the queue change the world, so the queue's order determines the run.
 //! 2. The trace contains every event that reaches a member and every effect of it.
@@ -22,7 +23,9 @@ pub mod net;
 pub mod programs;
 pub mod queue;
 pub mod restored;
+pub mod timeline;
 pub mod topology;
+pub mod trace;
 
 pub(crate) mod addresses;
 pub(crate) mod chaos;
@@ -34,6 +37,7 @@ pub(crate) mod handshakes;
 pub(crate) mod liveness;
 pub(crate) mod node;
 pub(crate) mod operator;
+pub(crate) mod panics;
 pub(crate) mod service;
 pub(crate) mod staff;
 pub(crate) mod watch;
@@ -57,8 +61,6 @@ use crate::disk::SimDisk;
 use crate::disk::ledger::{CorruptionCounts, Ledger};
 use crate::faults::{FaultCounts, FaultRates};
 use crate::invariants::{AppliedCommand, Invariants, Violation};
-use crate::run::timeline::{Timeline, Who};
-use crate::run::trace::Trace;
 use crate::world::fault_injector::{FaultInjector, Suppressed};
 use crate::world::forced::Remains;
 use crate::world::liveness::{Calm, LeftOut};
@@ -69,6 +71,8 @@ use crate::world::operator::Operator;
 use crate::world::programs::Program;
 use crate::world::queue::Queue;
 use crate::world::service::Service;
+use crate::world::timeline::{Timeline, Who};
+use crate::world::trace::Trace;
 use crate::world::watch::LOOK_PERIOD_US;
 pub use chaos::DRIFT;
 pub(crate) use processes::Death;

@@ -26,8 +26,8 @@ use jangada_sim::choices::Choices;
 use jangada_sim::faults::Fault;
 use jangada_sim::invariants::Violation;
 use jangada_sim::run::Clients;
-use jangada_sim::run::timeline::Who;
 use jangada_sim::world::forced::Remains;
+use jangada_sim::world::timeline::Who;
 use jangada_sim::world::{Happened, World};
 use prost::Message;
 

@@ -25,9 +25,9 @@ use crate::disk::DiskHandle;
 use crate::invariants::Violation;
 use crate::run::plan::Plan;
 use crate::run::scenario::{Held, Scenario, held};
-use crate::run::timeline::Who;
 use crate::run::{Clients, Failure};
 use crate::world::World;
+use crate::world::timeline::Who;
 
 /// The default number of clients.
 const CLIENTS: u64 = 4;

@@ -12,7 +12,7 @@ use super::history::History;
 use super::member::{Act, Ending, Ground, Member, Numbering, Refinement, Said, Turn};
 use super::message::InFlightMessage;
 use super::violation::Violation;
-use crate::run::panics::caught;
+use crate::world::panics::caught;
 
 /// An event in a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -12,7 +12,7 @@ use crate::disk::ledger::Corruption;
 use crate::disk::sectors::SECTOR_BYTES;
 use crate::disk::{DamagedPlace, MOMENTS, is_of_engine};
 use crate::faults::Fault;
-use crate::run::timeline::Who;
+use crate::world::timeline::Who;
 use crate::world::topology::{Topology, pairs};
 use crate::world::{Death, FAULT_PERIOD, ScheduledEvent, World};
 

@@ -7,9 +7,9 @@ use jangada_raft::NodeId;
 
 use crate::application::Application;
 use crate::invariants::Violation;
-use crate::run::timeline::Who;
 use crate::world::handshakes::Shaken;
 use crate::world::net::{NetworkEvent, Notice, SimNetwork, Weather};
+use crate::world::timeline::Who;
 use crate::world::topology::Topology;
 use crate::world::{ScheduledEvent, World};
 

@@ -14,8 +14,8 @@ use jangada_raft::NodeId;
 use crate::application::Application;
 use crate::faults::Fault;
 use crate::invariants::{Violation, require};
-use crate::run::timeline::Who;
 use crate::world::node::{Image, SimNode};
+use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
 /// Takes an image of each disk in one of this many fault periods: every few seconds.

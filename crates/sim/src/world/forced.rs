@@ -15,8 +15,8 @@ use jangada_raft::{Index, NodeId};
 use crate::application::Application;
 use crate::faults::Fault;
 use crate::invariants::{Violation, require};
-use crate::run::timeline::Who;
 use crate::world::service::Service;
+use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
 /// How long a member that was given up may run while it reaches a member of the new cluster, in

@@ -21,10 +21,10 @@ use jangada_raft::{Index, NodeId, RoleKind};
 use crate::application::{Application, let_err};
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::run::panics::Panic;
-use crate::run::timeline::Who;
 use crate::world::jobs::SYNC_SLOW_US;
 use crate::world::node::ExitReason;
+use crate::world::panics::Panic;
+use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
 /// The store's panic message when it cannot read a row from its storage engine while it applies a

@@ -9,9 +9,9 @@ use jangada_raft::{NodeId, RoleKind};
 use crate::application::Application;
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::run::timeline::Who;
 use crate::world::gray_failures::PendingWrite;
 use crate::world::node::{Job, LogOutcome};
+use crate::world::timeline::Who;
 use crate::world::{ScheduledEvent, World};
 
 /// Duration of a sync, in microseconds.

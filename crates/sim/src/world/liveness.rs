@@ -12,8 +12,8 @@ use jangada_raft::{NodeId, RoleKind};
 use crate::application::{Application, let_err};
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::run::timeline::Who;
 use crate::world::node::SimNode;
+use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
 /// A connected majority must have a leader within this many election timeouts.

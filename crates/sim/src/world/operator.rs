@@ -18,8 +18,8 @@ use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 use crate::application::Application;
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::run::timeline::Who;
 use crate::world::node::{MemberOrigin, SimNode};
+use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
 /// The first request ID of the operator.

@@ -8,11 +8,11 @@ use crate::disk::corruption::Aim;
 use crate::disk::ledger::Corruption;
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::run::timeline::Who;
 use crate::world::jobs::FULL_RETRY_US;
 use crate::world::liveness::LeftOut;
 use crate::world::net::Ending;
 use crate::world::node::{ExitReason, Job, Opened, Running};
+use crate::world::timeline::Who;
 use crate::world::{Happened, ScheduledEvent, World, copies};
 
 /// How a process ends.

@@ -12,7 +12,7 @@ use jangada_net::wire::{decode_as, encode_as};
 use jangada_raft::NodeId;
 
 use crate::application::Application;
-use crate::run::timeline::Who;
+use crate::world::timeline::Who;
 use crate::world::{ScheduledEvent, World};
 
 /// A program version.

@@ -10,10 +10,10 @@ use crate::application::Application;
 use crate::disk::SimDisk;
 use crate::faults::Fault;
 use crate::invariants::Invariants;
-use crate::run::timeline::Who;
 use crate::world::forced::Remains;
 use crate::world::node::{MemberOrigin, SimNode};
 use crate::world::service::Service;
+use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
 /// When the servers of the new cluster start, in microseconds.

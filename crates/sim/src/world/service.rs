@@ -19,8 +19,8 @@ use jangada_raft::{Configuration, NodeId};
 use crate::application::Application;
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::run::timeline::Who;
 use crate::world::World;
+use crate::world::timeline::Who;
 
 /// A member must complete a write within this many election timeouts. One is for the election, the
 /// rest for further elections and reconnections.

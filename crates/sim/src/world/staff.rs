@@ -8,9 +8,9 @@ use jangada_raft::NodeId;
 
 use crate::application::Application;
 use crate::faults::Fault;
-use crate::run::timeline::Who;
 use crate::world::addresses::first_address;
 use crate::world::node::{MemberOrigin, SimNode};
+use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
 /// How long a disk stays full until the operator frees it, in microseconds. This exceeds the time

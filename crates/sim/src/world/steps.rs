@@ -12,11 +12,11 @@ use jangada_raft::NodeId;
 
 use crate::application::{Application, take};
 use crate::invariants::Violation;
-use crate::run::panics::caught;
 use crate::world::gray_failures::may_work;
 use crate::world::jobs::WORK_US;
 use crate::world::net::Repeat;
 use crate::world::node::Job;
+use crate::world::panics::caught;
 use crate::world::{Happened, ScheduledEvent, World, fingerprint};
 
 /// Delay between an event and the member's step, in microseconds. The step includes events that
