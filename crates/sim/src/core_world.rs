@@ -26,9 +26,9 @@ use jangada_raft::{
 };
 
 use crate::choices::{Choices, MILLION};
+use crate::failure::Failure;
 use crate::faults::{Fault, FaultCounts, FaultRates};
 use crate::invariants::{Violation, require};
-use crate::run::Failure;
 use crate::specification::{Fact, Glimpse, Name, Specification, observe, recovery};
 use crate::world::fault_injector::{FaultInjector, Suppressed};
 use crate::world::panics::caught;

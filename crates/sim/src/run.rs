@@ -13,11 +13,11 @@ use crate::application::Application;
 use crate::bounds::Bounds;
 use crate::choices::Choices;
 use crate::disk::ledger::CorruptionCounts;
+use crate::failure::Failure;
 use crate::faults::FaultCounts;
 use crate::invariants::Violation;
 use crate::world::operator::OperatorActions;
 use crate::world::panics::caught;
-use crate::world::timeline::Line;
 use crate::world::{World, WorldOptions};
 
 /// The time limit for all members to settle once faults stop, in microseconds. It covers the
@@ -122,40 +122,6 @@ impl Rest {
         }
     }
 }
-
-/// The result of a run with a violation.
-#[derive(Clone, Debug, Default)]
-pub struct Failure {
-    /// The violated invariant. For a panic, its source location.
-    pub invariant: String,
-    /// The observed values, or the message of the panic.
-    pub reason: String,
-    /// When it happened, in simulated microseconds.
-    pub simulated_us: u64,
-    /// The state of the members.
-    pub members: String,
-    /// The events in words. Empty unless the options keep lines.
-    pub timeline: Vec<Line>,
-    /// The newest lines of the trace.
-    pub lines: Vec<String>,
-    /// How many times each fault had happened.
-    pub faults: FaultCounts,
-    /// How many occurrences of each fault were drawn, including suppressed ones.
-    pub struck: FaultCounts,
-}
-
-impl std::fmt::Display for Failure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for line in &self.lines {
-            writeln!(f, "{line}")?;
-        }
-        writeln!(f, "after {} simulated microseconds: {}", self.simulated_us, self.reason)?;
-        writeln!(f, "faults: {}", self.faults)?;
-        write!(f, "{}", self.members)
-    }
-}
-
-impl std::error::Error for Failure {}
 
 fn seen(invariant: &'static str, seen: String) -> Violation {
     Violation { invariant, seen }

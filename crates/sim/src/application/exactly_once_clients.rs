@@ -7,10 +7,11 @@ use jangada::{SessionCommand, SessionId, SessionRefusal, SessionReply};
 
 use crate::application::exactly_once::{ExactlyOnce, LIMITS, member_options};
 use crate::application::pending_requests::{Answer, PendingRequests};
+use crate::failure::Failure;
 use crate::invariants::Violation;
 use crate::run::plan::Plan;
 use crate::run::scenario::{Counts, Held, Scenario};
-use crate::run::{Clients, Failure, run};
+use crate::run::{Clients, run};
 use crate::world::{World, WorldOptions};
 
 /// The default number of clients: more than the session limit.

@@ -22,10 +22,11 @@ use crate::application::Application;
 use crate::application::pending_requests::{Answer, PendingRequests};
 use crate::choices::Choices;
 use crate::disk::DiskHandle;
+use crate::failure::Failure;
 use crate::invariants::Violation;
+use crate::run::Clients;
 use crate::run::plan::Plan;
 use crate::run::scenario::{Held, Scenario, held};
-use crate::run::{Clients, Failure};
 use crate::world::World;
 use crate::world::timeline::Who;
 

@@ -3,8 +3,8 @@
 
 use std::fmt::{self, Write};
 
+use crate::failure::Failure;
 use crate::faults::FaultRates;
-use crate::run::Failure;
 use crate::run::plan::Plan;
 use crate::run::regression::Regression;
 use crate::run::scenario::Scenario;

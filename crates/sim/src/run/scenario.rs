@@ -6,9 +6,10 @@ use crate::application::Application;
 use crate::application::tally::TallyApplication;
 use crate::application::tally_clients::TallyClients;
 use crate::core_world::{self, CoreOptions};
+use crate::failure::Failure;
 use crate::faults::FaultRates;
 use crate::run::plan::Plan;
-use crate::run::{Clients, Failure, Report, run};
+use crate::run::{Clients, Report, run};
 
 /// The default number of clients of the counter.
 const TALLY_CLIENTS: u64 = 6;

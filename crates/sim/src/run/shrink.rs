@@ -14,8 +14,8 @@
 //! 1. Each plan that it returns has failed with the same invariant.
 //! 2. No part of such a plan is larger than in the original one.
 
+use crate::failure::Failure;
 use crate::faults::{FAULTS, Fault};
-use crate::run::Failure;
 use crate::run::plan::{FaultPlan, Plan};
 use crate::run::scenario::Scenario;
 use crate::run::seed::Seed;

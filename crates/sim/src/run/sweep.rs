@@ -17,10 +17,11 @@ use std::thread;
 use crate::bounds::Bounds;
 use crate::choices::mix;
 use crate::disk::ledger::CorruptionCounts;
+use crate::failure::Failure;
 use crate::faults::{FAULTS, Fault, FaultCounts};
+use crate::run::Rest;
 use crate::run::plan::Plan;
 use crate::run::scenario::{Counts, Held, SCENARIOS, Scenario};
-use crate::run::{Failure, Rest};
 use crate::world::operator::OperatorActions;
 
 /// The options of a sweep.
