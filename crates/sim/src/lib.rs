@@ -70,6 +70,8 @@ pub mod run;
 pub mod specification;
 pub mod world;
 
+mod exit_reason;
+
 pub use application::Application;
 pub use application::simulation::{Sent, Simulation};
 pub use bounds::Bounds;

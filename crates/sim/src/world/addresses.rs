@@ -22,11 +22,12 @@ use jangada_net::handshake::{Advertised, KnownPeer};
 use jangada_raft::NodeId;
 
 use crate::application::Application;
+use crate::exit_reason::ExitReason;
 use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::world::World;
 use crate::world::handshakes::MetStart;
-use crate::world::node::{ExitReason, SimNode};
+use crate::world::node::SimNode;
 
 /// What a process' transport knows about its peers.
 #[derive(Clone, Debug, Default)]

@@ -19,10 +19,10 @@ use jangada_net::{SnapshotMessage, SnapshotRefusal};
 use jangada_raft::{Index, NodeId, RoleKind};
 
 use crate::application::{Application, let_err};
+use crate::exit_reason::ExitReason;
 use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::world::jobs::SYNC_SLOW_US;
-use crate::world::node::ExitReason;
 use crate::world::panics::Panic;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};

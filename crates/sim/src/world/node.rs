@@ -5,15 +5,14 @@
 //! are preallocated in the background. Other modules determine the timing.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::io;
 use std::ops::Range as Span;
 
 use jangada::runtime::{Boots, Directory, Moves, OwnAddresses, continue_alone, own_list_entry};
 use jangada::{
-    AppliedState, Effect, Event, FEATURE_LEVEL, ForceError, InitialClusterState, Log, LogBatch,
-    LogPurge, LogRead, LogWritten, Member, MemberAddress, MemberStart, Now, RepairCommand,
-    SavedState, SnapshotWork, StartError, StateMachine, StepResult, last_time_ms,
+    AppliedState, Effect, Event, FEATURE_LEVEL, InitialClusterState, Log, LogBatch, LogPurge,
+    LogRead, LogWritten, Member, MemberAddress, MemberStart, Now, RepairCommand, SavedState,
+    SnapshotWork, StartError, StateMachine, StepResult, last_time_ms,
 };
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_raft::{Configuration, HardState, Index, LogIdRange, NodeId, RoleKind, Term};
@@ -25,6 +24,7 @@ use crate::application::{Application, Seen, Witness};
 use crate::disk::corruption::Aim;
 use crate::disk::ledger::Corruption;
 use crate::disk::{DiskHandle, SimDisk};
+use crate::exit_reason::ExitReason;
 use crate::invariants::Written;
 use crate::world::addresses::{KnownPeers, first_address};
 use crate::world::clocks::Clocks;
@@ -196,78 +196,6 @@ pub(crate) enum LogOutcome {
     Done(Event),
     /// The disk is full. The job stays first in the queue.
     Full,
-}
-
-/// Why a process exits.
-#[derive(Debug)]
-pub(crate) enum ExitReason {
-    Io(io::Error),
-    Open(OpenError),
-    Wal(WalError),
-    Start(String),
-    /// The member was removed from its cluster.
-    Removed(NodeId),
-    /// The program is too old for the cluster version.
-    TooOld,
-    /// A peer has recognised the disk as a copy.
-    Copy(NodeId),
-}
-
-impl fmt::Display for ExitReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ExitReason::Io(error) => error.fmt(f),
-            ExitReason::Open(error) => error.fmt(f),
-            ExitReason::Wal(error) => error.fmt(f),
-            ExitReason::Start(text) => text.fmt(f),
-            ExitReason::Removed(id) => write!(f, "member {id} was removed"),
-            ExitReason::TooOld => f.write_str("the program is too old for the cluster"),
-            ExitReason::Copy(witness) => {
-                write!(f, "member {witness} has recognised the disk as a copy")
-            }
-        }
-    }
-}
-
-impl From<io::Error> for ExitReason {
-    fn from(error: io::Error) -> ExitReason {
-        ExitReason::Io(error)
-    }
-}
-
-impl From<OpenError> for ExitReason {
-    fn from(error: OpenError) -> ExitReason {
-        ExitReason::Open(error)
-    }
-}
-
-impl From<WalError> for ExitReason {
-    fn from(error: WalError) -> ExitReason {
-        ExitReason::Wal(error)
-    }
-}
-
-impl From<ForceError> for ExitReason {
-    fn from(error: ForceError) -> ExitReason {
-        match error {
-            ForceError::Log(error) => ExitReason::Wal(error),
-            error => ExitReason::Start(error.to_string()),
-        }
-    }
-}
-
-impl ExitReason {
-    pub(crate) fn is_full(&self) -> bool {
-        match self {
-            ExitReason::Io(error) => error.kind() == io::ErrorKind::StorageFull,
-            ExitReason::Open(error) => matches!(error, OpenError::Full),
-            ExitReason::Wal(error) => matches!(error, WalError::Full),
-            ExitReason::Start(_)
-            | ExitReason::Removed(_)
-            | ExitReason::TooOld
-            | ExitReason::Copy(_) => false,
-        }
-    }
 }
 
 impl<A: Application> SimNode<A> {

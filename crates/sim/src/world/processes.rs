@@ -6,12 +6,13 @@ use crate::application::Application;
 use crate::choices::Choices;
 use crate::disk::corruption::Aim;
 use crate::disk::ledger::Corruption;
+use crate::exit_reason::ExitReason;
 use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::world::jobs::FULL_RETRY_US;
 use crate::world::liveness::LeftOut;
 use crate::world::net::Ending;
-use crate::world::node::{ExitReason, Job, Opened, Running};
+use crate::world::node::{Job, Opened, Running};
 use crate::world::timeline::Who;
 use crate::world::{Happened, ScheduledEvent, World, copies};
 
