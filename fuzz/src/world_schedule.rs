@@ -2,7 +2,7 @@
 //! decides one delay, one fault or one request in a cluster with its log, network and clients.
 
 use jangada_sim::application::tally::TallyApplication;
-use jangada_sim::application::tally_clients::TallyClients;
+use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::{Choices, FaultRates, WorldOptions, run};
 

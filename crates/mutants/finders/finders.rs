@@ -3,12 +3,11 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use jangada_raft::{Configuration, NodeId};
-use jangada_sim::application::exactly_once_clients::SessionsScenario;
 use jangada_sim::checker::{Bounds, Next, Opening, Options, check};
 use jangada_sim::faults::FAULTS;
 use jangada_sim::run;
 use jangada_sim::run::plan::{FaultPlan, Plan};
-use jangada_sim::run::scenario::{CoreScenario, Scenario, TallyScenario};
+use jangada_sim::run::scenario::{CoreScenario, Scenario, SessionsScenario, TallyScenario};
 use jangada_sim::run::seed::Seed;
 use jangada_sim_etcd::store::StoreApplication;
 use jangada_sim_etcd::workload::{Workload, WorkloadOptions};

@@ -13,7 +13,8 @@ use jangada_kv::{
     ResponseOp, TxnRequest, TxnResponse,
 };
 use jangada_raft::NodeId;
-use jangada_sim::application::pending_requests::{Answer, PendingRequests};
+use jangada_sim::clients::Clients;
+use jangada_sim::clients::pending_requests::{Answer, PendingRequests};
 use jangada_sim::history::{
     Action, Change, Consistency, Contents, Found, Guard, History, Operation, OperationId, Outcome,
 };
@@ -21,7 +22,6 @@ use jangada_sim::invariants::Violation;
 use jangada_sim::linearizability::by_revision::{self, Summary};
 use jangada_sim::linearizability::online::{self, Online};
 use jangada_sim::linearizability::{self, Fault};
-use jangada_sim::run::Clients;
 use jangada_sim::world::World;
 
 use crate::store::{StoreApplication, encode};

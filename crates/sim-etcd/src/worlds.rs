@@ -1,9 +1,10 @@
 //! The scenarios of the server's store, and all scenarios by name.
 
+use jangada_sim::clients::Clients;
 use jangada_sim::failure::Failure;
 use jangada_sim::faults::{FAULTS, Fault, FaultRates, OPERATIONS};
+use jangada_sim::run::run;
 use jangada_sim::run::scenario::{CoreScenario, Counts, Held, Scenario, TallyScenario, held};
-use jangada_sim::run::{Clients, run};
 use jangada_sim::{Plan, WorldOptions};
 
 use crate::store::StoreApplication;

@@ -3,7 +3,7 @@
 
 use jangada_server::errors::ApiError;
 use jangada_sim::application::tally::TallyApplication;
-use jangada_sim::application::tally_clients::TallyClients;
+use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::Fault;
 use jangada_sim::{Choices, FaultCounts, FaultRates, OperatorActions, Report, WorldOptions, run};
 use jangada_sim_etcd::store::StoreApplication;

@@ -1,13 +1,9 @@
-//! The parts of a simulation that a user supplies: the replicated state machine and its clients.
-//! [`tally`] is the smallest example, and [`simulation`] takes any state machine. The server's
-//! store is in the package `jangada-sim-etcd`.
+//! The replicated state machine of a simulation. [`tally`] is the smallest example, and
+//! [`Simulation`](crate::Simulation) takes any state machine. The server's store is in the package
+//! `jangada-sim-etcd`.
 
 pub mod exactly_once;
-pub mod exactly_once_clients;
-pub mod pending_requests;
-pub mod simulation;
 pub mod tally;
-pub mod tally_clients;
 
 use std::fmt::Debug;
 use std::io;

@@ -7,11 +7,13 @@ pub mod regression;
 pub mod scenario;
 pub mod seed;
 pub mod shrink;
+pub mod simulation;
 pub mod sweep;
 
 use crate::application::Application;
 use crate::bounds::Bounds;
 use crate::choices::Choices;
+use crate::clients::Clients;
 use crate::disk::ledger::CorruptionCounts;
 use crate::failure::Failure;
 use crate::faults::FaultCounts;
@@ -24,43 +26,6 @@ use crate::world::{World, WorldOptions};
 /// restart of all members, ten election timeouts for a leader, and as much again to replay the logs
 /// and finish pending work.
 const SETTLE_US: u64 = 30_000_000;
-
-/// The clients of a run: they send requests and check the responses.
-pub trait Clients<A: Application> {
-    /// Called before the first event.
-    fn begin(&mut self, world: &mut World<A>);
-
-    /// Called after every event. Processes [`World::happened`] until it is empty.
-    ///
-    /// # Errors
-    /// If a response is wrong.
-    fn turn(&mut self, world: &mut World<A>) -> Result<(), Violation>;
-
-    /// Whether to end the run before its time is up.
-    fn have_enough(&self) -> bool {
-        false
-    }
-
-    /// Called when faults stop. The clients start no new work.
-    fn finish(&mut self);
-
-    /// Whether no request is in flight.
-    fn is_idle(&self) -> bool;
-
-    /// What the clients wait for, for the report of a run that does not finish.
-    fn wait_for(&self) -> String {
-        "answers".to_owned()
-    }
-
-    /// Called when all members have settled. Checks the final state.
-    ///
-    /// # Errors
-    /// The first violation.
-    fn judge(&mut self, world: &mut World<A>) -> Result<(), Violation>;
-
-    /// How many requests received a response.
-    fn requests(&self) -> u64;
-}
 
 /// The result of a run without a violation.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

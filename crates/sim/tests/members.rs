@@ -1,7 +1,7 @@
 //! Runs many seeds with members on simulated disks and a simulated network.
 
 use jangada_sim::application::tally::TallyApplication;
-use jangada_sim::application::tally_clients::TallyClients;
+use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::run::sweep::survivable;
 use jangada_sim::{Choices, Failure, FaultCounts, FaultRates, Report, WorldOptions, run};

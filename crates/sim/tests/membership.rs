@@ -1,7 +1,7 @@
 //! Runs many seeds with membership changes and leadership transfers during other faults.
 
 use jangada_sim::application::tally::TallyApplication;
-use jangada_sim::application::tally_clients::TallyClients;
+use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::{FAULTS, Fault};
 use jangada_sim::{Choices, FaultCounts, FaultRates, WorldOptions, run};
 

@@ -2,7 +2,7 @@
 //! repeated requests, the list contains every number once.
 
 use jangada_sim::application::exactly_once::{ExactlyOnce, member_options};
-use jangada_sim::application::exactly_once_clients::ExactlyOnceClients;
+use jangada_sim::clients::exactly_once::ExactlyOnceClients;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::{Choices, Fault, FaultCounts, FaultRates, WorldOptions, run};
 

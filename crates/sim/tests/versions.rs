@@ -5,7 +5,7 @@ use jangada::FEATURE_LEVEL;
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_net::wire::NEXT_VERSION;
 use jangada_sim::application::tally::TallyApplication;
-use jangada_sim::application::tally_clients::TallyClients;
+use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::Fault;
 use jangada_sim::run::sweep::survivable;
 use jangada_sim::world::programs::Program;

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use jangada_raft::{Configuration, Index, NodeId, RoleKind};
 use jangada_server::errors::ApiError;
 use jangada_sim::choices::Choices;
+use jangada_sim::clients::Clients;
 use jangada_sim::faults::{FAULTS, Fault, FaultCounts};
 use jangada_sim::invariants::Violation;
-use jangada_sim::run::Clients;
 use jangada_sim::world::{Happened, World};
 
 use super::convergence::compare_members;

@@ -3,16 +3,23 @@
 use std::collections::BTreeMap;
 
 use crate::application::Application;
+use crate::application::exactly_once::{ExactlyOnce, member_options};
 use crate::application::tally::TallyApplication;
-use crate::application::tally_clients::TallyClients;
+use crate::clients::Clients;
+use crate::clients::exactly_once::ExactlyOnceClients;
+use crate::clients::tally::TallyClients;
 use crate::core_world::{self, CoreOptions};
 use crate::failure::Failure;
 use crate::faults::FaultRates;
 use crate::run::plan::Plan;
-use crate::run::{Clients, Report, run};
+use crate::run::{Report, run};
+use crate::world::WorldOptions;
 
 /// The default number of clients of the counter.
 const TALLY_CLIENTS: u64 = 6;
+
+/// The default number of clients: more than the session limit.
+const SESSIONS_CLIENTS: u64 = 6;
 
 /// Additional counts of a scenario. Each has a table, a row and a column, such as `["requests",
 /// "put", "ok"]`.
@@ -124,6 +131,28 @@ impl Scenario for CoreScenario {
                 ..Report::default()
             },
         })
+    }
+}
+
+/// The scenario `sessions`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SessionsScenario;
+
+impl Scenario for SessionsScenario {
+    fn name(&self) -> &'static str {
+        "sessions"
+    }
+
+    fn about(&self) -> &'static str {
+        "a list within sessions; every number that is added stands there once"
+    }
+
+    fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
+        let mut clients = ExactlyOnceClients::new(plan.clients.unwrap_or(SESSIONS_CLIENTS));
+        let world = WorldOptions { member: member_options(), ..plan.world() };
+        let choices = plan.seed.choices();
+        let report = run(ExactlyOnce, world, choices, plan.duration_us, &mut clients)?;
+        Ok(Held { report, requests: clients.requests(), counts: Counts::new() })
     }
 }
 

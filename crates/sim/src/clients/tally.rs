@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use jangada_raft::NodeId;
 
-use crate::application::pending_requests::{Answer, PendingRequests};
 use crate::application::tally::{Tally, TallyApplication};
 use crate::choices::mix;
+use crate::clients::Clients;
+use crate::clients::pending_requests::{Answer, PendingRequests};
 use crate::invariants::Violation;
-use crate::run::Clients;
 use crate::world::{World, unique_payload};
 
 /// Delay between a response and the client's next request, in microseconds.

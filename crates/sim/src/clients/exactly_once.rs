@@ -5,17 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jangada::{SessionCommand, SessionId, SessionRefusal, SessionReply};
 
-use crate::application::exactly_once::{ExactlyOnce, LIMITS, member_options};
-use crate::application::pending_requests::{Answer, PendingRequests};
-use crate::failure::Failure;
+use crate::application::exactly_once::{ExactlyOnce, LIMITS};
+use crate::clients::Clients;
+use crate::clients::pending_requests::{Answer, PendingRequests};
 use crate::invariants::Violation;
-use crate::run::plan::Plan;
-use crate::run::scenario::{Counts, Held, Scenario};
-use crate::run::{Clients, run};
-use crate::world::{World, WorldOptions};
-
-/// The default number of clients: more than the session limit.
-const CLIENTS: u64 = 6;
+use crate::world::World;
 
 /// Delay between a response and the client's next request, in microseconds.
 const THINK_US: (u64, u64) = (0, 40_000);
@@ -65,28 +59,6 @@ pub struct ExactlyOnceClients {
     /// How many sessions expired before their client closed them.
     expired: u64,
     is_finished: bool,
-}
-
-/// The scenario `sessions`.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SessionsScenario;
-
-impl Scenario for SessionsScenario {
-    fn name(&self) -> &'static str {
-        "sessions"
-    }
-
-    fn about(&self) -> &'static str {
-        "a list within sessions; every number that is added stands there once"
-    }
-
-    fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
-        let mut clients = ExactlyOnceClients::new(plan.clients.unwrap_or(CLIENTS));
-        let world = WorldOptions { member: member_options(), ..plan.world() };
-        let choices = plan.seed.choices();
-        let report = run(ExactlyOnce, world, choices, plan.duration_us, &mut clients)?;
-        Ok(Held { report, requests: clients.requests(), counts: Counts::new() })
-    }
 }
 
 impl ExactlyOnceClients {

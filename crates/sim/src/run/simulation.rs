@@ -19,12 +19,12 @@ use jangada::StateMachine;
 use jangada_raft::NodeId;
 
 use crate::application::Application;
-use crate::application::pending_requests::{Answer, PendingRequests};
 use crate::choices::Choices;
+use crate::clients::Clients;
+use crate::clients::pending_requests::{Answer, PendingRequests};
 use crate::disk::DiskHandle;
 use crate::failure::Failure;
 use crate::invariants::Violation;
-use crate::run::Clients;
 use crate::run::plan::Plan;
 use crate::run::scenario::{Held, Scenario, held};
 use crate::world::World;
