@@ -10,7 +10,7 @@
 //! | `requests` | client requests |
 //! | `chaos`, [`fault_injector`], `gray_failures`, `copies` | fault injection |
 //! | `operator`, `staff`, [`forced`], [`restored`] | the operator's actions |
-//! | `watch`, `service`, `liveness` | checking the [`Invariants`] |
+//! | `checks`, `service`, `liveness` | checking the [`Invariants`] |
 //! | [`trace`], [`timeline`], `panics` | recording what happens |
 //!
 //! 1. Only events of the queue change the world, so the queue's order determines the run.
@@ -29,6 +29,7 @@ pub mod trace;
 
 pub(crate) mod addresses;
 pub(crate) mod chaos;
+pub(crate) mod checks;
 pub(crate) mod clocks;
 pub(crate) mod copies;
 pub(crate) mod fingerprint;
@@ -40,7 +41,6 @@ pub(crate) mod operator;
 pub(crate) mod panics;
 pub(crate) mod service;
 pub(crate) mod staff;
-pub(crate) mod watch;
 
 mod connections;
 mod jobs;
@@ -61,6 +61,7 @@ use crate::disk::SimDisk;
 use crate::disk::ledger::{CorruptionCounts, Ledger};
 use crate::faults::{FaultCounts, FaultRates};
 use crate::invariants::{AppliedCommand, Invariants, Violation};
+use crate::world::checks::LOOK_PERIOD_US;
 use crate::world::fault_injector::{FaultInjector, Suppressed};
 use crate::world::forced::Remains;
 use crate::world::liveness::{Calm, LeftOut};
@@ -73,7 +74,6 @@ use crate::world::queue::Queue;
 use crate::world::service::Service;
 use crate::world::timeline::{Timeline, Who};
 use crate::world::trace::Trace;
-use crate::world::watch::LOOK_PERIOD_US;
 pub use chaos::DRIFT;
 pub(crate) use processes::Death;
 pub use requests::{Happened, unique_payload};

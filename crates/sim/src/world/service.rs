@@ -104,7 +104,7 @@ impl<A: Application> World<A> {
         if now_us < *since_us + limit_us {
             return Ok(());
         }
-        self.operator.deeds.service_due_us += super::watch::LOOK_PERIOD_US;
+        self.operator.deeds.service_due_us += super::checks::LOOK_PERIOD_US;
         let late = unserved.iter().find(|(member, asked_us)| {
             let waits = now_us - (**asked_us).max(*since_us);
             limit_us < waits && steady.contains_key(member)
