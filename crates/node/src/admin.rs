@@ -10,10 +10,10 @@ use bytes::Bytes;
 use jangada_net::ConfigurationTag;
 use jangada_raft::{Configuration, MemberChange, NodeId};
 
+use crate::applied_state::Membership;
 use crate::handle::{Handle, block_on, lock};
 use crate::machine::StateMachine;
 use crate::member::{ChangeError, Event, LeaderCallError, StopReason, TransferError};
-use crate::record::Membership;
 
 /// Holds a response until its future takes it.
 struct ResponseSlot<T> {

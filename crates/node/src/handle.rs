@@ -22,13 +22,13 @@ use jangada_net::LeaderCallRejection;
 use jangada_raft::{Configuration, NodeId, Term};
 
 use crate::admin::PendingRequest;
+use crate::applied_state::Membership;
 use crate::leader_calls::LeaderCallQueue;
 use crate::machine::StateMachine;
 use crate::member::{
     ChangeError, Event, LeaderCall, LeaderCallError, ProposeError, ReadBatch, RequestId, Status,
     StopReason, TransferError,
 };
-use crate::record::Membership;
 
 /// Limits the proposals in flight from one member's clients. This is far more than a server has
 /// connections, and keeps the ring in the tens of megabytes.

@@ -102,6 +102,7 @@
 #![warn(missing_debug_implementations)]
 
 mod admin;
+mod applied_state;
 mod clock;
 mod driver;
 mod entry_cache;
@@ -114,12 +115,12 @@ mod member;
 mod metadata;
 mod node;
 mod pending_requests;
-mod record;
 mod saved;
 mod sessions;
 mod snapshot;
 
 pub use admin::{MembershipWatch, ResponseFuture};
+pub use applied_state::{AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX};
 pub use handle::{Handle, Proposed, Read, ReadBarrier, ReadError};
 pub use leader_calls::LeaderCallStream;
 pub use local::{LocalCluster, LocalMembers};
@@ -138,7 +139,6 @@ pub use node::{
     SyncObserver, open,
 };
 pub use pending_requests::PendingRequests;
-pub use record::{AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX};
 pub use saved::{SavedError, SavedState, StateSaved, UnsavedState};
 pub use sessions::{
     Session, SessionAnswer, SessionCommand, SessionError, SessionId, SessionLimits, SessionRefusal,

@@ -13,7 +13,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;
 
-use crate::record::{MetadataError, PeerIncarnations};
+use crate::applied_state::{MetadataError, PeerIncarnations};
 
 /// The version of metadata that holds a quarantine.
 const QUARANTINED: u16 = 2;

@@ -20,8 +20,8 @@ use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada_raft::{Configuration, Index};
 
 use super::snapshots::WholeReader;
+use crate::applied_state::{AppliedState, Membership};
 use crate::machine::{ApplyResult, StateMachine};
-use crate::record::{AppliedState, Membership};
 use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState};
 

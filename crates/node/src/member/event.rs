@@ -13,8 +13,8 @@ use super::{
     ChangeError, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead, LogReader,
     LogWritten, ReadBatch, RepairCommand, RepairResult, SnapshotWork, TransferError,
 };
+use crate::applied_state::Membership;
 use crate::metadata::Quarantine;
-use crate::record::Membership;
 use crate::saved::{StateSaved, UnsavedState};
 
 /// An event that the driver passes to a member.

@@ -22,8 +22,8 @@ use jangada_raft::{
 
 use super::admin::AdminCaller;
 use super::{Effect, Member, PeerRejection, Peers, StopReason};
+use crate::applied_state::members_of;
 use crate::machine::StateMachine;
-use crate::record::members_of;
 
 /// How many election timeouts a removed member stays connected. The leader sends it entries for two
 /// quorum checks at most, and the last of them take their time.

@@ -13,8 +13,8 @@ use jangada_net::PeerMessage;
 use jangada_raft::{Index, Input, NodeId, Output, ReadRound, RoleKind};
 
 use super::{Effect, Member, Options};
+use crate::applied_state::mix;
 use crate::machine::StateMachine;
-use crate::record::mix;
 
 /// Identifies a batch of reads. The driver assigns it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

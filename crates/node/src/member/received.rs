@@ -11,8 +11,8 @@ use super::admin::AdminCaller;
 use super::leader_calls::LeaderCaller;
 use super::reads::ReadIndexCaller;
 use super::{Effect, Member, ProposeError, RequestId, StopReason};
+use crate::applied_state::{PeerIncarnations, members_of};
 use crate::machine::StateMachine;
-use crate::record::{PeerIncarnations, members_of};
 
 /// Limits the messages kept from a peer while its incarnation ID is being persisted. A handful
 /// arrive in those milliseconds, and the protocol repeats what exceeds the limit.

@@ -26,9 +26,9 @@ use super::timers::Timers;
 use super::transfer::Transfers;
 use super::version::Levels;
 use super::{Member, Now, Options, StopReason};
+use crate::applied_state::{AppliedState, Membership, MetadataError};
 use crate::machine::StateMachine;
 use crate::metadata::MemberMetadata;
-use crate::record::{AppliedState, Membership, MetadataError};
 use crate::saved::SavedState;
 use crate::snapshot::{SnapshotError, SnapshotSupport};
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState};
 
 use super::{Member, PeerSnapshots};
+use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
 use crate::metadata::Quarantine;
-use crate::record::AppliedState;
 use crate::snapshot::SnapshotSupport;
 
 /// A problem of a member that runs nevertheless. The program that starts the member should report

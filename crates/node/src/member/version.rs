@@ -12,8 +12,8 @@ use jangada_raft::{NodeId, Term};
 
 use super::proposals::{Submission, draft};
 use super::{Member, StopReason};
+use crate::applied_state::members_of;
 use crate::machine::StateMachine;
-use crate::record::members_of;
 
 /// The feature level of this program. Each format or command that earlier programs do not
 /// understand raises it by one. It is used only once the cluster version has reached that level.

@@ -39,10 +39,10 @@ use jangada_wal::Disk;
 use tokio::sync::Notify;
 
 use super::lines;
+use crate::applied_state::members_of;
 use crate::handle::Handle;
 use crate::machine::StateMachine;
 use crate::member::{Peers, Status};
-use crate::record::members_of;
 
 /// The file in the log's directory that holds the overruled addresses, one a line.
 const OVERRULED: &str = "overruled-addresses";

@@ -6,8 +6,8 @@ use jangada_raft::NodeId;
 use jangada_wal::{Identity, OpenError, WalError};
 
 use super::forced::ForceError;
+use crate::applied_state::MetadataError;
 use crate::member::{StartError, StopReason};
-use crate::record::MetadataError;
 use crate::saved::SavedError;
 
 /// Why a member cannot run.

@@ -38,9 +38,9 @@ use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, TERM_JUMP_MAX
 use jangada_wal::{Batch, Disk, Recovered, Wal, WalError, Weight};
 
 use super::addresses::OwnAddresses;
+use crate::applied_state::{AppliedState, MetadataError, members_of};
 use crate::log::last_time_ms;
 use crate::metadata::MemberMetadata;
-use crate::record::{AppliedState, MetadataError, members_of};
 
 /// Why a new cluster cannot be forced.
 #[derive(Debug)]

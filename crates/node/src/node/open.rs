@@ -25,6 +25,7 @@ use super::forced::{ForceError, Others, continue_alone, move_alone};
 use super::keys;
 use super::metrics::NodeMetrics;
 use super::peers::Directory;
+use crate::applied_state::{AppliedState, PeerIncarnations};
 use crate::clock::Clock;
 use crate::driver::Driver;
 use crate::handle::Handle;
@@ -32,7 +33,6 @@ use crate::log::last_time_ms;
 use crate::machine::StateMachine;
 use crate::member::{FEATURE_LEVEL, Member, MemberStart, StartError, StopReason};
 use crate::metadata::MemberMetadata;
-use crate::record::{AppliedState, PeerIncarnations};
 use crate::saved::SavedState;
 
 /// A member that has been opened and waits to be run.

@@ -14,8 +14,8 @@ use jangada_raft::{Index, NodeId};
 
 use super::addresses::{Move, OwnAddresses};
 use super::{InitialClusterState, MemberAddress};
+use crate::applied_state::{Membership, members_of};
 use crate::member::Peers;
-use crate::record::{Membership, members_of};
 
 /// The peers that a member connects to from now on, and what it tells them.
 #[derive(Debug)]

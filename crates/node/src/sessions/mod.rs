@@ -32,8 +32,8 @@ pub use command::{SessionCommand, SessionId};
 pub use reply::StoredReply;
 pub use table::{SessionLimits, SessionsError};
 
+use crate::applied_state::mix;
 use crate::machine::{ApplyResult, StateMachine};
-use crate::record::mix;
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, StateView};
 use snapshot::{Reader, Stage, Staged};
 use table::{Stored, Table, Verdict};

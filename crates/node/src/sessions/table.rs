@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;
 
 use super::command::{SessionId, word};
-use crate::record::mix;
+use crate::applied_state::mix;
 
 /// The limits of sessions. They belong to the state machine as its code does: they must be the same
 /// on every member, for the whole life of the cluster.

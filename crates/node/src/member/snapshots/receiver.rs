@@ -23,8 +23,8 @@ use super::super::{Effect, Member};
 use super::whole::WHOLE_BYTES_MAX;
 use super::work::{SnapshotWork, StageCommand, Task};
 use super::{ALIVE_US, QUEUED_CHUNKS_MAX, REST_US, RETRY_US, SILENCE_US, STAGE_KEPT_US};
+use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
-use crate::record::AppliedState;
 use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport};
 

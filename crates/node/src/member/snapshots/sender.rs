@@ -16,9 +16,9 @@ use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term};
 use super::super::Member;
 use super::work::{SnapshotWork, Task};
 use super::{ALIVE_US, RETRY_US, SILENCE_US, TRANSFERS_MAX, WINDOW_CHUNKS};
+use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
 use crate::member::Effect;
-use crate::record::AppliedState;
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport};
 
 /// Who has requested a snapshot.
