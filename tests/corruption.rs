@@ -23,7 +23,7 @@ use support::{run, until};
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// The member that is corrupted.
-const DAMAGED: usize = 2;
+const CORRUPTED: usize = 2;
 
 /// Keys and values whose puts were acknowledged.
 #[derive(Default)]
@@ -105,7 +105,7 @@ async fn settled(cluster: &mut Cluster, member: usize) -> Settled {
 
 /// How a file of the log is corrupted, at a position in percent of what is written in it.
 #[derive(Clone, Copy, Debug)]
-enum Damage {
+enum Corruption {
     /// Its end is removed.
     Truncate { file: Which, percent: u64 },
     /// One bit is wrong.
@@ -118,20 +118,20 @@ enum Which {
     Newest,
 }
 
-const DAMAGES: [Damage; 8] = [
-    Damage::Flip { file: Which::Oldest, percent: 50 },
-    Damage::Truncate { file: Which::Newest, percent: 50 },
-    Damage::Flip { file: Which::Newest, percent: 30 },
-    Damage::Flip { file: Which::Newest, percent: 70 },
-    Damage::Truncate { file: Which::Newest, percent: 95 },
-    Damage::Flip { file: Which::Newest, percent: 98 },
-    Damage::Truncate { file: Which::Oldest, percent: 40 },
-    Damage::Truncate { file: Which::Newest, percent: 0 },
+const CORRUPTIONS: [Corruption; 8] = [
+    Corruption::Flip { file: Which::Oldest, percent: 50 },
+    Corruption::Truncate { file: Which::Newest, percent: 50 },
+    Corruption::Flip { file: Which::Newest, percent: 30 },
+    Corruption::Flip { file: Which::Newest, percent: 70 },
+    Corruption::Truncate { file: Which::Newest, percent: 95 },
+    Corruption::Flip { file: Which::Newest, percent: 98 },
+    Corruption::Truncate { file: Which::Oldest, percent: 40 },
+    Corruption::Truncate { file: Which::Newest, percent: 0 },
 ];
 
-impl Damage {
+impl Corruption {
     fn strike(self, data: &Path) {
-        let (Damage::Truncate { file, percent } | Damage::Flip { file, percent }) = self;
+        let (Corruption::Truncate { file, percent } | Corruption::Flip { file, percent }) = self;
         let mut segments = segments(data);
         segments.sort();
         let path = match file {
@@ -145,8 +145,8 @@ impl Damage {
         let place = written * percent / 100;
         let file = File::options().write(true).open(path).expect("a segment can be written");
         match self {
-            Damage::Truncate { .. } => file.set_len(place).expect("a file can be cut"),
-            Damage::Flip { .. } => {
+            Corruption::Truncate { .. } => file.set_len(place).expect("a file can be cut"),
+            Corruption::Flip { .. } => {
                 let position = usize::try_from(place).expect("a segment fits in memory");
                 file.write_all_at(&[bytes[position] ^ 0x10], place).expect("a byte can be written");
             }
@@ -183,36 +183,36 @@ fn a_corrupted_log_is_repaired_from_peers_or_rejected() {
         let mut acknowledged = Acknowledged::default();
         let mut writer = cluster.client(0);
         let (mut served, mut refused) = (0, 0);
-        for damage in DAMAGES {
+        for corruption in CORRUPTIONS {
             acknowledged.fill(&mut writer, 150, 2000).await;
-            cluster.kill(DAMAGED).await;
-            let data = cluster.members[DAMAGED].data.clone();
+            cluster.kill(CORRUPTED).await;
+            let data = cluster.members[CORRUPTED].data.clone();
             let whole = cluster.home().join("whole");
             copy(&data, &whole);
-            damage.strike(&data);
-            let said = cluster.process(DAMAGED).log().len();
-            cluster.start(DAMAGED);
+            corruption.strike(&data);
+            let said = cluster.process(CORRUPTED).log().len();
+            cluster.start(CORRUPTED);
             // The others continue, whatever happens to the third.
             acknowledged.fill(&mut writer, 20, 100).await;
-            match settled(&mut cluster, DAMAGED).await {
+            match settled(&mut cluster, CORRUPTED).await {
                 Settled::Serves => served += 1,
                 Settled::Ended(status) => {
                     refused += 1;
-                    let is_flip = matches!(damage, Damage::Flip { .. });
-                    let tail = cluster.process(DAMAGED).tail();
+                    let is_flip = matches!(corruption, Corruption::Flip { .. });
+                    let tail = cluster.process(CORRUPTED).tail();
                     assert!(
                         !is_flip,
-                        "corrupt entries are repaired from the others: {damage:?} {tail}"
+                        "corrupt entries are repaired from the others: {corruption:?} {tail}"
                     );
-                    let log = cluster.process(DAMAGED).log()[said..].to_owned();
-                    assert!(!status.success(), "{damage:?}: {log}");
-                    assert!(!log.contains("panicked"), "{damage:?}: {log}");
-                    assert!(log.contains("the log"), "{damage:?} must be explained:\n{log}");
+                    let log = cluster.process(CORRUPTED).log()[said..].to_owned();
+                    assert!(!status.success(), "{corruption:?}: {log}");
+                    assert!(!log.contains("panicked"), "{corruption:?}: {log}");
+                    assert!(log.contains("the log"), "{corruption:?} must be explained:\n{log}");
                     // It never ran with the corrupt log, so its earlier state is still true.
                     fs::remove_dir_all(&data).expect("a folder can be removed");
                     fs::rename(&whole, &data).expect("a folder can be moved");
-                    cluster.start(DAMAGED);
-                    cluster.ready(DAMAGED).await;
+                    cluster.start(CORRUPTED);
+                    cluster.ready(CORRUPTED).await;
                 }
             }
             if whole.exists() {
@@ -222,7 +222,7 @@ fn a_corrupted_log_is_repaired_from_peers_or_rejected() {
                 acknowledged.verify(&mut cluster.client(member)).await;
             }
         }
-        println!("of {} damages {served} were recovered, {refused} refused", DAMAGES.len());
+        println!("of {} damages {served} were recovered, {refused} refused", CORRUPTIONS.len());
         assert!(0 < served, "some damage must be within recovery");
     });
 }
@@ -234,27 +234,30 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
         let mut cluster = Cluster::three().await;
         let mut acknowledged = Acknowledged::default();
         acknowledged.fill(&mut cluster.client(0), 20, 100).await;
-        let store = cluster.members[DAMAGED].data.join("db");
-        let damage = || {
+        let store = cluster.members[CORRUPTED].data.join("db");
+        let corruption = || {
             let file = File::options().write(true).open(&store).expect("there is a store");
             file.write_all_at(&[7; 4096], 0).expect("it can be written");
         };
-        cluster.terminate(DAMAGED).await;
-        damage();
-        cluster.start(DAMAGED);
-        cluster.ready(DAMAGED).await;
-        acknowledged.verify(&mut cluster.client(DAMAGED)).await;
+        cluster.terminate(CORRUPTED).await;
+        corruption();
+        cluster.start(CORRUPTED);
+        cluster.ready(CORRUPTED).await;
+        acknowledged.verify(&mut cluster.client(CORRUPTED)).await;
         let aside = store.with_extension("damaged");
         fs::remove_file(&aside).expect("it was set aside");
         for member in [0, 1] {
             let id = cluster.id(member).await;
-            until(async || cluster.client(DAMAGED).member_remove(id).await.ok()).await;
+            until(async || cluster.client(CORRUPTED).member_remove(id).await.ok()).await;
         }
-        acknowledged.verify(&mut cluster.client(DAMAGED)).await;
-        cluster.terminate(DAMAGED).await;
-        damage();
-        cluster.start(DAMAGED);
-        assert!(!cluster.process(DAMAGED).ended().await.success(), "no other member has its state");
+        acknowledged.verify(&mut cluster.client(CORRUPTED)).await;
+        cluster.terminate(CORRUPTED).await;
+        corruption();
+        cluster.start(CORRUPTED);
+        assert!(
+            !cluster.process(CORRUPTED).ended().await.success(),
+            "no other member has its state"
+        );
         assert!(store.exists() && !aside.exists(), "its only copy stays where it is");
     });
 }
@@ -266,20 +269,20 @@ fn a_missing_log_is_reported_at_every_start() {
         let mut cluster = Cluster::three().await;
         let mut acknowledged = Acknowledged::default();
         acknowledged.fill(&mut cluster.client(0), 20, 100).await;
-        cluster.terminate(DAMAGED).await;
-        for segment in segments(&cluster.members[DAMAGED].data) {
+        cluster.terminate(CORRUPTED).await;
+        for segment in segments(&cluster.members[CORRUPTED].data) {
             let log = segment.parent().expect("it lies in a folder");
             if log.exists() {
                 fs::remove_dir_all(log).expect("a folder can be removed");
             }
         }
         for _ in 0..2 {
-            let said = cluster.process(DAMAGED).log().len();
-            cluster.start(DAMAGED);
-            let Settled::Ended(status) = settled(&mut cluster, DAMAGED).await else {
+            let said = cluster.process(CORRUPTED).log().len();
+            cluster.start(CORRUPTED);
+            let Settled::Ended(status) = settled(&mut cluster, CORRUPTED).await else {
                 panic!("it serves what is left");
             };
-            let log = cluster.process(DAMAGED).log()[said..].to_owned();
+            let log = cluster.process(CORRUPTED).log()[said..].to_owned();
             assert!(!status.success() && log.contains("its log is gone"), "{log}");
         }
         acknowledged.verify(&mut cluster.client(0)).await;
@@ -297,12 +300,12 @@ fn a_full_disk_is_said_and_loses_nothing() {
         let Some(disk) = SmallDisk::mount(&path, 24) else {
             return eprintln!("skipped: mounting a small disk needs root");
         };
-        let plan = Plan::new(Program::Jangada, 3).folder(DAMAGED, &path.join("data"));
+        let plan = Plan::new(Program::Jangada, 3).folder(CORRUPTED, &path.join("data"));
         let mut cluster = plan.start().await;
         let mut acknowledged = Acknowledged::default();
         let mut writer = cluster.client(0);
         let full = |cluster: &mut Cluster| {
-            cluster.process(DAMAGED).log().to_lowercase().contains("no space")
+            cluster.process(CORRUPTED).log().to_lowercase().contains("no space")
         };
         // Rejected puts complete at once, and the member needs a moment to report the reason.
         let mut puts = 0;
@@ -321,8 +324,8 @@ fn a_full_disk_is_said_and_loses_nothing() {
             acknowledged.verify(&mut cluster.client(member)).await;
         }
         disk.grow(512);
-        if !cluster.is_running(DAMAGED) {
-            cluster.start(DAMAGED);
+        if !cluster.is_running(CORRUPTED) {
+            cluster.start(CORRUPTED);
         }
         // The alarm would clear itself after a minute. An operator who has made room need not wait
         // for that.
@@ -331,7 +334,8 @@ fn a_full_disk_is_said_and_loses_nothing() {
             member_id: 0,
             alarm: AlarmType::Nospace.into(),
         };
-        let address = cluster.members[DAMAGED].client_url.trim_start_matches("http://").to_owned();
+        let address =
+            cluster.members[CORRUPTED].client_url.trim_start_matches("http://").to_owned();
         until(async || {
             cluster.client(0).alarm(disarm).await.ok()?;
             let health = get_http(&address, "/health").await?;
@@ -340,9 +344,9 @@ fn a_full_disk_is_said_and_loses_nothing() {
         .await;
         acknowledged.fill(&mut writer, 20, 1000).await;
         // After a crash, what was written around the full disk is intact, too.
-        cluster.kill(DAMAGED).await;
-        cluster.start(DAMAGED);
-        cluster.ready(DAMAGED).await;
+        cluster.kill(CORRUPTED).await;
+        cluster.start(CORRUPTED);
+        cluster.ready(CORRUPTED).await;
         for member in 0..3 {
             acknowledged.verify(&mut cluster.client(member)).await;
         }

@@ -159,7 +159,7 @@ fn payload(index: u64, term: u64, bytes: usize) -> Vec<u8> {
 
 /// How severe the corruption is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Damage {
+pub(crate) enum Corruption {
     /// Nothing was changed.
     None,
     /// A single bit.
@@ -169,8 +169,8 @@ pub(crate) enum Damage {
 }
 
 /// Corrupts `disk` as the input decides. Stale contents come from `history`.
-pub(crate) fn damage(disk: &MemoryDisk, history: &History, input: &mut Input<'_>) -> Damage {
-    let mut done = Damage::None;
+pub(crate) fn corrupt(disk: &MemoryDisk, history: &History, input: &mut Input<'_>) -> Corruption {
+    let mut done = Corruption::None;
     while !input.is_empty() {
         let names = disk.list().expect("memory works");
         let Some(name) = names.get(usize::from(input.byte()) % names.len().max(1)).cloned() else {
@@ -181,7 +181,8 @@ pub(crate) fn damage(disk: &MemoryDisk, history: &History, input: &mut Input<'_>
         let place = usize::from(input.word()) % contents.len().max(1);
         let sector = place / SECTOR * SECTOR;
         let value = input.byte();
-        done = if kind == 0 && done == Damage::None { Damage::Bit } else { Damage::Any };
+        done =
+            if kind == 0 && done == Corruption::None { Corruption::Bit } else { Corruption::Any };
         match kind {
             0 => {
                 if let Some(byte) = contents.get_mut(place) {

@@ -7,7 +7,7 @@ use jangada_wal::inspect::{Finding, Totals, inspect};
 use jangada_wal::{Batch, LastApplied, MemoryDisk, OpenError, Recovered, Wal};
 
 use crate::entry::entry;
-use crate::logs::{Damage, History, damage, folder, histories, options};
+use crate::logs::{Corruption, History, corrupt, folder, histories, options};
 use crate::{Input, sentence};
 
 /// The input: which history, what the state machine has applied, and then the corruption.
@@ -21,30 +21,33 @@ pub fn check(data: &[u8]) {
     let last = newest.entries.len() as u64;
     let applied = Index(u64::from(input.byte()) % (last + 2));
     let disk = newest.disk.snapshot();
-    let damage = damage(&disk, history, &mut input);
+    let corruption = corrupt(&disk, history, &mut input);
     dump(&disk, history);
-    progress(disk.snapshot(), history, applied, damage);
+    progress(disk.snapshot(), history, applied, corruption);
     let before = folder(&disk);
     let (wal, recovered) = match Wal::open(disk.clone(), options(2), applied) {
         Ok(opened) => opened,
         Err(error) => {
             sentence(&error);
             assert!(before == folder(&disk), "a refusal changes nothing");
-            assert_ne!(damage, Damage::None, "a sound log opens");
+            assert_ne!(corruption, Corruption::None, "a sound log opens");
             let last = Index(last);
-            assert!(damage != Damage::Bit || applied < last, "a bit stops no member: {error}");
+            assert!(
+                corruption != Corruption::Bit || applied < last,
+                "a bit stops no member: {error}"
+            );
             return;
         }
     };
     let base = recovered.range.prev.index;
     assert!(base <= applied, "nothing that the state machine lacks is cut away");
     held_once(history, &recovered, &wal);
-    match damage {
-        Damage::Any => {}
-        Damage::None => {
+    match corruption {
+        Corruption::Any => {}
+        Corruption::None => {
             assert_eq!((base, recovered.range.last), (Index(0), Index(last)), "all is there");
         }
-        Damage::Bit => {
+        Corruption::Bit => {
             assert_eq!(recovered.range.last, Index(last), "a bit takes nothing from the end");
             assert_eq!(recovered.hard_state, newest.hard_state);
         }
@@ -54,7 +57,7 @@ pub fn check(data: &[u8]) {
 
 /// Opens the log with its state machine. Nothing is invented, corrupt entries are known by their
 /// log IDs, and the mark of a loss stays until it is cleared.
-fn progress(disk: MemoryDisk, history: &History, applied: Index, damage: Damage) {
+fn progress(disk: MemoryDisk, history: &History, applied: Index, corruption: Corruption) {
     let newest = history.newest();
     let held = applied.0.checked_sub(1).map(|at| newest.entries.get(at as usize));
     let log_id = match held {
@@ -70,7 +73,10 @@ fn progress(disk: MemoryDisk, history: &History, applied: Index, damage: Damage)
         Err(error) => {
             sentence(&error);
             assert!(before == folder(&disk), "a refusal changes nothing");
-            assert!(damage == Damage::Any, "neither a bit nor nothing stops a member: {error}");
+            assert!(
+                corruption == Corruption::Any,
+                "neither a bit nor nothing stops a member: {error}"
+            );
             return;
         }
     };
@@ -80,12 +86,12 @@ fn progress(disk: MemoryDisk, history: &History, applied: Index, damage: Damage)
     assert!(is_lost || range.prev.index <= applied, "the machine is followed");
     assert!(applied <= range.last, "the machine is followed");
     assert!(range.last_log_id().term <= recovered.hard_state.term, "no entry is ahead of its term");
-    if recovered.recovering && damage != Damage::Any {
+    if recovered.recovering && corruption != Corruption::Any {
         // The second of all entries changes the membership. Without it, the other members are
         // unknown.
         let from_the_machine = range.last < Index(2) || recovered.report.reset.is_some();
-        assert!(damage == Damage::Bit && from_the_machine, "a bit takes no other name");
-    } else if damage != Damage::Any {
+        assert!(corruption == Corruption::Bit && from_the_machine, "a bit takes no other name");
+    } else if corruption != Corruption::Any {
         assert_eq!(range.last, applied.max(Index(newest.entries.len() as u64)));
     }
     let mut index = range.first();
@@ -125,7 +131,7 @@ fn dump(disk: &MemoryDisk, history: &History) {
                 seen.batches += 1;
                 seen.last = batch.after;
             }
-            Finding::Corruption(_) => seen.damaged += 1,
+            Finding::Corruption(_) => seen.corrupted += 1,
             Finding::Dropped(_) => seen.dropped += 1,
             Finding::Entry(entry) => {
                 seen.entries += 1;

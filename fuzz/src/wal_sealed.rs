@@ -7,7 +7,7 @@ use jangada_raft::Index;
 use jangada_wal::inspect::inspect;
 use jangada_wal::{MemoryDisk, Wal};
 
-use crate::logs::{damage, folder, histories, options, replace};
+use crate::logs::{corrupt, folder, histories, options, replace};
 use crate::{Input, sentence};
 
 /// The input: which history, what the state machine has applied, and then the changes; or the
@@ -29,7 +29,7 @@ pub fn check(data: &[u8]) {
     } else {
         let history = &histories()[usize::from(mode & 1)];
         let disk = history.newest().disk.snapshot();
-        damage(&disk, history, &mut input);
+        corrupt(&disk, history, &mut input);
         disk
     };
     for (name, mut contents) in folder(&disk) {

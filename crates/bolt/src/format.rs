@@ -122,9 +122,9 @@ mod tests {
         let bytes = meta.encode();
         assert_eq!(Meta::decode(&bytes), Some(meta));
         for at in 0..META_BYTES {
-            let mut damaged = bytes;
-            damaged[at] ^= 1;
-            assert_eq!(Meta::decode(&damaged), None, "byte {at}");
+            let mut corrupted = bytes;
+            corrupted[at] ^= 1;
+            assert_eq!(Meta::decode(&corrupted), None, "byte {at}");
         }
     }
 }

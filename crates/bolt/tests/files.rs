@@ -113,14 +113,14 @@ fn a_single_valid_meta_page_is_enough() {
     let buckets = Buckets::from([(b"key".to_vec(), of_numbers(0..500, 50))]);
     let file = file_of(&buckets);
     for page in 0..2 {
-        let mut damaged = file.clone();
-        damaged[page * PAGE_BYTES + 20] ^= 1;
-        assert_eq!(read(&damaged).as_ref(), Ok(&buckets));
+        let mut corrupted = file.clone();
+        corrupted[page * PAGE_BYTES + 20] ^= 1;
+        assert_eq!(read(&corrupted).as_ref(), Ok(&buckets));
     }
-    let mut damaged = file;
-    damaged[20] ^= 1;
-    damaged[PAGE_BYTES + 20] ^= 1;
-    assert!(read(&damaged).expect_err("neither is sound").contains("no database"));
+    let mut corrupted = file;
+    corrupted[20] ^= 1;
+    corrupted[PAGE_BYTES + 20] ^= 1;
+    assert!(read(&corrupted).expect_err("neither is sound").contains("no database"));
 }
 
 #[test]
@@ -145,10 +145,10 @@ fn page_cycles_and_invalid_page_numbers_are_errors() {
         (leaf, 16, &1_u32.to_le_bytes(), "bucket within"),
     ];
     for (page, at, bytes, what) in cases {
-        let mut damaged = file.clone();
+        let mut corrupted = file.clone();
         let at = page * PAGE_BYTES + at;
-        damaged[at..at + bytes.len()].copy_from_slice(bytes);
-        let error = read(&damaged).expect_err("it is damaged");
+        corrupted[at..at + bytes.len()].copy_from_slice(bytes);
+        let error = read(&corrupted).expect_err("it is damaged");
         assert!(error.contains(what), "{what}: {error}");
     }
     assert!(read(&file[..file.len() / 2]).is_err(), "it is cut");

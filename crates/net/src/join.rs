@@ -413,9 +413,9 @@ mod tests {
         assert_eq!(MemberList::decode(&bytes), Some(member_list()));
         for at in 0..bytes.len() {
             assert_eq!(MemberList::decode(&bytes[..at]), None, "truncated at {at}");
-            let mut damaged = bytes.to_vec();
-            damaged[at] ^= 1;
-            assert_eq!(MemberList::decode(&damaged), None, "corrupt at {at}");
+            let mut corrupted = bytes.to_vec();
+            corrupted[at] ^= 1;
+            assert_eq!(MemberList::decode(&corrupted), None, "corrupt at {at}");
         }
     }
 

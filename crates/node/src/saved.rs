@@ -85,7 +85,7 @@ pub enum SavedError {
     /// The disk failed.
     Io(io::Error),
     /// The file is corrupted.
-    Damaged {
+    Corrupted {
         /// The file's name.
         name: String,
         /// What is wrong with it.
@@ -104,7 +104,7 @@ impl std::fmt::Display for SavedError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             SavedError::Io(error) => write!(f, "the saved state cannot be read: {error}"),
-            SavedError::Damaged { name, what } => write!(
+            SavedError::Corrupted { name, what } => write!(
                 f,
                 "the saved state in {name} is corrupted ({what}): check the disk, then remove the \
                  member and add it again with an empty data directory"
@@ -178,16 +178,16 @@ impl SavedState {
         let names = disk.list()?;
         let newest = names.iter().filter_map(|name| Some((index_of(name)?, name))).max();
         let Some((applied, name)) = newest else { return Ok(None) };
-        let damaged = |what| SavedError::Damaged { name: name.clone(), what };
+        let corrupted = |what| SavedError::Corrupted { name: name.clone(), what };
         let file = disk.open(name)?;
         let length = file.length()?;
         if length < HEADER_BYTES as u64 {
-            return Err(damaged("it has no whole header"));
+            return Err(corrupted("it has no whole header"));
         }
         let mut header = [0; HEADER_BYTES];
         file.read_at(0, &mut header)?;
         if crc32c::crc32c(&header[..44]) != word(&header, 44) || &header[..8] != MAGIC {
-            return Err(damaged("its header does not pass its check"));
+            return Err(corrupted("its header does not pass its check"));
         }
         let version = u16::from_le_bytes([header[8], header[9]]);
         if version != VERSION {
@@ -196,14 +196,14 @@ impl SavedState {
         let (record_bytes, state_bytes) = (long(&header, 24), long(&header, 32));
         let whole = record_bytes.checked_add(state_bytes).and_then(|n| n.checked_add(48));
         if whole != Some(length) || long(&header, 16) != applied.0 {
-            return Err(damaged("its header is another file's"));
+            return Err(corrupted("its header is another file's"));
         }
-        let too_large = |_| damaged("it is larger than this host's memory can be");
+        let too_large = |_| corrupted("it is larger than this host's memory can be");
         let rest = usize::try_from(length).map_err(too_large)? - HEADER_BYTES;
         let mut bytes = vec![0; rest];
         file.read_at(HEADER_BYTES as u64, &mut bytes)?;
         if crc32c::crc32c(&bytes) != word(&header, 40) {
-            return Err(damaged("its content does not pass its check"));
+            return Err(corrupted("its content does not pass its check"));
         }
         let mut record = Bytes::from(bytes);
         let state = record.split_off(usize::try_from(record_bytes).expect("less than all"));
@@ -270,13 +270,13 @@ mod tests {
         state(3).save(&disk).expect("a sound disk");
         let name = name_of(Index(3));
         for at in (0..60).chain([3000, 48 + 6 + 3000 - 1]) {
-            let damaged = disk.snapshot();
-            let file = damaged.open(&name).expect("a sound disk");
+            let corrupted = disk.snapshot();
+            let file = corrupted.open(&name).expect("a sound disk");
             let mut byte = [0];
             file.read_at(at, &mut byte).expect("a sound disk");
             file.write_at(at, &[&[byte[0] ^ 4]]).expect("a sound disk");
-            let read = SavedState::load(&damaged);
-            assert!(matches!(read, Err(SavedError::Damaged { .. })), "byte {at}: {read:?}");
+            let read = SavedState::load(&corrupted);
+            assert!(matches!(read, Err(SavedError::Corrupted { .. })), "byte {at}: {read:?}");
         }
     }
 }

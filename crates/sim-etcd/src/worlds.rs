@@ -100,7 +100,7 @@ impl Scenario for OperatorScenario {
         // The API cannot detect corruption.
         let others = |fault: &Fault| {
             let is_internal = matches!(fault, Fault::MembersChanged | Fault::MachineErred);
-            is_internal || fault.damages()
+            is_internal || fault.corrupts()
         };
         for fault in FAULTS.into_iter().filter(others) {
             rates = rates.with(fault, 0);

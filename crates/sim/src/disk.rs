@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use jangada_wal::{Disk, File};
 
 use crate::choices::{Choices, mix};
-use crate::disk::sectors::{Contents, Damage, SECTOR_BYTES};
+use crate::disk::sectors::{Contents, SECTOR_BYTES, SectorError};
 use crate::faults::Fault;
 
 type Shared = Arc<Mutex<Contents>>;
@@ -95,7 +95,7 @@ struct State {
     read_fails_at: Option<u64>,
     misdirected: Option<Misdirection>,
     /// Corruption that the world has not processed yet.
-    damaged: Vec<DamagedPlace>,
+    corrupted: Vec<CorruptedRange>,
     /// The first disk error of the current process.
     failed: Option<Fault>,
     /// Faults that the world has not counted yet.
@@ -114,7 +114,7 @@ struct Misdirection {
 
 /// A place that no longer holds what was written there.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct DamagedPlace {
+pub(crate) struct CorruptedRange {
     pub(crate) fault: Fault,
     pub(crate) file: String,
     pub(crate) offset: u64,
@@ -161,10 +161,10 @@ fn dead() -> io::Error {
     io::Error::other("the process that held this file is dead")
 }
 
-fn read_error(damage: Damage) -> io::Error {
-    match damage {
-        Damage::End => io::Error::new(io::ErrorKind::UnexpectedEof, "the file ends before"),
-        Damage::Unreadable => io::Error::other("the sector cannot be read"),
+fn read_error(error: SectorError) -> io::Error {
+    match error {
+        SectorError::End => io::Error::new(io::ErrorKind::UnexpectedEof, "the file ends before"),
+        SectorError::Unreadable => io::Error::other("the sector cannot be read"),
     }
 }
 
@@ -206,9 +206,13 @@ impl State {
         self.struck.push(fault);
     }
 
-    fn damages(&mut self, fault: Fault, places: impl IntoIterator<Item = DamagedPlace>) {
+    fn record_corruption(
+        &mut self,
+        fault: Fault,
+        places: impl IntoIterator<Item = CorruptedRange>,
+    ) {
         self.struck.push(fault);
-        self.damaged.extend(places);
+        self.corrupted.extend(places);
     }
 
     fn disarm(&mut self) {
@@ -413,8 +417,8 @@ impl SimDisk {
             let fault = Fault::SectorUnreadable;
             let (offset, bytes) = (first * SECTOR_BYTES, sectors.len() * SECTOR_BYTES);
             let (offset, bytes) = (offset as u64, bytes as u64);
-            let place = DamagedPlace { fault, file: name.clone(), offset, bytes };
-            state.damages(fault, [place]);
+            let place = CorruptedRange { fault, file: name.clone(), offset, bytes };
+            state.record_corruption(fault, [place]);
         }
         state.durable_names = names.clone();
         state.names = names;
@@ -435,8 +439,8 @@ impl SimDisk {
     }
 
     /// Takes the corrupted places since the last call.
-    pub(crate) fn take_damaged(&self) -> Vec<DamagedPlace> {
-        std::mem::take(&mut lock(&self.state).damaged)
+    pub(crate) fn take_corrupted(&self) -> Vec<CorruptedRange> {
+        std::mem::take(&mut lock(&self.state).corrupted)
     }
 
     /// Flips a bit of a file at rest. Has no effect beyond the end of the file.
@@ -483,7 +487,7 @@ impl SimDisk {
     pub(crate) fn content(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
         let held =
             self.with_contents(name, |contents| contents.held(offset as usize, bytes as usize))?;
-        held.ok_or_else(|| read_error(Damage::End))
+        held.ok_or_else(|| read_error(SectorError::End))
     }
 
     fn with_contents<T>(&self, name: &str, act: impl FnOnce(&mut Contents) -> T) -> io::Result<T> {
@@ -729,13 +733,13 @@ impl State {
         }
         drop(contents);
         let fault = Fault::WriteMisdirected;
-        let damaged = places.into_iter().map(|place| DamagedPlace {
+        let corrupted = places.into_iter().map(|place| CorruptedRange {
             fault,
             file: file.name.to_string(),
             offset: place as u64,
             bytes: bytes.len() as u64,
         });
-        self.damages(fault, damaged);
+        self.record_corruption(fault, corrupted);
         Ok(())
     }
 

@@ -313,7 +313,7 @@ impl Fault {
     /// Whether the fault corrupts more on a disk than a power failure may, so that the member may
     /// have to stop permanently. Such faults affect at most a minority.
     #[must_use]
-    pub fn damages(self) -> bool {
+    pub fn corrupts(self) -> bool {
         matches!(
             self,
             Fault::BitFlipped

@@ -154,7 +154,7 @@ struct Known {
     /// The batch that is being written, and may or may not be durable.
     in_flight: Option<Written>,
     /// Whether the member's disk is corrupted and may have lost durable data.
-    damaged: bool,
+    corrupted: bool,
     /// The values of the current process.
     term: Term,
     commit: Index,
@@ -323,8 +323,8 @@ impl Invariants {
     /// Records that a member's disk has lost durable data. The invariants then treat the member as
     /// a holder of all its entries. The [`Ledger`](crate::disk::ledger::Ledger) knows the
     /// corruption and checks its consequences.
-    pub fn damaged(&mut self, member: NodeId) {
-        self.members.entry(member).or_default().damaged = true;
+    pub fn corrupted(&mut self, member: NodeId) {
+        self.members.entry(member).or_default().corrupted = true;
     }
 
     /// Records that a member's disk was restored from an older image.
@@ -338,7 +338,7 @@ impl Invariants {
     /// a copy of it. The member's earlier promises may no longer hold.
     pub(crate) fn copied(&mut self, member: NodeId) {
         self.copied.insert(member);
-        self.damaged(member);
+        self.corrupted(member);
     }
 
     /// The first term whose leader needed the vote of a copied member. Such a member may have voted
@@ -416,7 +416,7 @@ impl Invariants {
     /// Records that a host runs on a copy of a member's disk.
     pub(crate) fn clones(&mut self, machine: NodeId, member: NodeId) {
         self.clones.insert(machine, member);
-        self.damaged(machine);
+        self.corrupted(machine);
     }
 
     /// Checks the state that a member's disk would have after a power failure now, if that lost all
@@ -430,7 +430,7 @@ impl Invariants {
         hard_state: HardState,
         log: &LogIdRange,
     ) -> Result<(), Violation> {
-        let Some(known) = self.members.get(&member).filter(|known| !known.damaged) else {
+        let Some(known) = self.members.get(&member).filter(|known| !known.corrupted) else {
             return Ok(());
         };
         let found = Durable { hard_state, last: log.last_log_id() };
@@ -483,7 +483,7 @@ impl Invariants {
         let term = Some(command.log_id.term);
         let holds = |member: NodeId| {
             let known = self.members.get(&member);
-            known.is_some_and(|known| known.damaged || known.names.term_at(index) == term)
+            known.is_some_and(|known| known.corrupted || known.names.term_at(index) == term)
         };
         // A configuration is in force once it is appended (§6). The leader may therefore have used
         // any configuration after the last committed one.
@@ -532,13 +532,13 @@ impl Invariants {
             .filter_map(|index| log.term_at(Index(index)))
             .collect();
         let lost = known.names.splice(log.prev.index, &terms);
-        let (names, damaged) = (std::mem::take(&mut known.names), known.damaged);
+        let (names, corrupted) = (std::mem::take(&mut known.names), known.corrupted);
         *known =
-            Known { durable: found, names, damaged, term: hard_state.term, ..Known::default() };
+            Known { durable: found, names, corrupted, term: hard_state.term, ..Known::default() };
         // A member with a corrupted disk may have lost entries. It must get them back before it
         // counts again.
         require(
-            damaged || (expected && lost.is_none()),
+            corrupted || (expected && lost.is_none()),
             "durability before acknowledgement",
             || {
                 format!(

@@ -225,7 +225,7 @@ fn an_acknowledged_entry_that_is_overwritten() {
     assert_eq!(violated(seen.wrote(B)), "nothing", "the same again is no loss");
     seen.writes(B, batch(2, None, 2, at(3, 2)));
     assert_eq!(violated(seen.wrote(B)), ON_QUORUM);
-    other.damaged(C);
+    other.corrupted(C);
     other.writes(B, batch(2, None, 2, at(3, 2)));
     assert_eq!(violated(other.wrote(B)), "nothing", "what C's disk lost may have been it");
 }

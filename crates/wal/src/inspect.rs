@@ -172,7 +172,7 @@ pub struct Totals {
     /// The log's last entry.
     pub last: LogId,
     /// Corruptions that count.
-    pub damaged: u64,
+    pub corrupted: u64,
     /// Corruptions that a later segment drops.
     pub dropped: u64,
     /// Whether the newest segment with a valid header says that the member must recover.
@@ -208,7 +208,7 @@ pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Tota
                 totals.entries += 1;
                 totals.last = entry.log_id;
             }
-            Finding::Corruption(_) => totals.damaged += 1,
+            Finding::Corruption(_) => totals.corrupted += 1,
             Finding::Dropped(_) => totals.dropped += 1,
             Finding::End { .. } | Finding::Spare { .. } => {}
         }
@@ -423,15 +423,15 @@ fn inspect_batches<F: File>(
         }
         let from = lsn.offset + SECTOR as u64;
         let next = next_batch(window, lsn.segment, Some(&expected), from, expected.limit);
-        let damaged = limit.is_some() || check.stated;
-        if damaged {
+        let corrupted = limit.is_some() || check.stated;
+        if corrupted {
             let until = next.as_ref().map_or(expected.limit, |next| next.lsn.offset);
             visit(Finding::Corruption(Corruption::Batch { lsn, until }));
         }
         match next {
             Some(next) => expected = next,
             None => {
-                let end = match (damaged, limit, check.blank) {
+                let end = match (corrupted, limit, check.blank) {
                     (_, Some(_), _) => End::Continued,
                     (true, None, _) | (false, None, true) => End::Unwritten,
                     (false, None, false) => End::Torn,
@@ -477,7 +477,7 @@ fn visit_batch<F: File>(
         let bytes = window.bytes(offset, u64::from(summary.length)).unwrap_or_default();
         let found = check_entry(bytes, summary, index, expected.group);
         let header = found.good();
-        let damaged = found.is_bad();
+        let corrupted = found.is_bad();
         visit(Finding::Entry(EntryFinding {
             log_id,
             lsn,
@@ -485,7 +485,7 @@ fn visit_batch<F: File>(
             kind: summary.kind,
             header,
         }));
-        if damaged {
+        if corrupted {
             visit(Finding::Corruption(Corruption::Entry { lsn, log_id }));
         }
         offset += u64::from(summary.length);

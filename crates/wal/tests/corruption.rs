@@ -105,7 +105,7 @@ fn inspection_reports_corruption_and_continues() {
     let disk = FaultDisk::new(truth.state.clone());
     let mut lines = Vec::new();
     let totals = inspect(&disk, &mut |finding| lines.push(finding.to_string())).expect("works");
-    assert_eq!((totals.segments, totals.damaged), (4, 0), "{lines:?}");
+    assert_eq!((totals.segments, totals.corrupted), (4, 0), "{lines:?}");
     // The batch that `create` wrote, and seven more.
     assert_eq!((totals.batches, totals.entries), (8, 17), "{lines:?}");
     assert_eq!(totals.last.index, Index(17), "{lines:?}");
@@ -118,7 +118,7 @@ fn inspection_reports_corruption_and_continues() {
     let mut lines = Vec::new();
     let totals = inspect(&disk, &mut |finding| lines.push(finding.to_string())).expect("works");
     assert_eq!((totals.segments, totals.entries), (3, 17), "{lines:?}");
-    assert_eq!(totals.damaged, 2, "{lines:?}");
+    assert_eq!(totals.corrupted, 2, "{lines:?}");
     assert!(lines.contains(&format!("both headers of {name} are corrupt")), "{lines:?}");
 }
 

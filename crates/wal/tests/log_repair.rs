@@ -122,7 +122,7 @@ fn a_corrupted_payload_is_repaired_only_by_the_same_entry() {
     assert_eq!(wal.last_log_id(), log_id(23, 1));
     drop(wal);
     let totals = inspect(&disk, &mut |_| ()).expect("it can be looked at");
-    assert_eq!((totals.damaged, totals.dropped), (0, 1), "what was repaired counts no more");
+    assert_eq!((totals.corrupted, totals.dropped), (0, 1), "what was repaired counts no more");
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn a_loss_without_a_trace_is_marked_until_the_member_has_recovered() {
     assert!(!recovered.recovering);
     assert_eq!(wal.read(Index(1), Index(20), u64::MAX).expect("sound"), entries);
     let totals = inspect(&disk, &mut |_| ()).expect("it can be looked at");
-    assert_eq!((totals.damaged, totals.dropped), (0, 1), "what was lost counts no more");
+    assert_eq!((totals.corrupted, totals.dropped), (0, 1), "what was lost counts no more");
     assert!(!totals.recovering);
 }
 

@@ -90,7 +90,7 @@ mutants:
     before: "blank: check.blank,"
     after: "blank: false,"
 
-- name: damaged_entries_are_taken
+- name: corrupted_entries_are_taken
   bug: A batch is taken although its entries are corrupt
   seen: "etcd #11918 in kind"
   edits:

@@ -70,7 +70,7 @@ fn check(dir: &Path, json: bool) -> Result<(), Failure> {
     } else {
         writeln!(io::stdout().lock(), "{}", totals_text(&totals))?;
     }
-    match totals.damaged {
+    match totals.corrupted {
         0 => Ok(()),
         damaged => Err(Failure::Failed(format!(
             "the log is damaged in {damaged} places; 'jangada log dump' shows them"
@@ -87,7 +87,7 @@ fn totals_text(totals: &inspect::Totals) -> String {
         totals.segments,
         totals.batches,
         totals.entries,
-        totals.damaged,
+        totals.corrupted,
         totals.dropped,
         if totals.recovering {
             "; the member has lost entries and does not vote until it has recovered them"
@@ -104,7 +104,7 @@ fn totals_json(totals: &inspect::Totals) -> Value {
         "entries": totals.entries,
         "last_index": totals.last.index.0,
         "last_term": totals.last.term.0,
-        "damaged": totals.damaged,
+        "damaged": totals.corrupted,
         "dropped": totals.dropped,
         "recovering": totals.recovering,
     }})

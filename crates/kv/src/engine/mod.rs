@@ -153,7 +153,7 @@ pub enum EngineError {
     /// The engine's file is corrupt.
     Corrupted(String),
     /// A row is corrupt.
-    Damaged {
+    CorruptedRow {
         /// The row.
         revision: Revision,
         /// What is wrong with it.
@@ -168,8 +168,8 @@ pub enum EngineError {
 }
 
 impl EngineError {
-    pub(crate) fn damaged(revision: Revision, error: RowError) -> EngineError {
-        EngineError::Damaged { revision, reason: error.to_string() }
+    pub(crate) fn corrupted(revision: Revision, error: RowError) -> EngineError {
+        EngineError::CorruptedRow { revision, reason: error.to_string() }
     }
 
     /// Whether the file is corrupt: it can be read, but is not what was written. A member that has
@@ -179,7 +179,7 @@ impl EngineError {
     pub fn is_corruption(&self) -> bool {
         match self {
             EngineError::Corrupted(_)
-            | EngineError::Damaged { .. }
+            | EngineError::CorruptedRow { .. }
             | EngineError::Missing(_)
             | EngineError::Meta(_) => true,
             EngineError::NoSpace(_)
@@ -207,7 +207,7 @@ impl std::fmt::Display for EngineError {
                 "the store's file is corrupt ({error}); replace this member's data by a copy from \
                  the others"
             ),
-            EngineError::Damaged { revision: Revision { main, sub }, reason } => write!(
+            EngineError::CorruptedRow { revision: Revision { main, sub }, reason } => write!(
                 f,
                 "the store's row {main}.{sub} is corrupt ({reason}); replace this member's data by \
                  a copy from the others"

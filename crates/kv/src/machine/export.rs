@@ -149,9 +149,9 @@ impl Export {
         let mut refused = None;
         snapshot.rows_after(Table::Rows, None, &mut |row_key, sealed| {
             let (revision, _) = RowKey::decode(row_key)
-                .map_err(|error| EngineError::damaged(Revision::default(), error))?;
+                .map_err(|error| EngineError::corrupted(Revision::default(), error))?;
             let message = unseal(row_key, sealed);
-            let message = message.map_err(|error| EngineError::damaged(revision, error))?;
+            let message = message.map_err(|error| EngineError::corrupted(revision, error))?;
             match visit(row_key, message) {
                 Ok(()) => Ok(Next::Go),
                 Err(error) => {

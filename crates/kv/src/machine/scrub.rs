@@ -79,12 +79,12 @@ impl Scrub {
         let (mut left, mut reached) = (rows_max.max(1), *after);
         snapshot.rows_after(Table::Rows, after.as_ref(), &mut |row_key, sealed| {
             let (revision, tombstone) = RowKey::decode(row_key)
-                .map_err(|error| EngineError::damaged(last.unwrap_or_default(), error))?;
+                .map_err(|error| EngineError::corrupted(last.unwrap_or_default(), error))?;
             let row = unseal(row_key, sealed).and_then(decode_message);
-            row.map_err(|error| EngineError::damaged(revision, error))?;
+            row.map_err(|error| EngineError::corrupted(revision, error))?;
             if last.is_some_and(|last| revision <= last) {
                 let reason = "it stands out of order".to_owned();
-                return Err(EngineError::Damaged { revision, reason });
+                return Err(EngineError::CorruptedRow { revision, reason });
             }
             stats.add(sealed);
             (last, reached) = (Some(revision), Some(RowKey::new(revision, tombstone)));
@@ -114,5 +114,5 @@ impl Scrub {
 
 fn revision(row_key: &[u8]) -> Result<Revision, EngineError> {
     let decoded = RowKey::decode(row_key);
-    Ok(decoded.map_err(|error| EngineError::damaged(Revision::default(), error))?.0)
+    Ok(decoded.map_err(|error| EngineError::corrupted(Revision::default(), error))?.0)
 }

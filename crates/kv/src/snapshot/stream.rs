@@ -187,7 +187,7 @@ fn from(resume: ResumeToken, meta: &Meta) -> ResumeToken {
 /// The key of a row that passes its checksum.
 fn checked(key: &[u8], sealed: &[u8]) -> Result<RowKey, EngineError> {
     let (revision, tombstone) =
-        RowKey::decode(key).map_err(|error| EngineError::damaged(Revision::default(), error))?;
-    unseal(key, sealed).map_err(|error| EngineError::damaged(revision, error))?;
+        RowKey::decode(key).map_err(|error| EngineError::corrupted(Revision::default(), error))?;
+    unseal(key, sealed).map_err(|error| EngineError::corrupted(revision, error))?;
     Ok(RowKey::new(revision, tombstone))
 }

@@ -318,12 +318,12 @@ impl HashPlan {
             let after = self.last;
             snapshot.rows_after(Table::Rows, after.as_ref(), &mut |row_key, sealed| {
                 let (revision, tombstone) = RowKey::decode(row_key)
-                    .map_err(|error| EngineError::damaged(Revision::default(), error))?;
+                    .map_err(|error| EngineError::corrupted(Revision::default(), error))?;
                 if self.answer.hash_revision < revision.main {
                     return Ok(Next::Stop);
                 }
                 let message = unseal(row_key, sealed)
-                    .map_err(|error| EngineError::damaged(revision, error))?;
+                    .map_err(|error| EngineError::corrupted(revision, error))?;
                 self.visit(RowKey::new(revision, tombstone), message);
                 left -= 1;
                 Ok(if left == 0 { Next::Stop } else { Next::Go })

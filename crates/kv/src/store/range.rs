@@ -275,7 +275,7 @@ pub(crate) fn fetch(snapshot: &dyn Snapshot, revision: Revision) -> Result<Conte
         return Err(EngineError::Missing(revision));
     };
     let row = unseal(row_key.as_bytes(), &sealed).and_then(decode_message);
-    row.map(|row| Content::of(&row)).map_err(|error| EngineError::damaged(revision, error))
+    row.map(|row| Content::of(&row)).map_err(|error| EngineError::corrupted(revision, error))
 }
 
 /// The most keys to return.

@@ -33,12 +33,12 @@ impl Rebuild {
     /// Adds the next row.
     pub(crate) fn row(&mut self, row_key: &[u8], sealed: &[u8]) -> Result<(), EngineError> {
         let (revision, tombstone) =
-            RowKey::decode(row_key).map_err(|error| EngineError::damaged(self.last, error))?;
+            RowKey::decode(row_key).map_err(|error| EngineError::corrupted(self.last, error))?;
         let row = unseal(row_key, sealed).and_then(decode_message);
-        let row = row.map_err(|error| EngineError::damaged(revision, error))?;
+        let row = row.map_err(|error| EngineError::corrupted(revision, error))?;
         if revision <= self.last {
             let reason = "it is out of order".to_owned();
-            return Err(EngineError::Damaged { revision, reason });
+            return Err(EngineError::CorruptedRow { revision, reason });
         }
         self.store.restore_row(&mut self.bulk, VersionId { revision, tombstone }, &row);
         self.stats.add(sealed);

@@ -313,7 +313,7 @@ fn read_older(snapshot: &dyn Snapshot, from: i64, last: i64) -> Result<Events, E
     let (mut rows, mut end) = (0, last);
     snapshot.rows_after(Table::Rows, Some(&before), &mut |row_key, sealed| {
         let (revision, tombstone) = RowKey::decode(row_key)
-            .map_err(|error| EngineError::damaged(Revision { main: from, sub: 0 }, error))?;
+            .map_err(|error| EngineError::corrupted(Revision { main: from, sub: 0 }, error))?;
         if last < revision.main {
             return Ok(Next::Stop);
         }
@@ -326,7 +326,7 @@ fn read_older(snapshot: &dyn Snapshot, from: i64, last: i64) -> Result<Events, E
         }
         let version_id = VersionId { revision, tombstone };
         let added = unseal(row_key, sealed).and_then(|message| builder.row(version_id, message));
-        added.map_err(|error| EngineError::damaged(revision, error))?;
+        added.map_err(|error| EngineError::corrupted(revision, error))?;
         rows += 1;
         Ok(Next::Go)
     })?;

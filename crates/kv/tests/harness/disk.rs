@@ -34,7 +34,7 @@ impl Disk {
     }
 
     /// Flips a bit in every occurrence of these bytes.
-    pub(crate) fn damage(&self, bytes: &[u8]) {
+    pub(crate) fn corruption(&self, bytes: &[u8]) {
         let mut file = self.file.lock().expect("no test panics with the lock");
         let mut at = 0;
         while let Some(end) = file.bytes.get(at..at + bytes.len()) {

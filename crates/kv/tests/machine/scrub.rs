@@ -60,7 +60,7 @@ fn scrubbing_finds_corruption_while_the_member_runs() {
     let mut scrub = subject.machine.scrub();
     assert_eq!(round(&mut scrub).map(|(rows, _)| rows), Ok(1_600));
     for at in [101u32, 202, 303] {
-        disk.damage(&at.to_le_bytes().repeat(500));
+        disk.corruption(&at.to_le_bytes().repeat(500));
     }
     let error = round(&mut scrub).expect_err("a page is damaged");
     assert!(error.is_corruption(), "{error}");

@@ -251,9 +251,9 @@ fn corrupted_missing_and_misplaced_chunks_are_rejected() {
     assert_eq!(restoration.push(&chunks[0]), Err(RestoreError::Gap));
     assert_eq!(restoration.push(&chunks[2]), Err(RestoreError::Gap));
     for at in 0..chunks[1].len() {
-        let mut damaged = chunks[1].to_vec();
-        damaged[at] ^= 4;
-        let refused = restoration.push(&damaged.into());
+        let mut corrupted = chunks[1].to_vec();
+        corrupted[at] ^= 4;
+        let refused = restoration.push(&corrupted.into());
         assert!(matches!(refused, Err(RestoreError::Chunk(_))), "byte {at}: {refused:?}");
         let refused = restoration.push(&chunks[1].slice(..at));
         assert!(matches!(refused, Err(RestoreError::Chunk(_))), "{at} bytes: {refused:?}");

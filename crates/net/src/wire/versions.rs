@@ -185,9 +185,9 @@ mod tests {
         for version in [NEWEST_VERSION, NEXT_VERSION] {
             let bytes = encode_as(version, GROUP, &heartbeat()).expect("the message is valid");
             for at in 0..bytes.len() {
-                let mut damaged = bytes.to_vec();
-                damaged[at] ^= 1;
-                assert!(decode_as(version, GROUP, damaged.into()).is_err(), "{version} {at}");
+                let mut corrupted = bytes.to_vec();
+                corrupted[at] ^= 1;
+                assert!(decode_as(version, GROUP, corrupted.into()).is_err(), "{version} {at}");
             }
         }
     }

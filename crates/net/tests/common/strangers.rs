@@ -136,10 +136,10 @@ fn noise() -> impl Strategy<Value = Vec<u8>> {
 fn said() -> impl Strategy<Value = Vec<u8>> {
     let recorded = (0..RECORDED.len()).prop_map(|at| RECORDED[at].clone());
     let sound = prop_oneof![4 => hello(), 4 => recorded, 2 => reply(), 2 => record(), 3 => message(), 1 => noise()];
-    (sound, 0..8_u8, any::<Index>(), any::<u8>()).prop_map(|(mut bytes, damage, at, value)| {
+    (sound, 0..8_u8, any::<Index>(), any::<u8>()).prop_map(|(mut bytes, corruption, at, value)| {
         if !bytes.is_empty() {
             let at = at.index(bytes.len());
-            match damage {
+            match corruption {
                 0 => bytes.truncate(at),
                 1 => bytes[at] = value,
                 2 => {

@@ -49,7 +49,7 @@ pub enum ForceError {
     /// There is no log to continue from.
     NoLog,
     /// The log has lost entries, or some are corrupted, and the state machine does not hold them.
-    Damaged {
+    Corrupted {
         /// The log's last entry.
         ends: Index,
     },
@@ -83,7 +83,7 @@ impl std::fmt::Display for ForceError {
                 "no log to recover from; use the data directory of a member of the cluster \
                  that has lost its majority, or start without forcing a new cluster"
             ),
-            ForceError::Damaged { ends } => write!(
+            ForceError::Corrupted { ends } => write!(
                 f,
                 "the log, which ends with entry {ends}, has lost or corrupted entries that the \
                  state machine does not hold: {ELSE}"
@@ -170,7 +170,7 @@ pub fn continue_alone<D: Disk + Clone>(
     }
     let last = recovered.range.last_log_id();
     if recovered.recovering || !recovered.faulty.is_empty() {
-        return Err(ForceError::Damaged { ends: last.index });
+        return Err(ForceError::Corrupted { ends: last.index });
     }
     let (applied, begins) = (applied_state.applied.index, recovered.range.prev.index);
     if applied < begins {

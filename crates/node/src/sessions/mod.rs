@@ -258,8 +258,8 @@ fn divide(marked: &[u8]) -> Result<(&[u8], &[u8]), SessionsError> {
     if u32::from_le_bytes(*mark) != MARK {
         return Err(SessionsError::Without);
     }
-    let (length, rest) = rest.split_first_chunk::<4>().ok_or(SessionsError::Damaged)?;
-    rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(SessionsError::Damaged)
+    let (length, rest) = rest.split_first_chunk::<4>().ok_or(SessionsError::Corrupted)?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(SessionsError::Corrupted)
 }
 
 impl<M: StateMachine> Sessions<M> {

@@ -318,29 +318,29 @@ impl Table {
     /// # Errors
     /// If the bytes are not a table of a known version, or were stored with other limits.
     pub(super) fn decode(limits: SessionLimits, bytes: &[u8]) -> Result<Table, SessionsError> {
-        let damaged = SessionsError::Damaged;
-        let (version, mut rest) = bytes.split_first_chunk::<2>().ok_or(damaged)?;
+        let corrupted = SessionsError::Corrupted;
+        let (version, mut rest) = bytes.split_first_chunk::<2>().ok_or(corrupted)?;
         match u16::from_le_bytes(*version) {
             VERSION => {}
             other => return Err(SessionsError::Version(other)),
         }
-        if word(&mut rest).ok_or(damaged)? != limits.fingerprint() {
+        if word(&mut rest).ok_or(corrupted)? != limits.fingerprint() {
             return Err(SessionsError::Limits);
         }
         let mut table = Table::new(limits);
-        for _ in 0..half(&mut rest).ok_or(damaged)? {
-            let (session, open) = decode_session(&mut rest).ok_or(damaged)?;
+        for _ in 0..half(&mut rest).ok_or(corrupted)? {
+            let (session, open) = decode_session(&mut rest).ok_or(corrupted)?;
             table.bytes += open.bytes();
             let listed = table.by_use.insert((open.used_at, session));
             if table.sessions.insert(session, open).is_some() || !listed {
-                return Err(damaged);
+                return Err(corrupted);
             }
         }
         let within = table.sessions.len() <= limits.sessions_max
             && table.bytes <= limits.table_bytes_max
             && table.sessions.values().all(|open| open.replies.len() <= limits.replies_max);
         if !rest.is_empty() || !within {
-            return Err(damaged);
+            return Err(corrupted);
         }
         Ok(table)
     }
@@ -387,7 +387,7 @@ pub enum SessionsError {
     /// The state machine ran without sessions before.
     Without,
     /// They are truncated, too long or inconsistent.
-    Damaged,
+    Corrupted,
 }
 
 impl std::fmt::Display for SessionsError {
@@ -406,7 +406,7 @@ impl std::fmt::Display for SessionsError {
                 "this state machine ran without sessions before, so its log holds commands that \
                  would be misread; run it without them, or start an empty cluster",
             ),
-            SessionsError::Damaged => f.write_str(
+            SessionsError::Corrupted => f.write_str(
                 "the stored sessions are truncated or inconsistent; restore the member from a \
                  backup, or remove it and add it again",
             ),

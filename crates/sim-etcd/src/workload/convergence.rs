@@ -37,9 +37,9 @@ pub(super) fn compare_members(
         let reader = machine.reader().clone();
         // A member with a corrupted storage engine reports an unreadable row as an error. It must
         // not invent its contents.
-        let damaged = world.ledger().is_marked(member);
+        let corrupted = world.ledger().is_marked(member);
         let hash = reader.hash_kv(0);
-        let unreadable = damaged && hash == Err(KvError::Corrupt);
+        let unreadable = corrupted && hash == Err(KvError::Corrupt);
         let first = if unreadable { hash } else { *first_hash.get_or_insert(hash) };
         let numbers = hash.map(|hash| (hash.revision, hash.compact_revision));
         let right = hash == first && numbers == Ok((now.revision, now.compacted));
@@ -68,7 +68,7 @@ pub(super) fn compare_members(
             let expected = model.contents(now, revision);
             let found = contents(&reader, revision).map_err(ApiError::from);
             let expected = expected.map(|kvs| (now.revision, kvs));
-            if expected != found && !(damaged && found == Err(ApiError::Corrupt)) {
+            if expected != found && !(corrupted && found == Err(ApiError::Corrupt)) {
                 return Err(Violation {
                     invariant: "members hold what the log has made of them",
                     seen: format!(

@@ -423,7 +423,7 @@ impl LeaseClients {
                 return Ok(true);
             }
             Err(refusal) => {
-                self.may_refuse(refusal, answered.quarantined || answered.damaged)?;
+                self.may_refuse(refusal, answered.quarantined || answered.corrupted)?;
                 self.count("remainders refused", 1);
                 return Ok(true);
             }

@@ -412,7 +412,7 @@ impl Oracle {
             ApiError::Corrupt if answered.quarantined => self.never_happened(open)?,
             // The requested version exists only in the corrupted storage engine. A read changes
             // nothing.
-            ApiError::Corrupt if answered.damaged => {
+            ApiError::Corrupt if answered.corrupted => {
                 require(!kind.is_logged(), || "a write is answered as a read".to_owned())?;
             }
             // An active alarm has made the command fail.

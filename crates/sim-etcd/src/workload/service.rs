@@ -128,7 +128,7 @@ pub struct Answered {
     /// Whether building the response took more than one iteration.
     pub slices: bool,
     /// Whether the disk of the responding member is corrupted.
-    pub damaged: bool,
+    pub corrupted: bool,
     /// Whether the responding member is quarantined.
     pub quarantined: bool,
     /// The members whose disk is full, or was a moment ago.
@@ -729,7 +729,7 @@ impl Service {
         }
         let (begun, term) = begun;
         let applied = (begun, applied);
-        let damaged = world.ledger().is_marked(member);
+        let corrupted = world.ledger().is_marked(member);
         let quarantined = status.quarantine.is_some();
         let (boot_id, time_ms) = (number, status.applied_state.time_ms);
         let full = world.full_disks(REPORTED_US);
@@ -739,7 +739,7 @@ impl Service {
             term,
             applied,
             slices,
-            damaged,
+            corrupted,
             quarantined,
             full,
             time_ms,

@@ -13,7 +13,7 @@ use jangada_wal::inspect::{Finding, inspect};
 use crate::choices::Choices;
 use crate::disk::ledger::{Corruption, Side};
 use crate::disk::sectors::SECTOR_BYTES;
-use crate::disk::{DamagedPlace, SimDisk};
+use crate::disk::{CorruptedRange, SimDisk};
 use crate::faults::Fault;
 
 /// The maximum size of a misdirected write in sectors: one page.
@@ -38,8 +38,8 @@ struct Batch {
 }
 
 impl Batch {
-    fn damaged(&self, fault: Fault, offset: u64, bytes: u64) -> Corruption {
-        let place = DamagedPlace { fault, file: self.file.clone(), offset, bytes };
+    fn corrupted(&self, fault: Fault, offset: u64, bytes: u64) -> Corruption {
+        let place = CorruptedRange { fault, file: self.file.clone(), offset, bytes };
         Corruption {
             side: Some(self.side),
             configuration: self.configuration,
@@ -95,7 +95,7 @@ impl Aim {
         let batch = &batches[self.batch.checked_rem(count)? as usize];
         let offset = batch.offset + self.bit / 8 % batch.bytes;
         disk.flip(&batch.file, offset, (self.bit % 8) as u8).ok()?;
-        Some(batch.damaged(Fault::BitFlipped, offset, 1))
+        Some(batch.corrupted(Fault::BitFlipped, offset, 1))
     }
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Op
     let batch = &batches[choices.bits().checked_rem(count)? as usize];
     let offset = batch.sector(choices);
     disk.spoil(&batch.file, offset).ok()?;
-    Some(batch.damaged(Fault::SectorSpoiled, offset, SECTOR_BYTES as u64))
+    Some(batch.corrupted(Fault::SectorSpoiled, offset, SECTOR_BYTES as u64))
 }
 
 /// Simulates an earlier misdirected write. Its place in the log holds the zeros from before the
@@ -132,9 +132,9 @@ pub(crate) fn misdirect(
     let bytes = (sectors * sector).min(from.offset + from.bytes - start);
     let Ok(content) = disk.content(&from.file, start, bytes) else { return Vec::new() };
     let zeros = vec![0; content.len()];
-    let mut damages = Vec::new();
+    let mut corruptions = Vec::new();
     if disk.overwrite(&from.file, start, &zeros).is_ok() {
-        damages.push(from.damaged(Fault::WriteMisdirected, start, bytes));
+        corruptions.push(from.corrupted(Fault::WriteMisdirected, start, bytes));
     }
     let (to, at) = match (choices.below(3), engine) {
         (0, _) => {
@@ -147,7 +147,7 @@ pub(crate) fn misdirect(
             if let Ok(Some(at)) = disk.used_place(engine, part)
                 && disk.overwrite(engine, at, &content).is_ok()
             {
-                damages.push(Corruption::at(DamagedPlace {
+                corruptions.push(Corruption::at(CorruptedRange {
                     fault: Fault::WriteMisdirected,
                     file: engine.to_owned(),
                     offset: at,
@@ -161,10 +161,10 @@ pub(crate) fn misdirect(
     if let Some(to) = to {
         let bytes = bytes.min(to.bytes);
         if disk.overwrite(&to.file, at, &content[..bytes as usize]).is_ok() {
-            damages.push(to.damaged(Fault::WriteMisdirected, at, bytes));
+            corruptions.push(to.corrupted(Fault::WriteMisdirected, at, bytes));
         }
     }
-    damages
+    corruptions
 }
 
 #[cfg(test)]
@@ -214,19 +214,19 @@ mod tests {
             let disk = SimDisk::new();
             written(&disk);
             let applied = choices.below(11);
-            let damages = match seed % 2 {
+            let corruptions = match seed % 2 {
                 0 => spoil(&disk, Index(applied), &mut choices).into_iter().collect(),
                 _ => misdirect(&disk, None, Index(applied), &mut choices),
             };
-            assert!(!damages.is_empty());
+            assert!(!corruptions.is_empty());
             match open(&disk, applied) {
                 Ok(last) => {
-                    assert_eq!(last, Index(10), "seed {seed}: {damages:?}");
+                    assert_eq!(last, Index(10), "seed {seed}: {corruptions:?}");
                     outcomes[0] += 1;
                 }
                 Err(OpenError::Corruption { .. }) => {
-                    let needed = damages.iter().any(Corruption::is_needed);
-                    assert!(needed, "seed {seed}: {damages:?}");
+                    let needed = corruptions.iter().any(Corruption::is_needed);
+                    assert!(needed, "seed {seed}: {corruptions:?}");
                     outcomes[1] += 1;
                 }
                 Err(error) => panic!("seed {seed}: {error}"),

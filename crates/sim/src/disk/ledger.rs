@@ -19,7 +19,7 @@ use std::fmt;
 use jangada_raft::NodeId;
 use jangada_wal::{OpenError, Report, WalError};
 
-use crate::disk::{DamagedPlace, is_of_log};
+use crate::disk::{CorruptedRange, is_of_log};
 use crate::exit_reason::ExitReason;
 use crate::faults::Fault;
 use crate::invariants::Violation;
@@ -110,9 +110,9 @@ impl fmt::Display for CorruptionCounts {
 
 impl Corruption {
     /// A corruption of which only the place is known.
-    pub(crate) fn at(place: DamagedPlace) -> Corruption {
+    pub(crate) fn at(place: CorruptedRange) -> Corruption {
         let part = if is_of_log(&place.file) { Part::Log } else { Part::Engine };
-        let DamagedPlace { fault, file, offset, bytes } = place;
+        let CorruptedRange { fault, file, offset, bytes } = place;
         Corruption { fault, part, file, offset, bytes, side: None, configuration: false }
     }
 
@@ -153,7 +153,7 @@ pub struct Ledger {
     diverged: BTreeSet<NodeId>,
     /// Members whose state machine has ever made an error.
     erred: BTreeSet<NodeId>,
-    damages: BTreeMap<NodeId, Vec<Corruption>>,
+    corruptions: BTreeMap<NodeId, Vec<Corruption>>,
     /// Members whose log was corrupted since it was last opened.
     unread: BTreeSet<NodeId>,
     counts: CorruptionCounts,
@@ -169,7 +169,7 @@ impl Ledger {
             about_to_err: BTreeSet::new(),
             diverged: BTreeSet::new(),
             erred: BTreeSet::new(),
-            damages: BTreeMap::new(),
+            corruptions: BTreeMap::new(),
             unread: BTreeSet::new(),
             counts: CorruptionCounts::default(),
         }
@@ -274,23 +274,23 @@ impl Ledger {
     }
 
     /// Records a corruption of a member's disk.
-    pub(crate) fn enter(&mut self, member: NodeId, damage: Corruption) {
+    pub(crate) fn enter(&mut self, member: NodeId, corruption: Corruption) {
         self.mark(member);
-        match (damage.part, damage.side) {
+        match (corruption.part, corruption.side) {
             (Part::Engine, _) => self.counts.engine += 1,
             (Part::Log, Some(Side::Below)) => self.counts.below += 1,
             (Part::Log, _) => self.counts.above += 1,
         }
-        if damage.part == Part::Log {
+        if corruption.part == Part::Log {
             self.unread.insert(member);
         }
-        self.damages.entry(member).or_default().push(damage);
+        self.corruptions.entry(member).or_default().push(corruption);
     }
 
     /// The corruptions of a member's disk, oldest first.
     #[must_use]
-    pub fn damages(&self, member: NodeId) -> &[Corruption] {
-        self.damages.get(&member).map_or(&[], Vec::as_slice)
+    pub fn corruptions(&self, member: NodeId) -> &[Corruption] {
+        self.corruptions.get(&member).map_or(&[], Vec::as_slice)
     }
 
     /// The counts of corruptions and reactions.
@@ -342,11 +342,11 @@ impl Ledger {
         upset: &ExitReason,
         invariant: &'static str,
     ) -> Result<(), Violation> {
-        let damages = self.damages(member);
-        let of = |part: Part| damages.iter().any(|damage| damage.part == part);
+        let corruptions = self.corruptions(member);
+        let of = |part: Part| corruptions.iter().any(|corruption| corruption.part == part);
         let excused = match upset {
             ExitReason::Open(OpenError::Corruption { .. } | OpenError::Io(_)) => {
-                of(Part::Log) && (1 < damages.len() || damages[0].is_needed())
+                of(Part::Log) && (1 < corruptions.len() || corruptions[0].is_needed())
             }
             // A storage engine that has lost its newest commits may need entries that the log has
             // purged.
@@ -360,7 +360,7 @@ impl Ledger {
         if excused {
             return Ok(());
         }
-        let known: Vec<String> = damages.iter().map(ToString::to_string).collect();
+        let known: Vec<String> = corruptions.iter().map(ToString::to_string).collect();
         Err(Violation {
             invariant,
             seen: format!("member {member}: {upset}; damage: [{}]", known.join("; ")),
@@ -377,12 +377,12 @@ mod tests {
 
     const ONE: NodeId = NodeId(1);
 
-    fn damage(part: Part, side: Option<Side>) -> Corruption {
+    fn corruption(part: Part, side: Option<Side>) -> Corruption {
         let file = match part {
             Part::Log => "segment-1",
             Part::Engine => "engine",
         };
-        let place = DamagedPlace {
+        let place = CorruptedRange {
             fault: Fault::SectorSpoiled,
             file: file.to_owned(),
             offset: 512,
@@ -438,11 +438,11 @@ mod tests {
         let engine = || ExitReason::Io(std::io::Error::other("damaged"));
         let mut ledger = of(3);
         assert!(ledger.refuses(ONE, &corrupted()).is_err(), "no damage");
-        ledger.enter(ONE, damage(Part::Engine, None));
+        ledger.enter(ONE, corruption(Part::Engine, None));
         assert!(ledger.refuses(ONE, &corrupted()).is_err(), "damage elsewhere");
         assert!(ledger.stops(ONE, &engine()).is_ok());
         assert!(ledger.stops(NodeId(2), &engine()).is_err(), "another's damage");
-        ledger.enter(ONE, damage(Part::Log, Some(Side::Above)));
+        ledger.enter(ONE, corruption(Part::Log, Some(Side::Above)));
         assert!(ledger.refuses(ONE, &corrupted()).is_ok());
         let counts = ledger.counts();
         assert_eq!((counts.engine, counts.above, counts.stopped, counts.refused), (1, 1, 1, 1));
@@ -451,7 +451,7 @@ mod tests {
     #[test]
     fn corruption_of_applied_entries_excuses_no_failed_start() {
         let mut ledger = of(3);
-        ledger.enter(ONE, damage(Part::Log, Some(Side::Below)));
+        ledger.enter(ONE, corruption(Part::Log, Some(Side::Below)));
         assert!(ledger.refuses(ONE, &corrupted()).is_err());
         let report = Report::default();
         ledger.opened(ONE, &report);

@@ -126,7 +126,7 @@ enum LengthChange {
 
 /// Why bytes cannot be read or written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Damage {
+pub(crate) enum SectorError {
     /// The file is too short.
     End,
     /// The sector is unreadable.
@@ -151,13 +151,13 @@ impl Contents {
         self.undo.is_empty() && self.lengths.is_empty()
     }
 
-    pub(crate) fn read(&self, offset: usize, buffer: &mut [u8]) -> Result<(), Damage> {
-        let end = offset.checked_add(buffer.len()).ok_or(Damage::End)?;
+    pub(crate) fn read(&self, offset: usize, buffer: &mut [u8]) -> Result<(), SectorError> {
+        let end = offset.checked_add(buffer.len()).ok_or(SectorError::End)?;
         if self.bytes.len() < end {
-            return Err(Damage::End);
+            return Err(SectorError::End);
         }
         if self.unreadable.range(sectors_of(offset, buffer.len())).next().is_some() {
-            return Err(Damage::Unreadable);
+            return Err(SectorError::Unreadable);
         }
         buffer.copy_from_slice(&self.bytes[offset..end]);
         Ok(())
@@ -165,13 +165,13 @@ impl Contents {
 
     /// Writes, and extends the file if necessary. Writing a whole unreadable sector repairs it.
     /// Writing a part of one fails, because the rest would have to be read first.
-    pub(crate) fn write(&mut self, offset: usize, bytes: &[u8]) -> Result<(), Damage> {
+    pub(crate) fn write(&mut self, offset: usize, bytes: &[u8]) -> Result<(), SectorError> {
         let end = offset + bytes.len();
         for sector in sectors_of(offset, bytes.len()) {
             let start = sector * SECTOR_BYTES;
             let whole = offset <= start && start + SECTOR_BYTES <= end;
             if !whole && self.unreadable.contains(&sector) {
-                return Err(Damage::Unreadable);
+                return Err(SectorError::Unreadable);
             }
         }
         if self.bytes.len() < end {
@@ -439,12 +439,12 @@ mod tests {
     fn only_a_full_sector_write_heals_an_unreadable_sector() {
         let mut contents = synced(&[1; 3 * SECTOR_BYTES]);
         contents.spoil(SECTOR_BYTES + 5);
-        assert_eq!(contents.read(SECTOR_BYTES, &mut [0; 1]), Err(Damage::Unreadable));
+        assert_eq!(contents.read(SECTOR_BYTES, &mut [0; 1]), Err(SectorError::Unreadable));
         assert_eq!(contents.read(0, &mut [0; SECTOR_BYTES]), Ok(()));
-        assert_eq!(contents.write(SECTOR_BYTES + 1, &[2]), Err(Damage::Unreadable));
+        assert_eq!(contents.write(SECTOR_BYTES + 1, &[2]), Err(SectorError::Unreadable));
         assert_eq!(contents.write(SECTOR_BYTES, &[2; SECTOR_BYTES]), Ok(()));
         assert_eq!(contents.read(0, &mut [0; 3 * SECTOR_BYTES]), Ok(()));
-        assert_eq!(contents.read(1, &mut [0; 3 * SECTOR_BYTES]), Err(Damage::End));
+        assert_eq!(contents.read(1, &mut [0; 3 * SECTOR_BYTES]), Err(SectorError::End));
     }
 
     #[test]

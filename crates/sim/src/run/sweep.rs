@@ -110,7 +110,7 @@ impl std::error::Error for FailedSeed {}
 /// peers repair it.
 #[must_use]
 pub fn survivable() -> Vec<Fault> {
-    FAULTS.into_iter().filter(|fault| !fault.damages()).collect()
+    FAULTS.into_iter().filter(|fault| !fault.corrupts()).collect()
 }
 
 impl Progress {

@@ -10,7 +10,7 @@ use crate::application::Application;
 use crate::disk::corruption;
 use crate::disk::ledger::Corruption;
 use crate::disk::sectors::SECTOR_BYTES;
-use crate::disk::{DamagedPlace, MOMENTS, is_of_engine};
+use crate::disk::{CorruptedRange, MOMENTS, is_of_engine};
 use crate::faults::Fault;
 use crate::world::timeline::Who;
 use crate::world::topology::{Topology, pairs};
@@ -188,7 +188,7 @@ impl<A: Application> World<A> {
         for fault in [Fault::SectorSpoiled, Fault::WriteMisdirected, Fault::EngineBitFlipped] {
             if self.should_inject(fault) && self.may_strike(member) && !self.nodes[&member].refused
             {
-                self.damage(member, fault);
+                self.corrupt(member, fault);
             }
         }
         if self.should_inject(Fault::DiskFull) {
@@ -269,7 +269,7 @@ impl<A: Application> World<A> {
     }
 
     /// Corrupts data on a member's disk: the log, or the storage engine's file if there is one.
-    fn damage(&mut self, member: NodeId, fault: Fault) {
+    fn corrupt(&mut self, member: NodeId, fault: Fault) {
         let node = &self.nodes[&member];
         let files = node.disk.listing();
         let engine = files.iter().map(|(name, _)| name).find(|name| is_of_engine(name)).cloned();
@@ -279,11 +279,11 @@ impl<A: Application> World<A> {
         };
         let of_engine = fault == Fault::EngineBitFlipped || self.choices.below(2) == 0;
         if let Some(engine) = engine.as_ref().filter(|_| of_engine) {
-            self.damage_engine(member, fault, engine);
+            self.corrupt_engine(member, fault, engine);
             return;
         }
         let disk = &node.disk;
-        let damages: Vec<Corruption> = match fault {
+        let corruptions: Vec<Corruption> = match fault {
             Fault::SectorSpoiled => {
                 corruption::spoil(disk, applied, &mut self.choices).into_iter().collect()
             }
@@ -292,15 +292,15 @@ impl<A: Application> World<A> {
             }
             _ => Vec::new(),
         };
-        if !damages.is_empty() {
+        if !corruptions.is_empty() {
             self.counts.count(fault);
         }
-        for damage in damages {
-            self.damaged(member, damage);
+        for corruption in corruptions {
+            self.corrupted(member, corruption);
         }
     }
 
-    fn damage_engine(&mut self, member: NodeId, fault: Fault, engine: &str) {
+    fn corrupt_engine(&mut self, member: NodeId, fault: Fault, engine: &str) {
         let disk = &self.nodes[&member].disk;
         if fault == Fault::WriteMisdirected {
             // Counted when there is such a write.
@@ -321,8 +321,8 @@ impl<A: Application> World<A> {
         };
         if done.is_ok() {
             self.counts.count(fault);
-            let place = DamagedPlace { fault, file: engine.to_owned(), offset, bytes };
-            self.damaged(member, Corruption::at(place));
+            let place = CorruptedRange { fault, file: engine.to_owned(), offset, bytes };
+            self.corrupted(member, Corruption::at(place));
         }
     }
 }

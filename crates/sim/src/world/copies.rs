@@ -134,8 +134,8 @@ impl<A: Application> World<A> {
         let node = &self.nodes[&member];
         let is_cloned = 1 < self.machines_of(member).count();
         // A clone would also copy the corruption, which the ledger tracks for one member only.
-        let is_damaged = self.ledger.is_marked(member);
-        if node.running.is_none() || is_cloned || is_damaged || !self.may_strike(member) {
+        let is_corrupted = self.ledger.is_marked(member);
+        if node.running.is_none() || is_cloned || is_corrupted || !self.may_strike(member) {
             return;
         }
         let mut clone = NodeId(FIRST_CLONE);

@@ -218,7 +218,7 @@ impl<A: Application> World<A> {
         }
         self.tell(Who::Member(member), format_args!("stops permanently: {}", panic.said));
         self.ledger.stops(member, &ExitReason::Start(panic.said))?;
-        self.invariants.damaged(member);
+        self.invariants.corrupted(member);
         self.nodes.get_mut(&member).expect("there is such a member").refused = true;
         self.end(member, Death::Killed);
         Ok(())

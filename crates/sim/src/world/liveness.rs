@@ -142,13 +142,13 @@ impl<A: Application> World<A> {
     pub(crate) fn leave_out_some(&mut self) {
         self.calm.since_us = Some(self.now_us());
         let members = self.members();
-        let damaged =
+        let corrupted =
             self.nodes.values().any(|node| node.refused || self.ledger.is_struck(node.id));
         let minority = (members.len() as u64 - 1) / 2;
         // Pending membership changes determine what a minority is.
         let changes = [Fault::MembersChanged, Fault::MembershipRequested];
         let changing = changes.iter().any(|change| 0 < self.counts.of(*change));
-        if damaged || changing || minority == 0 || self.choices.below(2) == 0 {
+        if corrupted || changing || minority == 0 || self.choices.below(2) == 0 {
             return;
         }
         let (count, how) = match self.choices.below(2) {

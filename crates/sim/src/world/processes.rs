@@ -56,7 +56,7 @@ impl<A: Application> World<A> {
         let opened = node.opened.take();
         if let Some(flipped) = node.flipped.take() {
             self.counts.count(Fault::BitFlipped);
-            self.damaged(member, flipped);
+            self.corrupted(member, flipped);
         }
         let running = match started {
             Ok(running) => running,
@@ -64,7 +64,7 @@ impl<A: Application> World<A> {
                 // The process may have crashed after it had made its member the only voter.
                 if let Some(Opened { hard_state, log, decides }) = opened {
                     if self.ledger.is_marked(member) {
-                        self.invariants.damaged(member);
+                        self.invariants.corrupted(member);
                     }
                     self.invariants.recovers(member, hard_state, &log)?;
                     self.invariants.writes(member, decides);
@@ -77,7 +77,7 @@ impl<A: Application> World<A> {
         self.ledger.opened(member, &running.report);
         self.note(format_args!("{member} starts as {boot_id}: {hard_state:?} {log:?}"));
         if self.ledger.is_marked(member) {
-            self.invariants.damaged(member);
+            self.invariants.corrupted(member);
         }
         let (term, last) = (hard_state.term, log.last);
         let what = format_args!("starts in term {term} with a log up to #{last}");
@@ -140,7 +140,7 @@ impl<A: Application> World<A> {
             self.ledger.refuses(member, &upset)?;
             let node = self.nodes.get_mut(&member).expect("there is such a member");
             node.refused = true;
-            self.invariants.damaged(member);
+            self.invariants.corrupted(member);
             let node = self.nodes.get_mut(&member).expect("there is such a member");
             node.disk.kill_process();
             return Ok(());
@@ -244,7 +244,7 @@ impl<A: Application> World<A> {
         let may = self.may_strike(member);
         let World { nodes, injector, choices, .. } = self;
         let strikes = &mut |fault: Fault, choices: &mut Choices| {
-            injector.should_inject(fault, choices) && (may || !fault.damages())
+            injector.should_inject(fault, choices) && (may || !fault.corrupts())
         };
         nodes[&member].disk.lose_power(choices, strikes);
         self.count_struck(member);
@@ -253,7 +253,7 @@ impl<A: Application> World<A> {
     /// Counts the faults that a member's disk has reported.
     pub(crate) fn count_struck(&mut self, member: NodeId) {
         let disk = &self.nodes[&member].disk;
-        let (struck, damaged) = (disk.take_struck(), disk.take_damaged());
+        let (struck, corrupted) = (disk.take_struck(), disk.take_corrupted());
         for fault in struck {
             self.counts.count(fault);
             if fault == Fault::WriteShort {
@@ -263,18 +263,18 @@ impl<A: Application> World<A> {
                 node.full_until_us = node.full_until_us.max(Some(now_us));
             }
         }
-        for place in damaged {
-            self.damaged(member, Corruption::at(place));
+        for place in corrupted {
+            self.corrupted(member, Corruption::at(place));
         }
     }
 
     /// Records a corruption of a member's disk.
-    pub(crate) fn damaged(&mut self, member: NodeId, damage: Corruption) {
-        self.note(format_args!("{member}'s disk is damaged, {damage}"));
-        self.tell(Who::Member(member), format_args!("has a damaged disk: {damage}"));
+    pub(crate) fn corrupted(&mut self, member: NodeId, corruption: Corruption) {
+        self.note(format_args!("{member}'s disk is damaged, {corruption}"));
+        self.tell(Who::Member(member), format_args!("has a damaged disk: {corruption}"));
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        node.is_miscounted |= damage.file == copies::BOOTS_FILE;
-        self.ledger.enter(member, damage);
+        node.is_miscounted |= corruption.file == copies::BOOTS_FILE;
+        self.ledger.enter(member, corruption);
     }
 
     /// Lets the supervisor kill a process whose disk hangs.

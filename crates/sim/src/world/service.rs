@@ -65,9 +65,10 @@ impl<A: Application> World<A> {
         let stalls = node.stall.is_some_and(|stall| now_us < stall.until_us);
         let stands_still = now_us < node.paused_until_us;
         let disk_fails = node.disk.is_limited() || node.disk.failure().is_some();
-        let damaged = self.ledger.is_struck(member) || node.refused;
+        let corrupted = self.ledger.is_struck(member) || node.refused;
         let cloned = 1 < self.machines_of(member).count();
-        let healthy = !stalls && !stands_still && !disk_fails && !damaged && !cloned && !node.stops;
+        let healthy =
+            !stalls && !stands_still && !disk_fails && !corrupted && !cloned && !node.stops;
         healthy.then_some(running.boot_id)
     }
 
