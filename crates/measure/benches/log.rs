@@ -34,7 +34,7 @@ const FILE_BYTES: usize = 64 << 20;
 const TRAILING_BYTES: u64 = 128 << 20;
 /// How often the log is purged, in batches: as rarely as the node does it, at some thousand syncs
 /// per second.
-const CUT_BATCHES: u64 = 1024;
+const PURGE_BATCHES: u64 = 1024;
 /// Written before the measurement, until segments have reached their final size.
 const WARM_UP_BYTES: u64 = 160 << 20;
 
@@ -184,7 +184,7 @@ impl Driven {
         let begin = Instant::now();
         Log::append(&mut self.wal, &batch).expect("the disk has space");
         self.prepare();
-        if self.batches.is_multiple_of(CUT_BATCHES) {
+        if self.batches.is_multiple_of(PURGE_BATCHES) {
             let purge = LogPurge {
                 up_to: self.last,
                 configuration: self.configuration.clone(),

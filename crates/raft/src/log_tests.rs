@@ -130,14 +130,14 @@ fn a_splice_keeps_what_lies_before_it() {
 #[test]
 fn a_purge_drops_only_the_entries_before_it() {
     for terms in lists(5, 3) {
-        for cut in 0..=terms.len() {
+        for purged in 0..=terms.len() {
             let mut log = log_of(&terms);
-            log.purge(log_id(&terms, cut));
-            assert!(log.is_well_formed(), "{terms:?} {cut} {log:?}");
-            assert_eq!(log.start(), log_id(&terms, cut));
-            assert_eq!(terms_of(&log), terms[cut..]);
+            log.purge(log_id(&terms, purged));
+            assert!(log.is_well_formed(), "{terms:?} {purged} {log:?}");
+            assert_eq!(log.start(), log_id(&terms, purged));
+            assert_eq!(terms_of(&log), terms[purged..]);
             assert_eq!(log.last_log_id(), log_id(&terms, terms.len()));
-            assert_eq!(log.term_at(Index(cut as u64).previous()).is_some(), cut == 0);
+            assert_eq!(log.term_at(Index(purged as u64).previous()).is_some(), purged == 0);
         }
     }
 }

@@ -145,8 +145,8 @@ impl Membership {
 
     /// The log was purged up to and including `up_to`.
     pub(crate) fn purge(&mut self, up_to: Index) {
-        let cut = self.logged.partition_point(|(index, _)| *index <= up_to);
-        if let Some((_, newest)) = self.logged.drain(..cut).next_back() {
+        let purged = self.logged.partition_point(|(index, _)| *index <= up_to);
+        if let Some((_, newest)) = self.logged.drain(..purged).next_back() {
             self.base = newest;
         }
     }

@@ -181,8 +181,8 @@ impl Raft {
                 // A hint before the log's start means that the peer does not hold the entry at the
                 // start either. That entry's term is not above the probe's, so it would have been
                 // the better hint.
-                let is_cut = hint.index < log.start().index;
-                let guess = if is_cut { hint } else { log.find_conflict_by_term(hint) };
+                let is_purged = hint.index < log.start().index;
+                let guess = if is_purged { hint } else { log.find_conflict_by_term(hint) };
                 progress.regress(rejected_index, guess.index);
             }
         }

@@ -106,8 +106,8 @@ impl Stable {
         if index <= self.durable_index {
             return;
         }
-        let is_cut = last.index < log.start().index;
-        let is_held = index < last.index || is_cut || log.holds(last);
+        let is_purged = last.index < log.start().index;
+        let is_held = index < last.index || is_purged || log.holds(last);
         assert!(is_held, "stable invariant 2: what became durable is in the log");
         self.durable_index = index;
     }

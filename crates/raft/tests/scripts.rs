@@ -303,7 +303,7 @@ impl Script {
                 self.input(id, Input::SnapshotFailed(node(peer)))
             }
             ["purge", id, index] => {
-                cluster.cut(node(id), Index(number(index)));
+                cluster.purge(node(id), Index(number(index)));
                 vec![]
             }
             ["propose", id] => self.input(id, Input::Propose { entries: 1, bytes: 10 }),

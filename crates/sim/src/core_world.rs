@@ -68,7 +68,7 @@ const SOON_US: (u64, u64) = (1_000, 10_000);
 const ENTRY_BYTES: u64 = 100;
 
 /// The interval between log purges, in microseconds.
-const CUT_US: u64 = 2_000_000;
+const PURGE_US: u64 = 2_000_000;
 
 /// The number of events between two checks of the module's cluster invariants. These compare whole
 /// logs, which costs more than a step.
@@ -131,7 +131,7 @@ enum CoreEvent {
     Read,
     Change,
     HandOver,
-    Cut,
+    Purge,
     Chaos,
     Heal,
 }
@@ -277,7 +277,7 @@ impl CoreWorld {
             world.queue.push(at_us, CoreEvent::Start(member));
         }
         world.queue.push(chaos::PERIOD_US, CoreEvent::Chaos);
-        world.queue.push(CUT_US, CoreEvent::Cut);
+        world.queue.push(PURGE_US, CoreEvent::Purge);
         world.queue.push(HEARTBEAT_US, CoreEvent::Propose);
         world.queue.push(HEARTBEAT_US, CoreEvent::Read);
         world.begins_changes();
@@ -459,9 +459,9 @@ impl CoreWorld {
             }
             CoreEvent::Change => self.changes(),
             CoreEvent::HandOver => self.hands_over(),
-            CoreEvent::Cut => {
-                self.queue.push(now_us + CUT_US, CoreEvent::Cut);
-                self.cuts();
+            CoreEvent::Purge => {
+                self.queue.push(now_us + PURGE_US, CoreEvent::Purge);
+                self.purges();
                 Ok(())
             }
             CoreEvent::Chaos => {
@@ -666,14 +666,14 @@ impl CoreWorld {
 
     /// Purges logs up to the last index that every member holds, or up to the member's own applied
     /// index. In the second case a lagging follower needs a snapshot.
-    fn cuts(&mut self) {
+    fn purges(&mut self) {
         let held = |node: &CoreNode| node.applied().min(node.durable());
         let least = self.nodes.iter().map(held).min().unwrap_or_default();
         for member in self.members() {
             if self.choices.below(2) == 0 && self.node(member).is_written() {
                 let own = held(self.node(member));
                 let bound = if self.choices.below(3) == 0 { own } else { least };
-                self.node(member).cut(bound);
+                self.node(member).purge(bound);
             }
         }
     }

@@ -171,7 +171,7 @@ mod tests {
             let listed = observed.header || observed.trailer;
             let whole = listed && observed.entries;
             let decision = observed.decide();
-            let cut = matches!(decision, Decision::PurgeThrough | Decision::PurgeSegments);
+            let purges = matches!(decision, Decision::PurgeThrough | Decision::PurgeSegments);
             let ended = matches!(decision, Decision::End | Decision::Torn);
             // Complete batches are accepted, and no others.
             assert_eq!(whole, decision == Decision::Accept, "{observed:?}");
@@ -202,7 +202,7 @@ mod tests {
                 assert!(stated || listed, "{observed:?}");
                 assert!(!stated || !(restated || superseded), "{observed:?}");
             }
-            assert!(!cut || !whole, "{observed:?}");
+            assert!(!purges || !whole, "{observed:?}");
         }
     }
 }

@@ -78,7 +78,7 @@ fn a_segment_that_is_missing_is_noticed_when_it_is_needed() {
         assert_eq!(truth.open(&corrupted, 0, name), Outcome::Refused);
         let next = truth.segments[at + 1].2;
         assert_eq!(truth.open(&corrupted, next - 1, name), Outcome::Refused);
-        assert_eq!(truth.open(&corrupted, next, name), Outcome::Cut);
+        assert_eq!(truth.open(&corrupted, next, name), Outcome::Purged);
     }
 }
 

@@ -139,8 +139,8 @@ impl<M: StateMachine> Member<M> {
         let peers: BTreeSet<NodeId> = peers.filter(|peer| *peer != self.id).collect();
         let anonymous = peers.iter().all(|peer| repair.without.contains(peer));
         let late = repair.progress_us + GIVE_UP_US <= now_us && !repair.without.is_empty();
-        let cut = repair.purged && PURGED_REQUESTS_MAX * peers.len() <= repair.asks;
-        if anonymous || late || (cut && repair.ask_us <= now_us) {
+        let is_purged = repair.purged && PURGED_REQUESTS_MAX * peers.len() <= repair.asks;
+        if anonymous || late || (is_purged && repair.ask_us <= now_us) {
             repair.working = true;
             self.effects.push(Effect::Repair(RepairCommand::GiveUp));
             return;

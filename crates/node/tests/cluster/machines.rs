@@ -250,8 +250,8 @@ impl StateMachine for Whole {
         let mut rows = Vec::new();
         while let Some((length, rest)) = state.split_first_chunk::<8>() {
             let length = u64::from_le_bytes(*length) as usize;
-            let cut = SnapshotError::Invalid("a row is truncated".to_owned());
-            let (row, rest) = rest.split_at_checked(length).ok_or(cut)?;
+            let truncated = SnapshotError::Invalid("a row is truncated".to_owned());
+            let (row, rest) = rest.split_at_checked(length).ok_or(truncated)?;
             rows.push(Bytes::copy_from_slice(row));
             state = rest;
         }

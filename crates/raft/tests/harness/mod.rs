@@ -520,7 +520,7 @@ impl Cluster {
     }
 
     /// Purges a member's log before `index`. All its writes must be complete.
-    pub(crate) fn cut(&mut self, id: NodeId, index: Index) {
+    pub(crate) fn purge(&mut self, id: NodeId, index: Index) {
         let member = self.members.get_mut(&id).expect("a known member");
         assert!(member.pending.is_empty(), "only entries on disk are purged");
         let raft = member.raft.as_mut().expect("the member runs");
@@ -588,9 +588,12 @@ impl Cluster {
             && leader.term() == response.term
         {
             let same = leader.term_at(index) == raft.term_at(index);
-            let cut =
+            let is_purged =
                 index < leader.last_purged_log_id().index.max(raft.last_purged_log_id().index);
-            assert!(same || cut, "what {from} acknowledges up to {index} is not its leader's");
+            assert!(
+                same || is_purged,
+                "what {from} acknowledges up to {index} is not its leader's"
+            );
         }
         let holds = match message {
             Message::VoteRequest(request) => {

@@ -79,7 +79,7 @@ struct Faults {
     /// How often another membership is requested.
     changes: u64,
     /// How often a log is purged regardless of the other members.
-    cuts: u64,
+    purges: u64,
     /// How often a member restarts without the last writes to its log.
     corruption: u64,
     /// How often the broken links are drawn again.
@@ -101,7 +101,7 @@ impl Faults {
             partition: some(4),
             transfers: some(20),
             changes: 0,
-            cuts: some(100),
+            purges: some(100),
             corruption: some(60),
             cut: BTreeSet::new(),
         }
@@ -158,8 +158,11 @@ impl Facts {
                         let before = |(_, (_, at)): &(&Index, &(Term, Term))| *at < soft_state.term;
                         for (index, (term, _)) in self.committed.iter().filter(before) {
                             let held = raft.term_at(*index);
-                            let cut = *index < raft.last_purged_log_id().index;
-                            assert!(cut || held == Some(*term), "leader completeness at {index}");
+                            let is_purged = *index < raft.last_purged_log_id().index;
+                            assert!(
+                                is_purged || held == Some(*term),
+                                "leader completeness at {index}"
+                            );
                         }
                     }
                 }
@@ -180,9 +183,9 @@ impl Facts {
                     // This holds even if its entry was purged, or came with a snapshot.
                     let newest = self.configurations.range(..=commit).next_back();
                     let goes_by = raft.configuration_at(commit);
-                    let is_cut = goes_by.is_none();
+                    let is_purged = goes_by.is_none();
                     assert!(
-                        is_cut || newest.is_none_or(|(_, newest)| Some(newest) == goes_by),
+                        is_purged || newest.is_none_or(|(_, newest)| Some(newest) == goes_by),
                         "the newest committed configuration is the one that is gone by"
                     );
                 }
@@ -419,12 +422,12 @@ fn purge(cluster: &mut Cluster, random: &mut Random, faults: &Faults, id: NodeId
     };
     let own = bound(&cluster.members[&id]);
     let least = cluster.members.values().map(bound).min();
-    let bound = if random.percent(faults.cuts) { own } else { least.unwrap_or(own) };
+    let bound = if random.percent(faults.purges) { own } else { least.unwrap_or(own) };
     let start = cluster.raft(id.0).last_purged_log_id().index;
     if bound <= start || !cluster.members[&id].pending.is_empty() {
         return;
     }
-    cluster.cut(id, Index(start.0 + 1 + random.below(bound.0 - start.0)));
+    cluster.purge(id, Index(start.0 + 1 + random.below(bound.0 - start.0)));
 }
 
 /// In how many rounds of timers a majority must recover.

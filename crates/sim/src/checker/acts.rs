@@ -34,8 +34,8 @@ pub(crate) fn acts(bounds: &Bounds, member: &Member) -> Vec<(Act, Spent)> {
     for count in 1..=member.pending.len() {
         acts.push((Act::Persist(count), free));
     }
-    if member.may_cut() {
-        acts.push((Act::Cut, Cost::Cut.spent()));
+    if member.may_purge() {
+        acts.push((Act::Purge, Cost::Purge.spent()));
     }
     let in_snapshot = bounds.members().into_iter().filter(|peer| raft.is_in_snapshot(*peer));
     acts.extend(in_snapshot.map(|peer| (Act::SnapshotFailed(peer), Cost::SnapshotFailure.spent())));

@@ -79,7 +79,7 @@ pub struct Bounds {
     /// How many messages arrive and stay in flight.
     pub duplicates_max: u64,
     /// How many times a member purges its log up to its applied index.
-    pub cuts_max: u64,
+    pub purges_max: u64,
     /// How many snapshot transfers are reported as failed to the leader, whether or not they
     /// succeed.
     pub snapshot_failures_max: u64,
@@ -121,7 +121,7 @@ pub(crate) enum Cost {
     Transfer,
     TransferTimer,
     GiveUp,
-    Cut,
+    Purge,
     SnapshotFailure,
     Corruption,
     Rollback,
@@ -199,7 +199,7 @@ impl Bounds {
             disconnects_max: 0,
             losses_max: 0,
             duplicates_max: 0,
-            cuts_max: 0,
+            purges_max: 0,
             snapshot_failures_max: 0,
             corruptions_max: 0,
             rollbacks_max: 0,
@@ -282,7 +282,7 @@ impl Bounds {
             ("broken connections", self.disconnects_max),
             ("lost messages", self.losses_max),
             ("duplicated messages", self.duplicates_max),
-            ("purged logs", self.cuts_max),
+            ("purged logs", self.purges_max),
             ("failed snapshots", self.snapshot_failures_max),
             ("corrupted logs", self.corruptions_max),
             ("disks restored from an older image", self.rollbacks_max),
@@ -329,7 +329,7 @@ impl Bounds {
             (Cost::Transfer, self.transfers_max),
             (Cost::TransferTimer, self.transfer_timers_max),
             (Cost::GiveUp, self.give_ups_max),
-            (Cost::Cut, self.cuts_max),
+            (Cost::Purge, self.purges_max),
             (Cost::SnapshotFailure, self.snapshot_failures_max),
             (Cost::Corruption, self.corruptions_max),
             (Cost::Rollback, self.rollbacks_max),

@@ -147,7 +147,7 @@ pub(crate) enum Act {
     /// durable up to `applied`.
     Crash { survive: usize, applied: Index },
     /// The log is purged up to the applied index.
-    Cut,
+    Purge,
     /// The driver reports that it could not deliver the snapshot for this peer.
     SnapshotFailed(NodeId),
     /// While the member is down, its log loses all but `kept` entries.
@@ -284,7 +284,7 @@ impl Member {
                     self.step(input, &mut turn);
                 }
             }
-            Act::Cut => self.cut(),
+            Act::Purge => self.purge(),
             Act::SnapshotFailed(peer) => self.step(Input::SnapshotFailed(*peer), &mut turn),
             Act::Corrupt { kept } => {
                 self.disk.log.truncate(*kept as usize);
@@ -331,7 +331,7 @@ impl Member {
     }
 
     /// Whether the log may be purged: no write is pending, and the purge would remove an entry.
-    pub(crate) fn may_cut(&self) -> bool {
+    pub(crate) fn may_purge(&self) -> bool {
         let start = self.raft.as_ref().map(|raft| raft.last_purged_log_id().index);
         self.pending.is_empty() && start < Some(self.applied_most())
     }
@@ -367,7 +367,7 @@ impl Member {
         turn.said.push(Said::Sent(from, InFlightMessage::Delivered(term, last.index)));
     }
 
-    fn cut(&mut self) {
+    fn purge(&mut self) {
         let index = self.applied_most();
         let raft = self.raft.as_mut().expect("only who runs cuts");
         let term = raft.term_at(index).expect("what is applied is in the log");
@@ -712,8 +712,8 @@ pub(crate) fn renamed_message(message: &Message, name: &dyn Fn(NodeId) -> NodeId
 
 /// The terms of a log up to `last`. `prefix` holds those of the purged entries.
 fn terms(prefix: &[Term], raft: &Raft, last: Index) -> Vec<Term> {
-    let cut = raft.last_purged_log_id().index;
-    let known = prefix.iter().copied().take(cut.0.min(last.0) as usize);
-    let kept = (cut.0 + 1..=last.0).map_while(|index| raft.term_at(Index(index)));
+    let purged = raft.last_purged_log_id().index;
+    let known = prefix.iter().copied().take(purged.0.min(last.0) as usize);
+    let kept = (purged.0 + 1..=last.0).map_while(|index| raft.term_at(Index(index)));
     known.chain(kept).collect()
 }

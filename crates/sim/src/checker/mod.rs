@@ -17,7 +17,7 @@
 //! | a member learns that a peer seems down, or is back | `peer_downs_max`, `peer_ups_max` |
 //! | a client proposes a command to a leader, or reads | `proposals_max`, `reads_max` |
 //! | any number of a member's pending writes become durable at once, however late | |
-//! | a member purges its log up to its applied index | `cuts_max` |
+//! | a member purges its log up to its applied index | `purges_max` |
 //! | a requested snapshot arrives late, twice or never; it fails | `snapshot_failures_max` |
 //! | a log loses its last entries to corruption, and its member recovers | `corruptions_max` |
 //! | a disk is restored from an older image, which Raft does not survive | `rollbacks_max` |

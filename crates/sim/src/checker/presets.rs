@@ -47,7 +47,7 @@ pub struct Scope {
 
 /// Limits scopes with purged or corrupted logs by day, because they have too many states to
 /// exhaust.
-const CUT_STATES_MAX: u64 = 1_000_000;
+const PURGE_STATES_MAX: u64 = 1_000_000;
 
 /// Limits a nightly scope. Six such scopes make a billion transitions, and one fits into 4 GB of
 /// memory.
@@ -68,7 +68,7 @@ impl Preset {
             scopes.extend(self.lies());
             scopes.extend(self.other_configurations());
             scopes.extend(self.changes());
-            scopes.extend(self.cuts());
+            scopes.extend(self.purges());
         }
         scopes
     }
@@ -197,13 +197,13 @@ impl Preset {
 
 impl Preset {
     /// Scopes with purged logs and with logs that lose their last entries.
-    fn cuts(self) -> Vec<Scope> {
+    fn purges(self) -> Vec<Scope> {
         // One voter and one learner is the smallest cluster in which a member can fall behind.
         let listener =
             Configuration { learners: vec![NodeId(2)], ..Configuration::of_voters([NodeId(1)]) };
         let behind = Bounds {
             proposals_max: 1,
-            cuts_max: 1,
+            purges_max: 1,
             heartbeats_max: 2,
             disconnects_max: 1,
             snapshot_failures_max: 1,
@@ -246,7 +246,7 @@ impl Preset {
                 Bounds { crashes_max: 2, disconnects_max: 1, faults_max: 3, ..loses },
             ),
         ];
-        more.iter_mut().for_each(|scope| scope.states_max = CUT_STATES_MAX);
+        more.iter_mut().for_each(|scope| scope.states_max = PURGE_STATES_MAX);
         [scopes, more].concat()
     }
 }

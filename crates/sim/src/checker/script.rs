@@ -142,7 +142,7 @@ impl Script {
                 }
             }
             Act::Restart => format!("restart {id}"),
-            Act::Cut => {
+            Act::Purge => {
                 format!("purge {id} {}", self.stage.members[&id].applied_most())
             }
             Act::SnapshotFailed(peer) => format!("failed {id} {peer}"),

@@ -326,7 +326,7 @@ impl CoreNode {
     }
 
     /// Purges the log up to `index`. All entries up to there are durable and applied.
-    pub(super) fn cut(&mut self, index: Index) {
+    pub(super) fn purge(&mut self, index: Index) {
         let Some(raft) = &mut self.raft else { return };
         let Some(term) = raft.term_at(index) else { return };
         raft.purge(LogId { index, term });

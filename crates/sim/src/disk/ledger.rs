@@ -73,7 +73,7 @@ pub struct CorruptionCounts {
     /// The log was read from the second copy of the corrupted data.
     pub repaired: u64,
     /// The log was purged up to a later entry, when it was next opened.
-    pub cut: u64,
+    pub purged: u64,
     /// The member rejected its data and stayed down.
     pub refused: u64,
     /// The member stopped when it found the corruption, and started again.
@@ -89,7 +89,7 @@ impl CorruptionCounts {
         self.above += other.above;
         self.engine += other.engine;
         self.repaired += other.repaired;
-        self.cut += other.cut;
+        self.purged += other.purged;
         self.refused += other.refused;
         self.stopped += other.stopped;
         self.harmless += other.harmless;
@@ -98,12 +98,12 @@ impl CorruptionCounts {
 
 impl fmt::Display for CorruptionCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let CorruptionCounts { below, above, engine, repaired, cut, refused, stopped, harmless } =
+        let CorruptionCounts { below, above, engine, repaired, purged, refused, stopped, harmless } =
             self;
         write!(
             f,
             "{below} below and {above} above the durable index, {engine} in the engine: {repaired} \
-             repaired, {cut} purged, {refused} rejected, {stopped} stopped, {harmless} harmless"
+             repaired, {purged} purged, {refused} rejected, {stopped} stopped, {harmless} harmless"
         )
     }
 }
@@ -310,7 +310,7 @@ impl Ledger {
             return;
         }
         match report {
-            Report { purged: Some(_), .. } => self.counts.cut += 1,
+            Report { purged: Some(_), .. } => self.counts.purged += 1,
             Report { repaired: 0, .. } => self.counts.harmless += 1,
             Report { .. } => self.counts.repaired += 1,
         }

@@ -39,9 +39,9 @@ fn runs_answer_as_lists_of_terms_do() {
         for index in 0..6_u64 {
             let term = if index == 0 { Some(&0) } else { one.get(index as usize - 1) };
             assert_eq!(left.term_at(Index(index)), term.copied().map(Term));
-            let mut cut = left.clone();
-            cut.truncate(Index(index));
-            assert_eq!(cut, names(&one[..one.len().min(index as usize)]));
+            let mut truncated = left.clone();
+            truncated.truncate(Index(index));
+            assert_eq!(truncated, names(&one[..one.len().min(index as usize)]));
             let kept: u64 =
                 left.runs_after(Index(index)).map(|(_, first, last)| last.0 + 1 - first.0).sum();
             assert_eq!(kept, (one.len() as u64).saturating_sub(index), "{one:?} after {index}");

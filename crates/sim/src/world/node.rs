@@ -183,7 +183,7 @@ pub(crate) struct Running<A: Application> {
 pub(crate) enum Job {
     Write(LogBatch),
     Read(LogRead),
-    Cut(LogPurge),
+    Purge(LogPurge),
     Mend(RepairCommand),
     Snapshot(SnapshotWork),
     Save(SavedState),
@@ -472,7 +472,7 @@ impl<A: Application> SimNode<A> {
                 let entries = Log::read(&mut running.wal, read)?;
                 Event::LogRead { reader: read.reader, entries }
             }
-            Job::Cut(purge) => Event::LogPurged(Log::purge(&mut running.wal, purge)?),
+            Job::Purge(purge) => Event::LogPurged(Log::purge(&mut running.wal, purge)?),
             Job::Mend(mend) => match Log::repair(&mut running.wal, mend) {
                 Err(WalError::Full) => return Ok(LogOutcome::Full),
                 repaired => Event::Repaired(repaired?),

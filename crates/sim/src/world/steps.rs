@@ -136,7 +136,7 @@ impl<A: Application> World<A> {
                 running.jobs.push_back(Job::Write(batch));
             }
             Effect::Read(read) => running.jobs.push_back(Job::Read(read)),
-            Effect::Purge(purge) => running.jobs.push_back(Job::Cut(purge)),
+            Effect::Purge(purge) => running.jobs.push_back(Job::Purge(purge)),
             Effect::Repair(mend) => running.jobs.push_back(Job::Mend(mend)),
             Effect::SnapshotWork(work) => {
                 let quarantine = running.member.quarantine();

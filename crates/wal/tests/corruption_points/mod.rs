@@ -77,7 +77,7 @@ pub(crate) enum Outcome {
     /// All entries are there.
     Whole,
     /// The log begins later.
-    Cut,
+    Purged,
     /// The last batch is gone.
     Shorter,
     /// Corruption, or a gap, above the applied index.
@@ -134,7 +134,7 @@ impl Truth {
         }
         match (base, last == self.last()) {
             (0, true) => Outcome::Whole,
-            (_, true) => Outcome::Cut,
+            (_, true) => Outcome::Purged,
             (_, false) => Outcome::Shorter,
         }
     }
@@ -298,11 +298,13 @@ pub(crate) fn lost_votes(tried: &mut u64) {
         }
     })
     .expect("a sound log can be looked at");
-    for (at, cut) in batches.iter().enumerate().filter(|(_, cut)| 2 <= cut.after.index.0) {
+    for (at, truncated) in
+        batches.iter().enumerate().filter(|(_, truncated)| 2 <= truncated.after.index.0)
+    {
         *tried += 1;
         let mut corrupted = disk.state();
-        let name = format!("segment-{:016x}", cut.lsn.segment);
-        corrupted.contents(&name).truncate(cut.lsn.offset as usize + SECTOR / 2);
+        let name = format!("segment-{:016x}", truncated.lsn.segment);
+        corrupted.contents(&name).truncate(truncated.lsn.offset as usize + SECTOR / 2);
         let disk = FaultDisk::new(corrupted);
         let last_applied = LastApplied { applied: log_id(2, 2), configuration: configuration() };
         let (_, recovered) = Wal::open_with_progress(disk, options(2), &last_applied)
@@ -338,7 +340,7 @@ pub(crate) fn each_flipped_bit(tried: &mut u64) -> [u64; 3] {
             // Everything is applied: a single flipped bit never stops the member.
             match truth.open(&corrupted, truth.last(), &what(truth.last())) {
                 Outcome::Whole => {}
-                Outcome::Cut => seen[2] += 1,
+                Outcome::Purged => seen[2] += 1,
                 other => panic!("{}: {other:?}", what(truth.last())),
             }
         }
@@ -364,7 +366,7 @@ pub(crate) fn each_lost_sector(tried: &mut u64) -> BTreeMap<String, u64> {
                         let newest = name == &truth.segments[3].0;
                         assert!(newest || outcome != Outcome::Shorter, "{what}");
                         if applied == 0 {
-                            assert_ne!(outcome, Outcome::Cut, "{what}");
+                            assert_ne!(outcome, Outcome::Purged, "{what}");
                         }
                         *seen.entry(format!("{outcome:?}")).or_insert(0) += 1;
                     }

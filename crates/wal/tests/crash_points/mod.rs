@@ -27,7 +27,7 @@ pub(crate) enum Operation {
     /// A configuration and a note.
     Configure,
     /// Everything so far is durably applied, and the log is purged up to there.
-    Cut,
+    Purge,
     /// A spare segment is prepared.
     Prepare,
     /// The process ends and opens the log again.
@@ -47,13 +47,13 @@ pub(crate) enum Operation {
 }
 
 pub(crate) use Operation::{
-    Configure, CorruptHeader, CorruptPayload, Cut, Drop, EndRecovering, GiveUp, Large, Prepare,
+    Configure, CorruptHeader, CorruptPayload, Drop, EndRecovering, GiveUp, Large, Prepare, Purge,
     Reopen, Repair, Reset as BeginAnew, Small, Vote,
 };
 
 /// The operations without corruption.
 pub(crate) const ALL: [Operation; 9] =
-    [Small, Large, Vote, Drop, Configure, Cut, Prepare, Reopen, BeginAnew];
+    [Small, Large, Vote, Drop, Configure, Purge, Prepare, Reopen, BeginAnew];
 
 /// The expected contents of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -162,7 +162,7 @@ impl Model {
                 next.configurations.insert(last + 1, Configuration::of_voters(members));
                 next.metadata = Bytes::from(format!("note {last}"));
             }
-            Cut => next.applied = last,
+            Purge => next.applied = last,
             Prepare | Reopen | CorruptHeader => {}
             BeginAnew => next.begin_reset(),
             CorruptPayload => next.faulty.extend(self.victim()),
@@ -226,7 +226,7 @@ pub(crate) fn run(
 ) -> Result<(), WalError> {
     let (after, from) = before.after(operation);
     match operation {
-        Cut => {
+        Purge => {
             let up_to = after.log_id(after.applied);
             wal.purge(up_to, &after.configuration()).map(|_| ())
         }
@@ -547,7 +547,7 @@ pub(crate) fn corrupted_histories(tally: &mut Tally) {
         &[Large, Large, Small],
         &[Large, Drop, Large, Small],
         &[Configure, Large, Large, Vote],
-        &[Large, Cut, Large, Large],
+        &[Large, Purge, Large, Large],
         &[BeginAnew, Large, Large, Small],
     ];
     let ways: [&[Operation]; 9] = [
@@ -558,7 +558,7 @@ pub(crate) fn corrupted_histories(tally: &mut Tally) {
         &[CorruptPayload, Reopen, GiveUp, Drop, Reopen],
         &[CorruptPayload, Drop],
         &[CorruptPayload, BeginAnew],
-        &[CorruptHeader, Large, Drop, Cut, EndRecovering, Reopen],
+        &[CorruptHeader, Large, Drop, Purge, EndRecovering, Reopen],
         &[CorruptHeader, Reopen, BeginAnew, Small, EndRecovering],
     ];
     for beginning in beginnings {
@@ -576,7 +576,7 @@ pub(crate) fn corrupted_histories(tally: &mut Tally) {
 /// because a power failure is never mistaken for corruption.
 pub(crate) fn released_segments(tally: &mut Tally) {
     for history in
-        [&[Large, Large, Cut][..], &[Large, Large, Large, Cut], &[Large, Large, BeginAnew]]
+        [&[Large, Large, Purge][..], &[Large, Large, Large, Purge], &[Large, Large, BeginAnew]]
     {
         let (states, allowed) = run_history(history);
         for (step, state) in states.iter().enumerate() {
@@ -628,14 +628,14 @@ pub(crate) fn chosen_histories(tally: &mut Tally) {
     let mut dice = Dice(2);
     let chosen: [[Operation; 6]; 9] = [
         [Small, Small, Small, Small, Small, Small],
-        [Large, Large, Prepare, Large, Cut, Large],
-        [Large, Drop, Drop, Reopen, Drop, Cut],
-        [Large, Drop, Large, Cut, Prepare, Large],
+        [Large, Large, Prepare, Large, Purge, Large],
+        [Large, Drop, Drop, Reopen, Drop, Purge],
+        [Large, Drop, Large, Purge, Prepare, Large],
         [Configure, Large, Drop, Drop, Vote, Reopen],
-        [Large, Large, Drop, Cut, Reopen, Small],
+        [Large, Large, Drop, Purge, Reopen, Small],
         [Small, Reopen, Small, Reopen, Small, Reopen],
-        [Large, Cut, Prepare, Large, Cut, Prepare],
-        [Configure, Configure, Cut, Drop, Configure, Drop],
+        [Large, Purge, Prepare, Large, Purge, Prepare],
+        [Configure, Configure, Purge, Drop, Configure, Drop],
     ];
     for history in chosen {
         for length in 4..=history.len() {

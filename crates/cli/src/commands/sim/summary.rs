@@ -62,7 +62,7 @@ impl Summary<'_> {
                 "above": corruption.above,
                 "engine": corruption.engine,
                 "mended": corruption.repaired,
-                "cut": corruption.cut,
+                "cut": corruption.purged,
                 "refused": corruption.refused,
                 "stopped": corruption.stopped,
                 "harmless": corruption.harmless,
