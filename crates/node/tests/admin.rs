@@ -67,7 +67,7 @@ fn a_change_based_on_an_outdated_membership_is_rejected() {
 }
 
 #[test]
-fn a_member_about_to_stop_hands_over_or_gives_up_in_time() {
+fn a_member_about_to_stop_transfers_leadership_or_gives_up_in_time() {
     let mut harness = Harness::follower();
     harness.step([Event::LeaveLeadership]);
     assert_eq!(harness.observed, [Observed::LeftLeadership], "a follower has no role to transfer");

@@ -19,7 +19,7 @@ fn forwarded(harness: &Harness, to: NodeId, sequence: u64) -> usize {
 }
 
 #[test]
-fn a_forwarded_proposal_is_handed_over_once_and_never_taken_back() {
+fn a_forwarded_proposal_is_sent_once_and_never_taken_back() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
     assert_eq!(forwarded(&harness, TWO, 1), 1);

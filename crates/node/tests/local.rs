@@ -166,7 +166,7 @@ fn a_member_that_is_removed_ends_and_the_others_go_on() {
 /// The former leader had sent member 3 nothing yet: the member was to learn of its removal with the
 /// next entries.
 #[test]
-fn a_removed_member_whose_leader_hands_over_at_once_ends_too() {
+fn a_removed_member_whose_leader_transfers_leadership_at_once_ends_too() {
     let cluster = cluster(3);
     let handles = cluster.handles();
     assert_eq!(handles[0].transfer_leadership(Some(NodeId(1))).wait(), Ok(NodeId(1)));

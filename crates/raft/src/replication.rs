@@ -55,12 +55,12 @@ impl Raft {
         let term = self.term();
         let bytes_max = self.limits.uncommitted_bytes_max;
         let believed = self.leader();
-        let handing_over = self.rejects_proposals();
+        let rejection = self.rejects_proposals();
         let Role::Leader(Leader { uncommitted, .. }) = &mut self.role else {
             out.push(Output::ProposalRejected(RejectReason::NotLeader(believed)));
             return;
         };
-        if let Some(refused) = handing_over {
+        if let Some(refused) = rejection {
             out.push(Output::ProposalRejected(refused));
             return;
         }

@@ -130,7 +130,7 @@ enum CoreEvent {
     Propose,
     Read,
     Change,
-    HandOver,
+    TransferLeadership,
     Purge,
     Chaos,
     Heal,
@@ -458,7 +458,7 @@ impl CoreWorld {
                 self.asks(CoreEvent::Read, self.options.reads_per_second, Input::Read)
             }
             CoreEvent::Change => self.changes(),
-            CoreEvent::HandOver => self.hands_over(),
+            CoreEvent::TransferLeadership => self.transfer_leadership(),
             CoreEvent::Purge => {
                 self.queue.push(now_us + PURGE_US, CoreEvent::Purge);
                 self.purges();

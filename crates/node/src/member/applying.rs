@@ -16,7 +16,7 @@ pub(super) struct WriteStall {
     since_us: u64,
     /// When the state machine was last asked.
     asked_us: u64,
-    has_handed_over: bool,
+    has_transferred: bool,
 }
 
 /// The progress of applying.
@@ -87,12 +87,12 @@ impl<M: StateMachine> Member<M> {
     /// leadership, but only once: the disks of the other members may be no better.
     fn wait_for_machine(&mut self) {
         let now_us = self.now.monotonic_us;
-        let begun = WriteStall { since_us: now_us, asked_us: now_us, has_handed_over: false };
+        let begun = WriteStall { since_us: now_us, asked_us: now_us, has_transferred: false };
         let write_stall = self.applying.write_stall.get_or_insert(begun);
         write_stall.asked_us = now_us;
         let is_due = write_stall.since_us + self.options.election_timeout_us <= now_us;
-        if is_due && !write_stall.has_handed_over && self.raft.role() == RoleKind::Leader {
-            write_stall.has_handed_over = true;
+        if is_due && !write_stall.has_transferred && self.raft.role() == RoleKind::Leader {
+            write_stall.has_transferred = true;
             self.input(Input::TransferLeadership { to: None });
         }
     }

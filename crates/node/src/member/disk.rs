@@ -57,7 +57,7 @@ const FULL_LEADER_TIMEOUTS: u64 = 4;
 enum Done {
     #[default]
     Nothing,
-    HandedOver,
+    Transferred,
     SteppedDown,
     Aborted,
 }
@@ -176,8 +176,8 @@ impl<M: StateMachine> Member<M> {
             last.is_some_and(|last| last.index <= commit) && self.raft.durable_index() < commit;
         let gives_up = leads && !self.is_only_voter();
         let patience_us = if others_are_faster { timeout_us } else { UNPROVEN * timeout_us };
-        if patience_us <= self.disk.stalled_us && self.disk.done < Done::HandedOver && gives_up {
-            self.disk.done = Done::HandedOver;
+        if patience_us <= self.disk.stalled_us && self.disk.done < Done::Transferred && gives_up {
+            self.disk.done = Done::Transferred;
             self.input(Input::TransferLeadership { to: None });
         } else if 2 * patience_us <= self.disk.stalled_us
             && self.disk.done < Done::SteppedDown

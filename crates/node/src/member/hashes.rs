@@ -77,7 +77,7 @@ pub(super) struct Hashes {
     split: Option<Index>,
     quarantine: Option<Quarantine>,
     /// Since when a quarantined leader has been transferring leadership.
-    hands_over_us: Option<u64>,
+    transfer_since_us: Option<u64>,
 }
 
 impl Hashes {
@@ -232,11 +232,11 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn tick_hashes(&mut self) {
         self.answer_hashes();
         if self.raft.role() != RoleKind::Leader {
-            self.hashes.hands_over_us = None;
+            self.hashes.transfer_since_us = None;
             return;
         }
         let now_us = self.now.monotonic_us;
-        self.hand_over_quarantined();
+        self.transfer_if_quarantined();
         while let Some(round) = self.hashes.rounds.front()
             && round.asked_us + ROUND_US <= now_us
         {
@@ -327,12 +327,12 @@ impl<M: StateMachine> Member<M> {
 
     /// A quarantined leader transfers leadership to a member of the majority. If it still leads
     /// after two election timeouts, it steps down.
-    fn hand_over_quarantined(&mut self) {
+    fn transfer_if_quarantined(&mut self) {
         let Some(quarantine) = self.hashes.quarantine else { return };
         let now_us = self.now.monotonic_us;
-        match self.hashes.hands_over_us {
+        match self.hashes.transfer_since_us {
             None => {
-                self.hashes.hands_over_us = Some(now_us);
+                self.hashes.transfer_since_us = Some(now_us);
                 let to = self.right_voter(quarantine);
                 self.input(Input::TransferLeadership { to });
             }

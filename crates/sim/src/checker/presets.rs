@@ -150,13 +150,13 @@ impl Preset {
             quorum_checks_max: 1,
             ..calm(1)
         };
-        let handed_over =
+        let transferred =
             Bounds { heartbeats_max: 1, transfers_max: 1, transfer_timers_max: 1, ..calm(2) };
         let scopes = vec![
             scope("a member is replaced", replaced.clone()),
             scope("a leader removes itself", removes_itself.clone()),
             scope("a member joins", grows.clone()),
-            scope("leadership is transferred", Bounds { terms_max: 2, ..handed_over.clone() }),
+            scope("leadership is transferred", Bounds { terms_max: 2, ..transferred.clone() }),
         ];
         if self == Preset::Small {
             return scopes;

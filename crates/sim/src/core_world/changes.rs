@@ -25,7 +25,7 @@ impl CoreWorld {
             self.asks_next(CoreEvent::Change, self.options.changes_per_minute);
         }
         if self.options.transfers_per_minute != 0 {
-            self.asks_next(CoreEvent::HandOver, self.options.transfers_per_minute);
+            self.asks_next(CoreEvent::TransferLeadership, self.options.transfers_per_minute);
         }
     }
 
@@ -69,11 +69,11 @@ impl CoreWorld {
     }
 
     /// Requests a leadership transfer, or makes a random member give up its leader.
-    pub(super) fn hands_over(&mut self) -> Result<(), Violation> {
+    pub(super) fn transfer_leadership(&mut self) -> Result<(), Violation> {
         if self.is_calm {
             return Ok(());
         }
-        self.asks_next(CoreEvent::HandOver, self.options.transfers_per_minute);
+        self.asks_next(CoreEvent::TransferLeadership, self.options.transfers_per_minute);
         let anyone = NodeId(1 + self.choices.below(self.nodes.len() as u64));
         match self.choices.below(8) {
             0 => self.takes(anyone, Input::ForgetLeader),
