@@ -117,7 +117,7 @@ fn restore(restorer: Command, snapshot: &Path, cluster: &Cluster, member: usize,
 }
 
 /// The statistics of the file, as a program prints them.
-fn figures(program: Command, format: &str, snapshot: &Path) -> Value {
+fn numbers(program: Command, format: &str, snapshot: &Path) -> Value {
     json(program, &["snapshot", "status", text(snapshot), format])
 }
 
@@ -135,8 +135,8 @@ fn a_real_etcd_starts_from_our_snapshot() {
             let snapshot = ours.home().join(format!("of-{}.db", etcd.version));
             let endpoint = format!("--endpoints={}", ours.members[1].client_url);
             output(etcdctl(program), &[&endpoint, "snapshot", "save", text(&snapshot)]);
-            let told = figures(jangada(), "--output=json", &snapshot);
-            assert_eq!(told, figures(etcdctl(program), "--write-out=json", &snapshot));
+            let told = numbers(jangada(), "--output=json", &snapshot);
+            assert_eq!(told, numbers(etcdctl(program), "--write-out=json", &snapshot));
             assert_eq!(told["revision"], newest);
             let mut theirs = Plan::new(Program::Etcd(etcd.clone()), 1).prepare();
             restore(etcdctl(program), &snapshot, &theirs, 0, &[]);

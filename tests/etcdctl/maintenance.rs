@@ -11,12 +11,12 @@ fn hashes(program: &third_party::Etcd, cluster: &Cluster) -> Vec<(u64, i64)> {
     let printed = etcdctl(program, &addresses(cluster), &["endpoint", "hashkv", "-w=json"]);
     assert!(printed.success, "{printed:?}");
     let answers: Value = serde_json::from_str(&printed.out).expect("it is JSON");
-    let figures = |answer: &Value| {
+    let numbers = |answer: &Value| {
         let hashed = &answer["HashKV"];
         let number = |value: &Value| value.as_i64().expect("a number");
         (hashed["hash"].as_u64().expect("a hash"), number(&hashed["compact_revision"]))
     };
-    answers.as_array().expect("a list of endpoints").iter().map(figures).collect()
+    answers.as_array().expect("a list of endpoints").iter().map(numbers).collect()
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use jangada_measure::{Figure, cpu};
+use jangada_measure::{Metric, cpu};
 
 use crate::store::{Put, put_of};
 
@@ -31,7 +31,7 @@ const WARM_UP_PART: u32 = 4;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Makes this many clients put for the given time.
-pub async fn drive<C: Cluster>(cluster: C, proposers: usize, time: Duration) -> Vec<Figure> {
+pub async fn drive<C: Cluster>(cluster: C, proposers: usize, time: Duration) -> Vec<Metric> {
     let cluster = Arc::new(cluster);
     // A response means that there is a leader.
     cluster.put(put_of(0, 0)).await;
@@ -53,8 +53,8 @@ pub async fn drive<C: Cluster>(cluster: C, proposers: usize, time: Duration) -> 
     cluster.stop().await;
     let each = |sum: Duration| sum.as_secs_f64() * 1e6 / puts as f64;
     vec![
-        Figure::new("puts", "/s", puts as f64 / elapsed.as_secs_f64()),
-        Figure::new("CPU", "us/put", each(used)),
+        Metric::new("puts", "/s", puts as f64 / elapsed.as_secs_f64()),
+        Metric::new("CPU", "us/put", each(used)),
     ]
 }
 

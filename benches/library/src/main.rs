@@ -21,7 +21,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use clap::Parser;
-use jangada_measure::{Arguments, Figure, Subject, Suite};
+use jangada_measure::{Arguments, Metric, Subject, Suite};
 use mimalloc::MiMalloc;
 
 use clients::{Cluster, drive};
@@ -79,16 +79,16 @@ fn run<C: Cluster>(
     start: impl Future<Output = C>,
     proposers: usize,
     time: Duration,
-) -> Vec<Figure> {
+) -> Vec<Metric> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKERS)
         .enable_time()
         .build()
         .expect("the machine can start threads");
-    let figures = runtime.block_on(async move {
+    let results = runtime.block_on(async move {
         let cluster = start.await;
         drive(cluster, proposers, time).await
     });
     runtime.shutdown_timeout(Duration::from_secs(5));
-    figures
+    results
 }

@@ -14,7 +14,7 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use jangada_measure::{Arguments, Figure, Subject, Suite, cpu};
+use jangada_measure::{Arguments, Metric, Subject, Suite, cpu};
 use parts::leader::Leader;
 
 /// The size of an entry: a small command with its header. 4096 of them fit into one append.
@@ -51,7 +51,7 @@ fn main() {
 }
 
 /// Time and allocations of one batch.
-fn per_batch(time: Duration, mut batch: impl FnMut()) -> Vec<Figure> {
+fn per_batch(time: Duration, mut batch: impl FnMut()) -> Vec<Metric> {
     let mut batches = 0;
     let (begin, cpu_before) = (Instant::now(), cpu::thread());
     let allocations = allocation_counter::measure(|| {
@@ -64,9 +64,9 @@ fn per_batch(time: Duration, mut batch: impl FnMut()) -> Vec<Figure> {
     let cpu_ns = (cpu::thread() - cpu_before).as_secs_f64() * 1e9;
     let each = |sum: f64| sum / batches as f64;
     vec![
-        Figure::new("time", "ns/batch", each(elapsed_ns)),
-        Figure::new("CPU", "ns/batch", each(cpu_ns)),
-        Figure::new("allocations", "/batch", each(allocations.count_total as f64)),
+        Metric::new("time", "ns/batch", each(elapsed_ns)),
+        Metric::new("CPU", "ns/batch", each(cpu_ns)),
+        Metric::new("allocations", "/batch", each(allocations.count_total as f64)),
     ]
 }
 

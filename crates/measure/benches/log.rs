@@ -21,7 +21,7 @@ use clap::Parser;
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::wal::{self, FileDisk, Identity, Preallocation, Prepared, Wal};
 use jangada::{Configuration, Entry, Log, LogBatch, LogPurge, NodeId};
-use jangada_measure::{Arguments, Figure, Subject, Suite};
+use jangada_measure::{Arguments, Metric, Subject, Suite};
 use jangada_raft::{HardState, Index, LogId, Term, WriteNumber};
 
 /// The size of an entry's payload.
@@ -82,13 +82,13 @@ struct Sum {
 }
 
 impl Sum {
-    fn figures(&self, frames: usize) -> Vec<Figure> {
+    fn metrics(&self, frames: usize) -> Vec<Metric> {
         let seconds = self.time.as_secs_f64();
         let syncs = self.syncs as f64 / seconds;
         vec![
-            Figure::new("syncs", "/s", syncs),
-            Figure::new("frames", "/s", syncs * frames as f64),
-            Figure::new("bytes", "/s", self.bytes as f64 / seconds),
+            Metric::new("syncs", "/s", syncs),
+            Metric::new("frames", "/s", syncs * frames as f64),
+            Metric::new("bytes", "/s", self.bytes as f64 / seconds),
         ]
     }
 }
@@ -154,7 +154,7 @@ impl Driven {
         self.frames = frames;
     }
 
-    fn run(&mut self, time: Duration) -> Vec<Figure> {
+    fn run(&mut self, time: Duration) -> Vec<Metric> {
         let mut sum = Sum::default();
         while sum.time < time {
             let one = self.append();
@@ -162,7 +162,7 @@ impl Driven {
             sum.bytes += one.bytes;
             sum.time += one.time;
         }
-        sum.figures(self.frames)
+        sum.metrics(self.frames)
     }
 
     /// Makes one batch durable, and does what the log thread does after each.
@@ -253,7 +253,7 @@ impl Bare {
         Ok(Bare { file, bytes: vec![2; bytes], offset: 0, end: None })
     }
 
-    fn run(&mut self, time: Duration, frames: usize) -> Vec<Figure> {
+    fn run(&mut self, time: Duration, frames: usize) -> Vec<Metric> {
         if self.end.is_none() {
             self.file.set_len(0).expect("the disk works");
             self.offset = 0;
@@ -271,6 +271,6 @@ impl Bare {
             sum.bytes += self.bytes.len() as u64;
             sum.time = begin.elapsed();
         }
-        sum.figures(frames)
+        sum.metrics(frames)
     }
 }

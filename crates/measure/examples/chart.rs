@@ -108,14 +108,14 @@ fn draw(comparison: &Comparison) -> Result<String, Box<dyn Error>> {
 fn draw_panel(
     svg: &mut String,
     left: f64,
-    (name, end, figure): &Panel,
+    (name, end, metric): &Panel,
     comparison: &Comparison,
 ) -> Result<(), Box<dyn Error>> {
     text(svg, left, 40.0, "dim", name)?;
     let at = |ratio: f64| left + PANEL * ratio.min(*end) / end;
     for (row, [other, own]) in comparison.scenarios.iter().enumerate() {
         let rounds = own.reports.iter().zip(&other.reports);
-        let ratios = rounds.map(|(own, other)| figure(own) / figure(other)).collect();
+        let ratios = rounds.map(|(own, other)| metric(own) / metric(other)).collect();
         let Spread { median, least, most, .. } = Spread::of(ratios).ok_or("a run is missing")?;
         let y = TOP + ROW * row as f64;
         let (middle, bar) = (y + 9.0, at(median) - left);

@@ -17,6 +17,6 @@ mod spread;
 mod suite;
 
 pub use arguments::{Arguments, Output};
-pub use report::{Measured, MeasuredFigure, Report};
+pub use report::{Measured, MeasuredMetric, Report};
 pub use spread::{Spread, short};
-pub use suite::{Figure, Subject, Suite};
+pub use suite::{Metric, Subject, Suite};

@@ -31,13 +31,14 @@ pub struct Measured {
     pub scenario: String,
     /// The subject.
     pub subject: String,
-    /// Its figures.
-    pub figures: Vec<MeasuredFigure>,
+    /// Its metrics.
+    #[serde(rename = "figures")]
+    pub metrics: Vec<MeasuredMetric>,
 }
 
 /// One measured value of one subject.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct MeasuredFigure {
+pub struct MeasuredMetric {
     /// What was measured.
     pub name: String,
     /// The unit.
@@ -61,8 +62,8 @@ impl Report {
     /// The names of all values with their units, in the order in which they first appear.
     fn columns(&self) -> Vec<(&str, &str)> {
         let mut columns = Vec::new();
-        for figure in self.measured.iter().flat_map(|measured| &measured.figures) {
-            let column = (figure.name.as_str(), figure.unit.as_str());
+        for metric in self.measured.iter().flat_map(|measured| &measured.metrics) {
+            let column = (metric.name.as_str(), metric.unit.as_str());
             if !columns.contains(&column) {
                 columns.push(column);
             }
@@ -84,11 +85,11 @@ impl std::fmt::Display for Report {
             let news = scenario != measured.scenario;
             scenario = &measured.scenario;
             let cells = columns.iter().map(|(name, _)| {
-                let figure = measured.figures.iter().find(|figure| figure.name == *name);
-                figure.map_or(String::new(), |figure| figure.spread.to_string())
+                let metric = measured.metrics.iter().find(|metric| metric.name == *name);
+                metric.map_or(String::new(), |metric| metric.spread.to_string())
             });
-            let first = measured.figures.first();
-            let ratio = first.and_then(|figure| figure.ratio.as_ref());
+            let first = measured.metrics.first();
+            let ratio = first.and_then(|metric| metric.ratio.as_ref());
             let ratio = ratio.map_or(String::new(), |ratio| short(ratio.median));
             let head = [if news { scenario } else { "" }.to_owned(), measured.subject.clone()];
             table.add_row(head.into_iter().chain(cells).chain([ratio]));

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use crate::arguments::{Arguments, Output};
 use crate::cache_line;
-use crate::report::{Measured, MeasuredFigure, Report};
+use crate::report::{Measured, MeasuredMetric, Report};
 use crate::spread::Spread;
 
 /// A value that a run has measured.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Figure {
+pub struct Metric {
     /// What was measured.
     pub name: &'static str,
     /// The unit.
@@ -19,16 +19,16 @@ pub struct Figure {
     pub value: f64,
 }
 
-impl Figure {
+impl Metric {
     /// A figure.
     #[must_use]
-    pub fn new(name: &'static str, unit: &'static str, value: f64) -> Figure {
-        Figure { name, unit, value }
+    pub fn new(name: &'static str, unit: &'static str, value: f64) -> Metric {
+        Metric { name, unit, value }
     }
 }
 
 /// One run, which takes about the given time.
-type Run<'a> = Box<dyn FnMut(Duration) -> Vec<Figure> + 'a>;
+type Run<'a> = Box<dyn FnMut(Duration) -> Vec<Metric> + 'a>;
 
 /// Something that is compared with others.
 pub struct Subject<'a> {
@@ -40,7 +40,7 @@ impl<'a> Subject<'a> {
     /// A subject. `run` takes about the given time, and returns values of the same kinds each time.
     pub fn new(
         name: impl Into<String>,
-        run: impl FnMut(Duration) -> Vec<Figure> + 'a,
+        run: impl FnMut(Duration) -> Vec<Metric> + 'a,
     ) -> Subject<'a> {
         Subject { name: name.into(), run: Box::new(run) }
     }
@@ -89,7 +89,7 @@ impl Suite {
         }
         let rounds = self.arguments.runs as usize;
         let count = subjects.len();
-        let mut figures: Vec<Vec<Vec<Figure>>> = vec![Vec::with_capacity(rounds); count];
+        let mut metrics: Vec<Vec<Vec<Metric>>> = vec![Vec::with_capacity(rounds); count];
         for round in 0..rounds {
             if std::io::stderr().is_terminal() {
                 eprint!("\r\x1b[K{}: {scenario}, run {} of {rounds}", self.name, round + 1);
@@ -98,18 +98,18 @@ impl Suite {
             self.round_trips_ns.extend(round_trip.map(|time| time.as_secs_f64() * 1e9));
             for turn in 0..count {
                 let at = (round + turn) % count;
-                figures[at].push((subjects[at].run)(self.arguments.time()));
+                metrics[at].push((subjects[at].run)(self.arguments.time()));
             }
         }
         if std::io::stderr().is_terminal() {
             eprint!("\r\x1b[K");
         }
-        let first = figures.first().cloned().unwrap_or_default();
-        for (subject, runs) in subjects.iter().zip(&figures) {
+        let first = metrics.first().cloned().unwrap_or_default();
+        for (subject, runs) in subjects.iter().zip(&metrics) {
             self.measured.push(Measured {
                 scenario: scenario.to_owned(),
                 subject: subject.name.clone(),
-                figures: measured(runs, &first),
+                metrics: measured(runs, &first),
             });
         }
     }
@@ -139,25 +139,25 @@ impl Suite {
 }
 
 /// Combines the runs of one subject. `first` are the runs of the subject that it is compared with.
-fn measured(runs: &[Vec<Figure>], first: &[Vec<Figure>]) -> Vec<MeasuredFigure> {
+fn measured(runs: &[Vec<Metric>], first: &[Vec<Metric>]) -> Vec<MeasuredMetric> {
     let Some(one) = runs.first() else { return Vec::new() };
-    let all = one.iter().enumerate().map(|(at, figure)| {
+    let all = one.iter().enumerate().map(|(at, metric)| {
         let values = runs.iter().map(|run| {
-            assert!(run[at].name == figure.name, "a subject gives the same figures each time");
+            assert!(run[at].name == metric.name, "a subject gives the same figures each time");
             run[at].value
         });
         let values: Vec<f64> = values.collect();
         let others = first
             .iter()
-            .map(|run| run.iter().find(|other| other.name == figure.name).map(|other| other.value));
+            .map(|run| run.iter().find(|other| other.name == metric.name).map(|other| other.value));
         let ratios: Option<Vec<f64>> = values
             .iter()
             .zip(others)
             .map(|(value, other)| other.filter(|other| 0.0 < *other).map(|other| value / other))
             .collect();
-        MeasuredFigure {
-            name: figure.name.to_owned(),
-            unit: figure.unit.to_owned(),
+        MeasuredMetric {
+            name: metric.name.to_owned(),
+            unit: metric.unit.to_owned(),
             spread: Spread::of(values).expect("there is a run"),
             ratio: ratios.and_then(Spread::of),
         }
@@ -181,14 +181,14 @@ mod tests {
             let order = &order;
             Subject::new(name, move |_| {
                 order.borrow_mut().push(name);
-                vec![Figure::new("rate", "/s", value)]
+                vec![Metric::new("rate", "/s", value)]
             })
         };
         let mut suite = Suite::new("a test", &arguments(None));
         suite.scenario("one", vec![subject("a", 2.0), subject("b", 3.0)]);
         assert_eq!(*order.borrow(), ["a", "b", "b", "a", "a", "b"]);
         let report = suite.report();
-        let ratio = report.measured[1].figures[0].ratio.as_ref();
+        let ratio = report.measured[1].metrics[0].ratio.as_ref();
         assert_eq!(ratio.map(|ratio| ratio.median), Some(1.5));
         let table = report.to_string();
         assert!(table.contains("rate /s") && table.contains("1.50"), "{table}");
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn only_what_was_asked_for_is_measured() {
         let mut suite = Suite::new("a test", &arguments(Some("two")));
-        let subject = || Subject::new("a", |_| vec![Figure::new("rate", "/s", 1.0)]);
+        let subject = || Subject::new("a", |_| vec![Metric::new("rate", "/s", 1.0)]);
         suite.scenario("one", vec![subject()]);
         suite.scenario("two", vec![subject()]);
         assert_eq!(suite.report().measured.len(), 1);

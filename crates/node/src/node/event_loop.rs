@@ -113,7 +113,7 @@ async fn run_loop<M: StateMachine>(
 ) -> Option<StopReason> {
     let mut armed = clock.instant(driver.member().next_step_us());
     let mut alarm = pin!(tokio::time::sleep_until(armed.into()));
-    let mut figures_at = Instant::now();
+    let mut metrics_at = Instant::now();
     loop {
         io.transport.believe_terms_up_to(driver.member().raft().accepted_term_max());
         // Most iterations postpone the deadline. The alarm is only reset to earlier times. If it
@@ -159,8 +159,8 @@ async fn run_loop<M: StateMachine>(
             return Some(stop_reason);
         }
         io.events.borrow_mut().drain(..).for_each(|event| driver.push(event));
-        if METRICS_INTERVAL <= figures_at.elapsed() {
-            figures_at = Instant::now();
+        if METRICS_INTERVAL <= metrics_at.elapsed() {
+            metrics_at = Instant::now();
             metrics.set_peers(io.transport.stats());
         }
     }

@@ -752,8 +752,8 @@ impl Clients<StoreApplication> for Workload {
     /// Checks that all members equal the model, now and at past revisions.
     fn judge(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         self.follow(world)?;
-        self.coverage.saw(self.watchers.figures());
-        self.coverage.saw(self.lease_clients.figures());
+        self.coverage.saw(self.watchers.counts());
+        self.coverage.saw(self.lease_clients.counts());
         compare_members(world, self.oracle.model())
     }
 }

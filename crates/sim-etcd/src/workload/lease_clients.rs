@@ -76,7 +76,7 @@ pub struct LeaseClients {
     have_names: bool,
     asked: BTreeMap<CallId, SentRequest>,
     checker: LeaseChecker,
-    figures: BTreeMap<&'static str, u64>,
+    counts: BTreeMap<&'static str, u64>,
     finished_us: Option<u64>,
     looked_us: u64,
     /// The leader with its term, and since when it is known.
@@ -95,7 +95,7 @@ impl Default for LeaseClients {
             have_names: false,
             asked: BTreeMap::new(),
             checker: LeaseChecker::default(),
-            figures: BTreeMap::new(),
+            counts: BTreeMap::new(),
             finished_us: None,
             looked_us: 0,
             leads: (None, 0),
@@ -173,13 +173,13 @@ impl LeaseClients {
 
     /// Counts of lease events, by name.
     #[must_use]
-    pub fn figures(&self) -> &BTreeMap<&'static str, u64> {
-        &self.figures
+    pub fn counts(&self) -> &BTreeMap<&'static str, u64> {
+        &self.counts
     }
 
     fn count(&mut self, name: &'static str, number: u64) {
         if 0 < number {
-            *self.figures.entry(name).or_default() += number;
+            *self.counts.entry(name).or_default() += number;
         }
     }
 

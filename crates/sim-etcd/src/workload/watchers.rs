@@ -99,7 +99,7 @@ pub struct Watchers {
     choices: Choices,
     places: Vec<StreamClient>,
     checker: WatchChecker,
-    figures: BTreeMap<&'static str, u64>,
+    counts: BTreeMap<&'static str, u64>,
     finished: bool,
 }
 
@@ -126,7 +126,7 @@ impl Default for Watchers {
             choices: Choices::of_seed(0),
             places: Vec::new(),
             checker: WatchChecker::default(),
-            figures: BTreeMap::new(),
+            counts: BTreeMap::new(),
             finished: false,
         }
     }
@@ -164,8 +164,8 @@ impl Watchers {
 
     /// Counts of watch events, by name.
     #[must_use]
-    pub fn figures(&self) -> &BTreeMap<&'static str, u64> {
-        &self.figures
+    pub fn counts(&self) -> &BTreeMap<&'static str, u64> {
+        &self.counts
     }
 
     /// Makes the clients authenticate.
@@ -227,7 +227,7 @@ impl Watchers {
     }
 
     fn count(&mut self, name: &'static str, number: u64) {
-        *self.figures.entry(name).or_default() += number;
+        *self.counts.entry(name).or_default() += number;
     }
 
     fn place_of(&self, id: CallId) -> Option<usize> {
