@@ -285,15 +285,15 @@ fn a_new_leader_with_a_full_disk_keeps_its_role() {
 /// A leader whose state machine stalls writes until the flag is cleared.
 fn leader_behind() -> (Harness, Arc<AtomicBool>) {
     let mut harness = Harness::leader();
-    let is_behind = harness.member.machine().is_behind.clone();
-    is_behind.store(true, Ordering::SeqCst);
+    let is_write_stalled = harness.member.machine().is_write_stalled.clone();
+    is_write_stalled.store(true, Ordering::SeqCst);
     harness.step([]);
-    (harness, is_behind)
+    (harness, is_write_stalled)
 }
 
 #[test]
 fn commands_wait_in_order_during_a_write_stall() {
-    let (mut harness, is_behind) = leader_behind();
+    let (mut harness, is_write_stalled) = leader_behind();
     let last = harness.member.status().last;
     let forwarded = Proposal {
         kind: jangada::entry::EntryType::Command,
@@ -306,7 +306,7 @@ fn commands_wait_in_order_during_a_write_stall() {
     harness.step([propose(2), propose(3)]);
     assert_eq!(harness.member.status().last, last, "nothing enters the log");
     assert!(harness.observed.is_empty(), "no command is rejected: {:?}", harness.observed);
-    is_behind.store(false, Ordering::SeqCst);
+    is_write_stalled.store(false, Ordering::SeqCst);
     pass(&mut harness, 10_000);
     assert_eq!(harness.member.status().last.0, last.0 + 4);
     harness.step([matched(TWO, 1, last.0 + 4)]);

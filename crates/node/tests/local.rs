@@ -251,16 +251,16 @@ impl StateMachine for Behind {
 
 #[test]
 fn no_entries_are_applied_during_a_write_stall() {
-    let is_behind = Arc::new(AtomicBool::new(false));
-    let machine = |_| Behind(0, is_behind.clone());
+    let is_write_stalled = Arc::new(AtomicBool::new(false));
+    let machine = |_| Behind(0, is_write_stalled.clone());
     let cluster = LocalCluster::start(3, Options::default(), machine).expect("it starts");
     let handle = cluster.handles()[0].clone();
     assert_eq!(handle.propose(b"a").wait(), Ok(1));
-    is_behind.store(true, Ordering::SeqCst);
+    is_write_stalled.store(true, Ordering::SeqCst);
     let proposed = handle.propose(b"a");
     let read = handle.read(|behind| behind.0).wait();
     assert_eq!(read, Ok(1), "reads do not wait for what has yet to enter the log");
-    is_behind.store(false, Ordering::SeqCst);
+    is_write_stalled.store(false, Ordering::SeqCst);
     assert_eq!(proposed.wait(), Ok(2));
 }
 

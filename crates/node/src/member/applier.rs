@@ -67,7 +67,7 @@ impl<M: StateMachine> Applier<M> {
     // ---- applying ----
 
     /// Whether the state machine stalls writes.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(super) fn is_write_stalled(&self) -> bool {
         self.machine.is_write_stalled()
     }
 

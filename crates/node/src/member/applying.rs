@@ -49,7 +49,7 @@ impl<M: StateMachine> Member<M> {
             self.applying.write_stall = None;
             return;
         }
-        if self.applier.is_behind() {
+        if self.applier.is_write_stalled() {
             return self.wait_for_machine();
         }
         self.applying.write_stall = None;

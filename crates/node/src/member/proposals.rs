@@ -241,7 +241,7 @@ impl<M: StateMachine> Member<M> {
     /// its own disk or state machine lags.
     fn room_bytes(&self) -> u64 {
         let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
-        if unsettled_bytes_max < self.log.entry_cache.bytes() || self.applier.is_behind() {
+        if unsettled_bytes_max < self.log.entry_cache.bytes() || self.applier.is_write_stalled() {
             return 0;
         }
         self.options.limits.uncommitted_bytes_max.saturating_sub(self.raft.uncommitted_bytes())

@@ -33,7 +33,7 @@ pub(crate) struct Journal {
     pub(crate) record: Option<Bytes>,
     pub(crate) log_durable: Arc<Mutex<u64>>,
     /// Whether it stalls writes.
-    pub(crate) is_behind: Arc<AtomicBool>,
+    pub(crate) is_write_stalled: Arc<AtomicBool>,
 }
 
 impl StateMachine for Journal {
@@ -52,7 +52,7 @@ impl StateMachine for Journal {
     }
 
     fn is_write_stalled(&self) -> bool {
-        self.is_behind.load(Ordering::SeqCst)
+        self.is_write_stalled.load(Ordering::SeqCst)
     }
 
     fn log_durable(&mut self, index: Index) {
