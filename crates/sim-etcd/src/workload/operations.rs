@@ -540,7 +540,7 @@ impl Operations {
             STATUS_TOKEN => self.look(world),
             SPACE_TOKEN => self.look_at_space(world),
             CHANGE_TOKEN => self.may_change(world),
-            TOKEN_TOKEN => self.tend_tokens(world),
+            TOKEN_TOKEN => self.tick_tokens(world),
             PUBLISH_TOKENS.. => {
                 let boot_id = token - PUBLISH_TOKENS;
                 let of_process = |member: &NodeId| world.process(*member) == Some(boot_id);

@@ -75,7 +75,7 @@ impl Tokens {
 
 impl Operations {
     /// Sends the next step or token request.
-    pub(super) fn tend_tokens(&mut self, world: &mut World<StoreApplication>) {
+    pub(super) fn tick_tokens(&mut self, world: &mut World<StoreApplication>) {
         if !self.tokens.are_used || self.finished {
             return;
         }
