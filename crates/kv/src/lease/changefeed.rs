@@ -48,7 +48,7 @@ impl LeaseChangefeed {
 
 impl Leases {
     /// Returns all leases, ordered by ID, and records their changes from now on.
-    pub(crate) fn follow(&mut self) -> Vec<Lease> {
+    pub(crate) fn subscribe(&mut self) -> Vec<Lease> {
         *self.changefeed() = LeaseChangefeed::Since(Vec::new());
         self.iter().collect()
     }
@@ -59,7 +59,7 @@ impl Leases {
     }
 
     /// Stops recording changes.
-    pub(crate) fn unfollow(&mut self) {
+    pub(crate) fn unsubscribe(&mut self) {
         *self.changefeed() = LeaseChangefeed::Idle;
     }
 }

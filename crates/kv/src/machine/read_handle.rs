@@ -209,7 +209,7 @@ impl ReadHandle {
     /// [`ReadHandle::lease_changes`].
     #[must_use]
     pub fn subscribe_to_leases(&self) -> Vec<Lease> {
-        self.write().leases_mut().follow()
+        self.write().leases_mut().subscribe()
     }
 
     /// The changes of leases since the last call, in order. `None` if they are not known: the
@@ -221,8 +221,8 @@ impl ReadHandle {
     }
 
     /// Stops recording changes of leases.
-    pub fn unfollow_leases(&self) {
-        self.write().leases_mut().unfollow();
+    pub fn unsubscribe_from_leases(&self) {
+        self.write().leases_mut().unsubscribe();
     }
 
     pub(crate) fn store_lock(&self) -> &StoreLock {

@@ -264,7 +264,7 @@ impl Lessor {
     fn lead(&mut self, now_us: u64, leads_in: Option<u64>, store: &ReadHandle) {
         let Some(term) = leads_in else {
             self.leading = None;
-            store.unfollow_leases();
+            store.unsubscribe_from_leases();
             return;
         };
         let mut leading = Leading {
