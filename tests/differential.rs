@@ -29,7 +29,7 @@ mod watch;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use answers::{Answer, ask};
+use answers::{ComparableResponse, ask};
 use generator::{Generator, Request};
 use jangada_server::proto::etcdserverpb::RangeRequest;
 use support::client::Client;
@@ -81,8 +81,8 @@ async fn compare(seed: u64, etcd: &Etcd, theirs: &mut Client, ours: &mut Client)
             }
         };
         let (expected, found) = tokio::join!(expected, ask(ours, &request));
-        let expected = expected.unwrap_or(Answer::NotAsked);
-        if let Answer::Refused(_, text) = &expected {
+        let expected = expected.unwrap_or(ComparableResponse::NotAsked);
+        if let ComparableResponse::Refused(_, text) = &expected {
             *refused.entry(text.clone()).or_default() += 1;
         }
         if let Some(revision) = expected.revision() {

@@ -11,7 +11,7 @@ use crate::support::client::Client;
 
 /// A response without the parts that differ between clusters.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum Answer {
+pub(crate) enum ComparableResponse {
     Range(RangeResponse),
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),
@@ -23,52 +23,52 @@ pub(crate) enum Answer {
     NotAsked,
 }
 
-impl Answer {
+impl ComparableResponse {
     /// The store's revision in the header of the response.
     pub(crate) fn revision(&self) -> Option<i64> {
         let header = match self {
-            Answer::Range(answer) => &answer.header,
-            Answer::Put(answer) => &answer.header,
-            Answer::DeleteRange(answer) => &answer.header,
-            Answer::Txn(answer) => &answer.header,
-            Answer::Compact(answer) => &answer.header,
-            Answer::Refused(..) | Answer::NotAsked => return None,
+            ComparableResponse::Range(answer) => &answer.header,
+            ComparableResponse::Put(answer) => &answer.header,
+            ComparableResponse::DeleteRange(answer) => &answer.header,
+            ComparableResponse::Txn(answer) => &answer.header,
+            ComparableResponse::Compact(answer) => &answer.header,
+            ComparableResponse::Refused(..) | ComparableResponse::NotAsked => return None,
         };
         header.as_ref().map(|header| header.revision)
     }
 
     /// Whether it is an error with this text.
     pub(crate) fn is_refused_with(&self, text: &str) -> bool {
-        matches!(self, Answer::Refused(_, found) if found == text)
+        matches!(self, ComparableResponse::Refused(_, found) if found == text)
     }
 }
 
 /// Sends a request, and removes IDs and terms from the response.
-pub(crate) async fn ask(client: &mut Client, request: &Request) -> Answer {
+pub(crate) async fn ask(client: &mut Client, request: &Request) -> ComparableResponse {
     let answer = match request.clone() {
         Request::Range(request) => client.range(request).await.map(|mut answer| {
             strip(&mut answer.header);
-            Answer::Range(answer)
+            ComparableResponse::Range(answer)
         }),
         Request::Put(request) => client.put(request).await.map(|mut answer| {
             strip(&mut answer.header);
-            Answer::Put(answer)
+            ComparableResponse::Put(answer)
         }),
         Request::DeleteRange(request) => client.delete_range(request).await.map(|mut answer| {
             strip(&mut answer.header);
-            Answer::DeleteRange(answer)
+            ComparableResponse::DeleteRange(answer)
         }),
         Request::Txn(request) => client.txn(request).await.map(|mut answer| {
             strip_txn(&mut answer);
-            Answer::Txn(answer)
+            ComparableResponse::Txn(answer)
         }),
         Request::Compact(request) => client.compact(request).await.map(|mut answer| {
             strip(&mut answer.header);
-            Answer::Compact(answer)
+            ComparableResponse::Compact(answer)
         }),
     };
     answer.unwrap_or_else(|status: Status| {
-        Answer::Refused(i32::from(status.code()), status.message().to_owned())
+        ComparableResponse::Refused(i32::from(status.code()), status.message().to_owned())
     })
 }
 

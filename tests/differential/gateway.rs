@@ -13,7 +13,7 @@ use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
 use serde_json::Value;
 
-use crate::answers::Answer;
+use crate::answers::ComparableResponse;
 use crate::generator::{Generator, Request};
 use crate::support::http::{Answered, Http};
 use crate::{shorten, table};
@@ -63,7 +63,7 @@ fn read<M: Message + Default>(name: &str, value: &Value) -> M {
 
 /// A response: its status, its JSON without what differs between clusters, and the message it
 /// stands for.
-fn heard(request: &Request, answered: &Answered) -> (u16, Value, Answer) {
+fn heard(request: &Request, answered: &Answered) -> (u16, Value, ComparableResponse) {
     let mut value = answered.json();
     strip(&mut value);
     assert_eq!(answered.kind(), "application/json");
@@ -72,17 +72,20 @@ fn heard(request: &Request, answered: &Answered) -> (u16, Value, Answer) {
             assert_eq!(value["error"], value["message"], "{value}");
             let code = value["code"].as_i64().and_then(|code| i32::try_from(code).ok());
             let text = value["message"].as_str().expect("a refusal is a sentence").to_owned();
-            Answer::Refused(code.expect("a refusal has a code"), text)
+            ComparableResponse::Refused(code.expect("a refusal has a code"), text)
         }
-        Request::Range(_) => Answer::Range(read::<pb::RangeResponse>("RangeResponse", &value)),
-        Request::Put(_) => Answer::Put(read::<pb::PutResponse>("PutResponse", &value)),
-        Request::DeleteRange(_) => {
-            Answer::DeleteRange(read::<pb::DeleteRangeResponse>("DeleteRangeResponse", &value))
+        Request::Range(_) => {
+            ComparableResponse::Range(read::<pb::RangeResponse>("RangeResponse", &value))
         }
-        Request::Txn(_) => Answer::Txn(read::<pb::TxnResponse>("TxnResponse", &value)),
-        Request::Compact(_) => {
-            Answer::Compact(read::<pb::CompactionResponse>("CompactionResponse", &value))
-        }
+        Request::Put(_) => ComparableResponse::Put(read::<pb::PutResponse>("PutResponse", &value)),
+        Request::DeleteRange(_) => ComparableResponse::DeleteRange(
+            read::<pb::DeleteRangeResponse>("DeleteRangeResponse", &value),
+        ),
+        Request::Txn(_) => ComparableResponse::Txn(read::<pb::TxnResponse>("TxnResponse", &value)),
+        Request::Compact(_) => ComparableResponse::Compact(read::<pb::CompactionResponse>(
+            "CompactionResponse",
+            &value,
+        )),
     };
     (answered.status, value, answer)
 }

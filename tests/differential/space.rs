@@ -11,7 +11,7 @@ use tonic::codegen::tokio_stream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::answers::{Answer, ask};
+use super::answers::{ComparableResponse, ask};
 use super::generator::{Generator, Request};
 use super::support::client::Client;
 use super::support::cluster::Cluster;
@@ -126,14 +126,15 @@ fn hides_a_put(request: &Request) -> bool {
 
 /// etcd checks the quota before anything else in a request. Jangada reports what is wrong with a
 /// request that could never be executed.
-fn looks_at_the_quota_first(etcd: &Answer, ours: &Answer) -> bool {
-    let bad = matches!(ours, Answer::Refused(code, _) if *code == Code::InvalidArgument as i32);
+fn looks_at_the_quota_first(etcd: &ComparableResponse, ours: &ComparableResponse) -> bool {
+    let invalid = Code::InvalidArgument as i32;
+    let bad = matches!(ours, ComparableResponse::Refused(code, _) if *code == invalid);
     bad && etcd.is_refused_with(NO_SPACE)
 }
 
 /// etcd 3.5.1 accepts no transaction once the quota is used up, not even one that adds nothing.
 /// There is nothing to delete then, so the two stores stay equal.
-fn refuses_every_transaction(version: &str, request: &Request, etcd: &Answer) -> bool {
+fn refuses_every_transaction(version: &str, request: &Request, etcd: &ComparableResponse) -> bool {
     version == "3.5.1" && matches!(request, Request::Txn(_)) && etcd.is_refused_with(NO_SPACE)
 }
 
@@ -191,7 +192,7 @@ impl Compared<'_> {
             shorten(&found)
         );
         match found {
-            Answer::Refused(..) => {
+            ComparableResponse::Refused(..) => {
                 let no_space = found.is_refused_with(NO_SPACE);
                 self.without_space += usize::from(no_space);
             }

@@ -6,7 +6,7 @@ use jangada_server::proto::etcdserverpb::{
 };
 use jangada_server::proto::mvccpb::KeyValue;
 
-use crate::answers::Answer;
+use crate::answers::ComparableResponse;
 use crate::generator::Request;
 
 /// A known difference.
@@ -16,7 +16,12 @@ pub(crate) struct Difference {
     /// Its reason.
     pub(crate) reason: &'static str,
     /// Whether it explains that `etcd` of this version and Jangada returned these responses.
-    pub(crate) explains: fn(version: &str, request: &Request, etcd: &Answer, ours: &Answer) -> bool,
+    pub(crate) explains: fn(
+        version: &str,
+        request: &Request,
+        etcd: &ComparableResponse,
+        ours: &ComparableResponse,
+    ) -> bool,
 }
 
 /// All known differences.
@@ -41,12 +46,16 @@ const TIES: Difference = Difference {
     explains: |version, request, etcd, ours| {
         version == "3.5.1"
             && match (request, etcd, ours) {
-                (Request::Range(request), Answer::Range(etcd), Answer::Range(ours)) => {
-                    is_equal_but_for_ties(request, etcd, ours)
-                }
-                (Request::Txn(request), Answer::Txn(etcd), Answer::Txn(ours)) => {
-                    is_txn_equal_but_for_ties(request, etcd, ours)
-                }
+                (
+                    Request::Range(request),
+                    ComparableResponse::Range(etcd),
+                    ComparableResponse::Range(ours),
+                ) => is_equal_but_for_ties(request, etcd, ours),
+                (
+                    Request::Txn(request),
+                    ComparableResponse::Txn(etcd),
+                    ComparableResponse::Txn(ours),
+                ) => is_txn_equal_but_for_ties(request, etcd, ours),
                 _ => false,
             }
     },

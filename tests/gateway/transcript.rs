@@ -14,10 +14,10 @@ enum Known {
     /// The text of an error: what Go's library reports about JSON that it cannot decode.
     Text,
     /// The whole response. Ours has this status, for this reason.
-    Answer(u16, &'static str),
+    ComparableResponse(u16, &'static str),
 }
 
-use Known::{Answer, Equal, Newer, Text};
+use Known::{ComparableResponse, Equal, Newer, Text};
 
 const AS_3_6: &str =
     "as etcd's gateway does since 3.6, whose library reads JSON as protobuf has it";
@@ -53,15 +53,19 @@ const STEPS: &[(&str, &str, Known)] = &[
     ("kv/range", "\"x\"", Text),
     ("kv/range", "{,}", Text),
     ("kv/range", "key=YQ%3D%3D", Text),
-    ("kv/range", r#"{"key":"YQ"}"#, Answer(200, AS_3_6)),
-    ("kv/range", r#"{"key":"Yf_-"}"#, Answer(200, AS_3_6)),
-    ("kv/range", r#"{"key":"YQ==","limit":1.0}"#, Answer(200, AS_3_6)),
-    ("kv/range", r#"{"key":"YQ==","limit":1e2}"#, Answer(200, AS_3_6)),
-    ("kv/range", r#"{"key":"YQ==","sort_order":77}"#, Answer(400, "3.6 refuses unknown sorts")),
+    ("kv/range", r#"{"key":"YQ"}"#, ComparableResponse(200, AS_3_6)),
+    ("kv/range", r#"{"key":"Yf_-"}"#, ComparableResponse(200, AS_3_6)),
+    ("kv/range", r#"{"key":"YQ==","limit":1.0}"#, ComparableResponse(200, AS_3_6)),
+    ("kv/range", r#"{"key":"YQ==","limit":1e2}"#, ComparableResponse(200, AS_3_6)),
+    (
+        "kv/range",
+        r#"{"key":"YQ==","sort_order":77}"#,
+        ComparableResponse(400, "3.6 refuses unknown sorts"),
+    ),
     (
         "kv/txn",
         r#"{"success":[{"request_range":{"key":"YQ=="},"request_delete_range":{"key":"eg=="}}]}"#,
-        Answer(400, AS_3_6),
+        ComparableResponse(400, AS_3_6),
     ),
     ("kv/txn", r#"{"compare":[{"key":"YQ==","target":"VALUE"}],"failure":[{}]}"#, Equal),
     (
@@ -81,13 +85,17 @@ const STEPS: &[(&str, &str, Known)] = &[
     ("kv/lease/leases", "{}", Equal),
     ("lease/keepalive", r#"{"ID":"123"}"#, Equal),
     ("lease/keepalive", r#"{"ID":"123"}{"ID":"999"}"#, Equal),
-    ("lease/keepalive", r#"{"ID":"x"}"#, Answer(400, "etcd: 500; the request is to blame")),
+    (
+        "lease/keepalive",
+        r#"{"ID":"x"}"#,
+        ComparableResponse(400, "etcd: 500; the request is to blame"),
+    ),
     (
         "lease/keepalive",
         r#"{"ID":"123"}{"ID":"x"}"#,
-        Answer(200, "the last line says what is wrong"),
+        ComparableResponse(200, "the last line says what is wrong"),
     ),
-    ("lease/keepalive", "", Answer(400, "etcd: an empty answer")),
+    ("lease/keepalive", "", ComparableResponse(400, "etcd: an empty answer")),
     ("lease/revoke", r#"{"ID":"123"}"#, Equal),
     ("lease/revoke", r#"{"ID":"123"}"#, Equal),
     ("kv/lease/revoke", r#"{"ID":"123"}"#, Equal),
@@ -109,9 +117,9 @@ const STEPS: &[(&str, &str, Known)] = &[
     (
         "cluster/member/update",
         r#"{"ID":"@learner","peerURLs":["http://127.0.0.1:3"]}"#,
-        Answer(200, "etcd forgets that it is a learner"),
+        ComparableResponse(200, "etcd forgets that it is a learner"),
     ),
-    ("cluster/member/list", "{}", Answer(200, "etcd has forgotten it")),
+    ("cluster/member/list", "{}", ComparableResponse(200, "etcd has forgotten it")),
     ("kv/put", r#"{"key":"YQ=="}"#, Equal),
     ("cluster/member/remove", r#"{"ID":"@learner"}"#, Equal),
     ("kv/put", r#"{"key":"YQ=="}"#, Equal),
@@ -250,7 +258,7 @@ fn compare(what: &str, version: &str, known: Known, etcd: &Answered, ours: &Answ
                 }
             }
         }
-        Known::Answer(status, _) => {
+        Known::ComparableResponse(status, _) => {
             assert_eq!(ours.0, status, "{what}: {ours:?}");
             assert_ne!(etcd, ours, "{what}: the known difference is none");
             return;

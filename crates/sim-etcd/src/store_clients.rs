@@ -14,7 +14,7 @@ use jangada_kv::{
 };
 use jangada_raft::NodeId;
 use jangada_sim::clients::Clients;
-use jangada_sim::clients::pending_requests::{Answer, PendingRequests};
+use jangada_sim::clients::pending_requests::{PendingRequests, Response};
 use jangada_sim::history::{
     Action, Change, Consistency, Contents, Found, Guard, History, Operation, OperationId, Outcome,
 };
@@ -439,20 +439,20 @@ impl StoreClients {
     fn answered(
         &mut self,
         world: &mut World<StoreApplication>,
-        answer: Answer<SentRequest, Reply>,
+        answer: Response<SentRequest, Reply>,
     ) -> Result<(), Violation> {
         let now_us = world.now_us();
         match answer {
-            Answer::Replied(SentRequest::Write { place, id, member }, reply) => {
+            Response::Replied(SentRequest::Write { place, id, member }, reply) => {
                 self.wrote(id, now_us, &reply)?;
                 world.write_succeeded(member);
                 self.think(world, place);
             }
-            Answer::Replied(SentRequest::Compaction { place }, _) => {
+            Response::Replied(SentRequest::Compaction { place }, _) => {
                 self.compactions += 1;
                 self.think(world, place);
             }
-            Answer::ReadReady(SentRequest::Read { place, id, keys }, member) => {
+            Response::ReadReady(SentRequest::Read { place, id, keys }, member) => {
                 let machine = world.machine(member);
                 let outcome = machine.map(|machine| read(machine.reader(), &keys));
                 if let Some(Ok(outcome)) = outcome {
@@ -465,23 +465,23 @@ impl StoreClients {
                     self.give_up(world, place);
                 }
             }
-            Answer::Refused(SentRequest::Write { place, id, .. }) => {
+            Response::Refused(SentRequest::Write { place, id, .. }) => {
                 self.returned(id, now_us, Outcome::Refused)?;
                 self.pause(world, place, BACK_OFF_US);
             }
-            Answer::Refused(sent_request)
-            | Answer::Doubtful(sent_request)
-            | Answer::ReadFailed(sent_request) => {
+            Response::Refused(sent_request)
+            | Response::Doubtful(sent_request)
+            | Response::ReadFailed(sent_request) => {
                 if let SentRequest::Write { id, .. } | SentRequest::Read { id, .. } = &sent_request
                 {
                     self.returned(*id, now_us, Outcome::Unknown)?;
                 }
                 self.give_up(world, sent_request.place());
             }
-            Answer::Replied(SentRequest::Read { .. }, _) | Answer::ReadReady(..) => {
+            Response::Replied(SentRequest::Read { .. }, _) | Response::ReadReady(..) => {
                 unreachable!("a read is answered as a read, and a write as a write")
             }
-            Answer::Timer(place) => self.ask(world, place),
+            Response::Timer(place) => self.ask(world, place),
         }
         Ok(())
     }

@@ -58,7 +58,7 @@ pub struct Moment {
 /// The API's response to a request. Its header contains only the revision.
 #[derive(Clone, PartialEq, Debug)]
 #[allow(missing_docs, reason = "each is the answer to the request of its name")]
-pub enum Answer {
+pub enum ApiResponse {
     Range(pb::RangeResponse),
     Put(pb::PutResponse),
     DeleteRange(pb::DeleteRangeResponse),
@@ -79,33 +79,33 @@ pub enum Answer {
     Login(pb::AuthenticateResponse),
 }
 
-impl Answer {
+impl ApiResponse {
     /// The response's header.
     pub fn header(&mut self) -> &mut Option<pb::ResponseHeader> {
         match self {
-            Answer::Range(answer) => &mut answer.header,
-            Answer::Put(answer) => &mut answer.header,
-            Answer::DeleteRange(answer) => &mut answer.header,
-            Answer::Txn(answer) => &mut answer.header,
-            Answer::Compact(answer) => &mut answer.header,
-            Answer::MemberList(answer) => &mut answer.header,
-            Answer::Alarm(answer) => &mut answer.header,
-            Answer::LeaseGrant(answer) => &mut answer.header,
-            Answer::LeaseRevoke(answer) => &mut answer.header,
-            Answer::LeaseLeases(answer) => &mut answer.header,
-            Answer::Auth(answer) => &mut answer.header,
-            Answer::AuthStatus(answer) => &mut answer.header,
-            Answer::Users(answer) => &mut answer.header,
-            Answer::User(answer) => &mut answer.header,
-            Answer::Roles(answer) => &mut answer.header,
-            Answer::Role(answer) => &mut answer.header,
-            Answer::Login(answer) => &mut answer.header,
+            ApiResponse::Range(answer) => &mut answer.header,
+            ApiResponse::Put(answer) => &mut answer.header,
+            ApiResponse::DeleteRange(answer) => &mut answer.header,
+            ApiResponse::Txn(answer) => &mut answer.header,
+            ApiResponse::Compact(answer) => &mut answer.header,
+            ApiResponse::MemberList(answer) => &mut answer.header,
+            ApiResponse::Alarm(answer) => &mut answer.header,
+            ApiResponse::LeaseGrant(answer) => &mut answer.header,
+            ApiResponse::LeaseRevoke(answer) => &mut answer.header,
+            ApiResponse::LeaseLeases(answer) => &mut answer.header,
+            ApiResponse::Auth(answer) => &mut answer.header,
+            ApiResponse::AuthStatus(answer) => &mut answer.header,
+            ApiResponse::Users(answer) => &mut answer.header,
+            ApiResponse::User(answer) => &mut answer.header,
+            ApiResponse::Roles(answer) => &mut answer.header,
+            ApiResponse::Role(answer) => &mut answer.header,
+            ApiResponse::Login(answer) => &mut answer.header,
         }
     }
 }
 
 /// The expected result of a request.
-pub type Expected = Result<Answer, ApiError>;
+pub type Expected = Result<ApiResponse, ApiError>;
 
 /// The model of the store.
 #[derive(Clone, Debug)]
@@ -154,13 +154,13 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
 }
 
 /// A response with a list of alarms.
-fn listed<'a>(moment: Moment, alarms: impl Iterator<Item = &'a (i32, u64)>) -> Answer {
+fn listed<'a>(moment: Moment, alarms: impl Iterator<Item = &'a (i32, u64)>) -> ApiResponse {
     let alarm = |(alarm, member_id): &(i32, u64)| {
         let (alarm, member_id) = (*alarm, *member_id);
         pb::AlarmMember { member_id, alarm }
     };
     let alarms = alarms.map(alarm).collect();
-    Answer::Alarm(pb::AlarmResponse { header: header(moment.revision), alarms })
+    ApiResponse::Alarm(pb::AlarmResponse { header: header(moment.revision), alarms })
 }
 
 /// Whether a branch of the transaction contains a put.
@@ -268,13 +268,13 @@ impl Model {
         if let Request::Login(name, password) = request {
             users.log_in(name, password)?;
             let (header, token) = (header(moment.revision), String::new());
-            return Ok(Answer::Login(pb::AuthenticateResponse { header, token }));
+            return Ok(ApiResponse::Login(pb::AuthenticateResponse { header, token }));
         }
         let caller = users.identify(credential)?;
         match request {
             Request::Range(range) => {
                 self.judge(moment).range(&caller, range)?;
-                view.range(range).map(Answer::Range)
+                view.range(range).map(ApiResponse::Range)
             }
             Request::Txn(txn) => {
                 self.judge(moment).txn(&caller, txn)?;
@@ -285,7 +285,7 @@ impl Model {
                     }),
                     other => panic!("{other:?} is no read"),
                 });
-                Ok(Answer::Txn(pb::TxnResponse {
+                Ok(ApiResponse::Txn(pb::TxnResponse {
                     header: header(moment.revision),
                     succeeded: view.all_hold(txn),
                     responses: responses.collect::<Result<_, ApiError>>()?,
@@ -308,7 +308,7 @@ impl Model {
                 view.leases.iter().try_for_each(|id| judge.keys_of(&caller, *id, false))?;
                 let leases = view.leases.iter().map(|id| pb::LeaseStatus { id: *id });
                 let (header, leases) = (header(moment.revision), leases.collect());
-                Ok(Answer::LeaseLeases(pb::LeaseLeasesResponse { header, leases }))
+                Ok(ApiResponse::LeaseLeases(pb::LeaseLeasesResponse { header, leases }))
             }
             Request::Look(look) => {
                 users.check_look(&caller, look)?;
@@ -382,7 +382,7 @@ impl Model {
             self.users.push(users);
             after.users = self.users.len() - 1;
         }
-        Ok(Answer::Auth(pb::AuthEnableResponse { header: header(after.revision) }))
+        Ok(ApiResponse::Auth(pb::AuthEnableResponse { header: header(after.revision) }))
     }
 
     /// Applies the request in the next entry of the log and returns its response. `caller` is the
@@ -406,7 +406,7 @@ impl Model {
                 let response = self.delete(before, delete);
                 after.revision += i64::from(0 < response.deleted);
                 let header = header(after.revision);
-                Ok(Answer::DeleteRange(pb::DeleteRangeResponse { header, ..response }))
+                Ok(ApiResponse::DeleteRange(pb::DeleteRangeResponse { header, ..response }))
             }
             Request::Txn(txn) => self.apply_txn(&mut after, txn),
             Request::Compact(compact) => self.apply_compact(&mut after, compact.revision),
@@ -435,7 +435,7 @@ impl Model {
     }
 
     /// Activates or clears an alarm; for all members if the member ID is 0.
-    fn apply_alarm(&mut self, after: &mut Moment, alarm: &pb::AlarmRequest) -> Answer {
+    fn apply_alarm(&mut self, after: &mut Moment, alarm: &pb::AlarmRequest) -> ApiResponse {
         let mut alarms = self.alarms[after.alarms].clone();
         let named: Vec<(i32, u64)> = match alarm.action() {
             pb::alarm_request::AlarmAction::Activate => {
@@ -527,7 +527,7 @@ impl Model {
         self.set_leases(after, leases);
         let ttl = grant.ttl.max(LEASE_TTL_MIN);
         self.held.insert(grant.id, HeldLease { granted: after.index, ttl, remaining: ttl });
-        Ok(Answer::LeaseGrant(pb::LeaseGrantResponse {
+        Ok(ApiResponse::LeaseGrant(pb::LeaseGrantResponse {
             header: header(after.revision),
             id: grant.id,
             ttl,
@@ -551,7 +551,7 @@ impl Model {
 
     fn apply_revoke(&mut self, after: &mut Moment, id: i64) -> Expected {
         self.revoke_lease(after, id).ok_or(ApiError::LeaseNotFound)?;
-        Ok(Answer::LeaseRevoke(pb::LeaseRevokeResponse { header: header(after.revision) }))
+        Ok(ApiResponse::LeaseRevoke(pb::LeaseRevokeResponse { header: header(after.revision) }))
     }
 
     fn apply_put(&mut self, after: &mut Moment, put: &pb::PutRequest) -> Expected {
@@ -563,7 +563,7 @@ impl Model {
         let response = self.put(*after, put);
         after.revision += 1;
         let header = header(after.revision);
-        Ok(Answer::Put(pb::PutResponse { header, ..response }))
+        Ok(ApiResponse::Put(pb::PutResponse { header, ..response }))
     }
 
     fn apply_compact(&mut self, after: &mut Moment, revision: i64) -> Expected {
@@ -575,7 +575,7 @@ impl Model {
         }
         after.compacted = revision;
         self.events.compact(revision);
-        Ok(Answer::Compact(pb::CompactionResponse { header: header(after.revision) }))
+        Ok(ApiResponse::Compact(pb::CompactionResponse { header: header(after.revision) }))
     }
 
     fn apply_txn(&mut self, after: &mut Moment, txn: &pb::TxnRequest) -> Expected {
@@ -585,7 +585,7 @@ impl Model {
         let mut changed = false;
         let response = self.run(before, txn, &mut changed);
         after.revision += i64::from(changed);
-        Ok(Answer::Txn(pb::TxnResponse { header: header(after.revision), ..response }))
+        Ok(ApiResponse::Txn(pb::TxnResponse { header: header(after.revision), ..response }))
     }
 
     /// Executes a transaction. All conditions, including those of nested transactions, use the

@@ -32,7 +32,7 @@ use jangada_sim::invariants::{AppliedCommand, Violation};
 
 use super::coverage::{Features, Outcome};
 use super::credentials::{Credential, Token};
-use super::model::{Answer, Carried, Expected, Model, Moment};
+use super::model::{ApiResponse, Carried, Expected, Model, Moment};
 use super::request::{Kind, Request};
 use super::rules;
 use super::service::{Answered, CLUSTER_ID, CallId, Ordered, Refusal};
@@ -561,7 +561,7 @@ impl Oracle {
             }
             return Ok(Learned { shown, ..Learned::of(Outcome::Ok) });
         }
-        if let Answer::Alarm(answer) = &mut answer {
+        if let ApiResponse::Alarm(answer) = &mut answer {
             without_full_disks(answer, &answered.full)?;
         }
         let token = self.given(open, &mut answer, answered)?;
@@ -584,10 +584,10 @@ impl Oracle {
     fn given(
         &self,
         open: &Open,
-        answer: &mut Answer,
+        answer: &mut ApiResponse,
         answered: &Answered,
     ) -> Result<Option<Token>, Violation> {
-        let (Request::Login(name, _), Answer::Login(login)) = (&*open.request, answer) else {
+        let (Request::Login(name, _), ApiResponse::Login(login)) = (&*open.request, answer) else {
             return Ok(None);
         };
         let text = std::mem::take(&mut login.token);

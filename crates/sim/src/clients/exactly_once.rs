@@ -7,7 +7,7 @@ use jangada::{SessionCommand, SessionId, SessionRefusal, SessionReply};
 
 use crate::application::exactly_once::{ExactlyOnce, LIMITS};
 use crate::clients::Clients;
-use crate::clients::pending_requests::{Answer, PendingRequests};
+use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::invariants::Violation;
 use crate::world::World;
 
@@ -185,17 +185,17 @@ impl ExactlyOnceClients {
     fn answer(
         &mut self,
         world: &mut World<ExactlyOnce>,
-        answer: Answer<SentRequest, SessionReply<u64>>,
+        answer: Response<SentRequest, SessionReply<u64>>,
     ) -> Result<(), Violation> {
         let (sent_request, reply, doubtful) = match answer {
-            Answer::Timer(client) => {
+            Response::Timer(client) => {
                 self.ask(world, client as usize);
                 return Ok(());
             }
-            Answer::Replied(sent_request, reply) => (sent_request, Some(reply), false),
-            Answer::Refused(sent_request) => (sent_request, None, false),
-            Answer::Doubtful(sent_request) => (sent_request, None, true),
-            Answer::ReadReady(..) | Answer::ReadFailed(_) => return Ok(()),
+            Response::Replied(sent_request, reply) => (sent_request, Some(reply), false),
+            Response::Refused(sent_request) => (sent_request, None, false),
+            Response::Doubtful(sent_request) => (sent_request, None, true),
+            Response::ReadReady(..) | Response::ReadFailed(_) => return Ok(()),
         };
         let client = &mut self.clients[sent_request.client];
         if client.wants != sent_request.wants {

@@ -17,7 +17,7 @@ pub struct PendingRequests<T> {
 
 /// A response, with the token of its request.
 #[derive(Debug)]
-pub enum Answer<T, R> {
+pub enum Response<T, R> {
     /// The member that received the proposal has applied it.
     Replied(T, R),
     /// The proposal did not take effect and never will.
@@ -63,19 +63,19 @@ impl<T> PendingRequests<T> {
 
     /// The responses that an event brings. Ignores events for requests that are no longer
     /// registered.
-    pub fn sort<R>(&mut self, happened: Happened<R>) -> Vec<Answer<T, R>> {
+    pub fn sort<R>(&mut self, happened: Happened<R>) -> Vec<Response<T, R>> {
         match happened {
             Happened::Replied { proposal_id, reply } => {
                 let token = self.proposals.remove(&(proposal_id.boot_id, proposal_id.sequence));
-                token.map(|token| Answer::Replied(token, reply)).into_iter().collect()
+                token.map(|token| Response::Replied(token, reply)).into_iter().collect()
             }
             Happened::Refused { proposal_id, reason } => {
                 let token = self.proposals.remove(&(proposal_id.boot_id, proposal_id.sequence));
                 let answer = |token| {
                     use jangada::ProposeError::{InDoubt, Stopped};
                     match reason {
-                        InDoubt | Stopped => Answer::Doubtful(token),
-                        _ => Answer::Refused(token),
+                        InDoubt | Stopped => Response::Doubtful(token),
+                        _ => Response::Refused(token),
                     }
                 };
                 token.map(answer).into_iter().collect()
@@ -83,30 +83,30 @@ impl<T> PendingRequests<T> {
             Happened::Doubtful { boot_id, sequence_max } => self.doubtful(boot_id, sequence_max),
             Happened::ReadReady { member, batch } => {
                 let token = self.reads.remove(&(member, batch));
-                token.map(|token| Answer::ReadReady(token, member)).into_iter().collect()
+                token.map(|token| Response::ReadReady(token, member)).into_iter().collect()
             }
             Happened::ReadExpired { member, batch } => {
                 let token = self.reads.remove(&(member, batch));
-                token.map(Answer::ReadFailed).into_iter().collect()
+                token.map(Response::ReadFailed).into_iter().collect()
             }
             Happened::Ended { member, boot_id } => {
                 let mut answers = self.doubtful(boot_id, u64::MAX);
                 let of_member = (member, ReadBatch(0))..=(member, ReadBatch(u64::MAX));
                 let lost: Vec<_> = self.reads.range(of_member).map(|(key, _)| *key).collect();
                 let tokens = lost.iter().filter_map(|key| self.reads.remove(key));
-                answers.extend(tokens.map(Answer::ReadFailed));
+                answers.extend(tokens.map(Response::ReadFailed));
                 answers
             }
-            Happened::Timer(token) => vec![Answer::Timer(token)],
+            Happened::Timer(token) => vec![Response::Timer(token)],
             Happened::Started { .. }
             | Happened::LeaderCalled { .. }
             | Happened::LeaderResponded { .. } => Vec::new(),
         }
     }
 
-    fn doubtful<R>(&mut self, boot_id: u64, sequence_max: u64) -> Vec<Answer<T, R>> {
+    fn doubtful<R>(&mut self, boot_id: u64, sequence_max: u64) -> Vec<Response<T, R>> {
         let range = (boot_id, 0)..=(boot_id, sequence_max);
         let keys: Vec<_> = self.proposals.range(range).map(|(key, _)| *key).collect();
-        keys.iter().filter_map(|key| self.proposals.remove(key)).map(Answer::Doubtful).collect()
+        keys.iter().filter_map(|key| self.proposals.remove(key)).map(Response::Doubtful).collect()
     }
 }

@@ -8,7 +8,7 @@ use jangada_raft::NodeId;
 use crate::application::tally::{Tally, TallyApplication};
 use crate::choices::mix;
 use crate::clients::Clients;
-use crate::clients::pending_requests::{Answer, PendingRequests};
+use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::invariants::Violation;
 use crate::world::{World, unique_payload};
 
@@ -98,10 +98,10 @@ impl TallyClients {
     fn answered(
         &mut self,
         world: &mut World<TallyApplication>,
-        answer: Answer<SentRequest, u64>,
+        answer: Response<SentRequest, u64>,
     ) -> Result<(), Violation> {
         match answer {
-            Answer::Replied(sent_request, number) => {
+            Response::Replied(sent_request, number) => {
                 let fresh = self.acknowledged.insert(number);
                 if !fresh || number <= sent_request.floor {
                     return Err(Violation {
@@ -117,7 +117,7 @@ impl TallyClients {
                 world.write_succeeded(sent_request.member);
                 self.pause(world, sent_request.client, THINK_US);
             }
-            Answer::ReadReady(sent_request, member) => {
+            Response::ReadReady(sent_request, member) => {
                 // The process may have exited in the same step that made the read ready.
                 let Some(count) = world.machine(member).map(Tally::count) else {
                     self.pause(world, sent_request.client, BACK_OFF_US);
@@ -133,12 +133,12 @@ impl TallyClients {
                 self.highest = self.highest.max(count);
                 self.pause(world, sent_request.client, THINK_US);
             }
-            Answer::Refused(sent_request)
-            | Answer::Doubtful(sent_request)
-            | Answer::ReadFailed(sent_request) => {
+            Response::Refused(sent_request)
+            | Response::Doubtful(sent_request)
+            | Response::ReadFailed(sent_request) => {
                 self.pause(world, sent_request.client, BACK_OFF_US);
             }
-            Answer::Timer(client) => self.ask(world, client),
+            Response::Timer(client) => self.ask(world, client),
         }
         Ok(())
     }

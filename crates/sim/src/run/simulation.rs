@@ -21,7 +21,7 @@ use jangada_raft::NodeId;
 use crate::application::Application;
 use crate::choices::Choices;
 use crate::clients::Clients;
-use crate::clients::pending_requests::{Answer, PendingRequests};
+use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::disk::DiskHandle;
 use crate::failure::Failure;
 use crate::invariants::Violation;
@@ -256,14 +256,14 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
     fn answered(
         &mut self,
         world: &mut World<Simulation<M>>,
-        answer: Answer<SentRequest, M::Reply>,
+        answer: Response<SentRequest, M::Reply>,
     ) -> Result<(), Violation> {
         match answer {
-            Answer::Replied(SentRequest::Command { client, command }, _) => {
+            Response::Replied(SentRequest::Command { client, command }, _) => {
                 self.sent.acknowledged.push(command);
                 self.pause(world, client, THINK_US);
             }
-            Answer::ReadReady(SentRequest::Read { client, acknowledged }, member) => {
+            Response::ReadReady(SentRequest::Read { client, acknowledged }, member) => {
                 let shown = self.simulation.reads.as_ref().zip(world.machine(member));
                 if let Some(((invariant, holds), machine)) = shown {
                     holds(machine, &self.sent.acknowledged[..acknowledged])
@@ -272,11 +272,11 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
                 }
                 self.pause(world, client, THINK_US);
             }
-            Answer::Refused(SentRequest::Command { client, command }) => {
+            Response::Refused(SentRequest::Command { client, command }) => {
                 self.again[client] = Some(command);
                 self.pause(world, client, BACK_OFF_US);
             }
-            Answer::Doubtful(SentRequest::Command { client, command }) => {
+            Response::Doubtful(SentRequest::Command { client, command }) => {
                 if self.simulation.retries {
                     let words = world.describe_command(&command);
                     let what = format_args!("client {client} does not know of {words}; it retries");
@@ -287,13 +287,13 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
                 }
                 self.pause(world, client, BACK_OFF_US);
             }
-            Answer::Timer(client) => self.ask(world, client as usize),
-            Answer::ReadFailed(SentRequest::Read { client, .. })
-            | Answer::Refused(SentRequest::Read { client, .. })
-            | Answer::Doubtful(SentRequest::Read { client, .. })
-            | Answer::Replied(SentRequest::Read { client, .. }, _)
-            | Answer::ReadReady(SentRequest::Command { client, .. }, _)
-            | Answer::ReadFailed(SentRequest::Command { client, .. }) => {
+            Response::Timer(client) => self.ask(world, client as usize),
+            Response::ReadFailed(SentRequest::Read { client, .. })
+            | Response::Refused(SentRequest::Read { client, .. })
+            | Response::Doubtful(SentRequest::Read { client, .. })
+            | Response::Replied(SentRequest::Read { client, .. }, _)
+            | Response::ReadReady(SentRequest::Command { client, .. }, _)
+            | Response::ReadFailed(SentRequest::Command { client, .. }) => {
                 self.pause(world, client, BACK_OFF_US);
             }
         }

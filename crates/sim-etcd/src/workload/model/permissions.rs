@@ -7,7 +7,7 @@ use jangada_server::proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 
 use super::view::View;
-use super::{Answer, Expected};
+use super::{ApiResponse, Expected};
 use crate::workload::request::Request;
 use crate::workload::users::{Caller, Look, Needs, Users};
 
@@ -100,20 +100,20 @@ pub(super) fn looked_at(
     Ok(match look {
         Look::Status => {
             let (enabled, auth_revision) = (users.enabled, users.revision);
-            Answer::AuthStatus(pb::AuthStatusResponse { header, enabled, auth_revision })
+            ApiResponse::AuthStatus(pb::AuthStatusResponse { header, enabled, auth_revision })
         }
         Look::Users => {
             let users = users.users.keys().cloned().collect();
-            Answer::Users(pb::AuthUserListResponse { header, users })
+            ApiResponse::Users(pb::AuthUserListResponse { header, users })
         }
         Look::User(name) => {
             let user = users.users.get(name).ok_or(ApiError::UserNotFound)?;
             let roles = user.roles.iter().cloned().collect();
-            Answer::User(pb::AuthUserGetResponse { header, roles })
+            ApiResponse::User(pb::AuthUserGetResponse { header, roles })
         }
         Look::Roles => {
             let roles = users.roles.keys().cloned().collect();
-            Answer::Roles(pb::AuthRoleListResponse { header, roles })
+            ApiResponse::Roles(pb::AuthRoleListResponse { header, roles })
         }
         Look::Role(role) => {
             let grants = users.roles.get(role).ok_or(ApiError::RoleNotFound)?.iter().cloned();
@@ -122,7 +122,7 @@ pub(super) fn looked_at(
                 key: grant.key,
                 range_end: grant.range_end,
             });
-            Answer::Role(pb::AuthRoleGetResponse { header, perm: perm.collect() })
+            ApiResponse::Role(pb::AuthRoleGetResponse { header, perm: perm.collect() })
         }
     })
 }

@@ -8,13 +8,13 @@ use prost::Message;
 
 use super::{NAME, require};
 use crate::workload::coverage::{Feature, Features};
-use crate::workload::model::Answer;
+use crate::workload::model::ApiResponse;
 use crate::workload::request::Request;
 use crate::workload::service::GONE;
 use crate::workload::users::Look;
 
 /// The decoded response; `None` if the model does not cover the request.
-pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<Answer>, Violation> {
+pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<ApiResponse>, Violation> {
     fn message<M: Message + Default>(bytes: &Bytes) -> Result<M, Violation> {
         M::decode(bytes.clone()).map_err(|error| Violation {
             invariant: NAME,
@@ -22,24 +22,24 @@ pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<Answer>,
         })
     }
     Ok(Some(match request {
-        Request::Range(_) => Answer::Range(message(bytes)?),
-        Request::Put(_) => Answer::Put(message(bytes)?),
-        Request::DeleteRange(_) => Answer::DeleteRange(message(bytes)?),
-        Request::Txn(_) => Answer::Txn(message(bytes)?),
-        Request::Compact(_) => Answer::Compact(message(bytes)?),
-        Request::MemberList(_) => Answer::MemberList(message(bytes)?),
-        Request::Alarm(_) => Answer::Alarm(message(bytes)?),
-        Request::LeaseGrant(_) => Answer::LeaseGrant(message(bytes)?),
-        Request::LeaseRevoke(_) => Answer::LeaseRevoke(message(bytes)?),
-        Request::LeaseLeases => Answer::LeaseLeases(message(bytes)?),
+        Request::Range(_) => ApiResponse::Range(message(bytes)?),
+        Request::Put(_) => ApiResponse::Put(message(bytes)?),
+        Request::DeleteRange(_) => ApiResponse::DeleteRange(message(bytes)?),
+        Request::Txn(_) => ApiResponse::Txn(message(bytes)?),
+        Request::Compact(_) => ApiResponse::Compact(message(bytes)?),
+        Request::MemberList(_) => ApiResponse::MemberList(message(bytes)?),
+        Request::Alarm(_) => ApiResponse::Alarm(message(bytes)?),
+        Request::LeaseGrant(_) => ApiResponse::LeaseGrant(message(bytes)?),
+        Request::LeaseRevoke(_) => ApiResponse::LeaseRevoke(message(bytes)?),
+        Request::LeaseLeases => ApiResponse::LeaseLeases(message(bytes)?),
         // All these responses contain only a header.
-        Request::Auth(_) => Answer::Auth(message(bytes)?),
-        Request::Look(Look::Status) => Answer::AuthStatus(message(bytes)?),
-        Request::Look(Look::Users) => Answer::Users(message(bytes)?),
-        Request::Look(Look::User(_)) => Answer::User(message(bytes)?),
-        Request::Look(Look::Roles) => Answer::Roles(message(bytes)?),
-        Request::Look(Look::Role(_)) => Answer::Role(message(bytes)?),
-        Request::Login(..) => Answer::Login(message(bytes)?),
+        Request::Auth(_) => ApiResponse::Auth(message(bytes)?),
+        Request::Look(Look::Status) => ApiResponse::AuthStatus(message(bytes)?),
+        Request::Look(Look::Users) => ApiResponse::Users(message(bytes)?),
+        Request::Look(Look::User(_)) => ApiResponse::User(message(bytes)?),
+        Request::Look(Look::Roles) => ApiResponse::Roles(message(bytes)?),
+        Request::Look(Look::Role(_)) => ApiResponse::Role(message(bytes)?),
+        Request::Login(..) => ApiResponse::Login(message(bytes)?),
         Request::Status => {
             let answer: pb::StatusResponse = message(bytes)?;
             require(answer.header.is_some(), || "a status without a header".to_owned())?;
@@ -66,24 +66,24 @@ pub(super) fn without_full_disks(
 }
 
 /// The features that only the response shows.
-pub(super) fn shown(answer: &Answer) -> Features {
+pub(super) fn shown(answer: &ApiResponse) -> Features {
     let mut shown = Features::default();
     match answer {
-        Answer::Range(range) if range.more => shown.add(Feature::More),
-        Answer::DeleteRange(delete) if delete.deleted == 0 => shown.add(Feature::DeletedNone),
-        Answer::Txn(txn) if txn.succeeded => shown.add(Feature::Succeeded),
-        Answer::Txn(_) => shown.add(Feature::Failed),
+        ApiResponse::Range(range) if range.more => shown.add(Feature::More),
+        ApiResponse::DeleteRange(delete) if delete.deleted == 0 => shown.add(Feature::DeletedNone),
+        ApiResponse::Txn(txn) if txn.succeeded => shown.add(Feature::Succeeded),
+        ApiResponse::Txn(_) => shown.add(Feature::Failed),
         _ => {}
     }
     shown
 }
 
-pub(super) fn names_no_member(answer: &Answer) -> bool {
-    matches!(answer, Answer::MemberList(list) if list.members.is_empty())
+pub(super) fn names_no_member(answer: &ApiResponse) -> bool {
+    matches!(answer, ApiResponse::MemberList(list) if list.members.is_empty())
 }
 
-pub(super) fn members_are_right(answer: &Answer) -> bool {
-    let Answer::MemberList(list) = answer else { return false };
+pub(super) fn members_are_right(answer: &ApiResponse) -> bool {
+    let ApiResponse::MemberList(list) = answer else { return false };
     // Only checks that there is a voter and no duplicate. Other modules check the members
     // themselves.
     let rise = list.members.windows(2).all(|pair| pair[0].id < pair[1].id);
