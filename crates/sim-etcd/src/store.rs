@@ -88,7 +88,7 @@ fn open_file(disk: &DiskHandle) -> io::Result<Box<EngineFile>> {
 }
 
 impl Application for StoreApplication {
-    type Machine = KvMachine;
+    type StateMachine = KvMachine;
     type Worker = StoreWorker;
 
     fn open(&self, disk: &DiskHandle, _: NodeId) -> io::Result<(KvMachine, StoreWorker)> {

@@ -39,7 +39,7 @@ fn open(disk: &SimDisk) -> Result<(u64, Contents), String> {
     Ok((machine.durable_index().0, contents(&machine)?))
 }
 
-fn contents(machine: &<StoreApplication as Application>::Machine) -> Result<Contents, String> {
+fn contents(machine: &<StoreApplication as Application>::StateMachine) -> Result<Contents, String> {
     let all = RangeRequest {
         key: Bytes::from_static(b"key-"),
         range_end: Bytes::from_static(b"key."),

@@ -23,7 +23,7 @@ use crate::invariants::AppliedCommand;
 /// A state machine for a simulated world.
 pub trait Application {
     /// The state machine.
-    type Machine: StateMachine<Reply: Debug>;
+    type StateMachine: StateMachine<Reply: Debug>;
 
     /// Background work of the state machine, such as commits to its storage engine; `()` if none.
     type Worker;
@@ -33,7 +33,11 @@ pub trait Application {
     ///
     /// # Errors
     /// If the disk fails, for example because the process crashes during the call.
-    fn open(&self, disk: &DiskHandle, member: NodeId) -> io::Result<(Self::Machine, Self::Worker)>;
+    fn open(
+        &self,
+        disk: &DiskHandle,
+        member: NodeId,
+    ) -> io::Result<(Self::StateMachine, Self::Worker)>;
 
     /// Does one piece of background work. Returns the delay until the next call, in microseconds,
     /// or `None` to wait until a command has been applied.
@@ -43,7 +47,7 @@ pub trait Application {
     fn work(&self, worker: &mut Self::Worker, now_us: u64) -> io::Result<Option<u64>>;
 
     /// The buffers of the state machine and their limits. The world checks them periodically.
-    fn bounds(&self, _: &Self::Machine) -> Vec<Bound> {
+    fn bounds(&self, _: &Self::StateMachine) -> Vec<Bound> {
         Vec::new()
     }
 

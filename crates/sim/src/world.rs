@@ -178,7 +178,7 @@ pub struct World<A: Application> {
     remains: Option<Remains>,
     /// The members that were given up last.
     lost: Vec<NodeId>,
-    happened: VecDeque<Happened<<A::Machine as StateMachine>::Reply>>,
+    happened: VecDeque<Happened<<A::StateMachine as StateMachine>::Reply>>,
     /// The commands that a member has applied first, if the clients read them.
     new_commands: Option<VecDeque<AppliedCommand>>,
     /// The highest applied index of any member.
@@ -331,13 +331,13 @@ impl<A: Application> World<A> {
     /// The state machine of a running member. `None` if its state has diverged, because its
     /// contents then have no meaning.
     #[must_use]
-    pub fn machine(&self, member: NodeId) -> Option<&A::Machine> {
+    pub fn machine(&self, member: NodeId) -> Option<&A::StateMachine> {
         if self.has_diverged(member) { None } else { self.machine_itself(member) }
     }
 
     /// The state machine of a running member, even if its state has diverged.
     #[must_use]
-    pub fn machine_itself(&self, member: NodeId) -> Option<&A::Machine> {
+    pub fn machine_itself(&self, member: NodeId) -> Option<&A::StateMachine> {
         let running = self.nodes[&member].running.as_ref()?;
         Some(running.member.machine().machine())
     }

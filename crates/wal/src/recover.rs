@@ -203,21 +203,21 @@ pub(crate) enum Progress<'a> {
     /// Its durable applied index. Lost entries after it are an error.
     Index(Index),
     /// Index, term and configuration. Lost entries after it are recovered from the other members.
-    Machine(&'a LastApplied),
+    LastApplied(&'a LastApplied),
 }
 
 impl<'a> Progress<'a> {
     pub(crate) fn applied(self) -> Index {
         match self {
             Progress::Index(index) => index,
-            Progress::Machine(last_applied) => last_applied.applied.index,
+            Progress::LastApplied(last_applied) => last_applied.applied.index,
         }
     }
 
     pub(crate) fn last_applied(self) -> Option<&'a LastApplied> {
         match self {
             Progress::Index(_) => None,
-            Progress::Machine(last_applied) => Some(last_applied),
+            Progress::LastApplied(last_applied) => Some(last_applied),
         }
     }
 }

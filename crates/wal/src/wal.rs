@@ -209,7 +209,7 @@ impl<D: Disk> Wal<D> {
         options: Options,
         last_applied: &LastApplied,
     ) -> Result<(Wal<D>, Recovered), OpenError> {
-        let survey = survey(&disk, Progress::Machine(last_applied))?;
+        let survey = survey(&disk, Progress::LastApplied(last_applied))?;
         Wal::open_surveyed(disk, options, survey, Some(last_applied))
     }
 

@@ -10,9 +10,9 @@ use crate::clients::Cluster;
 use crate::store::{Put, Store};
 
 #[derive(Default)]
-struct Machine(Store);
+struct StoreMachine(Store);
 
-impl StateMachine for Machine {
+impl StateMachine for StoreMachine {
     type Reply = u64;
 
     fn apply(&mut self, commands: &[Entry], outcomes: &mut Vec<ApplyResult<u64>>) {
@@ -25,13 +25,13 @@ impl StateMachine for Machine {
 
 /// What keeps the members running.
 enum Keeper {
-    Thread { _cluster: LocalCluster<Machine> },
+    Thread { _cluster: LocalCluster<StoreMachine> },
     Task { _task: JoinHandle<()> },
 }
 
 /// A cluster, with the handle of its leader.
 pub struct Jangada {
-    leader: Handle<Machine>,
+    leader: Handle<StoreMachine>,
     _keeper: Keeper,
 }
 
@@ -43,14 +43,14 @@ fn options() -> Options {
 
 impl Jangada {
     pub async fn on_thread() -> Jangada {
-        let cluster = LocalCluster::start(MEMBERS, options(), |_| Machine::default())
+        let cluster = LocalCluster::start(MEMBERS, options(), |_| StoreMachine::default())
             .expect("empty members start");
         let leader = leader(cluster.handles()).await;
         Jangada { leader, _keeper: Keeper::Thread { _cluster: cluster } }
     }
 
     pub async fn as_task() -> Jangada {
-        let members = LocalMembers::open(MEMBERS, options(), |_| Machine::default())
+        let members = LocalMembers::open(MEMBERS, options(), |_| StoreMachine::default())
             .expect("empty members start");
         let handles = members.handles().to_vec();
         let task = tokio::spawn(members.run());
@@ -60,10 +60,10 @@ impl Jangada {
 }
 
 /// The handle of the leader, as soon as there is one.
-async fn leader(handles: &[Handle<Machine>]) -> Handle<Machine> {
+async fn leader(handles: &[Handle<StoreMachine>]) -> Handle<StoreMachine> {
     let put = Put { key: [0; 16], value: [0; 16] };
     handles[0].propose(&put.encode()).await.expect("there is a leader in time");
-    let leads = |handle: &&Handle<Machine>| {
+    let leads = |handle: &&Handle<StoreMachine>| {
         let standing = handle.status().soft_state;
         standing.leader == Some(jangada::NodeId(1 + place(handles, handle)))
     };
@@ -71,7 +71,7 @@ async fn leader(handles: &[Handle<Machine>]) -> Handle<Machine> {
 }
 
 /// The position of a handle among the others.
-fn place(handles: &[Handle<Machine>], handle: &Handle<Machine>) -> u64 {
+fn place(handles: &[Handle<StoreMachine>], handle: &Handle<StoreMachine>) -> u64 {
     let place = handles.iter().position(|other| std::ptr::eq(other, handle));
     place.expect("it is one of them") as u64
 }

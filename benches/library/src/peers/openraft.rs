@@ -54,7 +54,8 @@ impl OpenRaft {
         let mut started = Vec::new();
         for id in 1..=MEMBERS {
             let network = Network { nodes: nodes.clone() };
-            let node = Raft::new(id, config.clone(), network, Log::default(), Machine::default());
+            let node =
+                Raft::new(id, config.clone(), network, Log::default(), StoreMachine::default());
             started.push(node.await.expect("an empty node starts"));
         }
         assert!(nodes.set(started).is_ok(), "they start once");
@@ -237,7 +238,7 @@ impl RaftLogStorage<Types> for Log {
 // ---- the state machine ----
 
 #[derive(Default)]
-struct Machine {
+struct StoreMachine {
     store: Store,
     applied: Option<LogId<u64>>,
     membership: StoredMembership<u64, BasicNode>,
@@ -252,7 +253,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for StoreMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(

@@ -102,7 +102,7 @@ pub(super) struct Stage {
 }
 
 enum LastCommand {
-    Machine,
+    StateMachine,
     Own(Result<(), SnapshotError>),
 }
 
@@ -133,7 +133,7 @@ impl SnapshotStage for Stage {
             },
             Some(&MACHINE) => {
                 self.machine.push(chunk.slice(1..));
-                LastCommand::Machine
+                LastCommand::StateMachine
             }
             _ => Stage::unfit("the chunk was made without sessions".to_owned()),
         };
@@ -144,7 +144,7 @@ impl SnapshotStage for Stage {
         self.last_command = match &*staged {
             Some(table) => {
                 self.machine.finish(applied, extend(&record, table));
-                LastCommand::Machine
+                LastCommand::StateMachine
             }
             None => Stage::unfit("there are no sessions in it".to_owned()),
         };
@@ -152,7 +152,7 @@ impl SnapshotStage for Stage {
 
     fn step(&mut self) -> Result<StepResult, SnapshotError> {
         match &self.last_command {
-            LastCommand::Machine => self.machine.step(),
+            LastCommand::StateMachine => self.machine.step(),
             LastCommand::Own(result) => result.clone().map(|()| StepResult::Done),
         }
     }

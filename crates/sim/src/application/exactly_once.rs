@@ -84,10 +84,10 @@ impl StateMachine for List {
 }
 
 impl Application for ExactlyOnce {
-    type Machine = Sessions<List>;
+    type StateMachine = Sessions<List>;
     type Worker = ();
 
-    fn open(&self, _: &DiskHandle, _: NodeId) -> io::Result<(Self::Machine, ())> {
+    fn open(&self, _: &DiskHandle, _: NodeId) -> io::Result<(Self::StateMachine, ())> {
         let sessions = Sessions::with_limits(List::default(), LIMITS);
         Ok((sessions.map_err(|error| io::Error::other(error.to_string()))?, ()))
     }

@@ -58,7 +58,7 @@ impl StateMachine for Tally {
 }
 
 impl Application for TallyApplication {
-    type Machine = Tally;
+    type StateMachine = Tally;
     type Worker = ();
 
     fn open(&self, _: &DiskHandle, _: NodeId) -> io::Result<(Tally, ())> {

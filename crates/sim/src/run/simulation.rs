@@ -164,7 +164,7 @@ impl<M: StateMachine<Reply: Debug>> Scenario for Simulation<M> {
 }
 
 impl<M: StateMachine<Reply: Debug>> Application for Simulation<M> {
-    type Machine = M;
+    type StateMachine = M;
     type Worker = ();
 
     fn open(&self, disk: &DiskHandle, member: NodeId) -> io::Result<(M, ())> {

@@ -142,7 +142,7 @@ pub(crate) struct Opened {
 
 /// A running process.
 pub(crate) struct Running<A: Application> {
-    pub(crate) member: Member<Witness<A::Machine>>,
+    pub(crate) member: Member<Witness<A::StateMachine>>,
     wal: Wal<DiskHandle>,
     handle: DiskHandle,
     worker: A::Worker,
@@ -161,7 +161,7 @@ pub(crate) struct Running<A: Application> {
     pub(crate) batch: u64,
     pub(crate) seen: Seen,
     pub(crate) inbox: Vec<Event>,
-    pub(crate) effects: Vec<Effect<<A::Machine as StateMachine>::Reply>>,
+    pub(crate) effects: Vec<Effect<<A::StateMachine as StateMachine>::Reply>>,
     pub(crate) jobs: VecDeque<Job>,
     /// Whether the first job is in progress.
     pub(crate) working: bool,

@@ -129,7 +129,7 @@ impl<A: Application> World<A> {
     }
 
     /// The next event for clients.
-    pub fn happened(&mut self) -> Option<Happened<<A::Machine as StateMachine>::Reply>> {
+    pub fn happened(&mut self) -> Option<Happened<<A::StateMachine as StateMachine>::Reply>> {
         self.happened.pop_front()
     }
 

@@ -117,7 +117,7 @@ impl<A: Application> World<A> {
     fn effect(
         &mut self,
         member: NodeId,
-        effect: Effect<<A::Machine as StateMachine>::Reply>,
+        effect: Effect<<A::StateMachine as StateMachine>::Reply>,
     ) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         self.trace.chain(
