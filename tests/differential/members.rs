@@ -17,43 +17,43 @@ const NO_MEMBER: u64 = 4711;
 /// Sends everything in the list to a cluster with a single member, one request after the other.
 /// Each line is a request and its response.
 pub(crate) async fn transcript(cluster: &Cluster) -> String {
-    let mut asked = Asked::of(cluster).await;
+    let mut recorder = Recorder::of(cluster).await;
     for bad in [&[][..], &["127.0.0.1:1"], &["http://127.0.0.1"], &["x"], &["ftp://a:1"]] {
-        asked.add(bad, false).await;
-        asked.add(bad, true).await;
+        recorder.add(bad, false).await;
+        recorder.add(bad, true).await;
     }
-    asked.add(&["http://127.0.0.1:1/path"], false).await;
+    recorder.add(&["http://127.0.0.1:1/path"], false).await;
     let own_url = cluster.members[0].peer_url.clone();
-    asked.add(&[&own_url], false).await;
-    asked.add(&["http://127.0.0.1:1", &own_url], true).await;
-    asked.remove("an unknown member", NO_MEMBER).await;
-    asked.remove("itself", asked.own).await;
-    asked.promote("an unknown member", NO_MEMBER).await;
-    asked.promote("itself", asked.own).await;
-    asked.update("an unknown member", NO_MEMBER, &["http://127.0.0.1:1"]).await;
+    recorder.add(&[&own_url], false).await;
+    recorder.add(&["http://127.0.0.1:1", &own_url], true).await;
+    recorder.remove("an unknown member", NO_MEMBER).await;
+    recorder.remove("itself", recorder.own).await;
+    recorder.promote("an unknown member", NO_MEMBER).await;
+    recorder.promote("itself", recorder.own).await;
+    recorder.update("an unknown member", NO_MEMBER, &["http://127.0.0.1:1"]).await;
 
-    let learner = asked.add(&["http://127.0.0.1:1"], true).await.expect("a learner may come");
-    asked.list().await;
-    asked.add(&["http://127.0.0.1:2"], true).await;
+    let learner = recorder.add(&["http://127.0.0.1:1"], true).await.expect("a learner may come");
+    recorder.list().await;
+    recorder.add(&["http://127.0.0.1:2"], true).await;
     // With another URL: etcd makes the ID from the URLs and the current second.
-    asked.add(&["http://127.0.0.1:8", "http://127.0.0.1:1"], false).await;
-    asked.promote("the learner that does not run", learner).await;
-    asked.move_leader("the learner", learner).await;
-    asked.move_leader("an unknown member", NO_MEMBER).await;
-    asked.move_leader("itself", asked.own).await;
-    asked.update("the learner", learner, &[&own_url]).await;
-    asked.update("the learner", learner, &["http://127.0.0.1:3", "http://127.0.0.1:2"]).await;
-    asked.list().await;
-    asked.remove("itself, of two", asked.own).await;
-    asked.remove("the learner", learner).await;
-    asked.remove("the learner again", learner).await;
-    asked.promote("the learner that is gone", learner).await;
-    asked.update("the learner that is gone", learner, &["http://127.0.0.1:9"]).await;
-    asked.list().await;
+    recorder.add(&["http://127.0.0.1:8", "http://127.0.0.1:1"], false).await;
+    recorder.promote("the learner that does not run", learner).await;
+    recorder.move_leader("the learner", learner).await;
+    recorder.move_leader("an unknown member", NO_MEMBER).await;
+    recorder.move_leader("itself", recorder.own).await;
+    recorder.update("the learner", learner, &[&own_url]).await;
+    recorder.update("the learner", learner, &["http://127.0.0.1:3", "http://127.0.0.1:2"]).await;
+    recorder.list().await;
+    recorder.remove("itself, of two", recorder.own).await;
+    recorder.remove("the learner", learner).await;
+    recorder.remove("the learner again", learner).await;
+    recorder.promote("the learner that is gone", learner).await;
+    recorder.update("the learner that is gone", learner, &["http://127.0.0.1:9"]).await;
+    recorder.list().await;
 
     use AlarmAction::{Activate, Deactivate, Get};
     use AlarmType::{Corrupt, None as NoKind, Nospace};
-    asked.put().await;
+    recorder.put().await;
     for (action, member, kind) in [
         (Get, 0, NoKind),
         (Activate, 7, NoKind),
@@ -68,17 +68,17 @@ pub(crate) async fn transcript(cluster: &Cluster) -> String {
         (Deactivate, 7, Corrupt),
         (Deactivate, 7, Nospace),
     ] {
-        asked.alarm(action, member, kind).await;
-        asked.put().await;
+        recorder.alarm(action, member, kind).await;
+        recorder.put().await;
     }
-    asked.alarm(Deactivate, 8, Nospace).await;
-    asked.put().await;
-    asked.alarm(Activate, 9, Corrupt).await;
-    asked.put().await;
-    asked.get().await;
-    asked.alarm(Deactivate, 9, Corrupt).await;
-    asked.put().await;
-    asked.transcript
+    recorder.alarm(Deactivate, 8, Nospace).await;
+    recorder.put().await;
+    recorder.alarm(Activate, 9, Corrupt).await;
+    recorder.put().await;
+    recorder.get().await;
+    recorder.alarm(Deactivate, 9, Corrupt).await;
+    recorder.put().await;
+    recorder.transcript
 }
 
 /// Sends requests to a follower that only a leader can serve.
@@ -95,15 +95,15 @@ pub(crate) async fn ask_a_follower(cluster: &Cluster) -> String {
     transcript
 }
 
-struct Asked<'c> {
+struct Recorder<'c> {
     cluster: &'c Cluster,
     own: u64,
     own_url: String,
     transcript: String,
 }
 
-impl<'c> Asked<'c> {
-    async fn of(cluster: &'c Cluster) -> Asked<'c> {
+impl<'c> Recorder<'c> {
+    async fn of(cluster: &'c Cluster) -> Recorder<'c> {
         let own = cluster.id(0).await;
         // A member does not count as started before it has published its name.
         until(async || {
@@ -112,7 +112,7 @@ impl<'c> Asked<'c> {
         })
         .await;
         let own_url = cluster.members[0].peer_url.clone();
-        Asked { cluster, own, own_url, transcript: String::new() }
+        Recorder { cluster, own, own_url, transcript: String::new() }
     }
 
     /// Records the response to a membership change. etcd's consensus module drops a change that

@@ -67,7 +67,7 @@ fn next(rng: &mut Rng) -> Request {
 }
 
 /// The clients of one side.
-struct Asked {
+struct Clients {
     leases: LeaseClient<Channel>,
     kv: Client,
 }
@@ -80,9 +80,9 @@ fn revision(header: Option<pb::ResponseHeader>) -> i64 {
     header.expect("there is a header").revision
 }
 
-impl Asked {
-    fn new(cluster: &Cluster, member: usize) -> Asked {
-        Asked { leases: leases(cluster, member), kv: cluster.client(member) }
+impl Clients {
+    fn new(cluster: &Cluster, member: usize) -> Clients {
+        Clients { leases: leases(cluster, member), kv: cluster.client(member) }
     }
 
     /// The response without what differs between clusters, and without what depends only on time.
@@ -91,7 +91,7 @@ impl Asked {
     }
 
     async fn answer(&mut self, request: &Request) -> Result<String, Status> {
-        let Asked { leases, kv } = self;
+        let Clients { leases, kv } = self;
         Ok(match request.clone() {
             Request::Grant { id, ttl } => {
                 let granted = leases.lease_grant(LeaseGrantRequest { id, ttl }).await?;
@@ -153,8 +153,8 @@ fn leases_are_what_they_are_in_etcd() {
         for etcd in &etcds {
             let reference = Plan::new(Program::Etcd(etcd.clone()), 1).start().await;
             let cluster = Cluster::three().await;
-            let mut theirs = Asked::new(&reference, 0);
-            let mut ours = Asked::new(&cluster, 1);
+            let mut theirs = Clients::new(&reference, 0);
+            let mut ours = Clients::new(&cluster, 1);
             let mut rng = Rng::with_seed(seed);
             for position in 0..REQUESTS {
                 let request = next(&mut rng);

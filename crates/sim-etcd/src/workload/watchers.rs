@@ -89,7 +89,7 @@ impl StreamClient {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Lost,
-    Asked,
+    Requested,
     Lives(i64),
 }
 
@@ -215,7 +215,7 @@ impl Watchers {
             let lives = |want: &Want| match want.state {
                 State::Lives(_) => true,
                 State::Lost => !place.may_watch(want, oracle.model()),
-                State::Asked => false,
+                State::Requested => false,
             };
             place.call.is_some_and(|(id, member)| {
                 !place.stalls
@@ -300,7 +300,7 @@ impl Watchers {
                 let (newest, kept) = (around.grammar.revision, around.grammar.compacted);
                 want.request.start_revision = start(&mut self.choices, newest, kept);
             }
-            want.state = State::Asked;
+            want.state = State::Requested;
             let request = want.request.clone();
             self.create(around, id, Some(slot), request);
         }
