@@ -66,21 +66,21 @@ impl RequestDecoder {
         } else if let Some(said) = self.remembered.get(block) {
             return Ok(said.clone());
         }
-        let mut draft = Draft::default();
+        let mut builder = RequestBuilder::default();
         let mut room = self.bytes_max;
         let mut fits = true;
         self.decoder.read(block, |field| {
             fits &= field.bytes() <= room;
             if fits {
                 room -= field.bytes();
-                draft.add(field);
+                builder.add(field);
             }
         })?;
         if !fits {
             return Ok(DecodedRequest::TooLarge);
         }
         let measured = self.bytes_max - room;
-        let said = draft.finish(measured).unwrap_or(DecodedRequest::Malformed);
+        let said = builder.finish(measured).unwrap_or(DecodedRequest::Malformed);
         let is_short = block.len() <= REMEMBERED_BYTES;
         if indexed && is_short && self.remembered.len() < REMEMBERED_MAX {
             self.remembered.insert(block.into(), said.clone());
@@ -97,7 +97,7 @@ impl RequestDecoder {
 
 /// A request's headers during decoding.
 #[derive(Default)]
-struct Draft {
+struct RequestBuilder {
     method: Option<HeaderValue>,
     scheme: Option<HeaderValue>,
     authority: Option<HeaderValue>,
@@ -106,7 +106,7 @@ struct Draft {
     malformed: bool,
 }
 
-impl Draft {
+impl RequestBuilder {
     fn add(&mut self, field: &Field) {
         let own = match &field.name {
             Name::Method => &mut self.method,

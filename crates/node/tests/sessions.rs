@@ -232,8 +232,8 @@ fn a_command_whose_reply_was_too_large_to_keep_is_not_applied_again() {
         SessionCommand::Propose { session, serial: 1, answered_up_to: 0, command: &large };
     assert_eq!(apply(command), (SessionReply::Applied(Bytes::copy_from_slice(&large)), 1));
     assert_eq!(apply(command), (SessionReply::Refused(SessionRefusal::NotKept), 1));
-    let draft = SessionCommand::Plain(b"");
-    assert_eq!(apply(draft), (SessionReply::Applied(Bytes::new()), 2));
+    let command = SessionCommand::Plain(b"");
+    assert_eq!(apply(command), (SessionReply::Applied(Bytes::new()), 2));
 }
 
 #[test]

@@ -54,17 +54,18 @@ impl Schedule {
         let mut random = fastrand::Rng::with_seed(seed);
         let kind = if random.bool() { Kind::Determined } else { Kind::Open };
         let members = if random.u8(..4) == 0 { 5 } else { 3 };
-        let mut draft = Draft { random, kind, members, actions: Vec::new(), commands: 0 };
-        draft.push(Action::Campaign(1));
-        draft.push(Action::Tick(1));
-        for _ in 0..draft.random.u64(10..40) {
-            draft.scene();
+        let mut builder =
+            ScheduleBuilder { random, kind, members, actions: Vec::new(), commands: 0 };
+        builder.push(Action::Campaign(1));
+        builder.push(Action::Tick(1));
+        for _ in 0..builder.random.u64(10..40) {
+            builder.scene();
         }
-        Schedule { kind, members, actions: draft.actions }
+        Schedule { kind, members, actions: builder.actions }
     }
 }
 
-struct Draft {
+struct ScheduleBuilder {
     random: fastrand::Rng,
     kind: Kind,
     members: u64,
@@ -72,7 +73,7 @@ struct Draft {
     commands: u64,
 }
 
-impl Draft {
+impl ScheduleBuilder {
     fn push(&mut self, action: Action) {
         self.actions.push(action);
     }

@@ -76,7 +76,7 @@ use leader_calls::LeaderCalls;
 use log_repair::LogRepair;
 use membership::{Configured, Members};
 use own_log::OwnLog;
-use proposals::{Proposals, Submission, draft};
+use proposals::{Proposals, Submission, entry_builder};
 use reads::{Reads, Waiting};
 use received::Identities;
 use sending::Replication;
@@ -416,7 +416,7 @@ impl<M: StateMachine> Member<M> {
 
     /// The consensus module has created an entry of its own.
     fn stamp_own(&mut self, log_id: LogId, kind: EntryType, version: u16, payload: &[u8]) {
-        let builder = draft(self.group, kind, version, ProposalId::default(), payload);
+        let builder = entry_builder(self.group, kind, version, ProposalId::default(), payload);
         let time_ms = self.cluster_time();
         self.log.incoming.push(builder.stamp(log_id, time_ms));
     }

@@ -144,11 +144,11 @@ fn proposal_of(builder: EntryBuilder) -> Proposal {
 
 fn builder_of(group: u64, proposal: Proposal) -> EntryBuilder {
     let Proposal { kind, version, proposal_id, payload } = proposal;
-    draft(group, kind, version, proposal_id, &payload)
+    entry_builder(group, kind, version, proposal_id, &payload)
 }
 
 /// An entry without a log ID, with a copy of the payload.
-pub(super) fn draft(
+pub(super) fn entry_builder(
     group: u64,
     kind: EntryType,
     version: u16,

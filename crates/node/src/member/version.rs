@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use jangada_entry::{Entry, EntryType, ProposalId, decode_version, encode_version};
 use jangada_raft::{NodeId, Term};
 
-use super::proposals::{Submission, draft};
+use super::proposals::{Submission, entry_builder};
 use super::{Member, StopReason};
 use crate::applied_state::members_of;
 use crate::machine::StateMachine;
@@ -65,8 +65,13 @@ impl<M: StateMachine> Member<M> {
         }
         self.levels.proposed = wanted;
         let payload = encode_version(common);
-        let builder =
-            draft(self.group, EntryType::Version, PAYLOAD_VERSION, ProposalId::default(), &payload);
+        let builder = entry_builder(
+            self.group,
+            EntryType::Version,
+            PAYLOAD_VERSION,
+            ProposalId::default(),
+            &payload,
+        );
         self.proposals.submissions.push(Submission::own(builder));
     }
 

@@ -184,10 +184,10 @@ mod tests {
         let (mut wal, _) = Wal::create(disk.handle(), options, identity, configuration)
             .expect("an empty folder takes a log");
         for index in 1..=10 {
-            let mut draft = EntryBuilder::buffer(100);
-            draft.extend_from_slice(&[7; 100]);
+            let mut buffer = EntryBuilder::buffer(100);
+            buffer.extend_from_slice(&[7; 100]);
             let log_id = LogId { index: Index(index), term: Term(1) };
-            let entry = EntryBuilder::new(draft, EntryType::Command, 1, 0, ProposalId::default())
+            let entry = EntryBuilder::new(buffer, EntryType::Command, 1, 0, ProposalId::default())
                 .stamp(log_id, 0);
             let hard_state = HardState { term: Term(1), vote: None };
             let batch = LogBatch {
