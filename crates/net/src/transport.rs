@@ -125,7 +125,7 @@ impl Transport {
     /// Starts accepting connections from `listeners`, and dialling every peer.
     ///
     /// # Errors
-    /// A listener cannot be used by the runtime.
+    /// A listener cannot be used by the runtime, or the limits fail [`TransportLimits::check`].
     ///
     /// # Panics
     /// If called outside a `LocalSet` on a tokio runtime with I/O and time enabled.
@@ -134,6 +134,8 @@ impl Transport {
         listeners: impl IntoIterator<Item = impl Into<PeerListener>>,
         sink: EventHandler,
     ) -> std::io::Result<Transport> {
+        let invalid = |sentence| std::io::Error::new(std::io::ErrorKind::InvalidInput, sentence);
+        config.limits.check().map_err(invalid)?;
         let identity = Identity {
             cluster: config.cluster,
             member: config.member,

@@ -21,7 +21,10 @@ use jangada_net::handshake::{
     Advertised, Identity, Known, NEWEST_VERSION, OLDEST_VERSION, RefusalCode, checksum_of,
 };
 use jangada_net::session::{HandshakeOutcome, Incoming, Outgoing};
-use jangada_net::{ConnectionClass, DownReason, Peer, SendError, TransportConfig, TransportEvent};
+use jangada_net::{
+    ConnectionClass, DownReason, Peer, SendError, Transport, TransportConfig, TransportEvent,
+    TransportLimits,
+};
 use jangada_raft::NodeId;
 use member::{CLUSTER, Member, acquainted, config, downs, listener, pair, peer, run};
 use proxy::Proxy;
@@ -666,4 +669,27 @@ async fn write(stream: &mut TcpStream, session: &mut Outgoing) {
         let count = stream.write_vectored(&slices[..filled]).await.expect("the connection is open");
         session.queue_mut().advance(count);
     }
+}
+
+#[test]
+fn times_out_of_range_are_refused_at_the_start() {
+    let (default, never) = (TransportLimits::default, Duration::MAX);
+    let wrong = [
+        ("handshake_timeout", TransportLimits { handshake_timeout: never, ..default() }),
+        ("silence", TransportLimits { silence: never, ..default() }),
+        ("backoff_min", TransportLimits { backoff_min: never, ..default() }),
+        ("backoff_max", TransportLimits { backoff_max: never, ..default() }),
+        ("stable_after", TransportLimits { stable_after: never, ..default() }),
+        ("keepalive", TransportLimits { keepalive: never, ..default() }),
+        ("refusal_interval", TransportLimits { refusal_interval: never, ..default() }),
+        ("keepalive", TransportLimits { keepalive: Duration::ZERO, ..default() }),
+    ];
+    run(async {
+        for (name, limits) in wrong {
+            let config = TransportConfig { limits, ..config(1, Vec::new()) };
+            let started = Transport::start(config, [listener().0], std::rc::Rc::new(|_| ()));
+            let error = started.map(drop).expect_err(name);
+            assert!(error.to_string().contains(name), "{error}");
+        }
+    });
 }

@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
+use jangada_entry::CONFIGURATION_MEMBERS_MAX;
 use jangada_net::PeerMessage;
 use jangada_raft::{
     Configuration, HardState, Index, LogId, LogIdRange, NodeId, RoleKind, SoftState,
@@ -56,9 +57,7 @@ impl<M: StateMachine> LocalCluster<M> {
     ///
     /// # Errors
     /// If a state machine has recovered more than an empty log can hold.
-    ///
-    /// # Panics
-    /// If `members` is 0.
+    /// [`StartError::Options`] if `members` is 0 or above 256, or the options cannot work.
     pub fn start(
         members: u64,
         options: Options,
@@ -130,15 +129,17 @@ impl<M: StateMachine> LocalMembers<M> {
     ///
     /// # Errors
     /// If a state machine has recovered more than an empty log can hold.
-    ///
-    /// # Panics
-    /// If `members` is 0.
+    /// [`StartError::Options`] if `members` is 0 or above 256, or the options cannot work.
     pub fn open(
         members: u64,
         options: Options,
         mut machine: impl FnMut(NodeId) -> M,
     ) -> Result<LocalMembers<M>, StartError> {
-        assert!(0 < members, "a cluster has members");
+        if !(1..=CONFIGURATION_MEMBERS_MAX as u64).contains(&members) {
+            return Err(StartError::Options(format!(
+                "a cluster cannot have {members} members; start 1 to {CONFIGURATION_MEMBERS_MAX}"
+            )));
+        }
         let clock = Clock::start();
         let ids: Vec<NodeId> = (1..=members).map(NodeId).collect();
         let mut nodes = Vec::new();

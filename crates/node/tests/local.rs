@@ -65,11 +65,20 @@ fn options_that_cannot_work_are_refused_with_an_error() {
         Options { election_timeout_us: default.heartbeat_interval_us, ..default },
         Options { heartbeat_interval_us: u64::MAX - 1, election_timeout_us: u64::MAX, ..default },
         Options { snapshot_chunk_bytes: 0, ..default },
+        Options { stall_abort_us: 0, ..default },
         no_window,
     ];
     for options in wrong {
         let error = LocalCluster::start(1, options, |_| Sum::default()).map(drop);
         assert!(matches!(error, Err(StartError::Options(_))), "{options:?}: {error:?}");
+    }
+}
+
+#[test]
+fn a_cluster_of_no_or_too_many_members_is_refused() {
+    for members in [0, 257, u64::MAX] {
+        let error = LocalCluster::start(members, Options::default(), |_| Sum::default());
+        assert!(matches!(error, Err(StartError::Options(_))), "{members}: {error:?}");
     }
 }
 

@@ -86,3 +86,34 @@ fn failed_starts_explain_the_reason() {
     let Err(error) = Node::start(config, Journal::default()) else { panic!("the port is taken") };
     assert!(error.to_string().contains(&address), "{error}");
 }
+
+#[test]
+fn a_configuration_beyond_a_limit_is_refused_before_the_log_is_created() {
+    let directory = tempfile::tempdir().expect("a folder");
+    let log = directory.path().join("log");
+    let config = |members: u64| {
+        Config::new(NodeId(1), (1..=members).map(|id| (NodeId(id), "127.0.0.1:0".into())), &log)
+    };
+    let is_refused = |config: Config, expected: &str| {
+        let error = jangada::open(config, Journal::default()).expect_err(expected);
+        assert!(matches!(&error, NodeError::Config(text) if text.contains(expected)), "{error}");
+        assert!(!log.exists());
+    };
+    is_refused(config(257), "257 members");
+    for (addresses, expected) in
+        [(vec!["a:1".to_owned(); 17], "17 addresses"), (vec!["a".repeat(513)], "513 bytes")]
+    {
+        is_refused(Config { advertised: addresses.clone(), ..config(1) }, expected);
+        let mut listed = config(2);
+        listed.members[1].addresses = addresses;
+        is_refused(listed, expected);
+    }
+    let mut patient = config(1);
+    patient.transport_limits.backoff_max = std::time::Duration::MAX;
+    is_refused(patient, "backoff_max");
+
+    let longest = vec!["a".repeat(512); 16];
+    let mut largest = Config { advertised: longest.clone(), ..config(256) };
+    largest.members[1].addresses = longest;
+    jangada::open(largest, Journal::default()).expect("the limits themselves are allowed");
+}

@@ -661,3 +661,17 @@ fn a_session_that_has_ended_says_so() {
     let anonymous = session.with_handles([]);
     assert_eq!(anonymous.keep_alive().wait(), Err(SessionError::Stopped { in_doubt: false }));
 }
+
+#[test]
+fn limits_without_room_for_a_session_are_refused() {
+    for limits in [
+        SessionLimits { sessions_max: 0, ..LIMITS },
+        SessionLimits { replies_max: 0, ..LIMITS },
+        SessionLimits { replies_max: usize::MAX, ..LIMITS },
+        SessionLimits { session_bytes_max: usize::MAX, table_bytes_max: usize::MAX, ..LIMITS },
+        SessionLimits { table_bytes_max: LIMITS.session_bytes_max, ..LIMITS },
+    ] {
+        let error = Sessions::with_limits(Counter::default(), limits).err();
+        assert_eq!(error, Some(SessionsError::InvalidLimits), "{limits:?}");
+    }
+}

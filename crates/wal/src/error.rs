@@ -112,6 +112,8 @@ pub enum OpenError {
         /// The owner's process ID, if the lock file contains it.
         pid: Option<u32>,
     },
+    /// The [`Options`](crate::Options) cannot work, for the reason given.
+    Options(String),
     /// There is a log already.
     Exists,
     /// There is no log.
@@ -185,6 +187,7 @@ impl std::fmt::Display for OpenError {
                 "the log in {} is in use by another process; stop that process first",
                 directory.display()
             ),
+            OpenError::Options(sentence) => write!(f, "the log's options: {sentence}"),
             OpenError::Exists => {
                 write!(f, "the directory already has a log; open it, or use another directory")
             }

@@ -1,5 +1,9 @@
 //! The identity of a log, and the sizes of its files.
 
+/// The largest setting for the size of a segment: 1 TiB. It is far above any useful size, and
+/// offsets within such a file cannot overflow.
+const SEGMENT_BYTES_MAX: u64 = 1 << 40;
+
 /// The member and cluster to which a log belongs. Every segment contains it, so that a copied,
 /// mixed or wrongly mounted directory is detected.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -40,6 +44,21 @@ impl Default for Options {
             segment_bytes_max: 64 << 20,
             spares: 2,
             seed: None,
+        }
+    }
+}
+
+impl Options {
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let sizes = [
+            ("segment_bytes_min", self.segment_bytes_min),
+            ("segment_bytes_max", self.segment_bytes_max),
+        ];
+        match sizes.iter().find(|(_, bytes)| SEGMENT_BYTES_MAX < *bytes) {
+            Some((name, bytes)) => {
+                Err(format!("{name} is {bytes}; make it at most {SEGMENT_BYTES_MAX}"))
+            }
+            None => Ok(()),
         }
     }
 }

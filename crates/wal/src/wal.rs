@@ -139,6 +139,7 @@ impl<D: Disk> Wal<D> {
         identity: Identity,
         configuration: Configuration,
     ) -> Result<(Wal<D>, Recovered), OpenError> {
+        options.check().map_err(OpenError::Options)?;
         if Wal::exists(&disk)? {
             return Err(OpenError::Exists);
         }
@@ -186,6 +187,7 @@ impl<D: Disk> Wal<D> {
         options: Options,
         durable_applied: Index,
     ) -> Result<(Wal<D>, Recovered), OpenError> {
+        options.check().map_err(OpenError::Options)?;
         let survey = survey(&disk, Progress::Index(durable_applied))?;
         Wal::open_surveyed(disk, options, survey, None)
     }
@@ -209,6 +211,7 @@ impl<D: Disk> Wal<D> {
         options: Options,
         last_applied: &LastApplied,
     ) -> Result<(Wal<D>, Recovered), OpenError> {
+        options.check().map_err(OpenError::Options)?;
         let survey = survey(&disk, Progress::LastApplied(last_applied))?;
         Wal::open_surveyed(disk, options, survey, Some(last_applied))
     }

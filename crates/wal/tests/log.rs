@@ -5,7 +5,8 @@ mod support;
 use bytes::Bytes;
 use jangada_raft::{Configuration, HardState, Index, NodeId};
 use jangada_wal::{
-    Batch, Disk, FileDisk, LogReset, METADATA_BYTES_MAX, MemoryDisk, OpenError, Wal, WalError,
+    Batch, Disk, FileDisk, LastApplied, LogReset, METADATA_BYTES_MAX, MemoryDisk, OpenError,
+    Options, Wal, WalError,
 };
 use support::{
     command, commands, configuration, configuration_entry, identity, log_id, options, term, vote,
@@ -213,4 +214,37 @@ fn a_reset_log_holds_only_the_current_state() {
     assert_eq!(wal.read(Index(21), Index(22), 999).expect("sound"), commands(21, 22, 5, 10));
     let segments = disk.list().expect("works");
     assert_eq!(segments.iter().filter(|name| name.starts_with("segment")).count(), 2);
+}
+
+#[test]
+fn segment_sizes_that_would_overflow_are_refused() {
+    let wrong = [
+        ("segment_bytes_min", Options { segment_bytes_min: u64::MAX, ..options(1) }),
+        ("segment_bytes_max", Options { segment_bytes_max: u64::MAX, ..options(1) }),
+    ];
+    let (disk, _) = create();
+    let last_applied = LastApplied { applied: log_id(0, 0), configuration: configuration() };
+    for (name, options) in wrong {
+        for result in [
+            Wal::create(MemoryDisk::new(), options.clone(), identity(), configuration()),
+            Wal::open(disk.clone(), options.clone(), Index(0)),
+            Wal::open_with_progress(disk.clone(), options, &last_applied),
+        ] {
+            assert!(matches!(result, Err(OpenError::Options(text)) if text.contains(name)));
+        }
+    }
+}
+
+#[test]
+fn segments_grow_to_hold_a_batch_whatever_their_size() {
+    let tiny = Options { segment_bytes_min: 0, segment_bytes_max: 0, ..options(1) };
+    let disk = MemoryDisk::new();
+    let (mut wal, _) = Wal::create(disk.clone(), tiny.clone(), identity(), configuration())
+        .expect("an empty folder takes a log");
+    for (after, batch) in (0..).zip(commands(1, 5, 1, 300).chunks(1)) {
+        append(&mut wal, term(1), after, batch);
+    }
+    drop(wal);
+    let (_, recovered) = Wal::open(disk, tiny, Index(0)).expect("the log is whole");
+    assert_eq!(recovered.range.last, Index(5));
 }

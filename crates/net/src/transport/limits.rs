@@ -1,6 +1,14 @@
 //! The transport's limits.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
+
+/// The range of timeouts and intervals. A year is as good as unlimited, and can be doubled or added
+/// to the current time without overflow.
+const INTERVALS: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(365 * 24 * 3600);
+
+/// The range that Linux accepts for `TCP_KEEPIDLE`. Outside it, no connection could be opened.
+const KEEPALIVES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(32_767);
 
 /// The transport's limits. [`TransportLimits::default`] gives the reason for each value.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -60,6 +68,32 @@ impl Default for TransportLimits {
             keepalive: Duration::from_secs(5),
             // Often enough to be noticed in a log, and rare enough not to fill it.
             refusal_interval: Duration::from_secs(60),
+        }
+    }
+}
+
+impl TransportLimits {
+    /// Checks that a transport can run with these limits.
+    ///
+    /// # Errors
+    /// A sentence that names the wrong limit and its range.
+    pub fn check(&self) -> Result<(), String> {
+        let times = [
+            ("handshake_timeout", self.handshake_timeout, INTERVALS),
+            ("silence", self.silence, INTERVALS),
+            ("backoff_min", self.backoff_min, INTERVALS),
+            ("backoff_max", self.backoff_max, INTERVALS),
+            ("stable_after", self.stable_after, INTERVALS),
+            ("keepalive", self.keepalive, KEEPALIVES),
+            ("refusal_interval", self.refusal_interval, INTERVALS),
+        ];
+        match times.iter().find(|(_, time, range)| !range.contains(time)) {
+            Some((name, time, range)) => Err(format!(
+                "the transport's {name} is {time:?}; choose a time from {:?} to {:?}",
+                range.start(),
+                range.end()
+            )),
+            None => Ok(()),
         }
     }
 }

@@ -94,6 +94,7 @@ impl Options {
         let (heartbeat_us, timeout_us) = (self.heartbeat_interval_us, self.election_timeout_us);
         let positive = [
             ("heartbeat_interval_us", heartbeat_us),
+            ("stall_abort_us", self.stall_abort_us),
             ("snapshot_chunk_bytes", self.snapshot_chunk_bytes as u64),
             ("limits.inflight_messages_max", self.limits.inflight_messages_max as u64),
             ("limits.inflight_bytes_max", self.limits.inflight_bytes_max),

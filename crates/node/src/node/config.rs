@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jangada_entry::{ADDRESS_BYTES_MAX, CONFIGURATION_MEMBERS_MAX, MEMBER_ADDRESSES_MAX};
 use jangada_net::handshake::PublicKey;
 use jangada_net::{MemberInfo, MemberList, PeerListener, Security, TransportLimits, host_port};
 use jangada_raft::{Configuration, NodeId};
@@ -152,6 +153,32 @@ impl Config {
             initial_cluster_state: InitialClusterState::Join,
             ..Config::new(member_list.member?, [], log_directory)
         })
+    }
+
+    /// Checks that the log can store the members, and that the transport can run.
+    pub(super) fn check(&self) -> Result<(), String> {
+        if CONFIGURATION_MEMBERS_MAX < self.members.len() {
+            return Err(format!(
+                "there are {} members; list at most {CONFIGURATION_MEMBERS_MAX}",
+                self.members.len()
+            ));
+        }
+        let advertised = MemberAddress { id: self.id, addresses: self.advertised_addresses() };
+        for MemberAddress { id, addresses } in self.members.iter().chain([&advertised]) {
+            if MEMBER_ADDRESSES_MAX < addresses.len() {
+                return Err(format!(
+                    "member {id} has {} addresses; give it at most {MEMBER_ADDRESSES_MAX}",
+                    addresses.len()
+                ));
+            }
+            if let Some(long) = addresses.iter().find(|address| ADDRESS_BYTES_MAX < address.len()) {
+                return Err(format!(
+                    "an address of member {id} has {} bytes; use at most {ADDRESS_BYTES_MAX}",
+                    long.len()
+                ));
+            }
+        }
+        self.transport_limits.check()
     }
 
     /// This member's own entry among the given members.

@@ -47,6 +47,8 @@ pub enum NodeError {
     },
     /// The configuration does not list this member.
     NotAMember(NodeId),
+    /// The configuration exceeds a limit, as the sentence explains.
+    Config(String),
     /// The member has stopped by itself.
     Ended(StopReason),
     /// The operating system provides no randomness or no thread.
@@ -82,6 +84,7 @@ impl std::fmt::Display for NodeError {
             NodeError::NotAMember(id) => {
                 write!(f, "member {id} is not among the members; add it to the list")
             }
+            NodeError::Config(sentence) => write!(f, "invalid configuration: {sentence}"),
             NodeError::Ended(stop_reason) => stop_reason.fmt(f),
             NodeError::System(error) => write!(f, "the system does not let it run: {error}"),
         }

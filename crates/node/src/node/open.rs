@@ -81,6 +81,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     if !config.members.iter().any(|member| member.id == config.id) {
         return Err(NodeError::NotAMember(config.id));
     }
+    config.check().map_err(NodeError::Config)?;
     let directory = &config.log_directory;
     let disk = match config.log_disk.take() {
         Some(disk) => disk,

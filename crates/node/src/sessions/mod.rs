@@ -104,10 +104,11 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
     ///
     /// # Errors
     /// If the state machine has recovered a record without readable sessions.
-    ///
-    /// # Panics
-    /// If the limits leave no room for a single session.
+    /// [`SessionsError::InvalidLimits`] if the limits leave no room for a single session.
     pub fn with_limits(machine: M, limits: SessionLimits) -> Result<Sessions<M>, SessionsError> {
+        if !limits.fit_one_session() {
+            return Err(SessionsError::InvalidLimits);
+        }
         let table = match machine.recovered() {
             None => Table::new(limits),
             Some(record) => Table::decode(limits, &split(&record)?.1)?,

@@ -60,6 +60,14 @@ impl Default for SessionLimits {
 }
 
 impl SessionLimits {
+    /// Whether the table can hold one session of the largest size.
+    pub(super) fn fit_one_session(&self) -> bool {
+        let replies =
+            self.replies_max as u128 * REPLY_BYTES as u128 + self.session_bytes_max as u128;
+        let largest = (TABLE_BYTES + SESSION_BYTES) as u128 + replies;
+        0 < self.sessions_max && 0 < self.replies_max && largest <= self.table_bytes_max as u128
+    }
+
     /// Identifies the limits.
     pub(super) fn fingerprint(&self) -> u64 {
         let words = [
@@ -149,9 +157,6 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new(limits: SessionLimits) -> Table {
-        assert!(0 < limits.sessions_max && 0 < limits.replies_max, "room for one at least");
-        let largest = SESSION_BYTES + limits.replies_max * REPLY_BYTES + limits.session_bytes_max;
-        assert!(TABLE_BYTES + largest <= limits.table_bytes_max, "one session fits into the table");
         let (sessions, by_use) = (BTreeMap::new(), BTreeSet::new());
         Table { limits, sessions, by_use, bytes: TABLE_BYTES }
     }
@@ -376,7 +381,7 @@ fn decode_session(rest: &mut &[u8]) -> Option<(SessionId, Open)> {
     Some((session, open))
 }
 
-/// Why stored sessions cannot be decoded.
+/// Why sessions cannot be set up, or stored ones cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum SessionsError {
@@ -384,6 +389,8 @@ pub enum SessionsError {
     Version(u16),
     /// They were stored with other limits.
     Limits,
+    /// The limits leave no room for a single session.
+    InvalidLimits,
     /// The state machine ran without sessions before.
     Without,
     /// They are truncated, too long or inconsistent.
@@ -401,6 +408,13 @@ impl std::fmt::Display for SessionsError {
             SessionsError::Limits => f.write_str(
                 "the stored sessions have other limits; the limits cannot change during the life \
                  of a cluster, so start with those that it was created with",
+            ),
+            SessionsError::InvalidLimits => write!(
+                f,
+                "the limits leave no room for a session; make sessions_max and replies_max at \
+                 least 1, and table_bytes_max at least session_bytes_max + {REPLY_BYTES} * \
+                 replies_max + {}",
+                TABLE_BYTES + SESSION_BYTES
             ),
             SessionsError::Without => f.write_str(
                 "this state machine ran without sessions before, so its log holds commands that \
