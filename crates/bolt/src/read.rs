@@ -83,7 +83,14 @@ impl std::fmt::Display for ReadError {
     }
 }
 
-impl std::error::Error for ReadError {}
+impl std::error::Error for ReadError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            ReadError::Io(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> ReadError {
@@ -98,6 +105,24 @@ pub enum WalkError<E> {
     Read(ReadError),
     /// The visitor's own error.
     Visit(E),
+}
+
+impl<E: std::fmt::Display> std::fmt::Display for WalkError<E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            WalkError::Read(error) => error.fmt(f),
+            WalkError::Visit(error) => error.fmt(f),
+        }
+    }
+}
+
+impl<E: std::error::Error + 'static> std::error::Error for WalkError<E> {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            WalkError::Read(error) => Some(error),
+            WalkError::Visit(error) => Some(error),
+        }
+    }
 }
 
 impl<E> From<ReadError> for WalkError<E> {

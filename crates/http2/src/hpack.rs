@@ -155,6 +155,14 @@ const STATIC_TABLE: [(&str, &str); STATIC_ENTRIES] = [
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DecoderError;
 
+impl std::fmt::Display for DecoderError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the header block is not valid HPACK; close the connection")
+    }
+}
+
+impl std::error::Error for DecoderError {}
+
 /// Decodes the header blocks of one connection.
 #[derive(Debug, Default)]
 pub struct Decoder {

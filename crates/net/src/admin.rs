@@ -91,6 +91,30 @@ pub enum AdminError {
     Recovering = 12,
 }
 
+impl std::fmt::Display for AdminError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            AdminError::NotLeader => "the member does not lead; ask the leader",
+            AdminError::InProgress => "an earlier membership change is in progress; retry later",
+            AdminError::NoOpNotCommitted => "the new leader has not committed yet; retry later",
+            AdminError::TransferInProgress => "a leadership transfer is in progress; retry later",
+            AdminError::InvalidMembership => {
+                "the membership has no voter, lists a member twice, or exceeds a limit"
+            }
+            AdminError::RemovedBefore => "the member was removed before; add it under a new ID",
+            AdminError::BadTransferee => "leadership can be transferred to another voter only",
+            AdminError::TimedOut => "the requested member did not take over in time",
+            AdminError::Replaced => "a later leadership transfer replaced this one",
+            AdminError::InDoubt => "the leader changed; check whether the request took effect",
+            AdminError::Busy => "too many requests are queued; retry with backoff",
+            AdminError::Conflict => "membership changed concurrently; reload it and retry",
+            AdminError::Recovering => "too many of the requested voters are recovering; wait",
+        })
+    }
+}
+
+impl std::error::Error for AdminError {}
+
 impl AdminError {
     /// All reasons, in the order of their numbers.
     pub const ALL: [AdminError; 13] = [

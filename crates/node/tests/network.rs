@@ -3,6 +3,7 @@
 
 mod journals;
 
+use std::error::Error;
 use std::net::TcpListener;
 
 use jangada::{Config, Index, MemberAddress, Node, NodeError, NodeId};
@@ -116,4 +117,13 @@ fn a_configuration_beyond_a_limit_is_refused_before_the_log_is_created() {
     let mut largest = Config { advertised: longest.clone(), ..config(256) };
     largest.members[1].addresses = longest;
     jangada::open(largest, Journal::default()).expect("the limits themselves are allowed");
+}
+
+#[test]
+fn the_sources_of_an_error_lead_to_the_operating_system() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let config = Config::new(NodeId(1), places(1), file.path().join("log"));
+    let error = jangada::open(config, Journal::default()).expect_err("a file holds no directory");
+    let mut sources = std::iter::successors(error.source(), |&error| error.source());
+    assert!(sources.any(|source| source.is::<std::io::Error>()), "{error:?}");
 }

@@ -175,6 +175,8 @@ impl Display for ChangeMembershipError {
     }
 }
 
+impl std::error::Error for ChangeMembershipError {}
+
 impl Display for TransferAborted {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {

@@ -100,7 +100,14 @@ impl std::fmt::Display for WalError {
     }
 }
 
-impl std::error::Error for WalError {}
+impl std::error::Error for WalError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            WalError::Io(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 /// Why a log could not be opened or created. The files are unchanged.
 #[derive(Debug)]
@@ -248,7 +255,14 @@ impl std::fmt::Display for OpenError {
     }
 }
 
-impl std::error::Error for OpenError {}
+impl std::error::Error for OpenError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            OpenError::Io(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 /// Whether an error means that the disk is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {

@@ -276,3 +276,38 @@ pub enum KvError {
     /// Permissions changed after the caller's token was issued.
     AuthOldRevision,
 }
+
+impl std::fmt::Display for KvError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            KvError::EmptyKey => "the key is empty",
+            KvError::KeyNotFound => "the key does not exist, or an operation is unset",
+            KvError::ValueProvided => "a put with ignore_value must have no value",
+            KvError::LeaseProvided => "a put with ignore_lease must have no lease",
+            KvError::TooManyOps => "the transaction has too many operations; split it",
+            KvError::DuplicateKey => "the transaction writes a key twice",
+            KvError::Compacted => "the revision is compacted; ask for a later one",
+            KvError::FutureRevision => "the revision does not exist yet",
+            KvError::LeaseNotFound => "the lease does not exist",
+            KvError::NoSpace => "the store has no space; free some, and disarm the alarm",
+            KvError::Corrupt => "the store is corrupted, or cannot be read",
+            KvError::LeaseExists => "the lease ID is in use; choose another",
+            KvError::LeaseTtlTooLarge => "the lease's TTL is too long, or not positive",
+            KvError::RootUserNotExist => "authentication needs the user root; add it",
+            KvError::RootRoleNotExist => "the user root lacks the role root; grant it",
+            KvError::UserAlreadyExists => "the user exists already",
+            KvError::UserEmpty => "the request names no user",
+            KvError::UserNotFound => "the user does not exist",
+            KvError::RoleAlreadyExists => "the role exists already",
+            KvError::RoleNotFound => "the role does not exist",
+            KvError::RoleEmpty => "the request names no role",
+            KvError::PermissionDenied => "the user lacks the permission",
+            KvError::RoleNotGranted => "the user does not have the role",
+            KvError::PermissionNotGranted => "the role does not have the permission",
+            KvError::InvalidAuthManagement => "this change of users or roles is not allowed",
+            KvError::AuthOldRevision => "permissions have changed; authenticate again",
+        })
+    }
+}
+
+impl std::error::Error for KvError {}

@@ -61,7 +61,14 @@ impl std::fmt::Display for ImportError {
     }
 }
 
-impl std::error::Error for ImportError {}
+impl std::error::Error for ImportError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            ImportError::Engine(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 impl From<EngineError> for ImportError {
     fn from(error: EngineError) -> ImportError {

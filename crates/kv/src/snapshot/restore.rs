@@ -66,7 +66,15 @@ impl std::fmt::Display for RestoreError {
     }
 }
 
-impl std::error::Error for RestoreError {}
+impl std::error::Error for RestoreError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            RestoreError::Chunk(error) => Some(error),
+            RestoreError::Engine(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 impl From<ChunkError> for RestoreError {
     fn from(error: ChunkError) -> RestoreError {

@@ -51,6 +51,24 @@ pub enum WatchError {
     Replaced,
 }
 
+impl std::fmt::Display for WatchError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            WatchError::Store(error) => write!(f, "the events cannot be read: {error}"),
+            WatchError::Replaced => f.write_str("the watched state was replaced; watch again"),
+        }
+    }
+}
+
+impl std::error::Error for WatchError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            WatchError::Store(error) => Some(error),
+            WatchError::Replaced => None,
+        }
+    }
+}
+
 /// Why a part of the history is not available.
 pub(super) enum Absent {
     /// It is compacted, up to this revision.

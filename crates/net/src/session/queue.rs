@@ -163,4 +163,11 @@ impl std::fmt::Display for PushError {
     }
 }
 
-impl std::error::Error for PushError {}
+impl std::error::Error for PushError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            PushError::Message(error) => Some(error),
+            _ => None,
+        }
+    }
+}

@@ -133,7 +133,14 @@ impl std::fmt::Display for SendError {
     }
 }
 
-impl std::error::Error for SendError {}
+impl std::error::Error for SendError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            SendError::Message(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 /// The metrics of one peer since the start of the transport.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -167,7 +167,15 @@ impl std::fmt::Display for DecodeError {
     }
 }
 
-impl std::error::Error for DecodeError {}
+impl std::error::Error for DecodeError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            DecodeError::Entry(error) => Some(error),
+            DecodeError::Configuration(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 impl From<EntryError> for DecodeError {
     fn from(error: EntryError) -> DecodeError {
