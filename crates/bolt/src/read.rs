@@ -50,6 +50,7 @@ impl Source for std::fs::File {
 
 /// Why a file cannot be read.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum ReadError {
     /// Reading failed.
     Io(io::Error),

@@ -32,6 +32,7 @@ const FIXED_BYTES: [usize; 2] = [8, 12];
 
 /// Why bytes are not a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum ConfigurationError {
     /// Written by a version of Jangada that this one does not support.
     Version(u16),

@@ -49,6 +49,7 @@ pub struct ProposalId {
 
 /// Why bytes are not an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum EntryError {
     /// Fewer bytes than a header, or than the header requires.
     Short,

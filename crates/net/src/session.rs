@@ -36,6 +36,7 @@ const SPARE_BYTES_MIN: usize = READ_BYTES / 4;
 
 /// Why a message was not queued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum PushError {
     /// The welcome has not arrived yet.
     NotOpen,

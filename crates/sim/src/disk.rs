@@ -55,6 +55,7 @@ pub struct DiskCounts {
 /// An operation after which a crash is especially dangerous, because data is not durable yet or has
 /// just become so.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Moment {
     /// A file was renamed: a segment starts or is recycled.
     Renamed,

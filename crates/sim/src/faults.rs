@@ -7,6 +7,7 @@ use crate::choices::Choices;
 
 /// Everything that can go wrong.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[non_exhaustive]
 pub enum Fault {
     /// A message is lost, and its connection breaks because the stream has a gap.
     MessageLost,

@@ -46,6 +46,7 @@ pub struct Approval {
 
 /// The reason why a history is not linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Fault {
     /// The order of revisions contradicts it.
     ByRevision(Violation),

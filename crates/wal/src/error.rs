@@ -12,6 +12,7 @@ use crate::segment::{FORMAT_VERSION, METADATA_BYTES_MAX};
 
 /// Why an operation on an open log failed.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum WalError {
     /// There is no space for another segment. The log is unchanged, and continues once there is
     /// space.
@@ -111,6 +112,7 @@ impl std::error::Error for WalError {
 
 /// Why a log could not be opened or created. The files are unchanged.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum OpenError {
     /// Another process owns the log.
     Locked {

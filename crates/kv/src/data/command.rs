@@ -115,6 +115,7 @@ pub struct MemberAttributes {
 /// Why bytes are not a command. The caller must stop: an entry that cannot be decoded must never be
 /// skipped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum DecodeError {
     /// A version that this build does not know.
     Version(u16),

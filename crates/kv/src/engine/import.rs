@@ -33,6 +33,7 @@ const FIRST_REVISION: i64 = 1;
 
 /// Why an import failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum ImportError {
     /// The engine's file cannot be written.
     Engine(EngineError),

@@ -143,6 +143,7 @@ pub(crate) struct Removed {
 /// Why the engine failed. Clients never receive these errors, because the member must stop. The
 /// exception is [`EngineError::NoSpace`], after which the engine can be opened again.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum EngineError {
     /// The disk is full. What was not committed is still in memory.
     NoSpace(String),

@@ -95,6 +95,7 @@ pub(crate) struct Rows {
 
 /// Why bytes are not a chunk, or not this stream's next one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum ChunkError {
     /// The bytes end inside the chunk, or go on after it.
     Length,

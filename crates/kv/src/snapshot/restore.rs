@@ -23,6 +23,7 @@ use crate::engine::{EngineError, Meta};
 
 /// Why a state was rejected. The present state is unchanged, and the caller can start again.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum RestoreError {
     /// The bytes are not a chunk.
     Chunk(ChunkError),

@@ -121,6 +121,7 @@ pub struct Reply {
 
 /// Why bytes are not a handshake record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum RecordError {
     /// The other side uses another protocol.
     Magic,

@@ -11,6 +11,7 @@ use crate::wire::DecodeError;
 /// Why a connection is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
+#[non_exhaustive]
 pub enum RefusalCode {
     /// The members belong to different clusters.
     Cluster = 1,

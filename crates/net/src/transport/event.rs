@@ -79,6 +79,7 @@ pub enum TransportEvent {
 
 /// Why a peer counts as down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum DownReason {
     /// The reconnect failed, because no process listens there.
     Unreachable(std::io::ErrorKind),

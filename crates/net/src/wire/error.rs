@@ -7,6 +7,7 @@ use super::{ENTRIES_MAX, MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX, PROPOSALS_MAX};
 
 /// Why a message cannot be sent. This is always the caller's error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum EncodeError {
     /// More entries than [`ENTRIES_MAX`].
     Entries(usize),
@@ -59,6 +60,7 @@ impl std::error::Error for EncodeError {}
 /// Why bytes are not a valid message of this version. The connection is then closed, because the
 /// bytes that follow cannot be trusted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum DecodeError {
     /// Fewer bytes than the header or the fixed part requires.
     Short,

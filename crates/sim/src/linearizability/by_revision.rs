@@ -41,6 +41,7 @@ pub struct Summary {
 
 /// Why a history is not linearizable. Operations are positions in the history.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Violation {
     /// The history cannot be checked: two operations put the same value.
     ValueUsedTwice {

@@ -60,6 +60,7 @@ pub struct OnlineSummary {
 
 /// Why a history is not linearizable. Operations have the numbers under which they were invoked.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Violation {
     /// A command was applied that matches no open operation: it was applied before, or rejected, or
     /// never requested.

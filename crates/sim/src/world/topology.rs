@@ -6,6 +6,7 @@ use jangada_raft::NodeId;
 
 /// Which members reach each other.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Topology {
     /// These members reach each other, and so do all others. No member reaches the other side.
     Sides(Vec<NodeId>),
