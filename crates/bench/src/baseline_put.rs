@@ -56,6 +56,7 @@ pub struct PutBaseline {
 }
 
 /// The processes. They end when this is dropped.
+#[derive(Debug)]
 pub struct Cluster {
     processes: Vec<Child>,
     leader: String,

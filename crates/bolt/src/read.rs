@@ -153,6 +153,12 @@ pub struct Reader<'s, S: ?Sized> {
     meta: Meta,
 }
 
+impl<S: ?Sized> std::fmt::Debug for Reader<'_, S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reader").field("length", &self.length).finish_non_exhaustive()
+    }
+}
+
 impl<'s, S: Source + ?Sized> Reader<'s, S> {
     /// Opens a file of `length` bytes.
     ///

@@ -107,6 +107,12 @@ pub struct Content<'o, E> {
     bucket: Option<(Vec<u8>, Tree)>,
 }
 
+impl<E> std::fmt::Debug for Content<'_, E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Content").finish_non_exhaustive()
+    }
+}
+
 impl<E> Content<'_, E> {
     /// Begins a bucket.
     ///

@@ -36,6 +36,12 @@ pub struct Subject<'a> {
     run: Run<'a>,
 }
 
+impl std::fmt::Debug for Subject<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Subject").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
 impl<'a> Subject<'a> {
     /// A subject. `run` takes about the given time, and returns values of the same kinds each time.
     pub fn new(
@@ -58,6 +64,12 @@ pub struct Suite {
     name: String,
     round_trips_ns: Vec<f64>,
     measured: Vec<Measured>,
+}
+
+impl std::fmt::Debug for Suite {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Suite").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 impl Suite {

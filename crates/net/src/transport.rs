@@ -90,6 +90,18 @@ pub struct TransportConfig {
     pub proof: Option<Proof>,
 }
 
+impl std::fmt::Debug for TransportConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TransportConfig")
+            .field("cluster", &self.cluster)
+            .field("group", &self.group)
+            .field("member", &self.member)
+            .field("peers", &self.peers)
+            .field("limits", &self.limits)
+            .finish_non_exhaustive()
+    }
+}
+
 /// How members prove their identity.
 #[derive(Clone, Debug)]
 pub struct Proof {

@@ -31,6 +31,12 @@ pub struct KvMachine {
     metrics: Option<Arc<Metrics>>,
 }
 
+impl std::fmt::Debug for KvMachine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KvMachine").finish_non_exhaustive()
+    }
+}
+
 /// See [`KvMachine::before_change`].
 pub type BeforeChange = Box<dyn FnOnce() + Send>;
 

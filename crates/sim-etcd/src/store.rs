@@ -44,6 +44,12 @@ pub struct StoreWorker {
     closed: bool,
 }
 
+impl std::fmt::Debug for StoreWorker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StoreWorker").field("closed", &self.closed).finish_non_exhaustive()
+    }
+}
+
 /// Encodes a command.
 #[must_use]
 pub fn encode(command: &Command) -> Bytes {

@@ -116,6 +116,15 @@ pub struct StoreClients {
     misread: Option<Violation>,
 }
 
+impl std::fmt::Debug for StoreClients {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StoreClients")
+            .field("puts", &self.puts)
+            .field("reads", &self.reads)
+            .finish_non_exhaustive()
+    }
+}
+
 fn key(number: u64) -> Bytes {
     format!("key-{number:02}").into()
 }

@@ -185,6 +185,12 @@ pub struct World<A: Application> {
     applied_max: Index,
 }
 
+impl<A: Application> std::fmt::Debug for World<A> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("World").field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
 impl<A: Application> World<A> {
     /// A world whose members all start shortly after time 0.
     #[must_use]

@@ -140,6 +140,7 @@ pub enum AuthCommand {
 
 /// Names the caller of the command that follows. A command has at most one header, and only if
 /// authentication was enabled when a member proposed it.
+#[derive(Debug)]
 pub struct RequestHeader;
 
 const TAG_REQUEST_HEADER: u8 = 24;

@@ -93,6 +93,12 @@ pub struct Import {
     leased: BTreeMap<Bytes, i64>,
 }
 
+impl std::fmt::Debug for Import {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Import").field("revision", &self.revision).finish_non_exhaustive()
+    }
+}
+
 /// The state apart from its rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ImportMetadata {

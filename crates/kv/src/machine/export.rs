@@ -27,6 +27,12 @@ pub struct Export {
     rows: Rows,
 }
 
+impl std::fmt::Debug for Export {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Export").finish_non_exhaustive()
+    }
+}
+
 enum Rows {
     Engine(Box<dyn Snapshot>),
     /// Of a store without an engine: keys and messages.

@@ -102,6 +102,12 @@ pub struct WriteHandle {
     writer: Option<EngineWriter>,
 }
 
+impl std::fmt::Debug for WriteHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WriteHandle").field("applied", &self.applied).finish_non_exhaustive()
+    }
+}
+
 /// Where superseded versions are kept, and so what removes them.
 pub(crate) enum Keeping {
     /// In memory. The state machine removes them itself, and keeps the record of the last batch.

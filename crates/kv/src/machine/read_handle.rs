@@ -44,6 +44,12 @@ pub struct ReadHandle {
     inner: Arc<Inner>,
 }
 
+impl std::fmt::Debug for ReadHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReadHandle").finish_non_exhaustive()
+    }
+}
+
 struct Inner {
     /// Shared with the watch streams.
     watchable: Arc<WatchableStore>,
@@ -72,6 +78,12 @@ pub(crate) struct Gauges {
 pub struct ReadGuard<'a> {
     store: RwLockReadGuard<'a, Store>,
     reader: &'a ReadHandle,
+}
+
+impl std::fmt::Debug for ReadGuard<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReadGuard").finish_non_exhaustive()
+    }
 }
 
 impl ReadHandle {

@@ -120,6 +120,12 @@ pub struct Restoration {
     rebuild: Option<Rebuild>,
 }
 
+impl std::fmt::Debug for Restoration {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Restoration").field("number", &self.number).finish_non_exhaustive()
+    }
+}
+
 impl Restoration {
     /// Takes the next chunk. The engine stages it in the background; see [`Restoration::has_room`].
     ///

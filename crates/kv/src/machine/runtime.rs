@@ -26,6 +26,12 @@ pub struct EngineThread {
     thread: Option<JoinHandle<Result<(), EngineError>>>,
 }
 
+impl std::fmt::Debug for EngineThread {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EngineThread").finish_non_exhaustive()
+    }
+}
+
 impl EngineThread {
     /// Takes the state machine's writer and runs it. Calls `committed` with the duration of each
     /// commit; it should only record it. Calls `reopen` to open the same file again after the disk

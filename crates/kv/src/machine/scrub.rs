@@ -38,6 +38,12 @@ pub struct Scrub {
     round: Option<Round>,
 }
 
+impl std::fmt::Debug for Scrub {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Scrub").finish_non_exhaustive()
+    }
+}
+
 struct Round {
     snapshot: Box<dyn Snapshot>,
     meta: Meta,

@@ -32,6 +32,12 @@ pub struct RangeSlices {
     fetched: Option<Fetched>,
 }
 
+impl std::fmt::Debug for RangeSlices {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RangeSlices").field("revision", &self.revision).finish_non_exhaustive()
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     New,

@@ -74,6 +74,12 @@ pub struct EngineWriter {
     pub(crate) stage: Stage,
 }
 
+impl std::fmt::Debug for EngineWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EngineWriter").finish_non_exhaustive()
+    }
+}
+
 /// The open transaction, and what it contains.
 pub(crate) struct Open {
     /// `None` once it has failed.

@@ -40,6 +40,12 @@ pub struct SnapshotStream {
     ended: bool,
 }
 
+impl std::fmt::Debug for SnapshotStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SnapshotStream").field("ended", &self.ended).finish_non_exhaustive()
+    }
+}
+
 /// Where the rows come from.
 enum Source {
     Engine {

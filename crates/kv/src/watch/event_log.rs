@@ -103,6 +103,12 @@ pub struct HistoryPart {
     events: Option<Arc<Events>>,
 }
 
+impl std::fmt::Debug for HistoryPart {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HistoryPart").field("from", &self.from).finish_non_exhaustive()
+    }
+}
+
 impl HistoryRead {
     /// Reads the events. Pass them to [`WatchStream::resume`](super::WatchStream::resume).
     ///

@@ -15,6 +15,12 @@ pub struct RangeWatch {
     watched: Watched,
 }
 
+impl std::fmt::Debug for RangeWatch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RangeWatch").finish_non_exhaustive()
+    }
+}
+
 impl RangeWatch {
     /// Waits for changes of the keys from `start` up to, but not including, `end`.
     pub(crate) fn over(watchable: Arc<WatchableStore>, start: &Bytes, end: &Bytes) -> RangeWatch {

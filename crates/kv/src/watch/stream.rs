@@ -145,6 +145,12 @@ pub struct WatchStream {
     asleep: bool,
 }
 
+impl std::fmt::Debug for WatchStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WatchStream").finish_non_exhaustive()
+    }
+}
+
 struct Watcher {
     id: i64,
     watched: Watched,

@@ -48,3 +48,9 @@ pub struct Exported {
     /// The IDs of removed members.
     pub removed: Vec<u64>,
 }
+
+impl std::fmt::Debug for Exported {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Exported").field("term", &self.term).finish_non_exhaustive()
+    }
+}

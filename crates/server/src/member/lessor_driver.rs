@@ -58,6 +58,12 @@ pub struct LessorDriver<T> {
     moved: Notify,
 }
 
+impl<T> std::fmt::Debug for LessorDriver<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LessorDriver").field("member_id", &self.member_id).finish_non_exhaustive()
+    }
+}
+
 impl<T: Timer> LessorDriver<T> {
     /// Creates the driver of a lessor that does not lead yet. `timer` is the member's own clock.
     /// `spawn` runs a future to completion on the driver's thread.

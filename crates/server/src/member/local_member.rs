@@ -89,6 +89,12 @@ pub struct LocalMember<T = TokioTimer> {
     inner: Arc<Inner<T>>,
 }
 
+impl<T> std::fmt::Debug for LocalMember<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LocalMember").finish_non_exhaustive()
+    }
+}
+
 /// State shared by all handles.
 struct Inner<T> {
     member: LocalMemberOptions,
@@ -130,6 +136,15 @@ pub struct LocalMemberOptions {
     pub retry_bytes_max: usize,
     /// The minimum TTL of a lease, in seconds.
     pub lease_ttl_min: i64,
+}
+
+impl std::fmt::Debug for LocalMemberOptions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LocalMemberOptions")
+            .field("cluster_id", &self.cluster_id)
+            .field("member_id", &self.member_id)
+            .finish_non_exhaustive()
+    }
 }
 
 /// Locks the state of full disks.

@@ -223,6 +223,12 @@ pub struct Workload {
     standing: Vec<NodeId>,
 }
 
+impl std::fmt::Debug for Workload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Workload").field("calls", &self.calls).finish_non_exhaustive()
+    }
+}
+
 impl Workload {
     /// Clients with these options.
     #[must_use]

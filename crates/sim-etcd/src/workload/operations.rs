@@ -159,6 +159,12 @@ pub struct Operations {
     became: Vec<(CallId, Became)>,
 }
 
+impl std::fmt::Debug for Operations {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Operations").field("calls", &self.calls).finish_non_exhaustive()
+    }
+}
+
 impl Default for Operations {
     fn default() -> Operations {
         Operations {

@@ -126,6 +126,12 @@ pub struct Oracle {
     happened_unknown: u64,
 }
 
+impl std::fmt::Debug for Oracle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Oracle").field("acknowledged", &self.acknowledged).finish_non_exhaustive()
+    }
+}
+
 /// The member to which a process belongs.
 fn member_of(boot_id: u64) -> u64 {
     boot_id >> 32

@@ -309,6 +309,12 @@ pub struct Service {
     events: Vec<Event>,
 }
 
+impl std::fmt::Debug for Service {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Service").field("known", &self.known).finish_non_exhaustive()
+    }
+}
+
 impl Default for Service {
     fn default() -> Service {
         Service::new()

@@ -119,6 +119,12 @@ pub struct Around<'a> {
     pub purse: &'a Purse,
 }
 
+impl std::fmt::Debug for Around<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Around").finish_non_exhaustive()
+    }
+}
+
 impl Default for Watchers {
     /// No clients.
     fn default() -> Watchers {

@@ -66,6 +66,12 @@ pub struct Simulation<M> {
     retries: bool,
 }
 
+impl<M> std::fmt::Debug for Simulation<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Simulation").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
 impl<M> Clone for Simulation<M> {
     fn clone(&self) -> Self {
         Simulation {

@@ -37,6 +37,16 @@ pub struct SweepOptions<'a> {
     pub threads: usize,
 }
 
+impl std::fmt::Debug for SweepOptions<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SweepOptions")
+            .field("plan", &self.plan)
+            .field("seeds_max", &self.seeds_max)
+            .field("threads", &self.threads)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Default for SweepOptions<'_> {
     fn default() -> Self {
         SweepOptions {

@@ -144,6 +144,12 @@ pub struct Weather<'a> {
     pub counts: &'a mut FaultCounts,
 }
 
+impl std::fmt::Debug for Weather<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Weather").field("now_us", &self.now_us).finish_non_exhaustive()
+    }
+}
+
 impl Weather<'_> {
     fn should_inject(&mut self, fault: Fault) -> bool {
         self.injector.should_inject(fault, self.choices)
