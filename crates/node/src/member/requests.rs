@@ -4,7 +4,7 @@
 //! Responsible for which requests wait for a leader, which have been sent to one, and when either
 //! has taken too long. Not responsible for commands and reads. There may be a million commands, so
 //! [`super::proposals`] keeps only their numbers. Reads change nothing, so [`super::reads`] repeats
-//! them.
+//! them (`docs/adr/011-requests-to-the-leader.md`).
 //!
 //! Invariants:
 //! 1. A request is sent to one leader at most: it waits, or it has been sent, and never goes back
