@@ -1,6 +1,7 @@
 //! Checks the texts: the files and items that the documents name exist, and the words are those of the
-//! field.
+//! field. Also checks what the architecture says about imports.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Folders whose files the documents name by their path from the root.
@@ -51,7 +52,7 @@ fn documents_name_files_that_exist() {
         for test in tests {
             let (file, function) = test.split_once("::").expect("there are both");
             let path = root.join(file);
-            if !path.exists() || !read(&path).contains(&format!("fn {function}(")) {
+            if !path.exists() || !code(&read(&path)).contains(&format!("fn {function}(")) {
                 missing.push(test.into());
             }
         }
@@ -67,20 +68,103 @@ fn documents_name_files_that_exist() {
     assert!(missing.is_empty(), "documents name files that do not exist: {missing:#?}");
 }
 
+/// A source file without its comments.
+fn code(source: &str) -> String {
+    source.lines().flat_map(|line| [line.split("//").next().unwrap_or_default(), "\n"]).collect()
+}
+
+fn identifiers(code: &str) -> impl Iterator<Item = &str> {
+    code.split(|end: char| end != '_' && !end.is_alphanumeric()).filter(|word| !word.is_empty())
+}
+
+/// The code of the files below a crate's `src`, without unit tests.
+fn shipped(sources: &Path) -> Vec<(PathBuf, String)> {
+    let mut paths = files(sources, ".rs");
+    paths.retain(|path| !path.to_string_lossy().ends_with("tests.rs"));
+    let with_code = |path: PathBuf| {
+        let code = code(read(&path).split("\nmod tests {").next().unwrap_or_default());
+        (path.strip_prefix(sources).expect("the file is in the folder").to_owned(), code)
+    };
+    paths.into_iter().map(with_code).collect()
+}
+
+/// The name and the folder `src` of each crate.
+fn crates() -> impl Iterator<Item = (String, PathBuf)> {
+    let entries = std::fs::read_dir(root().join("crates")).expect("the folder can be read");
+    let entries = entries.map(|entry| entry.expect("the folder can be read"));
+    entries.map(|entry| (entry.file_name().to_string_lossy().into(), entry.path().join("src")))
+}
+
 #[test]
 fn the_architecture_names_items_that_exist() {
-    let root = root();
-    let sources = files(&root.join("crates"), ".rs");
-    let source: String = sources.iter().map(|path| read(path)).collect();
-    let text = read(&root.join("docs/architecture.md"));
-    let is_item = |name: &&str| {
+    let text = read(&root().join("docs/architecture.md"));
+    let mut gone = quoted(&text);
+    gone.retain(|name| {
         name.contains(char::is_uppercase)
             && name.chars().all(|letter| letter.is_alphanumeric() || "_:".contains(letter))
-    };
-    let items = quoted(&text).into_iter().filter(is_item);
-    let is_gone = |item: &&str| item.split("::").any(|part| !source.contains(part));
-    let gone: Vec<&str> = items.filter(is_gone).collect();
+    });
+    // One file must have all parts of an item's path, in its code or in its own path.
+    for (name, sources) in crates() {
+        for (path, code) in shipped(&sources) {
+            let module = format!("jangada_{name} {}", path.display());
+            let known: BTreeSet<&str> = identifiers(&code).chain(identifiers(&module)).collect();
+            gone.retain(|item| !item.split("::").all(|part| known.contains(part)));
+        }
+    }
     assert!(gone.is_empty(), "docs/architecture.md names items that do not exist: {gone:?}");
+}
+
+/// For each top-level module of a crate, the other ones that it imports from.
+fn imports(sources: &Path) -> BTreeMap<String, BTreeSet<String>> {
+    let first = |path: &str| identifiers(path).next().unwrap_or_default().to_owned();
+    let files = shipped(sources);
+    // The module of each name in the crate's root: of re-exported items, and of modules themselves.
+    let mut modules = BTreeMap::new();
+    let lib = files.iter().find(|(path, _)| path == Path::new("lib.rs"));
+    let lib = lib.map(|(_, code)| code.replace("crate::", "")).unwrap_or_default();
+    for export in lib.split("\npub use ").skip(1).filter_map(|rest| rest.split(';').next()) {
+        modules.extend(identifiers(export).map(|item| (item.to_owned(), first(export))));
+    }
+    let names = files.iter().map(|(path, _)| first(&path.to_string_lossy()));
+    modules.extend(names.clone().map(|module| (module.clone(), module)));
+
+    let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (own, (path, code)) in names.zip(&files) {
+        let depth = path.iter().count() - usize::from(path.ends_with("mod.rs"));
+        for rest in code.replace(&"super::".repeat(depth), "crate::").split("crate::").skip(1) {
+            let group = rest.strip_prefix('{').and_then(|group| group.split(';').next());
+            let paths = group.map_or(vec![rest], |group| group.split(',').collect());
+            let imported = paths.into_iter().filter_map(|path| modules.get(&first(path)).cloned());
+            imports.entry(own.clone()).or_default().extend(imported.filter(|other| *other != own));
+        }
+    }
+    imports
+}
+
+/// Crates whose folders still import one another.
+const CRATES_WITH_CYCLES: [&str; 1] = ["server"];
+
+#[test]
+fn no_folder_is_part_of_an_import_cycle() {
+    let mut cycles = Vec::new();
+    for (name, sources) in crates().filter(|(name, _)| !CRATES_WITH_CYCLES.contains(&name.as_str()))
+    {
+        let imports = imports(&sources);
+        for folder in imports.keys().filter(|module| sources.join(module).is_dir()) {
+            let mut seen = BTreeSet::new();
+            let mut chains = vec![(folder, format!("{name}: {folder}"))];
+            while let Some((last, chain)) = chains.pop() {
+                for next in imports.get(last).into_iter().flatten() {
+                    if next == folder {
+                        cycles.push(format!("{chain} -> {next}"));
+                    } else if seen.insert(next) {
+                        chains.push((next, format!("{chain} -> {next}")));
+                    }
+                }
+            }
+        }
+    }
+    assert!(cycles.is_empty(), "move what both sides need to a module below them: {cycles:#?}");
 }
 
 /// Words that have a clearer substitute: the actor's name, or the term of the field.
