@@ -50,6 +50,7 @@ impl Source for std::fs::File {
 
 /// Why a file cannot be read.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum ReadError {
     /// Reading failed.
     Io(io::Error),
@@ -83,7 +84,14 @@ impl std::fmt::Display for ReadError {
     }
 }
 
-impl std::error::Error for ReadError {}
+impl std::error::Error for ReadError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            ReadError::Io(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> ReadError {
@@ -98,6 +106,24 @@ pub enum WalkError<E> {
     Read(ReadError),
     /// The visitor's own error.
     Visit(E),
+}
+
+impl<E: std::fmt::Display> std::fmt::Display for WalkError<E> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            WalkError::Read(error) => error.fmt(f),
+            WalkError::Visit(error) => error.fmt(f),
+        }
+    }
+}
+
+impl<E: std::error::Error + 'static> std::error::Error for WalkError<E> {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            WalkError::Read(error) => Some(error),
+            WalkError::Visit(error) => Some(error),
+        }
+    }
 }
 
 impl<E> From<ReadError> for WalkError<E> {
@@ -125,6 +151,12 @@ pub struct Reader<'s, S: ?Sized> {
     source: &'s S,
     length: u64,
     meta: Meta,
+}
+
+impl<S: ?Sized> std::fmt::Debug for Reader<'_, S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reader").field("length", &self.length).finish_non_exhaustive()
+    }
 }
 
 impl<'s, S: Source + ?Sized> Reader<'s, S> {

@@ -21,7 +21,7 @@ use clap::Parser;
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::wal::{self, FileDisk, Identity, Preallocation, Prepared, Wal};
 use jangada::{Configuration, Entry, Log, LogBatch, LogPurge, NodeId};
-use jangada_measure::{Arguments, Figure, Subject, Suite};
+use jangada_measure::{Arguments, Metric, Subject, Suite};
 use jangada_raft::{HardState, Index, LogId, Term, WriteNumber};
 
 /// The size of an entry's payload.
@@ -34,7 +34,7 @@ const FILE_BYTES: usize = 64 << 20;
 const TRAILING_BYTES: u64 = 128 << 20;
 /// How often the log is purged, in batches: as rarely as the node does it, at some thousand syncs
 /// per second.
-const CUT_BATCHES: u64 = 1024;
+const PURGE_BATCHES: u64 = 1024;
 /// Written before the measurement, until segments have reached their final size.
 const WARM_UP_BYTES: u64 = 160 << 20;
 
@@ -82,13 +82,13 @@ struct Sum {
 }
 
 impl Sum {
-    fn figures(&self, frames: usize) -> Vec<Figure> {
+    fn metrics(&self, frames: usize) -> Vec<Metric> {
         let seconds = self.time.as_secs_f64();
         let syncs = self.syncs as f64 / seconds;
         vec![
-            Figure::new("syncs", "/s", syncs),
-            Figure::new("frames", "/s", syncs * frames as f64),
-            Figure::new("bytes", "/s", self.bytes as f64 / seconds),
+            Metric::new("syncs", "/s", syncs),
+            Metric::new("frames", "/s", syncs * frames as f64),
+            Metric::new("bytes", "/s", self.bytes as f64 / seconds),
         ]
     }
 }
@@ -154,7 +154,7 @@ impl Driven {
         self.frames = frames;
     }
 
-    fn run(&mut self, time: Duration) -> Vec<Figure> {
+    fn run(&mut self, time: Duration) -> Vec<Metric> {
         let mut sum = Sum::default();
         while sum.time < time {
             let one = self.append();
@@ -162,7 +162,7 @@ impl Driven {
             sum.bytes += one.bytes;
             sum.time += one.time;
         }
-        sum.figures(self.frames)
+        sum.metrics(self.frames)
     }
 
     /// Makes one batch durable, and does what the log thread does after each.
@@ -184,7 +184,7 @@ impl Driven {
         let begin = Instant::now();
         Log::append(&mut self.wal, &batch).expect("the disk has space");
         self.prepare();
-        if self.batches.is_multiple_of(CUT_BATCHES) {
+        if self.batches.is_multiple_of(PURGE_BATCHES) {
             let purge = LogPurge {
                 up_to: self.last,
                 configuration: self.configuration.clone(),
@@ -253,7 +253,7 @@ impl Bare {
         Ok(Bare { file, bytes: vec![2; bytes], offset: 0, end: None })
     }
 
-    fn run(&mut self, time: Duration, frames: usize) -> Vec<Figure> {
+    fn run(&mut self, time: Duration, frames: usize) -> Vec<Metric> {
         if self.end.is_none() {
             self.file.set_len(0).expect("the disk works");
             self.offset = 0;
@@ -271,6 +271,6 @@ impl Bare {
             sum.bytes += self.bytes.len() as u64;
             sum.time = begin.elapsed();
         }
-        sum.figures(frames)
+        sum.metrics(frames)
     }
 }

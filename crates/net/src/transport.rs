@@ -90,6 +90,18 @@ pub struct TransportConfig {
     pub proof: Option<Proof>,
 }
 
+impl std::fmt::Debug for TransportConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TransportConfig")
+            .field("cluster", &self.cluster)
+            .field("group", &self.group)
+            .field("member", &self.member)
+            .field("peers", &self.peers)
+            .field("limits", &self.limits)
+            .finish_non_exhaustive()
+    }
+}
+
 /// How members prove their identity.
 #[derive(Clone, Debug)]
 pub struct Proof {
@@ -125,7 +137,7 @@ impl Transport {
     /// Starts accepting connections from `listeners`, and dialling every peer.
     ///
     /// # Errors
-    /// A listener cannot be used by the runtime.
+    /// A listener cannot be used by the runtime, or the limits fail [`TransportLimits::check`].
     ///
     /// # Panics
     /// If called outside a `LocalSet` on a tokio runtime with I/O and time enabled.
@@ -134,6 +146,8 @@ impl Transport {
         listeners: impl IntoIterator<Item = impl Into<PeerListener>>,
         sink: EventHandler,
     ) -> std::io::Result<Transport> {
+        let invalid = |sentence| std::io::Error::new(std::io::ErrorKind::InvalidInput, sentence);
+        config.limits.check().map_err(invalid)?;
         let identity = Identity {
             cluster: config.cluster,
             member: config.member,

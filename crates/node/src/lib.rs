@@ -102,6 +102,7 @@
 #![warn(missing_debug_implementations)]
 
 mod admin;
+mod applied_state;
 mod clock;
 mod driver;
 mod entry_cache;
@@ -114,12 +115,12 @@ mod member;
 mod metadata;
 mod node;
 mod pending_requests;
-mod record;
 mod saved;
 mod sessions;
 mod snapshot;
 
 pub use admin::{MembershipWatch, ResponseFuture};
+pub use applied_state::{AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX};
 pub use handle::{Handle, Proposed, Read, ReadBarrier, ReadError};
 pub use leader_calls::LeaderCallStream;
 pub use local::{LocalCluster, LocalMembers};
@@ -128,17 +129,16 @@ pub use machine::{ApplyResult, StateMachine};
 pub use member::{
     Bound, ChangeError, Effect, Event, FEATURE_LEVEL, LeaderCall, LeaderCallError, LeaderCaller,
     LogBatch, LogPurge, LogRead, LogReader, LogWritten, Member, MemberStart, Now, Options,
-    Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, Quarantine, ReadBatch,
-    RepairCommand, RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning,
-    Status, StopReason, TransferError,
+    Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, ReadBatch, RepairCommand,
+    RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning, Status,
+    StopReason, TransferError,
 };
-pub use metadata::MemberMetadata;
+pub use metadata::{MemberMetadata, Quarantine};
 pub use node::{
     Config, ForceError, InitialClusterState, MemberAddress, Node, NodeError, NodeMetrics, Opened,
     SyncObserver, open,
 };
 pub use pending_requests::PendingRequests;
-pub use record::{AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX};
 pub use saved::{SavedError, SavedState, StateSaved, UnsavedState};
 pub use sessions::{
     Session, SessionAnswer, SessionCommand, SessionError, SessionId, SessionLimits, SessionRefusal,

@@ -65,11 +65,20 @@ fn options_that_cannot_work_are_refused_with_an_error() {
         Options { election_timeout_us: default.heartbeat_interval_us, ..default },
         Options { heartbeat_interval_us: u64::MAX - 1, election_timeout_us: u64::MAX, ..default },
         Options { snapshot_chunk_bytes: 0, ..default },
+        Options { stall_abort_us: 0, ..default },
         no_window,
     ];
     for options in wrong {
         let error = LocalCluster::start(1, options, |_| Sum::default()).map(drop);
         assert!(matches!(error, Err(StartError::Options(_))), "{options:?}: {error:?}");
+    }
+}
+
+#[test]
+fn a_cluster_of_no_or_too_many_members_is_refused() {
+    for members in [0, 257, u64::MAX] {
+        let error = LocalCluster::start(members, Options::default(), |_| Sum::default());
+        assert!(matches!(error, Err(StartError::Options(_))), "{members}: {error:?}");
     }
 }
 
@@ -166,7 +175,7 @@ fn a_member_that_is_removed_ends_and_the_others_go_on() {
 /// The former leader had sent member 3 nothing yet: the member was to learn of its removal with the
 /// next entries.
 #[test]
-fn a_removed_member_whose_leader_hands_over_at_once_ends_too() {
+fn a_removed_member_whose_leader_transfers_leadership_at_once_ends_too() {
     let cluster = cluster(3);
     let handles = cluster.handles();
     assert_eq!(handles[0].transfer_leadership(Some(NodeId(1))).wait(), Ok(NodeId(1)));
@@ -251,16 +260,16 @@ impl StateMachine for Behind {
 
 #[test]
 fn no_entries_are_applied_during_a_write_stall() {
-    let is_behind = Arc::new(AtomicBool::new(false));
-    let machine = |_| Behind(0, is_behind.clone());
+    let is_write_stalled = Arc::new(AtomicBool::new(false));
+    let machine = |_| Behind(0, is_write_stalled.clone());
     let cluster = LocalCluster::start(3, Options::default(), machine).expect("it starts");
     let handle = cluster.handles()[0].clone();
     assert_eq!(handle.propose(b"a").wait(), Ok(1));
-    is_behind.store(true, Ordering::SeqCst);
+    is_write_stalled.store(true, Ordering::SeqCst);
     let proposed = handle.propose(b"a");
     let read = handle.read(|behind| behind.0).wait();
     assert_eq!(read, Ok(1), "reads do not wait for what has yet to enter the log");
-    is_behind.store(false, Ordering::SeqCst);
+    is_write_stalled.store(false, Ordering::SeqCst);
     assert_eq!(proposed.wait(), Ok(2));
 }
 

@@ -232,8 +232,8 @@ fn a_command_whose_reply_was_too_large_to_keep_is_not_applied_again() {
         SessionCommand::Propose { session, serial: 1, answered_up_to: 0, command: &large };
     assert_eq!(apply(command), (SessionReply::Applied(Bytes::copy_from_slice(&large)), 1));
     assert_eq!(apply(command), (SessionReply::Refused(SessionRefusal::NotKept), 1));
-    let draft = SessionCommand::Plain(b"");
-    assert_eq!(apply(draft), (SessionReply::Applied(Bytes::new()), 2));
+    let command = SessionCommand::Plain(b"");
+    assert_eq!(apply(command), (SessionReply::Applied(Bytes::new()), 2));
 }
 
 #[test]
@@ -660,4 +660,18 @@ fn a_session_that_has_ended_says_so() {
     );
     let anonymous = session.with_handles([]);
     assert_eq!(anonymous.keep_alive().wait(), Err(SessionError::Stopped { in_doubt: false }));
+}
+
+#[test]
+fn limits_without_room_for_a_session_are_refused() {
+    for limits in [
+        SessionLimits { sessions_max: 0, ..LIMITS },
+        SessionLimits { replies_max: 0, ..LIMITS },
+        SessionLimits { replies_max: usize::MAX, ..LIMITS },
+        SessionLimits { session_bytes_max: usize::MAX, table_bytes_max: usize::MAX, ..LIMITS },
+        SessionLimits { table_bytes_max: LIMITS.session_bytes_max, ..LIMITS },
+    ] {
+        let error = Sessions::with_limits(Counter::default(), limits).err();
+        assert_eq!(error, Some(SessionsError::InvalidLimits), "{limits:?}");
+    }
 }

@@ -55,12 +55,12 @@ impl Raft {
         let term = self.term();
         let bytes_max = self.limits.uncommitted_bytes_max;
         let believed = self.leader();
-        let handing_over = self.rejects_proposals();
+        let rejection = self.rejects_proposals();
         let Role::Leader(Leader { uncommitted, .. }) = &mut self.role else {
             out.push(Output::ProposalRejected(RejectReason::NotLeader(believed)));
             return;
         };
-        if let Some(refused) = handing_over {
+        if let Some(refused) = rejection {
             out.push(Output::ProposalRejected(refused));
             return;
         }
@@ -181,8 +181,8 @@ impl Raft {
                 // A hint before the log's start means that the peer does not hold the entry at the
                 // start either. That entry's term is not above the probe's, so it would have been
                 // the better hint.
-                let is_cut = hint.index < log.start().index;
-                let guess = if is_cut { hint } else { log.find_conflict_by_term(hint) };
+                let is_purged = hint.index < log.start().index;
+                let guess = if is_purged { hint } else { log.find_conflict_by_term(hint) };
                 progress.regress(rejected_index, guess.index);
             }
         }

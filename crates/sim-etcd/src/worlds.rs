@@ -1,8 +1,10 @@
 //! The scenarios of the server's store, and all scenarios by name.
 
+use jangada_sim::clients::Clients;
+use jangada_sim::failure::Failure;
 use jangada_sim::faults::{FAULTS, Fault, FaultRates, OPERATIONS};
+use jangada_sim::run::run;
 use jangada_sim::run::scenario::{CoreScenario, Counts, Held, Scenario, TallyScenario, held};
-use jangada_sim::run::{Clients, Failure, run};
 use jangada_sim::{Plan, WorldOptions};
 
 use crate::store::StoreApplication;
@@ -98,7 +100,7 @@ impl Scenario for OperatorScenario {
         // The API cannot detect corruption.
         let others = |fault: &Fault| {
             let is_internal = matches!(fault, Fault::MembersChanged | Fault::MachineErred);
-            is_internal || fault.damages()
+            is_internal || fault.corrupts()
         };
         for fault in FAULTS.into_iter().filter(others) {
             rates = rates.with(fault, 0);

@@ -7,6 +7,7 @@ use crate::choices::Choices;
 
 /// Everything that can go wrong.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[non_exhaustive]
 pub enum Fault {
     /// A message is lost, and its connection breaks because the stream has a gap.
     MessageLost,
@@ -313,7 +314,7 @@ impl Fault {
     /// Whether the fault corrupts more on a disk than a power failure may, so that the member may
     /// have to stop permanently. Such faults affect at most a minority.
     #[must_use]
-    pub fn damages(self) -> bool {
+    pub fn corrupts(self) -> bool {
         matches!(
             self,
             Fault::BitFlipped

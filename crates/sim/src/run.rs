@@ -7,64 +7,25 @@ pub mod regression;
 pub mod scenario;
 pub mod seed;
 pub mod shrink;
+pub mod simulation;
 pub mod sweep;
-pub mod timeline;
-pub mod trace;
-
-pub(crate) mod panics;
 
 use crate::application::Application;
 use crate::bounds::Bounds;
 use crate::choices::Choices;
+use crate::clients::Clients;
 use crate::disk::ledger::CorruptionCounts;
+use crate::failure::Failure;
 use crate::faults::FaultCounts;
 use crate::invariants::Violation;
-use crate::run::panics::caught;
-use crate::run::timeline::Line;
 use crate::world::operator::OperatorActions;
+use crate::world::panics::caught;
 use crate::world::{World, WorldOptions};
 
 /// The time limit for all members to settle once faults stop, in microseconds. It covers the
 /// restart of all members, ten election timeouts for a leader, and as much again to replay the logs
 /// and finish pending work.
 const SETTLE_US: u64 = 30_000_000;
-
-/// The clients of a run: they send requests and check the responses.
-pub trait Clients<A: Application> {
-    /// Called before the first event.
-    fn begin(&mut self, world: &mut World<A>);
-
-    /// Called after every event. Processes [`World::happened`] until it is empty.
-    ///
-    /// # Errors
-    /// If a response is wrong.
-    fn turn(&mut self, world: &mut World<A>) -> Result<(), Violation>;
-
-    /// Whether to end the run before its time is up.
-    fn have_enough(&self) -> bool {
-        false
-    }
-
-    /// Called when faults stop. The clients start no new work.
-    fn finish(&mut self);
-
-    /// Whether no request is in flight.
-    fn is_idle(&self) -> bool;
-
-    /// What the clients wait for, for the report of a run that does not finish.
-    fn wait_for(&self) -> String {
-        "answers".to_owned()
-    }
-
-    /// Called when all members have settled. Checks the final state.
-    ///
-    /// # Errors
-    /// The first violation.
-    fn judge(&mut self, world: &mut World<A>) -> Result<(), Violation>;
-
-    /// How many requests received a response.
-    fn requests(&self) -> u64;
-}
 
 /// The result of a run without a violation.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -126,40 +87,6 @@ impl Rest {
         }
     }
 }
-
-/// The result of a run with a violation.
-#[derive(Clone, Debug, Default)]
-pub struct Failure {
-    /// The violated invariant. For a panic, its source location.
-    pub invariant: String,
-    /// The observed values, or the message of the panic.
-    pub reason: String,
-    /// When it happened, in simulated microseconds.
-    pub simulated_us: u64,
-    /// The state of the members.
-    pub members: String,
-    /// The events in words. Empty unless the options keep lines.
-    pub timeline: Vec<Line>,
-    /// The newest lines of the trace.
-    pub lines: Vec<String>,
-    /// How many times each fault had happened.
-    pub faults: FaultCounts,
-    /// How many occurrences of each fault were drawn, including suppressed ones.
-    pub struck: FaultCounts,
-}
-
-impl std::fmt::Display for Failure {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for line in &self.lines {
-            writeln!(f, "{line}")?;
-        }
-        writeln!(f, "after {} simulated microseconds: {}", self.simulated_us, self.reason)?;
-        writeln!(f, "faults: {}", self.faults)?;
-        write!(f, "{}", self.members)
-    }
-}
-
-impl std::error::Error for Failure {}
 
 fn seen(invariant: &'static str, seen: String) -> Violation {
     Violation { invariant, seen }

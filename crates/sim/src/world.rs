@@ -10,7 +10,8 @@
 //! | `requests` | client requests |
 //! | `chaos`, [`fault_injector`], `gray_failures`, `copies` | fault injection |
 //! | `operator`, `staff`, [`forced`], [`restored`] | the operator's actions |
-//! | `watch`, `service`, `liveness` | checking the [`Invariants`] |
+//! | `checks`, `service`, `liveness` | checking the [`Invariants`] |
+//! | [`trace`], [`timeline`], `panics` | recording what happens |
 //!
 //! 1. Only events of the queue change the world, so the queue's order determines the run.
 //! 2. The trace contains every event that reaches a member and every effect of it.
@@ -22,10 +23,13 @@ pub mod net;
 pub mod programs;
 pub mod queue;
 pub mod restored;
+pub mod timeline;
 pub mod topology;
+pub mod trace;
 
 pub(crate) mod addresses;
 pub(crate) mod chaos;
+pub(crate) mod checks;
 pub(crate) mod clocks;
 pub(crate) mod copies;
 pub(crate) mod fingerprint;
@@ -34,9 +38,9 @@ pub(crate) mod handshakes;
 pub(crate) mod liveness;
 pub(crate) mod node;
 pub(crate) mod operator;
+pub(crate) mod panics;
 pub(crate) mod service;
 pub(crate) mod staff;
-pub(crate) mod watch;
 
 mod connections;
 mod jobs;
@@ -57,8 +61,7 @@ use crate::disk::SimDisk;
 use crate::disk::ledger::{CorruptionCounts, Ledger};
 use crate::faults::{FaultCounts, FaultRates};
 use crate::invariants::{AppliedCommand, Invariants, Violation};
-use crate::run::timeline::{Timeline, Who};
-use crate::run::trace::Trace;
+use crate::world::checks::LOOK_PERIOD_US;
 use crate::world::fault_injector::{FaultInjector, Suppressed};
 use crate::world::forced::Remains;
 use crate::world::liveness::{Calm, LeftOut};
@@ -69,7 +72,8 @@ use crate::world::operator::Operator;
 use crate::world::programs::Program;
 use crate::world::queue::Queue;
 use crate::world::service::Service;
-use crate::world::watch::LOOK_PERIOD_US;
+use crate::world::timeline::{Timeline, Who};
+use crate::world::trace::Trace;
 pub use chaos::DRIFT;
 pub(crate) use processes::Death;
 pub use requests::{Happened, unique_payload};
@@ -174,11 +178,17 @@ pub struct World<A: Application> {
     remains: Option<Remains>,
     /// The members that were given up last.
     lost: Vec<NodeId>,
-    happened: VecDeque<Happened<<A::Machine as StateMachine>::Reply>>,
+    happened: VecDeque<Happened<<A::StateMachine as StateMachine>::Reply>>,
     /// The commands that a member has applied first, if the clients read them.
     new_commands: Option<VecDeque<AppliedCommand>>,
     /// The highest applied index of any member.
     applied_max: Index,
+}
+
+impl<A: Application> std::fmt::Debug for World<A> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("World").field("options", &self.options).finish_non_exhaustive()
+    }
 }
 
 impl<A: Application> World<A> {
@@ -327,13 +337,13 @@ impl<A: Application> World<A> {
     /// The state machine of a running member. `None` if its state has diverged, because its
     /// contents then have no meaning.
     #[must_use]
-    pub fn machine(&self, member: NodeId) -> Option<&A::Machine> {
+    pub fn machine(&self, member: NodeId) -> Option<&A::StateMachine> {
         if self.has_diverged(member) { None } else { self.machine_itself(member) }
     }
 
     /// The state machine of a running member, even if its state has diverged.
     #[must_use]
-    pub fn machine_itself(&self, member: NodeId) -> Option<&A::Machine> {
+    pub fn machine_itself(&self, member: NodeId) -> Option<&A::StateMachine> {
         let running = self.nodes[&member].running.as_ref()?;
         Some(running.member.machine().machine())
     }

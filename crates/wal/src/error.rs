@@ -12,6 +12,7 @@ use crate::segment::{FORMAT_VERSION, METADATA_BYTES_MAX};
 
 /// Why an operation on an open log failed.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum WalError {
     /// There is no space for another segment. The log is unchanged, and continues once there is
     /// space.
@@ -100,10 +101,18 @@ impl std::fmt::Display for WalError {
     }
 }
 
-impl std::error::Error for WalError {}
+impl std::error::Error for WalError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            WalError::Io(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 /// Why a log could not be opened or created. The files are unchanged.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum OpenError {
     /// Another process owns the log.
     Locked {
@@ -112,6 +121,8 @@ pub enum OpenError {
         /// The owner's process ID, if the lock file contains it.
         pid: Option<u32>,
     },
+    /// The [`Options`](crate::Options) cannot work, for the reason given.
+    Options(String),
     /// There is a log already.
     Exists,
     /// There is no log.
@@ -185,6 +196,7 @@ impl std::fmt::Display for OpenError {
                 "the log in {} is in use by another process; stop that process first",
                 directory.display()
             ),
+            OpenError::Options(sentence) => write!(f, "the log's options: {sentence}"),
             OpenError::Exists => {
                 write!(f, "the directory already has a log; open it, or use another directory")
             }
@@ -245,7 +257,14 @@ impl std::fmt::Display for OpenError {
     }
 }
 
-impl std::error::Error for OpenError {}
+impl std::error::Error for OpenError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            OpenError::Io(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 /// Whether an error means that the disk is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {

@@ -33,6 +33,7 @@ const FIRST_REVISION: i64 = 1;
 
 /// Why an import failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum ImportError {
     /// The engine's file cannot be written.
     Engine(EngineError),
@@ -61,7 +62,14 @@ impl std::fmt::Display for ImportError {
     }
 }
 
-impl std::error::Error for ImportError {}
+impl std::error::Error for ImportError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            ImportError::Engine(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 impl From<EngineError> for ImportError {
     fn from(error: EngineError) -> ImportError {
@@ -83,6 +91,12 @@ pub struct Import {
     revision: i64,
     /// The leases of existing keys.
     leased: BTreeMap<Bytes, i64>,
+}
+
+impl std::fmt::Debug for Import {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Import").field("revision", &self.revision).finish_non_exhaustive()
+    }
 }
 
 /// The state apart from its rows.

@@ -85,7 +85,11 @@ impl std::fmt::Display for ApplyError {
     }
 }
 
-impl std::error::Error for ApplyError {}
+impl std::error::Error for ApplyError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&self.error)
+    }
+}
 
 /// The state machine for its single writer.
 pub struct WriteHandle {
@@ -96,6 +100,12 @@ pub struct WriteHandle {
     pub(crate) keeping: Keeping,
     lag_bytes_max: u64,
     writer: Option<EngineWriter>,
+}
+
+impl std::fmt::Debug for WriteHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WriteHandle").field("applied", &self.applied).finish_non_exhaustive()
+    }
 }
 
 /// Where superseded versions are kept, and so what removes them.

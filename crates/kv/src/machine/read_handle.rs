@@ -44,6 +44,12 @@ pub struct ReadHandle {
     inner: Arc<Inner>,
 }
 
+impl std::fmt::Debug for ReadHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReadHandle").finish_non_exhaustive()
+    }
+}
+
 struct Inner {
     /// Shared with the watch streams.
     watchable: Arc<WatchableStore>,
@@ -72,6 +78,12 @@ pub(crate) struct Gauges {
 pub struct ReadGuard<'a> {
     store: RwLockReadGuard<'a, Store>,
     reader: &'a ReadHandle,
+}
+
+impl std::fmt::Debug for ReadGuard<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReadGuard").finish_non_exhaustive()
+    }
 }
 
 impl ReadHandle {
@@ -209,7 +221,7 @@ impl ReadHandle {
     /// [`ReadHandle::lease_changes`].
     #[must_use]
     pub fn subscribe_to_leases(&self) -> Vec<Lease> {
-        self.write().leases_mut().follow()
+        self.write().leases_mut().subscribe()
     }
 
     /// The changes of leases since the last call, in order. `None` if they are not known: the
@@ -221,8 +233,8 @@ impl ReadHandle {
     }
 
     /// Stops recording changes of leases.
-    pub fn unfollow_leases(&self) {
-        self.write().leases_mut().unfollow();
+    pub fn unsubscribe_from_leases(&self) {
+        self.write().leases_mut().unsubscribe();
     }
 
     pub(crate) fn store_lock(&self) -> &StoreLock {

@@ -23,6 +23,7 @@ use crate::engine::{EngineError, Meta};
 
 /// Why a state was rejected. The present state is unchanged, and the caller can start again.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum RestoreError {
     /// The bytes are not a chunk.
     Chunk(ChunkError),
@@ -66,7 +67,15 @@ impl std::fmt::Display for RestoreError {
     }
 }
 
-impl std::error::Error for RestoreError {}
+impl std::error::Error for RestoreError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            RestoreError::Chunk(error) => Some(error),
+            RestoreError::Engine(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 impl From<ChunkError> for RestoreError {
     fn from(error: ChunkError) -> RestoreError {

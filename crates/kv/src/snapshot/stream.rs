@@ -40,6 +40,12 @@ pub struct SnapshotStream {
     ended: bool,
 }
 
+impl std::fmt::Debug for SnapshotStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SnapshotStream").field("ended", &self.ended).finish_non_exhaustive()
+    }
+}
+
 /// Where the rows come from.
 enum Source {
     Engine {
@@ -187,7 +193,7 @@ fn from(resume: ResumeToken, meta: &Meta) -> ResumeToken {
 /// The key of a row that passes its checksum.
 fn checked(key: &[u8], sealed: &[u8]) -> Result<RowKey, EngineError> {
     let (revision, tombstone) =
-        RowKey::decode(key).map_err(|error| EngineError::damaged(Revision::default(), error))?;
-    unseal(key, sealed).map_err(|error| EngineError::damaged(revision, error))?;
+        RowKey::decode(key).map_err(|error| EngineError::corrupted(Revision::default(), error))?;
+    unseal(key, sealed).map_err(|error| EngineError::corrupted(revision, error))?;
     Ok(RowKey::new(revision, tombstone))
 }

@@ -51,6 +51,24 @@ pub enum WatchError {
     Replaced,
 }
 
+impl std::fmt::Display for WatchError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            WatchError::Store(error) => write!(f, "the events cannot be read: {error}"),
+            WatchError::Replaced => f.write_str("the watched state was replaced; watch again"),
+        }
+    }
+}
+
+impl std::error::Error for WatchError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            WatchError::Store(error) => Some(error),
+            WatchError::Replaced => None,
+        }
+    }
+}
+
 /// Why a part of the history is not available.
 pub(super) enum Absent {
     /// It is compacted, up to this revision.
@@ -83,6 +101,12 @@ pub struct HistoryPart {
     generation: u64,
     /// `None` if another state was installed, in which the engine does not have the revision.
     events: Option<Arc<Events>>,
+}
+
+impl std::fmt::Debug for HistoryPart {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HistoryPart").field("from", &self.from).finish_non_exhaustive()
+    }
 }
 
 impl HistoryRead {
@@ -313,7 +337,7 @@ fn read_older(snapshot: &dyn Snapshot, from: i64, last: i64) -> Result<Events, E
     let (mut rows, mut end) = (0, last);
     snapshot.rows_after(Table::Rows, Some(&before), &mut |row_key, sealed| {
         let (revision, tombstone) = RowKey::decode(row_key)
-            .map_err(|error| EngineError::damaged(Revision { main: from, sub: 0 }, error))?;
+            .map_err(|error| EngineError::corrupted(Revision { main: from, sub: 0 }, error))?;
         if last < revision.main {
             return Ok(Next::Stop);
         }
@@ -326,7 +350,7 @@ fn read_older(snapshot: &dyn Snapshot, from: i64, last: i64) -> Result<Events, E
         }
         let version_id = VersionId { revision, tombstone };
         let added = unseal(row_key, sealed).and_then(|message| builder.row(version_id, message));
-        added.map_err(|error| EngineError::damaged(revision, error))?;
+        added.map_err(|error| EngineError::corrupted(revision, error))?;
         rows += 1;
         Ok(Next::Go)
     })?;

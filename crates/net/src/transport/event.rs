@@ -79,6 +79,7 @@ pub enum TransportEvent {
 
 /// Why a peer counts as down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum DownReason {
     /// The reconnect failed, because no process listens there.
     Unreachable(std::io::ErrorKind),
@@ -133,7 +134,14 @@ impl std::fmt::Display for SendError {
     }
 }
 
-impl std::error::Error for SendError {}
+impl std::error::Error for SendError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            SendError::Message(error) => Some(error),
+            _ => None,
+        }
+    }
+}
 
 /// The metrics of one peer since the start of the transport.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

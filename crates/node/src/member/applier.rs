@@ -20,8 +20,8 @@ use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada_raft::{Configuration, Index};
 
 use super::snapshots::WholeReader;
+use crate::applied_state::{AppliedState, Membership};
 use crate::machine::{ApplyResult, StateMachine};
-use crate::record::{AppliedState, Membership};
 use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState};
 
@@ -67,7 +67,7 @@ impl<M: StateMachine> Applier<M> {
     // ---- applying ----
 
     /// Whether the state machine stalls writes.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(super) fn is_write_stalled(&self) -> bool {
         self.machine.is_write_stalled()
     }
 

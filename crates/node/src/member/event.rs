@@ -11,9 +11,10 @@ use jangada_raft::{Configuration, Index, LogId, MemberChange, NodeId, SoftState,
 
 use super::{
     ChangeError, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead, LogReader,
-    LogWritten, Quarantine, ReadBatch, RepairCommand, RepairResult, SnapshotWork, TransferError,
+    LogWritten, ReadBatch, RepairCommand, RepairResult, SnapshotWork, TransferError,
 };
-use crate::record::Membership;
+use crate::applied_state::Membership;
+use crate::metadata::Quarantine;
 use crate::saved::{StateSaved, UnsavedState};
 
 /// An event that the driver passes to a member.

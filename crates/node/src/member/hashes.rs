@@ -26,6 +26,7 @@ use jangada_raft::{Index, Input, NodeId, RoleKind};
 
 use super::{Effect, Member, ProposeError};
 use crate::machine::StateMachine;
+use crate::metadata::Quarantine;
 use crate::snapshot::SnapshotSupport;
 
 /// How often the leader requests hashes (microseconds). A request is a message of a few bytes for
@@ -64,17 +65,6 @@ enum Verdict {
     Split,
 }
 
-/// Why a member is quarantined.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Quarantine {
-    /// The index at which its state differed from the majority's.
-    pub index: Index,
-    /// Its own hash there.
-    pub own: u64,
-    /// The majority's hash there.
-    pub others: u64,
-}
-
 /// The comparison of hashes.
 #[derive(Debug, Default)]
 pub(super) struct Hashes {
@@ -87,7 +77,7 @@ pub(super) struct Hashes {
     split: Option<Index>,
     quarantine: Option<Quarantine>,
     /// Since when a quarantined leader has been transferring leadership.
-    hands_over_us: Option<u64>,
+    transfer_since_us: Option<u64>,
 }
 
 impl Hashes {
@@ -242,11 +232,11 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn tick_hashes(&mut self) {
         self.answer_hashes();
         if self.raft.role() != RoleKind::Leader {
-            self.hashes.hands_over_us = None;
+            self.hashes.transfer_since_us = None;
             return;
         }
         let now_us = self.now.monotonic_us;
-        self.hand_over_quarantined();
+        self.transfer_if_quarantined();
         while let Some(round) = self.hashes.rounds.front()
             && round.asked_us + ROUND_US <= now_us
         {
@@ -337,12 +327,12 @@ impl<M: StateMachine> Member<M> {
 
     /// A quarantined leader transfers leadership to a member of the majority. If it still leads
     /// after two election timeouts, it steps down.
-    fn hand_over_quarantined(&mut self) {
+    fn transfer_if_quarantined(&mut self) {
         let Some(quarantine) = self.hashes.quarantine else { return };
         let now_us = self.now.monotonic_us;
-        match self.hashes.hands_over_us {
+        match self.hashes.transfer_since_us {
             None => {
-                self.hashes.hands_over_us = Some(now_us);
+                self.hashes.transfer_since_us = Some(now_us);
                 let to = self.right_voter(quarantine);
                 self.input(Input::TransferLeadership { to });
             }

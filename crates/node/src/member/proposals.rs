@@ -144,11 +144,11 @@ fn proposal_of(builder: EntryBuilder) -> Proposal {
 
 fn builder_of(group: u64, proposal: Proposal) -> EntryBuilder {
     let Proposal { kind, version, proposal_id, payload } = proposal;
-    draft(group, kind, version, proposal_id, &payload)
+    entry_builder(group, kind, version, proposal_id, &payload)
 }
 
 /// An entry without a log ID, with a copy of the payload.
-pub(super) fn draft(
+pub(super) fn entry_builder(
     group: u64,
     kind: EntryType,
     version: u16,
@@ -241,7 +241,7 @@ impl<M: StateMachine> Member<M> {
     /// its own disk or state machine lags.
     fn room_bytes(&self) -> u64 {
         let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
-        if unsettled_bytes_max < self.log.entry_cache.bytes() || self.applier.is_behind() {
+        if unsettled_bytes_max < self.log.entry_cache.bytes() || self.applier.is_write_stalled() {
             return 0;
         }
         self.options.limits.uncommitted_bytes_max.saturating_sub(self.raft.uncommitted_bytes())

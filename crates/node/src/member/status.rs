@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use jangada_raft::{Configuration, Index, LogId, NodeId, SoftState};
 
-use super::{Member, PeerSnapshots, Quarantine};
+use super::{Member, PeerSnapshots};
+use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
-use crate::record::AppliedState;
+use crate::metadata::Quarantine;
 use crate::snapshot::SnapshotSupport;
 
 /// A problem of a member that runs nevertheless. The program that starts the member should report

@@ -32,8 +32,8 @@ pub use command::{SessionCommand, SessionId};
 pub use reply::StoredReply;
 pub use table::{SessionLimits, SessionsError};
 
+use crate::applied_state::mix;
 use crate::machine::{ApplyResult, StateMachine};
-use crate::record::mix;
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, StateView};
 use snapshot::{Reader, Stage, Staged};
 use table::{Stored, Table, Verdict};
@@ -104,10 +104,11 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
     ///
     /// # Errors
     /// If the state machine has recovered a record without readable sessions.
-    ///
-    /// # Panics
-    /// If the limits leave no room for a single session.
+    /// [`SessionsError::InvalidLimits`] if the limits leave no room for a single session.
     pub fn with_limits(machine: M, limits: SessionLimits) -> Result<Sessions<M>, SessionsError> {
+        if !limits.fit_one_session() {
+            return Err(SessionsError::InvalidLimits);
+        }
         let table = match machine.recovered() {
             None => Table::new(limits),
             Some(record) => Table::decode(limits, &split(&record)?.1)?,
@@ -258,8 +259,8 @@ fn divide(marked: &[u8]) -> Result<(&[u8], &[u8]), SessionsError> {
     if u32::from_le_bytes(*mark) != MARK {
         return Err(SessionsError::Without);
     }
-    let (length, rest) = rest.split_first_chunk::<4>().ok_or(SessionsError::Damaged)?;
-    rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(SessionsError::Damaged)
+    let (length, rest) = rest.split_first_chunk::<4>().ok_or(SessionsError::Corrupted)?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(SessionsError::Corrupted)
 }
 
 impl<M: StateMachine> Sessions<M> {

@@ -16,7 +16,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;
 
 use super::command::{SessionId, word};
-use crate::record::mix;
+use crate::applied_state::mix;
 
 /// The limits of sessions. They belong to the state machine as its code does: they must be the same
 /// on every member, for the whole life of the cluster.
@@ -60,6 +60,14 @@ impl Default for SessionLimits {
 }
 
 impl SessionLimits {
+    /// Whether the table can hold one session of the largest size.
+    pub(super) fn fit_one_session(&self) -> bool {
+        let replies =
+            self.replies_max as u128 * REPLY_BYTES as u128 + self.session_bytes_max as u128;
+        let largest = (TABLE_BYTES + SESSION_BYTES) as u128 + replies;
+        0 < self.sessions_max && 0 < self.replies_max && largest <= self.table_bytes_max as u128
+    }
+
     /// Identifies the limits.
     pub(super) fn fingerprint(&self) -> u64 {
         let words = [
@@ -149,9 +157,6 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new(limits: SessionLimits) -> Table {
-        assert!(0 < limits.sessions_max && 0 < limits.replies_max, "room for one at least");
-        let largest = SESSION_BYTES + limits.replies_max * REPLY_BYTES + limits.session_bytes_max;
-        assert!(TABLE_BYTES + largest <= limits.table_bytes_max, "one session fits into the table");
         let (sessions, by_use) = (BTreeMap::new(), BTreeSet::new());
         Table { limits, sessions, by_use, bytes: TABLE_BYTES }
     }
@@ -318,29 +323,29 @@ impl Table {
     /// # Errors
     /// If the bytes are not a table of a known version, or were stored with other limits.
     pub(super) fn decode(limits: SessionLimits, bytes: &[u8]) -> Result<Table, SessionsError> {
-        let damaged = SessionsError::Damaged;
-        let (version, mut rest) = bytes.split_first_chunk::<2>().ok_or(damaged)?;
+        let corrupted = SessionsError::Corrupted;
+        let (version, mut rest) = bytes.split_first_chunk::<2>().ok_or(corrupted)?;
         match u16::from_le_bytes(*version) {
             VERSION => {}
             other => return Err(SessionsError::Version(other)),
         }
-        if word(&mut rest).ok_or(damaged)? != limits.fingerprint() {
+        if word(&mut rest).ok_or(corrupted)? != limits.fingerprint() {
             return Err(SessionsError::Limits);
         }
         let mut table = Table::new(limits);
-        for _ in 0..half(&mut rest).ok_or(damaged)? {
-            let (session, open) = decode_session(&mut rest).ok_or(damaged)?;
+        for _ in 0..half(&mut rest).ok_or(corrupted)? {
+            let (session, open) = decode_session(&mut rest).ok_or(corrupted)?;
             table.bytes += open.bytes();
             let listed = table.by_use.insert((open.used_at, session));
             if table.sessions.insert(session, open).is_some() || !listed {
-                return Err(damaged);
+                return Err(corrupted);
             }
         }
         let within = table.sessions.len() <= limits.sessions_max
             && table.bytes <= limits.table_bytes_max
             && table.sessions.values().all(|open| open.replies.len() <= limits.replies_max);
         if !rest.is_empty() || !within {
-            return Err(damaged);
+            return Err(corrupted);
         }
         Ok(table)
     }
@@ -376,7 +381,7 @@ fn decode_session(rest: &mut &[u8]) -> Option<(SessionId, Open)> {
     Some((session, open))
 }
 
-/// Why stored sessions cannot be decoded.
+/// Why sessions cannot be set up, or stored ones cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum SessionsError {
@@ -384,10 +389,12 @@ pub enum SessionsError {
     Version(u16),
     /// They were stored with other limits.
     Limits,
+    /// The limits leave no room for a single session.
+    InvalidLimits,
     /// The state machine ran without sessions before.
     Without,
     /// They are truncated, too long or inconsistent.
-    Damaged,
+    Corrupted,
 }
 
 impl std::fmt::Display for SessionsError {
@@ -402,11 +409,18 @@ impl std::fmt::Display for SessionsError {
                 "the stored sessions have other limits; the limits cannot change during the life \
                  of a cluster, so start with those that it was created with",
             ),
+            SessionsError::InvalidLimits => write!(
+                f,
+                "the limits leave no room for a session; make sessions_max and replies_max at \
+                 least 1, and table_bytes_max at least session_bytes_max + {REPLY_BYTES} * \
+                 replies_max + {}",
+                TABLE_BYTES + SESSION_BYTES
+            ),
             SessionsError::Without => f.write_str(
                 "this state machine ran without sessions before, so its log holds commands that \
                  would be misread; run it without them, or start an empty cluster",
             ),
-            SessionsError::Damaged => f.write_str(
+            SessionsError::Corrupted => f.write_str(
                 "the stored sessions are truncated or inconsistent; restore the member from a \
                  backup, or remove it and add it again",
             ),

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use jangada_raft::{Configuration, Index, NodeId, RoleKind};
 use jangada_server::errors::ApiError;
 use jangada_sim::choices::Choices;
+use jangada_sim::clients::Clients;
 use jangada_sim::faults::{FAULTS, Fault, FaultCounts};
 use jangada_sim::invariants::Violation;
-use jangada_sim::run::Clients;
 use jangada_sim::world::{Happened, World};
 
 use super::convergence::compare_members;
@@ -221,6 +221,12 @@ pub struct Workload {
     logging_in: BTreeSet<&'static str>,
     /// During the calm phase, the expected members.
     standing: Vec<NodeId>,
+}
+
+impl std::fmt::Debug for Workload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Workload").field("calls", &self.calls).finish_non_exhaustive()
+    }
 }
 
 impl Workload {
@@ -757,8 +763,8 @@ impl Clients<StoreApplication> for Workload {
     /// Checks that all members equal the model, now and at past revisions.
     fn judge(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         self.follow(world)?;
-        self.coverage.saw(self.watchers.figures());
-        self.coverage.saw(self.lease_clients.figures());
+        self.coverage.saw(self.watchers.counts());
+        self.coverage.saw(self.lease_clients.counts());
         compare_members(world, self.oracle.model())
     }
 }

@@ -23,11 +23,11 @@ use jangada_raft::{Index, NodeId};
 use jangada_server::grpc::methods::Method;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
+use jangada_sim::clients::Clients;
 use jangada_sim::faults::Fault;
 use jangada_sim::invariants::Violation;
-use jangada_sim::run::Clients;
-use jangada_sim::run::timeline::Who;
 use jangada_sim::world::forced::Remains;
+use jangada_sim::world::timeline::Who;
 use jangada_sim::world::{Happened, World};
 use prost::Message;
 
@@ -157,6 +157,12 @@ pub struct Operations {
     finished: bool,
     tokens: Tokens,
     became: Vec<(CallId, Became)>,
+}
+
+impl std::fmt::Debug for Operations {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Operations").field("calls", &self.calls).finish_non_exhaustive()
+    }
 }
 
 impl Default for Operations {
@@ -540,7 +546,7 @@ impl Operations {
             STATUS_TOKEN => self.look(world),
             SPACE_TOKEN => self.look_at_space(world),
             CHANGE_TOKEN => self.may_change(world),
-            TOKEN_TOKEN => self.tend_tokens(world),
+            TOKEN_TOKEN => self.tick_tokens(world),
             PUBLISH_TOKENS.. => {
                 let boot_id = token - PUBLISH_TOKENS;
                 let of_process = |member: &NodeId| world.process(*member) == Some(boot_id);

@@ -32,7 +32,7 @@ use jangada_sim::invariants::{AppliedCommand, Violation};
 
 use super::coverage::{Features, Outcome};
 use super::credentials::{Credential, Token};
-use super::model::{Answer, Carried, Expected, Model, Moment};
+use super::model::{ApiResponse, Carried, Expected, Model, Moment};
 use super::request::{Kind, Request};
 use super::rules;
 use super::service::{Answered, CLUSTER_ID, CallId, Ordered, Refusal};
@@ -124,6 +124,12 @@ pub struct Oracle {
     shown_by_process: BTreeMap<u64, Index>,
     /// Commands that took effect although their client received no response.
     happened_unknown: u64,
+}
+
+impl std::fmt::Debug for Oracle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Oracle").field("acknowledged", &self.acknowledged).finish_non_exhaustive()
+    }
 }
 
 /// The member to which a process belongs.
@@ -416,7 +422,7 @@ impl Oracle {
             ApiError::Corrupt if answered.quarantined => self.never_happened(open)?,
             // The requested version exists only in the corrupted storage engine. A read changes
             // nothing.
-            ApiError::Corrupt if answered.damaged => {
+            ApiError::Corrupt if answered.corrupted => {
                 require(!kind.is_logged(), || "a write is answered as a read".to_owned())?;
             }
             // An active alarm has made the command fail.
@@ -565,7 +571,7 @@ impl Oracle {
             }
             return Ok(Learned { shown, ..Learned::of(Outcome::Ok) });
         }
-        if let Answer::Alarm(answer) = &mut answer {
+        if let ApiResponse::Alarm(answer) = &mut answer {
             without_full_disks(answer, &answered.full)?;
         }
         let token = self.given(open, &mut answer, answered)?;
@@ -588,10 +594,10 @@ impl Oracle {
     fn given(
         &self,
         open: &Open,
-        answer: &mut Answer,
+        answer: &mut ApiResponse,
         answered: &Answered,
     ) -> Result<Option<Token>, Violation> {
-        let (Request::Login(name, _), Answer::Login(login)) = (&*open.request, answer) else {
+        let (Request::Login(name, _), ApiResponse::Login(login)) = (&*open.request, answer) else {
             return Ok(None);
         };
         let text = std::mem::take(&mut login.token);

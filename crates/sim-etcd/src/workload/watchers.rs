@@ -89,7 +89,7 @@ impl StreamClient {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Lost,
-    Asked,
+    Requested,
     Lives(i64),
 }
 
@@ -99,7 +99,7 @@ pub struct Watchers {
     choices: Choices,
     places: Vec<StreamClient>,
     checker: WatchChecker,
-    figures: BTreeMap<&'static str, u64>,
+    counts: BTreeMap<&'static str, u64>,
     finished: bool,
 }
 
@@ -119,6 +119,12 @@ pub struct Around<'a> {
     pub purse: &'a Purse,
 }
 
+impl std::fmt::Debug for Around<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Around").finish_non_exhaustive()
+    }
+}
+
 impl Default for Watchers {
     /// No clients.
     fn default() -> Watchers {
@@ -126,7 +132,7 @@ impl Default for Watchers {
             choices: Choices::of_seed(0),
             places: Vec::new(),
             checker: WatchChecker::default(),
-            figures: BTreeMap::new(),
+            counts: BTreeMap::new(),
             finished: false,
         }
     }
@@ -164,8 +170,8 @@ impl Watchers {
 
     /// Counts of watch events, by name.
     #[must_use]
-    pub fn figures(&self) -> &BTreeMap<&'static str, u64> {
-        &self.figures
+    pub fn counts(&self) -> &BTreeMap<&'static str, u64> {
+        &self.counts
     }
 
     /// Makes the clients authenticate.
@@ -215,7 +221,7 @@ impl Watchers {
             let lives = |want: &Want| match want.state {
                 State::Lives(_) => true,
                 State::Lost => !place.may_watch(want, oracle.model()),
-                State::Asked => false,
+                State::Requested => false,
             };
             place.call.is_some_and(|(id, member)| {
                 !place.stalls
@@ -227,7 +233,7 @@ impl Watchers {
     }
 
     fn count(&mut self, name: &'static str, number: u64) {
-        *self.figures.entry(name).or_default() += number;
+        *self.counts.entry(name).or_default() += number;
     }
 
     fn place_of(&self, id: CallId) -> Option<usize> {
@@ -300,7 +306,7 @@ impl Watchers {
                 let (newest, kept) = (around.grammar.revision, around.grammar.compacted);
                 want.request.start_revision = start(&mut self.choices, newest, kept);
             }
-            want.state = State::Asked;
+            want.state = State::Requested;
             let request = want.request.clone();
             self.create(around, id, Some(slot), request);
         }

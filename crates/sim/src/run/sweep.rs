@@ -17,10 +17,11 @@ use std::thread;
 use crate::bounds::Bounds;
 use crate::choices::mix;
 use crate::disk::ledger::CorruptionCounts;
+use crate::failure::Failure;
 use crate::faults::{FAULTS, Fault, FaultCounts};
+use crate::run::Rest;
 use crate::run::plan::Plan;
 use crate::run::scenario::{Counts, Held, SCENARIOS, Scenario};
-use crate::run::{Failure, Rest};
 use crate::world::operator::OperatorActions;
 
 /// The options of a sweep.
@@ -34,6 +35,16 @@ pub struct SweepOptions<'a> {
     pub worlds: Vec<&'a dyn Scenario>,
     /// The number of threads, at least one.
     pub threads: usize,
+}
+
+impl std::fmt::Debug for SweepOptions<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SweepOptions")
+            .field("plan", &self.plan)
+            .field("seeds_max", &self.seeds_max)
+            .field("threads", &self.threads)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Default for SweepOptions<'_> {
@@ -109,7 +120,7 @@ impl std::error::Error for FailedSeed {}
 /// peers repair it.
 #[must_use]
 pub fn survivable() -> Vec<Fault> {
-    FAULTS.into_iter().filter(|fault| !fault.damages()).collect()
+    FAULTS.into_iter().filter(|fault| !fault.corrupts()).collect()
 }
 
 impl Progress {

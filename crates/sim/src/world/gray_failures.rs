@@ -19,12 +19,12 @@ use jangada_net::{SnapshotMessage, SnapshotRefusal};
 use jangada_raft::{Index, NodeId, RoleKind};
 
 use crate::application::{Application, let_err};
+use crate::exit_reason::ExitReason;
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::run::panics::Panic;
-use crate::run::timeline::Who;
 use crate::world::jobs::SYNC_SLOW_US;
-use crate::world::node::ExitReason;
+use crate::world::panics::Panic;
+use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
 /// The store's panic message when it cannot read a row from its storage engine while it applies a
@@ -218,7 +218,7 @@ impl<A: Application> World<A> {
         }
         self.tell(Who::Member(member), format_args!("stops permanently: {}", panic.said));
         self.ledger.stops(member, &ExitReason::Start(panic.said))?;
-        self.invariants.damaged(member);
+        self.invariants.corrupted(member);
         self.nodes.get_mut(&member).expect("there is such a member").refused = true;
         self.end(member, Death::Killed);
         Ok(())

@@ -19,8 +19,8 @@ use jangada_raft::{Configuration, NodeId};
 use crate::application::Application;
 use crate::faults::Fault;
 use crate::invariants::Violation;
-use crate::run::timeline::Who;
 use crate::world::World;
+use crate::world::timeline::Who;
 
 /// A member must complete a write within this many election timeouts. One is for the election, the
 /// rest for further elections and reconnections.
@@ -65,9 +65,10 @@ impl<A: Application> World<A> {
         let stalls = node.stall.is_some_and(|stall| now_us < stall.until_us);
         let stands_still = now_us < node.paused_until_us;
         let disk_fails = node.disk.is_limited() || node.disk.failure().is_some();
-        let damaged = self.ledger.is_struck(member) || node.refused;
+        let corrupted = self.ledger.is_struck(member) || node.refused;
         let cloned = 1 < self.machines_of(member).count();
-        let healthy = !stalls && !stands_still && !disk_fails && !damaged && !cloned && !node.stops;
+        let healthy =
+            !stalls && !stands_still && !disk_fails && !corrupted && !cloned && !node.stops;
         healthy.then_some(running.boot_id)
     }
 
@@ -104,7 +105,7 @@ impl<A: Application> World<A> {
         if now_us < *since_us + limit_us {
             return Ok(());
         }
-        self.operator.deeds.service_due_us += super::watch::LOOK_PERIOD_US;
+        self.operator.deeds.service_due_us += super::checks::LOOK_PERIOD_US;
         let late = unserved.iter().find(|(member, asked_us)| {
             let waits = now_us - (**asked_us).max(*since_us);
             limit_us < waits && steady.contains_key(member)

@@ -12,11 +12,11 @@ use jangada_raft::NodeId;
 
 use crate::application::{Application, take};
 use crate::invariants::Violation;
-use crate::run::panics::caught;
 use crate::world::gray_failures::may_work;
 use crate::world::jobs::WORK_US;
 use crate::world::net::Repeat;
 use crate::world::node::Job;
+use crate::world::panics::caught;
 use crate::world::{Happened, ScheduledEvent, World, fingerprint};
 
 /// Delay between an event and the member's step, in microseconds. The step includes events that
@@ -117,7 +117,7 @@ impl<A: Application> World<A> {
     fn effect(
         &mut self,
         member: NodeId,
-        effect: Effect<<A::Machine as StateMachine>::Reply>,
+        effect: Effect<<A::StateMachine as StateMachine>::Reply>,
     ) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         self.trace.chain(
@@ -136,7 +136,7 @@ impl<A: Application> World<A> {
                 running.jobs.push_back(Job::Write(batch));
             }
             Effect::Read(read) => running.jobs.push_back(Job::Read(read)),
-            Effect::Purge(purge) => running.jobs.push_back(Job::Cut(purge)),
+            Effect::Purge(purge) => running.jobs.push_back(Job::Purge(purge)),
             Effect::Repair(mend) => running.jobs.push_back(Job::Mend(mend)),
             Effect::SnapshotWork(work) => {
                 let quarantine = running.member.quarantine();

@@ -5,16 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jangada::{SessionCommand, SessionId, SessionRefusal, SessionReply};
 
-use crate::application::exactly_once::{ExactlyOnce, LIMITS, member_options};
-use crate::application::pending_requests::{Answer, PendingRequests};
+use crate::application::exactly_once::{ExactlyOnce, LIMITS};
+use crate::clients::Clients;
+use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::invariants::Violation;
-use crate::run::plan::Plan;
-use crate::run::scenario::{Counts, Held, Scenario};
-use crate::run::{Clients, Failure, run};
-use crate::world::{World, WorldOptions};
-
-/// The default number of clients: more than the session limit.
-const CLIENTS: u64 = 6;
+use crate::world::World;
 
 /// Delay between a response and the client's next request, in microseconds.
 const THINK_US: (u64, u64) = (0, 40_000);
@@ -64,28 +59,6 @@ pub struct ExactlyOnceClients {
     /// How many sessions expired before their client closed them.
     expired: u64,
     is_finished: bool,
-}
-
-/// The scenario `sessions`.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SessionsScenario;
-
-impl Scenario for SessionsScenario {
-    fn name(&self) -> &'static str {
-        "sessions"
-    }
-
-    fn about(&self) -> &'static str {
-        "a list within sessions; every number that is added stands there once"
-    }
-
-    fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
-        let mut clients = ExactlyOnceClients::new(plan.clients.unwrap_or(CLIENTS));
-        let world = WorldOptions { member: member_options(), ..plan.world() };
-        let choices = plan.seed.choices();
-        let report = run(ExactlyOnce, world, choices, plan.duration_us, &mut clients)?;
-        Ok(Held { report, requests: clients.requests(), counts: Counts::new() })
-    }
 }
 
 impl ExactlyOnceClients {
@@ -212,17 +185,17 @@ impl ExactlyOnceClients {
     fn answer(
         &mut self,
         world: &mut World<ExactlyOnce>,
-        answer: Answer<SentRequest, SessionReply<u64>>,
+        answer: Response<SentRequest, SessionReply<u64>>,
     ) -> Result<(), Violation> {
         let (sent_request, reply, doubtful) = match answer {
-            Answer::Timer(client) => {
+            Response::Timer(client) => {
                 self.ask(world, client as usize);
                 return Ok(());
             }
-            Answer::Replied(sent_request, reply) => (sent_request, Some(reply), false),
-            Answer::Refused(sent_request) => (sent_request, None, false),
-            Answer::Doubtful(sent_request) => (sent_request, None, true),
-            Answer::ReadReady(..) | Answer::ReadFailed(_) => return Ok(()),
+            Response::Replied(sent_request, reply) => (sent_request, Some(reply), false),
+            Response::Refused(sent_request) => (sent_request, None, false),
+            Response::Doubtful(sent_request) => (sent_request, None, true),
+            Response::ReadReady(..) | Response::ReadFailed(_) => return Ok(()),
         };
         let client = &mut self.clients[sent_request.client];
         if client.wants != sent_request.wants {

@@ -19,15 +19,16 @@ use jangada::StateMachine;
 use jangada_raft::NodeId;
 
 use crate::application::Application;
-use crate::application::pending_requests::{Answer, PendingRequests};
 use crate::choices::Choices;
+use crate::clients::Clients;
+use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::disk::DiskHandle;
+use crate::failure::Failure;
 use crate::invariants::Violation;
 use crate::run::plan::Plan;
 use crate::run::scenario::{Held, Scenario, held};
-use crate::run::timeline::Who;
-use crate::run::{Clients, Failure};
 use crate::world::World;
+use crate::world::timeline::Who;
 
 /// The default number of clients.
 const CLIENTS: u64 = 4;
@@ -63,6 +64,12 @@ pub struct Simulation<M> {
     reads: Option<(&'static str, Arc<ReadCheck<M>>)>,
     words: Option<Arc<Words>>,
     retries: bool,
+}
+
+impl<M> std::fmt::Debug for Simulation<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Simulation").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 impl<M> Clone for Simulation<M> {
@@ -163,7 +170,7 @@ impl<M: StateMachine<Reply: Debug>> Scenario for Simulation<M> {
 }
 
 impl<M: StateMachine<Reply: Debug>> Application for Simulation<M> {
-    type Machine = M;
+    type StateMachine = M;
     type Worker = ();
 
     fn open(&self, disk: &DiskHandle, member: NodeId) -> io::Result<(M, ())> {
@@ -255,14 +262,14 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
     fn answered(
         &mut self,
         world: &mut World<Simulation<M>>,
-        answer: Answer<SentRequest, M::Reply>,
+        answer: Response<SentRequest, M::Reply>,
     ) -> Result<(), Violation> {
         match answer {
-            Answer::Replied(SentRequest::Command { client, command }, _) => {
+            Response::Replied(SentRequest::Command { client, command }, _) => {
                 self.sent.acknowledged.push(command);
                 self.pause(world, client, THINK_US);
             }
-            Answer::ReadReady(SentRequest::Read { client, acknowledged }, member) => {
+            Response::ReadReady(SentRequest::Read { client, acknowledged }, member) => {
                 let shown = self.simulation.reads.as_ref().zip(world.machine(member));
                 if let Some(((invariant, holds), machine)) = shown {
                     holds(machine, &self.sent.acknowledged[..acknowledged])
@@ -271,11 +278,11 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
                 }
                 self.pause(world, client, THINK_US);
             }
-            Answer::Refused(SentRequest::Command { client, command }) => {
+            Response::Refused(SentRequest::Command { client, command }) => {
                 self.again[client] = Some(command);
                 self.pause(world, client, BACK_OFF_US);
             }
-            Answer::Doubtful(SentRequest::Command { client, command }) => {
+            Response::Doubtful(SentRequest::Command { client, command }) => {
                 if self.simulation.retries {
                     let words = world.describe_command(&command);
                     let what = format_args!("client {client} does not know of {words}; it retries");
@@ -286,13 +293,13 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
                 }
                 self.pause(world, client, BACK_OFF_US);
             }
-            Answer::Timer(client) => self.ask(world, client as usize),
-            Answer::ReadFailed(SentRequest::Read { client, .. })
-            | Answer::Refused(SentRequest::Read { client, .. })
-            | Answer::Doubtful(SentRequest::Read { client, .. })
-            | Answer::Replied(SentRequest::Read { client, .. }, _)
-            | Answer::ReadReady(SentRequest::Command { client, .. }, _)
-            | Answer::ReadFailed(SentRequest::Command { client, .. }) => {
+            Response::Timer(client) => self.ask(world, client as usize),
+            Response::ReadFailed(SentRequest::Read { client, .. })
+            | Response::Refused(SentRequest::Read { client, .. })
+            | Response::Doubtful(SentRequest::Read { client, .. })
+            | Response::Replied(SentRequest::Read { client, .. }, _)
+            | Response::ReadReady(SentRequest::Command { client, .. }, _)
+            | Response::ReadFailed(SentRequest::Command { client, .. }) => {
                 self.pause(world, client, BACK_OFF_US);
             }
         }
