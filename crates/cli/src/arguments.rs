@@ -1,6 +1,7 @@
 //! The command line's syntax, except for the server's flags, which have their own table.
 
 mod auth;
+mod cert;
 mod discovery;
 #[cfg(feature = "lab")]
 mod lab;
@@ -8,6 +9,7 @@ mod leases;
 mod maintenance;
 mod members;
 mod mirror;
+mod support;
 mod tls;
 mod watch;
 
@@ -24,6 +26,7 @@ pub(crate) use auth::{
     Auth, AuthCommand, Login, Passwd, PermissionKind, PermittedKeys, Role, RoleCommand, User,
     UserAdd, UserCommand,
 };
+pub(crate) use cert::{Cert, CertCommand};
 pub(crate) use discovery::Discover;
 #[cfg(feature = "lab")]
 pub(crate) use lab::*;
@@ -36,6 +39,7 @@ pub(crate) use members::{
     Alarm, AlarmCommand, Member, MemberAdd, MemberCommand, MemberRef, MemberUpdate,
 };
 pub(crate) use mirror::{MIRROR_AFTER_HELP, MakeMirror};
+pub(crate) use support::Support;
 pub(crate) use tls::Tls;
 pub(crate) use watch::{LeftOut, WATCH_AFTER_HELP, Watch};
 
@@ -66,7 +70,7 @@ impl Command {
     pub(crate) fn asks_a_cluster(&self) -> bool {
         match self {
             Command::Server { .. } | Command::Dev(_) | Command::Completion(_) => false,
-            Command::Version => false,
+            Command::Version | Command::Cert(_) => false,
             Command::Log(_) | Command::Sim(_) => false,
             #[cfg(not(feature = "lab"))]
             Command::Bench(_) => false,
@@ -332,6 +336,10 @@ Members keep serving meanwhile.")]
     Defrag(Defrag),
     /// Check the performance of the cluster.
     Check(ClusterCheck),
+    /// Create TLS certificates for members and clients.
+    Cert(Cert),
+    /// Collect the facts for a bug report, without secrets.
+    Support(Support),
     /// Print a completion script for a shell.
     #[command(after_help = "\
 Examples:

@@ -6,6 +6,7 @@
 
 #[cfg(feature = "lab")]
 mod access;
+mod http_get;
 
 use std::cell::Cell;
 use std::io;

@@ -80,6 +80,8 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
         Command::Endpoint(endpoint) => commands::endpoint::run(client, endpoint),
         Command::Defrag(defrag) => commands::endpoint::defrag(client, defrag),
         Command::Check(check) => commands::check::run(client, check),
+        Command::Cert(cert) => commands::cert::run(client, cert),
+        Command::Support(support) => commands::support::run(client, support),
         Command::Completion(completion) => commands::completion::run(completion),
         Command::Version => commands::version::run(client),
         Command::Log(log) => commands::log::run(client, log),

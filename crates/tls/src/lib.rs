@@ -1,7 +1,7 @@
 //! TLS for clients and peers, with etcd's files, flags and rules, based on rustls.
 //!
 //! Responsible for reading certificates, keys and revocation lists, and for reloading them when the
-//! files change; for verifying peers, on threads of its own; and for self-signed certificates. Not
+//! files change; for verifying peers, on threads of its own; and for creating certificates. Not
 //! responsible for connections, nor for the permissions of an authenticated client.
 //!
 //! Invariants:
@@ -11,6 +11,7 @@
 //! 3. Private keys never appear in logs or errors.
 
 mod accept;
+mod authority;
 mod certificate;
 mod dial;
 mod error;
@@ -26,6 +27,7 @@ mod trust_anchors;
 mod verify;
 
 pub use accept::{Acceptor, AcceptorSettings};
+pub use authority::{Authorities, Issued};
 pub use certificate::Certificate;
 pub use dial::{Dialer, DialerSettings, Trust};
 pub use error::TlsError;

@@ -79,6 +79,11 @@ impl Tls {
 
     /// Creates the dialer for these options.
     pub(crate) fn dialer(&self) -> Result<Dialer, String> {
+        self.dialer_for(b"h2")
+    }
+
+    /// The same for another application protocol (ALPN) than gRPC's.
+    pub(crate) fn dialer_for(&self, application: &[u8]) -> Result<Dialer, String> {
         let own = match (self.file("CERT"), self.file("KEY")) {
             (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
             (None, None) => None,
@@ -90,7 +95,7 @@ impl Tls {
             Some(path) => Trust::File(path),
             None => Trust::System,
         };
-        let spoken = vec![b"h2".to_vec()];
+        let spoken = vec![application.to_vec()];
         let protocol = Protocol::default();
         let server_name = self.server_name.clone();
         let settings = DialerSettings { own, trust, server_name, protocol, spoken };

@@ -49,7 +49,7 @@ pub(crate) fn run(options: &arguments::Client, alarm: &Alarm) -> Result<(), Fail
     Ok(())
 }
 
-async fn list(client: &Client) -> Result<AlarmResponse, Failure> {
+pub(super) async fn list(client: &Client) -> Result<AlarmResponse, Failure> {
     client
         .read(async |channel| {
             let request = AlarmRequest::default();

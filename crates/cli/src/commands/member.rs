@@ -238,7 +238,7 @@ fn row(member: &Member) -> Vec<String> {
     ]
 }
 
-fn member_json(member: &Member) -> Value {
+pub(super) fn member_json(member: &Member) -> Value {
     json!({
         "ID": member.id,
         "name": member.name,

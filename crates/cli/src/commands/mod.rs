@@ -5,6 +5,7 @@ pub(crate) mod alarm;
 pub(crate) mod auth;
 #[cfg(feature = "lab")]
 pub(crate) mod bench;
+pub(crate) mod cert;
 pub(crate) mod check;
 pub(crate) mod completion;
 pub(crate) mod endpoint;
@@ -22,6 +23,7 @@ pub(crate) mod role;
 pub(crate) mod sim;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod support;
 pub(crate) mod txn;
 mod txn_text;
 pub(crate) mod user;

@@ -144,7 +144,7 @@ fn row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
     ]
 }
 
-fn row_json((endpoint, answer): &Answer, names: &Names) -> Value {
+pub(super) fn row_json((endpoint, answer): &Answer, names: &Names) -> Value {
     let status = match answer {
         Ok(status) => status,
         Err(problem) => return json!({"Endpoint": endpoint, "Error": problem}),

@@ -1,0 +1,51 @@
+//! Requests to a member's HTTP endpoints, such as `/metrics`.
+
+use std::error::Error;
+
+use http::{Request, StatusCode, header};
+use http_body_util::{BodyExt, Limited};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use super::{Client, host_of, root_cause};
+
+/// Bounds the memory for a response. Even extensive metrics take less than a megabyte.
+const BODY_BYTES_MAX: usize = 8 << 20;
+
+impl Client {
+    /// Returns the body of one member's response. It may take the command's whole time limit.
+    pub(crate) async fn get(&self, endpoint: &str, path: &str) -> Result<String, String> {
+        let authority = endpoint.split_once("://").map_or(endpoint, |(_, authority)| authority);
+        let authority = authority.trim_end_matches('/');
+        let response = async {
+            let request = Request::get(path).header(header::HOST, authority).body(String::new())?;
+            let stream = TcpStream::connect(authority).await?;
+            if !self.tls.secures(endpoint) {
+                return exchange(stream, request).await;
+            }
+            let dialer = self.tls.dialer_for(b"http/1.1")?;
+            exchange(dialer.connect(host_of(authority), stream).await?, request).await
+        };
+        match tokio::time::timeout(self.timeout, response).await {
+            Ok(response) => response.map_err(|error| root_cause(&*error)),
+            Err(_) => Err(format!("no response within {:.1} s", self.timeout.as_secs_f64())),
+        }
+    }
+}
+
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<String>,
+) -> Result<String, Box<dyn Error + Send + Sync>> {
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    let response = sender.send_request(request).await?;
+    // The body of a failed health check says which part has failed.
+    if ![StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE].contains(&response.status()) {
+        return Err(format!("HTTP status {}", response.status()).into());
+    }
+    let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await?;
+    Ok(String::from_utf8_lossy(&body.to_bytes()).into_owned())
+}
