@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 
 /// Folders whose files the documents name by their path from the root.
-const FOLDERS: [&str; 6] = ["benches/", "crates/", "docs/", "examples/", "fuzz/", "tests/"];
+const FOLDERS: [&str; 7] =
+    ["benches/", "crates/", "docs/", "examples/", "fuzz/", "packaging/", "tests/"];
 
 fn root() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
