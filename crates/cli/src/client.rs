@@ -7,6 +7,7 @@
 #[cfg(feature = "lab")]
 mod access;
 pub(crate) mod leader;
+mod http_get;
 
 use std::cell::Cell;
 use std::io;

@@ -82,6 +82,8 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
         Command::Gateway(arguments::Gateway::Start(start)) => commands::gateway::run(client, start),
         Command::Defrag(defrag) => commands::endpoint::defrag(client, defrag),
         Command::Check(check) => commands::check::run(client, check),
+        Command::Cert(cert) => commands::cert::run(client, cert),
+        Command::Support(support) => commands::support::run(client, support),
         Command::Completion(completion) => commands::completion::run(completion),
         Command::Version => commands::version::run(client),
         Command::Log(log) => commands::log::run(client, log),
