@@ -5,6 +5,7 @@ mod support;
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use support::certificates::Authority;
 use support::client::Client;
 use support::cluster::{Cluster, Plan, Program, get_http};
@@ -201,5 +202,42 @@ fn clients_move_away_from_a_member_with_a_full_disk() {
         until(async || client("put a afterwards").output().ok().filter(|put| put.status.success()))
             .await;
         watch.logged("afterwards").await;
+    });
+}
+
+#[test]
+fn a_frozen_member_is_reported_and_clients_pass_it() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        cluster.process(0).signal(Signal::STOP);
+        let save = format!("snapshot save {}/backup", cluster.home().display());
+        for line in ["put a b", &save] {
+            let mut command = jangada(&format!("{line} --endpoints {}", cluster.endpoints()));
+            until(async || command.output().ok().filter(|output| output.status.success())).await;
+        }
+        cluster.process(1).signal(Signal::STOP);
+        cluster.process(2).logged("1 of 3 members reachable (m3)").await;
+    });
+}
+
+#[test]
+fn a_restored_member_rejects_flags_that_contradict_the_restore() {
+    run(LIMIT, async {
+        let mut old = Plan::new(Program::Jangada, 1).start().await;
+        let backup = format!("{}/backup", old.home().display());
+        let succeed = |line: String| assert!(jangada(&line).status().expect("it runs").success());
+        succeed(format!("snapshot save {backup} --timeout 60s --endpoints {}", old.endpoints()));
+        old.terminate(0).await;
+        let mut cluster = Plan::new(Program::Jangada, 3).prepare();
+        succeed(format!(
+            "snapshot restore {backup} --data-dir {}",
+            cluster.members[0].data.display()
+        ));
+        let old_log = format!("--wal-dir={}/wal", old.members[0].data.display());
+        for (flags, error) in [(&[&*old_log][..], "with another log"), (&[], "a cluster of one")] {
+            cluster.start_with(0, flags);
+            cluster.process(0).logged(error).await;
+            assert!(!cluster.process(0).ended().await.success());
+        }
     });
 }

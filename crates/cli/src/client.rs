@@ -6,10 +6,9 @@
 
 #[cfg(feature = "lab")]
 mod access;
-pub(crate) mod leader;
 mod http_get;
+pub(crate) mod leader;
 
-use std::cell::Cell;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -35,6 +34,8 @@ use crate::failure::Failure;
 
 /// Timeout for opening a connection; etcdctl's dial timeout.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pings end a watch on a frozen member. Twice the least interval that servers accept by default.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Errors after which nothing was proposed, although their gRPC code leaves that open.
 const REFUSALS: &[&str] = &[
     "etcdserver: no leader",
@@ -154,29 +155,37 @@ impl Client {
         call: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Result<T, Failure> {
         let (mut problems, mut refusal) = (Vec::new(), None);
-        for endpoint in &self.endpoints {
-            let is_sent = Cell::new(false);
-            let request = async |channel: Channel| {
-                greet(channel.clone()).await?;
-                is_sent.set(true);
-                call(channel).await
+        for (number, endpoint) in self.endpoints.iter().enumerate() {
+            let sent = async {
+                let channel = self.reach(endpoint, self.endpoints.len() - number).await?;
+                within(self.share(1), call(channel)).await
             };
-            match self.attempt(endpoint, self.share(1), &request).await {
+            match sent.await {
                 Ok(answer) => return Ok(answer),
                 Err(Attempt::Refused(status)) if concerns_member(&status) => refusal = Some(status),
                 Err(Attempt::Refused(status)) => return Err(refused(&status)),
-                Err(Attempt::Open(problem)) if is_sent.get() => {
+                Err(Attempt::Open(problem)) => {
                     return Err(Failure::Failed(format!(
                         "{endpoint}: {problem}; the write may or may not have happened, so it was \
                          not sent again: read before you repeat it"
                     )));
                 }
-                Err(Attempt::NotSent(problem) | Attempt::Open(problem)) => {
+                Err(Attempt::NotSent(problem)) => {
                     problems.push(format!("{endpoint}: {problem}"));
                 }
             }
         }
         Err(refusal.map_or_else(|| self.unreachable(&problems), |status| refused(&status)))
+    }
+
+    /// Connects, logs in and waits for a response, since a frozen process still accepts connections.
+    /// `members` are left to try, including this one.
+    async fn reach(&self, endpoint: &str, members: usize) -> Result<Channel, Attempt> {
+        let greeted = async |channel: Channel| greet(channel.clone()).await.map(|()| channel);
+        self.attempt(endpoint, self.share(members), &greeted).await.map_err(|failed| match failed {
+            Attempt::Open(problem) => Attempt::NotSent(problem),
+            other => other,
+        })
     }
 
     /// Sends a request to one member only. It may take the command's whole time limit, since a slow
@@ -193,19 +202,11 @@ impl Client {
     pub(crate) async fn connect_any(&self) -> Result<(String, Channel), Failure> {
         let mut problems = Vec::new();
         for (number, endpoint) in self.endpoints.iter().enumerate() {
-            let share = self.share(self.endpoints.len() - number);
-            let problem = match self.connect(endpoint, share.min(CONNECT_TIMEOUT)).await {
-                Ok(channel) => match tokio::time::timeout(share, self.log_in(channel)).await {
-                    Ok(Ok(channel)) => return Ok((endpoint.clone(), channel)),
-                    Ok(Err(status)) => match classify(status) {
-                        Attempt::Refused(status) => return Err(refused(&status)),
-                        other => other.problem(),
-                    },
-                    Err(_) => "it runs, but logins fail, as without a leader".to_owned(),
-                },
-                Err(problem) => problem,
-            };
-            problems.push(format!("{endpoint}: {problem}"));
+            match self.reach(endpoint, self.endpoints.len() - number).await {
+                Ok(channel) => return Ok((endpoint.clone(), channel)),
+                Err(Attempt::Refused(status)) => return Err(refused(&status)),
+                Err(other) => problems.push(format!("{endpoint}: {}", other.problem())),
+            }
         }
         Err(self.unreachable(&problems))
     }
@@ -227,12 +228,6 @@ impl Client {
         let channel =
             self.connect(endpoint, time.min(CONNECT_TIMEOUT)).await.map_err(Attempt::NotSent)?;
         let left = time.saturating_sub(begin.elapsed());
-        let late = || {
-            format!(
-                "it runs, but has not answered within {:.1} s, as without a leader",
-                time.as_secs_f64()
-            )
-        };
         let channel = match tokio::time::timeout(left, self.log_in(channel)).await {
             Ok(Ok(channel)) => channel,
             Ok(Err(status)) => {
@@ -241,14 +236,10 @@ impl Client {
                     refused => refused,
                 });
             }
-            Err(_) => return Err(Attempt::NotSent(format!("{}; a login needs one", late()))),
+            Err(_) => return Err(Attempt::NotSent(format!("{}; a login needs one", late(time)))),
         };
         let left = time.saturating_sub(begin.elapsed());
-        match tokio::time::timeout(left, call(channel)).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(status)) => Err(classify(status)),
-            Err(_) => Err(Attempt::Open(late())),
-        }
+        within(left, call(channel)).await
     }
 
     /// Adds the user's token to the connection's requests. Logs in once, so only one member
@@ -284,9 +275,7 @@ impl Client {
         endpoint: &str,
         time: Duration,
     ) -> Result<transport::Channel, String> {
-        let url = endpoint.parse::<Url>().ok();
-        let path = url.and_then(|url| url.socket_path().map(str::to_owned));
-        let authority = if path.is_some() { "localhost" } else { authority_of(endpoint) };
+        let (authority, path) = target_of(endpoint);
         let open_dialer = || self.dialer.get_or_init(|| self.tls.dialer().map(Arc::new)).clone();
         let dialer = self.tls.secures(endpoint).then(open_dialer).transpose()?;
         let scheme = if dialer.is_some() { "https" } else { "http" };
@@ -295,7 +284,9 @@ impl Client {
         let origin = format!("{scheme}://{authority}").parse();
         let channel = channel
             .origin(origin.expect("it was parsed with another scheme"))
-            .connect_timeout(time);
+            .connect_timeout(time)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE);
         let connecting = channel.connect_with_connector(tower::service_fn(move |uri| {
             open(uri, path.clone(), dialer.clone())
         }));
@@ -316,7 +307,7 @@ impl Client {
         }
         Failure::Unanswered(format!(
             "no member has answered ({}); check that the cluster runs, that these are its endpoints, \
-             and whether they want TLS (https://)",
+             and whether they want TLS (https://) or a client certificate (--cert)",
             problems.join("; ")
         ))
     }
@@ -339,6 +330,18 @@ fn is_in_doubt(code: Code) -> bool {
 fn concerns_member(status: &Status) -> bool {
     let own = [ApiError::NotSupportedForLearner, ApiError::Corrupt, ApiError::DiskFull];
     own.iter().any(|error| error.text() == status.message())
+}
+
+async fn within<T>(
+    time: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Attempt> {
+    let response = tokio::time::timeout(time, call).await;
+    response.map_err(|_| Attempt::Open(late(time)))?.map_err(classify)
+}
+
+fn late(time: Duration) -> String {
+    format!("it runs, but has not answered within {:.1} s, as without a leader", time.as_secs_f64())
 }
 
 fn classify(status: Status) -> Attempt {
@@ -404,6 +407,14 @@ async fn open(
         Some(dialer) => Box::new(dialer.connect(host, stream).await?),
         None => stream,
     }))
+}
+
+/// The HTTP authority of an endpoint, and its path if it is a Unix socket.
+fn target_of(endpoint: &str) -> (&str, Option<String>) {
+    match endpoint.parse::<Url>().ok().as_ref().and_then(Url::socket_path) {
+        Some(path) => ("localhost", Some(path.to_owned())),
+        None => (authority_of(endpoint), None),
+    }
 }
 
 /// `host:port` of an endpoint, which may have a scheme.

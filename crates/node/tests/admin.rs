@@ -121,6 +121,8 @@ fn a_rejected_member_stops_once_the_reason_is_certain() {
     let wiped = |by| Event::Rejected { by, reason: PeerRejection::Wiped };
     let removed = Event::Rejected { by: TWO, reason: PeerRejection::Removed };
     let mut harness = Harness::follower();
+    harness.step([Event::Rejected { by: jangada::NodeId(9), reason: PeerRejection::Removed }]);
+    assert_eq!(harness.observed, [], "it has never met that peer, and has a leader");
     harness.step([removed]);
     assert_eq!(harness.observed, [Observed::Stopped(StopReason::Removed(SELF))]);
 

@@ -1,14 +1,13 @@
 //! Requests to a member's HTTP endpoints, such as `/metrics`.
 
 use std::error::Error;
+use std::sync::Arc;
 
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 
-use super::{Client, host_of, root_cause};
+use super::{Client, Stream, open, root_cause, target_of};
 
 /// Bounds the memory for a response. Even extensive metrics take less than a megabyte.
 const BODY_BYTES_MAX: usize = 8 << 20;
@@ -16,16 +15,13 @@ const BODY_BYTES_MAX: usize = 8 << 20;
 impl Client {
     /// Returns the body of one member's response. It may take the command's whole time limit.
     pub(crate) async fn get(&self, endpoint: &str, path: &str) -> Result<String, String> {
-        let authority = endpoint.split_once("://").map_or(endpoint, |(_, authority)| authority);
-        let authority = authority.trim_end_matches('/');
+        let (authority, socket) = target_of(endpoint);
         let response = async {
             let request = Request::get(path).header(header::HOST, authority).body(String::new())?;
-            let stream = TcpStream::connect(authority).await?;
-            if !self.tls.secures(endpoint) {
-                return exchange(stream, request).await;
-            }
-            let dialer = self.tls.dialer_for(b"http/1.1")?;
-            exchange(dialer.connect(host_of(authority), stream).await?, request).await
+            let dialer = self.tls.secures(endpoint).then(|| self.tls.dialer_for(b"http/1.1"));
+            let stream =
+                open(authority.parse()?, socket, dialer.transpose()?.map(Arc::new)).await?;
+            exchange(stream, request).await
         };
         match tokio::time::timeout(self.timeout, response).await {
             Ok(response) => response.map_err(|error| root_cause(&*error)),
@@ -35,11 +31,10 @@ impl Client {
 }
 
 async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    stream: TokioIo<Box<dyn Stream>>,
     request: Request<String>,
 ) -> Result<String, Box<dyn Error + Send + Sync>> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
     tokio::spawn(connection);
     let response = sender.send_request(request).await?;
     // The body of a failed health check says which part has failed.

@@ -1,5 +1,6 @@
 //! `snapshot`: saves, checks and restores snapshot files.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,7 +13,8 @@ use jangada_server::etcd_file::{self, Restoration, SnapshotFileError, SnapshotSt
 use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_server::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use serde_json::json;
-use tonic::Streaming;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Streaming};
 
 use crate::arguments::{self, Format, SnapshotCommand, SnapshotFile, SnapshotRestore};
 use crate::client::Client;
@@ -71,18 +73,41 @@ fn unwritable(path: &Path, error: &io::Error) -> Failure {
     Failure::Failed(format!("{} cannot be written: {error}", path.display()))
 }
 
-/// Receives the snapshot from the first reachable member.
+/// Starts the snapshot at the first member that sends one. A member without a leader may be far
+/// behind, so it is the last resort.
+async fn begin(client: &Client) -> Result<(String, Streaming<SnapshotResponse>), Failure> {
+    let mut problems = BTreeMap::new();
+    for needs_leader in [true, false] {
+        for endpoint in client.endpoints() {
+            let begun = client.ask(endpoint, async |channel| {
+                let mut request = Request::new(SnapshotRequest {});
+                if needs_leader {
+                    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+                }
+                MaintenanceClient::new(channel).snapshot(request).await
+            });
+            match begun.await {
+                Ok(stream) => {
+                    if !needs_leader {
+                        tell!("{endpoint} had no leader; the snapshot may lack recent writes");
+                    }
+                    return Ok((endpoint.clone(), stream.into_inner()));
+                }
+                Err(problem) => problems.insert(endpoint, format!("{endpoint}: {problem}")),
+            };
+        }
+    }
+    let problems = Vec::from_iter(problems.into_values()).join("; ");
+    Err(Failure::Failed(format!("no member has answered with a snapshot ({problems})")))
+}
+
 async fn receive(client: &Client, silence: Duration, path: &Path) -> Result<Saved, Failure> {
-    let (endpoint, channel) = client.connect_any().await?;
+    let (endpoint, mut stream) = begin(client).await?;
     let failed = |problem: &str| Failure::Failed(format!("{endpoint}: {problem}"));
     // Only the owner may read the file, because it contains password hashes.
     let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
     let mut file = created.map_err(|error| unwritable(path, &error))?;
-    let mut maintenance = MaintenanceClient::new(channel);
-    let begun = tokio::time::timeout(silence, maintenance.snapshot(SnapshotRequest {})).await;
     let silent = || failed(&format!("silent for {:.1} s; see --timeout", silence.as_secs_f64()));
-    let answer = begun.map_err(|_| silent())?.map_err(|status| failed(status.message()))?;
-    let mut stream: Streaming<SnapshotResponse> = answer.into_inner();
     let (mut version, mut bytes) = (String::new(), 0);
     loop {
         let message = tokio::time::timeout(silence, stream.message()).await;

@@ -127,7 +127,8 @@ impl Refusal {
             code: RefusalCode::UnknownMember,
             sentence: format!(
                 "member {member} does not know member {dialer}, which dialled it; add the member \
-                 to the cluster, or stop it if it was removed"
+                 to the cluster, or stop it if it was removed; if it was added while member \
+                 {member} was down, restart member {member} with a current --initial-cluster"
             ),
         }
     }

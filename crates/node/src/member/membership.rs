@@ -241,7 +241,11 @@ impl<M: StateMachine> Member<M> {
 
     /// A peer rejects this member (membership invariant 3).
     pub(super) fn rejected(&mut self, by: NodeId, reason: PeerRejection) {
+        let is_stranger = self.identities.known.of(by).is_none();
         let stop_reason = match reason {
+            // A server from before a restore has the same IDs, and remembers removals of the old
+            // cluster. A member that was really removed soon has no leader.
+            PeerRejection::Removed if is_stranger && self.leader().is_some() => return,
             PeerRejection::Removed => StopReason::Removed(self.id),
             PeerRejection::Wiped => {
                 self.members.rejected_by.insert(by);

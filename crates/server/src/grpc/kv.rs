@@ -396,16 +396,21 @@ pub(super) async fn check_quota<B: MemberApi>(
 ) -> Result<(), ApiError> {
     let Context { api, .. } = context;
     let Some(quota) = api.quota().filter(|_| 0 < cost) else { return Ok(()) };
-    let (in_use, raised) = {
-        let guard = api.store().read();
-        (guard.size_in_use(), guard.is_raised(AlarmKind::NoSpace))
-    };
-    if in_use.saturating_add(cost) < quota {
+    let in_use = || api.store().read().size_in_use();
+    let fits = || in_use().saturating_add(cost) < quota;
+    // The alarm stops the whole cluster, so only a member with an accurate count may raise it. With
+    // a full disk, a member still counts the rows that a compaction has freed on the others.
+    if fits() || api.store().is_short_of_space() || api.is_disk_full() {
         return Ok(());
     }
-    if !raised {
+    if !api.store().read().is_raised(AlarmKind::NoSpace) {
+        // It may also lag.
+        Box::pin(barrier(context)).await?;
+        if fits() {
+            return Ok(());
+        }
         let member = api.status().member_id;
-        tracing::warn!(in_use, quota, "quota exceeded; raising the alarm NOSPACE");
+        tracing::warn!(in_use = in_use(), cost, quota, "quota exceeded; raising the alarm NOSPACE");
         let kind = AlarmKind::NoSpace;
         let raise = Command::Alarm { action: AlarmAction::Activate, member, kind };
         Box::pin(propose(context, raise)).await?;

@@ -209,6 +209,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let (machine, engine) = machine::open(&config.data_dir, engine_options, commits, others)?;
     let machine = machine.reporting(Arc::clone(&metrics));
     let store = machine.reader().clone();
+    start::check_restore(&config, &start, &store)?;
     start::check_owner(&config, start.member, &store)?;
     let clean_shutdown = CleanShutdown::in_directory(&config.data_dir);
     let machine = machine.before_change(Box::new({

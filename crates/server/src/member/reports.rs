@@ -3,6 +3,7 @@
 //! Responsible for passing the member's state to the rules (`quorum.rs`, `slow_disk.rs`), and for
 //! writing the log lines that they return.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,9 @@ use super::slow_disk::{DiskReports, SlowDiskObservation};
 use crate::member_api::{MemberApi, Status};
 use crate::{Metrics, names};
 
+/// A candidate asks each voter at least every two election timeouts.
+const SILENT_TIMEOUTS: u32 = 3;
+
 /// Records the names that members have published, for log lines.
 pub(super) fn learn_names(store: &ReadHandle) {
     let members = store.read().members();
@@ -25,6 +29,9 @@ pub(super) fn learn_names(store: &ReadHandle) {
 pub(super) struct Reports {
     quorum: QuorumWatch,
     disk: DiskReports,
+    /// The number of messages from each connected peer, and since when it has not changed.
+    received: BTreeMap<NodeId, (u64, Duration)>,
+    silence_max: Duration,
     metrics: Arc<Metrics>,
 }
 
@@ -33,6 +40,8 @@ impl Reports {
         Reports {
             quorum: QuorumWatch::new(election_timeout),
             disk: DiskReports::default(),
+            received: BTreeMap::new(),
+            silence_max: SILENT_TIMEOUTS * election_timeout,
             metrics,
         }
     }
@@ -51,6 +60,23 @@ impl Reports {
         }
     }
 
+    /// The connected peers without frozen ones, whose systems keep their connections open.
+    fn responsive(
+        &mut self,
+        now: Duration,
+        metrics: &NodeMetrics,
+        expects_messages: bool,
+    ) -> BTreeSet<NodeId> {
+        let before = std::mem::take(&mut self.received);
+        for peer in metrics.peers().iter().filter(|peer| peer.up) {
+            let count = peer.received_messages;
+            let silent = before.get(&peer.peer).filter(|last| expects_messages && last.0 == count);
+            self.received.insert(peer.peer, silent.copied().unwrap_or((count, now)));
+        }
+        let recent = self.received.iter().filter(|(_, (_, since))| now < *since + self.silence_max);
+        recent.map(|(peer, _)| *peer).collect()
+    }
+
     fn look_at_quorum(
         &mut self,
         now: Duration,
@@ -58,10 +84,11 @@ impl Reports {
         metrics: &NodeMetrics,
         (own, leader): (NodeId, Option<NodeId>),
     ) {
-        let connected =
-            metrics.peers().iter().filter(|peer| peer.up).map(|peer| peer.peer).collect();
         let membership = api.handle().membership();
         let configuration = membership.configuration();
+        // Followers send one another nothing, but leaders and candidates get responses.
+        let expects_messages = leader.map_or(configuration.voters.contains(&own), |id| id == own);
+        let connected = self.responsive(now, metrics, expects_messages);
         let reach = Reach { own, leader, configuration, connected: &connected };
         let Some(report) = self.quorum.step(now, &reach) else { return };
         let sentence = report.sentence(|id| names::name_of(id.0));

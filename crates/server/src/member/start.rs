@@ -5,6 +5,7 @@
 //! member with data keeps its identity: flags that contradict it have no effect but a warning.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use jangada::net::handshake::PublicKey;
 use jangada::raft::{Configuration, LogId, NodeId};
@@ -13,7 +14,7 @@ use jangada::{InitialClusterState, MemberAddress};
 use jangada_kv::ReadHandle;
 
 use super::{RunError, texts};
-use crate::config::{ClusterState, Config, ConfigError, Member, MemberId};
+use crate::config::{ClusterId, ClusterState, Config, ConfigError, Member, MemberId};
 
 /// A member's identity, and the members it knows at the start.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -99,6 +100,38 @@ pub(super) fn check_owner(config: &Config, id: u64, store: &ReadHandle) -> Resul
             owner.name, config.name
         ),
     })
+}
+
+/// Rejects flags that do not fit those of a restore, before the member changes anything.
+pub(super) fn check_restore(
+    config: &Config,
+    start: &Start,
+    store: &ReadHandle,
+) -> Result<(), ConfigError> {
+    // A restored store has applied one entry. Any other has no keys at that point.
+    if store.durable_index() != 1 || store.read().revision() <= 1 || config.force_new_cluster {
+        return Ok(());
+    }
+    let incarnation = |path: &Path| {
+        let owner = jangada::wal::owner(&FileDisk::read_only(path).ok()?);
+        owner.ok()?.map(|identity| identity.incarnation)
+    };
+    let is_alone = ClusterId::of_first_members([MemberId(start.member)]).0 == start.cluster;
+    let problem = match incarnation(&config.data_dir.join("wal")) {
+        Some(own) if Some(own) != incarnation(&config.wal_dir) => {
+            "it was restored with another log than --wal-dir; empty both, and restore with --wal-dir"
+        }
+        _ if is_alone
+            && config.cluster_state == ClusterState::New
+            && 1 < config.initial.members.len() =>
+        {
+            "it was restored as a cluster of one, but --initial-cluster names several members; \
+             restore it with --name, --initial-cluster and --initial-advertise-peer-urls"
+        }
+        _ => return Ok(()),
+    };
+    let (path, problem) = (config.data_dir.clone(), problem.to_owned());
+    Err(ConfigError::Directory { name: "data-dir", path, problem })
 }
 
 impl Start {

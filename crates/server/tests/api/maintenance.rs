@@ -231,3 +231,17 @@ async fn downgrades_are_judged_as_in_etcd_and_not_made() {
     let refused = maintenance.downgrade(unknown).await.expect_err("there is no such action");
     assert_eq!(refused.message(), "etcdserver: unknown method");
 }
+
+#[tokio::test]
+async fn a_member_that_lags_or_has_a_full_disk_does_not_raise_the_quota_alarm() {
+    let server = Server::start().await;
+    let mut kv = server.kv().await;
+    let put = pb::PutRequest { key: bytes("k"), ..pb::PutRequest::default() };
+    server.fake.script(|script| {
+        (script.quota, script.barriers) = (Some(1), Some(RequestError::TimeoutApplied));
+    });
+    assert_refused(kv.put(put.clone()).await, ApiError::TimeoutWaitingApplied);
+    server.fake.script(|script| (script.is_disk_full, script.barriers) = (true, None));
+    kv.put(put).await.expect("its count may include compacted rows");
+    assert_eq!(server.fake.store().read().alarms(), []);
+}

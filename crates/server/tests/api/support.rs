@@ -67,6 +67,7 @@ pub(crate) struct Script {
     pub(crate) barriers: Option<RequestError>,
     pub(crate) barriers_taken: u64,
     pub(crate) changes: Option<ApiError>,
+    pub(crate) is_disk_full: bool,
     pub(crate) quota: Option<u64>,
     pub(crate) time_ms: u64,
     /// What the leader returns, if it differs.
@@ -91,6 +92,7 @@ impl Fake {
             barriers: None,
             barriers_taken: 0,
             changes: None,
+            is_disk_full: false,
             quota: Some(2 << 30),
             time_ms: 1_000_000,
             leader_time_ms: None,
@@ -283,6 +285,10 @@ impl MemberApi for Fake {
         let command = self.inner.meanwhile.lock().expect("nor while it sets this").take();
         command.iter().for_each(|command| drop(self.apply(command)));
         Vec::new()
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.scripted().is_disk_full
     }
 
     fn quota(&self) -> Option<u64> {
