@@ -13,21 +13,14 @@ use jangada_server::proto::etcdserverpb::{
 use serde_json::Value;
 use support::client::Client;
 use support::cluster::{Cluster, Plan, Program};
-use support::run;
 use support::third_party::{self, Etcd};
+use support::{run, until};
 
 /// The hang guard.
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// The revision that [`fill`] compacts.
 const COMPACTED: i64 = 150;
-
-/// Each etcd for which there is an etcdctl of the same version, and that.
-fn pairs() -> Vec<(Etcd, Etcd)> {
-    let etcdctls = third_party::etcdctls();
-    let of_version = |etcd: &Etcd| etcdctls.iter().find(|ctl| ctl.version == etcd.version).cloned();
-    third_party::etcds().into_iter().filter_map(|etcd| Some((of_version(&etcd)?, etcd))).collect()
-}
 
 /// Puts, overwrites, deletes and compacts, which makes pages of every kind and long values. Returns
 /// the newest revision.
@@ -105,13 +98,9 @@ fn text(path: &Path) -> &str {
 
 /// Restores a member that has not started yet, with the flags with which it will start.
 fn restore(restorer: Command, snapshot: &Path, cluster: &Cluster, member: usize, more: &[&str]) {
-    let started_with = cluster.command(member);
-    let wanted = ["--name=", "--data-dir=", "--initial-cluster=", "--initial-cluster-token="];
-    let flags = started_with.get_args().filter_map(|word| word.to_str()).filter(|word| {
-        wanted.iter().chain(&["--initial-advertise-peer-urls="]).any(|flag| word.starts_with(flag))
-    });
+    let flags = cluster.restore_flags(member);
     let mut words = vec!["snapshot", "restore", text(snapshot)];
-    words.extend(flags);
+    words.extend(flags.iter().map(String::as_str));
     words.extend(more);
     output(restorer, &words);
 }
@@ -123,23 +112,34 @@ fn numbers(program: Command, format: &str, snapshot: &Path) -> Value {
 
 #[test]
 fn a_real_etcd_starts_from_our_snapshot() {
-    let pairs = pairs();
-    if pairs.is_empty() {
+    let (etcds, etcdctls) = (third_party::etcds(), third_party::etcdctls());
+    if etcds.is_empty() || etcdctls.is_empty() {
         return third_party::skip("etcd with an etcdctl");
     }
     run(LIMIT, async {
         let ours = Cluster::three().await;
         let mut client = ours.client(1);
         let newest = fill(&mut client).await;
-        for (program, etcd) in &pairs {
+        for etcd in &etcds {
+            let program =
+                etcdctls.iter().find(|ctl| ctl.version == etcd.version).unwrap_or(&etcdctls[0]);
             let snapshot = ours.home().join(format!("of-{}.db", etcd.version));
             let endpoint = format!("--endpoints={}", ours.members[1].client_url);
             output(etcdctl(program), &[&endpoint, "snapshot", "save", text(&snapshot)]);
             let told = numbers(jangada(), "--output=json", &snapshot);
-            assert_eq!(told, numbers(etcdctl(program), "--write-out=json", &snapshot));
+            let mut shown = numbers(third_party::restorer(etcd), "--write-out=json", &snapshot);
+            // From 3.6 on, etcdutl shows the version, and counts only the keys that exist.
+            if let Some(version) = shown.as_object_mut().and_then(|all| all.remove("version")) {
+                assert_eq!(version, "3.6.0");
+                shown["totalKey"] = told["totalKey"].clone();
+            }
+            assert_eq!(told, shown);
+            let (file, entry) =
+                (std::fs::read(&snapshot).expect("it is saved"), b"storageVersion3.6.0");
+            assert!(file.windows(entry.len()).any(|bytes| bytes == entry));
             assert_eq!(told["revision"], newest);
             let mut theirs = Plan::new(Program::Etcd(etcd.clone()), 1).prepare();
-            restore(etcdctl(program), &snapshot, &theirs, 0, &[]);
+            restore(third_party::restorer(etcd), &snapshot, &theirs, 0, &[]);
             theirs.start_all().await;
             compare(&mut client, &mut theirs.client(0), newest).await;
             let written = theirs.client(0).put_key("after", "restoring").await;
@@ -235,7 +235,7 @@ fn members_that_are_restored_from_different_files_do_not_go_on_together() {
         }
         new.ready(0).await;
         // The state of the others repairs the one that differs.
-        support::until(async || {
+        until(async || {
             new.client(0).put_key("goes", "on").await.ok()?;
             let found = new.client(2).get_key("more").await.ok()?;
             let goes = new.client(2).get_key("goes").await.ok()?;
@@ -296,4 +296,78 @@ fn invalid_snapshot_files_get_specific_errors() {
         assert!(!output.status.success() && told.contains(what), "{words:?}: {told}");
     }
     assert!(!home.path().join("data").exists(), "nothing was made");
+}
+
+#[test]
+fn members_start_from_directories_that_etcdutl_has_restored() {
+    third_party::compare_with_etcds(LIMIT, async |etcd| {
+        let old = Plan::new(Program::Jangada, 1).start().await;
+        let newest = old.client(0).put_key("a", "kept").await.expect("it serves");
+        let snapshot = save(&old, &old.home().join("snapshot.db"));
+        let mut new = Plan::new(Program::Jangada, 3).prepare();
+        let apart = format!("--wal-dir={}", new.home().join("apart").display());
+        let flags: [&[&str]; 3] = [&[], &[&apart], &[]];
+        for (member, flags) in flags.into_iter().enumerate() {
+            restore(third_party::restorer(etcd), &snapshot, &new, member, flags);
+        }
+        // A conversion that ends half-way is repeated by the next start.
+        let data = new.members[2].data.clone();
+        std::fs::write(data.join("member.imported"), "in the way").expect("there is space");
+        new.start(2);
+        assert!(!new.process(2).ended().await.success() && data.join("db").exists());
+        std::fs::remove_file(data.join("member.imported")).expect("it exists");
+        for value in ["kept", "changed"] {
+            // As with etcd, the token of the restore counts.
+            new.start_with(0, &["--initial-cluster-token=another"]);
+            new.start_with(1, flags[1]);
+            new.start(2);
+            for member in 0..3 {
+                new.ready(member).await;
+                let found =
+                    until(async || new.client(member).range(everything(0)).await.ok()).await;
+                assert_eq!(
+                    (found.kvs[0].create_revision, &found.kvs[0].value[..]),
+                    (newest, value.as_bytes())
+                );
+            }
+            until(async || new.client(0).put_key("a", "changed").await.ok()).await;
+            for member in 0..3 {
+                new.kill(member).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn the_database_of_a_stopped_etcd_is_restored_unless_its_log_holds_more() {
+    third_party::compare_with_etcds(LIMIT, async |etcd| {
+        let mut theirs = Plan::new(Program::Etcd(etcd.clone()), 1).prepare();
+        // The put stays in the log.
+        theirs.start_with(0, &["--backend-batch-interval=1h"]);
+        theirs.ready(0).await;
+        let database = theirs.members[0].data.join("member/snap/db");
+        for value in ["first", "logged", "logged"] {
+            theirs.client(0).put_key("a", value).await.expect("it serves");
+        }
+        theirs.kill(0).await;
+        let mut ours = Plan::new(Program::Jangada, 1).prepare();
+        let words = ["snapshot", "restore", text(&database), "--skip-hash-check"];
+        let refused =
+            jangada().args(words).args(ours.restore_flags(0)).output().expect("it starts");
+        let told = String::from_utf8_lossy(&refused.stderr);
+        assert!(!refused.status.success() && told.contains("later requests; start etcd"), "{told}");
+        // The server does not convert such a directory either.
+        let mut in_place =
+            Plan::new(Program::Jangada, 1).folder(0, &theirs.members[0].data).prepare();
+        in_place.start(0);
+        in_place.process(0).logged("holds the data of an etcd").await;
+        theirs.start_all().await;
+        theirs.terminate(0).await;
+        restore(jangada(), &database, &ours, 0, &["--skip-hash-check"]);
+        ours.start_all().await;
+        assert_eq!(
+            ours.client(0).get_key("a").await.expect("it serves").as_deref(),
+            Some("logged")
+        );
+    });
 }

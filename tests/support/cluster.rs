@@ -184,6 +184,23 @@ impl Cluster {
         command
     }
 
+    /// The flags of `snapshot restore` for a member that has not started yet.
+    pub(crate) fn restore_flags(&self, member: usize) -> Vec<String> {
+        let wanted = [
+            "--name=",
+            "--data-dir=",
+            "--initial-cluster=",
+            "--initial-cluster-token=",
+            "--initial-advertise-peer-urls=",
+        ];
+        let command = self.command(member);
+        let words = command.get_args().filter_map(|word| word.to_str());
+        words
+            .filter(|word| wanted.iter().any(|flag| word.starts_with(flag)))
+            .map(Into::into)
+            .collect()
+    }
+
     /// Prepares another server, which is not a member yet. Returns its position.
     pub(crate) fn lay_out(&mut self) -> usize {
         let name = format!("m{}", self.members.len() + 1);

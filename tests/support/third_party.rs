@@ -63,6 +63,17 @@ pub(crate) fn etcdctls() -> Vec<Etcd> {
     found
 }
 
+/// The program that restores snapshots for an etcd: the one next to it, or else the last `etcdutl`
+/// on the path. From 3.6 on, `etcdctl` cannot do it.
+pub(crate) fn restorer(etcd: &Etcd) -> Command {
+    let has_etcdutl = !etcd.version.starts_with("3.4.");
+    let own = etcd.path.with_file_name(if has_etcdutl { "etcdutl" } else { "etcdctl" });
+    let path = if own.exists() { Some(own) } else { candidates("etcdutl").pop() };
+    let mut command = Command::new(path.unwrap_or_else(|| etcd.path.with_file_name("etcdctl")));
+    command.env("ETCDCTL_API", "3");
+    command
+}
+
 /// Real programs only: a wrapper script of a package starts another process, which would outlive
 /// a signal to the first.
 fn candidates(name: &str) -> Vec<PathBuf> {

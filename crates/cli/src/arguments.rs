@@ -9,6 +9,7 @@ mod lab;
 mod leases;
 mod maintenance;
 mod members;
+mod migrate;
 mod mirror;
 mod support;
 mod tls;
@@ -40,6 +41,7 @@ pub(crate) use maintenance::{
 pub(crate) use members::{
     Alarm, AlarmCommand, Member, MemberAdd, MemberCommand, MemberRef, MemberUpdate,
 };
+pub(crate) use migrate::{MIGRATE_AFTER_HELP, Migrate};
 pub(crate) use mirror::{MIRROR_AFTER_HELP, MakeMirror};
 pub(crate) use support::Support;
 pub(crate) use tls::Tls;
@@ -324,6 +326,9 @@ Example:
     Role(Role),
     /// Save, check and restore snapshots.
     Snapshot(SnapshotFile),
+    /// Move from a running etcd, or back, with every revision.
+    #[command(after_help = MIGRATE_AFTER_HELP)]
+    Migrate(Migrate),
     /// Copy keys to another cluster, and keep them up to date.
     #[command(after_help = MIRROR_AFTER_HELP)]
     MakeMirror(MakeMirror),
@@ -699,6 +704,9 @@ mod tests {
             "make-mirror",
             "make-mirror b:1 --dest-prefix x --no-dest-prefix",
             "make-mirror b:1 --max-txn-ops 0",
+            "migrate",
+            "migrate --from a:1 --finish --undo",
+            "snapshot restore file --standby --bump-revision 1",
             "nonsense",
         ] {
             assert_eq!(parse(line).expect_err(line).exit_code(), 2, "{line}");

@@ -318,7 +318,7 @@ pub(crate) fn is_refusal(status: &Status) -> bool {
     REFUSALS.contains(&status.message())
         || matches!(
             ApiError::of_text(status.message()),
-            Some(ApiError::NotProposed | ApiError::DiskFull)
+            Some(ApiError::NotProposed | ApiError::DiskFull | ApiError::Standby)
         )
 }
 

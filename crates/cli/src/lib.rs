@@ -77,6 +77,7 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
         Command::User(user) => commands::user::run(client, user),
         Command::Role(role) => commands::role::run(client, role),
         Command::Snapshot(snapshot) => commands::snapshot::run(client, snapshot),
+        Command::Migrate(migrate) => commands::migrate::run(client, migrate),
         Command::MakeMirror(mirror) => commands::mirror::run(client, mirror),
         Command::Endpoint(endpoint) => commands::endpoint::run(client, endpoint),
         Command::Gateway(arguments::Gateway::Start(start)) => commands::gateway::run(client, start),

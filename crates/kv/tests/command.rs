@@ -3,9 +3,9 @@
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{
     AlarmAction, AlarmKind, COMMAND_VERSION, Command, Compare, CompareResult, CompareTarget,
-    DecodeError, DeleteRangeRequest, LeaseCommand, LeaseUid, MemberAttributes, PutFlags,
-    PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TXN_DEPTH_MAX, TxnRequest,
-    encode_put, put_bytes_max,
+    DecodeError, DeleteRangeRequest, KeyChange, LeaseCommand, LeaseUid, MemberAttributes, PutFlags,
+    PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, StandbyCommand, TXN_DEPTH_MAX,
+    TxnRequest, encode_put, put_bytes_max,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -137,6 +137,23 @@ fn command() -> impl Strategy<Value = Command> {
         }),
         any::<u64>().prop_map(Command::RemoveMemberAttributes),
         lease().prop_map(Command::Lease),
+        standby().prop_map(Command::Standby),
+    ]
+}
+
+fn standby() -> impl Strategy<Value = StandbyCommand> {
+    let change = prop_oneof![
+        put().prop_map(|put| KeyChange::Put { key: put.key, value: put.value, lease: put.lease }),
+        delete().prop_map(|one| KeyChange::Delete { key: one.key, range_end: one.range_end }),
+    ];
+    prop_oneof![
+        (any::<i64>(), vec(vec(change, 0..3), 0..3))
+            .prop_map(|(first, revisions)| StandbyCommand::Replay { first, revisions }),
+        any::<i64>().prop_map(StandbyCommand::Compact),
+        Just(StandbyCommand::Fence),
+        (any::<u64>(), vec(any::<(i64, i64)>(), 0..3))
+            .prop_map(|(epoch, leases)| StandbyCommand::SetLeases { epoch, leases }),
+        any::<(u64, i64)>().prop_map(|(epoch, revision)| StandbyCommand::Open { epoch, revision }),
     ]
 }
 
@@ -192,6 +209,9 @@ fn the_encoding_is_the_documented_one() {
     assert_eq!(encode(&put)[..], [1, 9, 3, 3, b'k', b'e', b'y', 1, b'v']);
     let compact = Command::Compact { revision: 300, physical: true };
     assert_eq!(encode(&compact)[..], [4, 0xd8, 0x04, 1]);
+    let revisions = vec![vec![KeyChange::Put { key: "k".into(), value: "v".into(), lease: 3 }]];
+    let replay = Command::Standby(StandbyCommand::Replay { first: 2, revisions });
+    assert_eq!(encode(&replay)[..], [48, 4, 1, 1, 1, 1, b'k', 1, b'v', 6]);
 }
 
 #[test]

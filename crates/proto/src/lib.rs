@@ -34,6 +34,11 @@ pub mod v3lockpb;
 #[allow(clippy::all)]
 pub mod v3electionpb;
 
+/// Jangada's own service for standby clusters.
+#[rustfmt::skip]
+#[allow(clippy::all)]
+pub mod jangadapb;
+
 /// The standard health service of gRPC.
 #[rustfmt::skip]
 #[allow(clippy::all)]

@@ -4,11 +4,18 @@
 
 use std::path::Path;
 
-const FILES: [&str; 6] =
-    ["kv.proto", "auth.proto", "rpc.proto", "lock.proto", "election.proto", "health.proto"];
+const FILES: [&str; 7] = [
+    "kv.proto",
+    "auth.proto",
+    "rpc.proto",
+    "lock.proto",
+    "election.proto",
+    "health.proto",
+    "standby.proto",
+];
 
-const PACKAGES: [&str; 6] =
-    ["etcdserverpb", "mvccpb", "authpb", "v3lockpb", "v3electionpb", "grpc.health.v1"];
+const PACKAGES: [&str; 7] =
+    ["etcdserverpb", "mvccpb", "authpb", "v3lockpb", "v3electionpb", "grpc.health.v1", "jangadapb"];
 
 /// Generates messages and clients into `folder`. The server answers calls by its own table of
 /// methods.

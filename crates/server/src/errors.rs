@@ -29,8 +29,7 @@ pub fn status_text(error: ApiError) -> String {
     format!("rpc error: code = {code} desc = {}", error.text())
 }
 
-/// Every error that etcd's clients recognise by its text, and the error of a member that restarts
-/// after a kill.
+/// Every error that etcd's clients recognise by its text, and Jangada's own.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(usize)]
 pub enum ApiError {
@@ -167,6 +166,8 @@ pub enum ApiError {
     /// This member has no disk space to follow the log, and has proposed nothing. The code makes
     /// clients repeat the request, as for [`ApiError::NotProposed`].
     DiskFull,
+    /// The cluster is a standby.
+    Standby,
     /// The client cancelled the request.
     Canceled,
     /// The client's deadline has passed.
@@ -177,7 +178,7 @@ pub enum ApiError {
 type Row = (ApiError, Code, &'static str);
 
 /// The texts and codes, as of etcd 3.6.
-const TABLE: [Row; 67] = {
+const TABLE: [Row; 68] = {
     use ApiError as E;
     use Code as C;
     [
@@ -326,6 +327,11 @@ const TABLE: [Row; 67] = {
             C::DeadlineExceeded,
             "etcdserver: mvcc: database space exceeded on this member's disk; use another member",
         ),
+        (
+            E::Standby,
+            C::Unavailable,
+            "jangada: cluster is a standby until 'jangada migrate --finish'",
+        ),
         (E::Canceled, C::Cancelled, "etcdserver: request canceled"),
         (E::DeadlineExceeded, C::DeadlineExceeded, "etcdserver: context deadline exceeded"),
     ]
@@ -418,6 +424,7 @@ impl From<KvError> for ApiError {
             KvError::PermissionNotGranted => ApiError::PermissionNotGranted,
             KvError::InvalidAuthManagement => ApiError::InvalidAuthManagement,
             KvError::AuthOldRevision => ApiError::AuthOldRevision,
+            KvError::Standby => ApiError::Standby,
         }
     }
 }

@@ -15,7 +15,8 @@ use jangada::{
     StateMachine, StateView,
 };
 use jangada_kv::{
-    Command, CommittedCommand, LeaseCommand, ReadHandle, Reply, RequestOp, TxnRequest, WriteHandle,
+    Command, CommittedCommand, LeaseCommand, ReadHandle, Reply, RequestOp, StandbyCommand,
+    TxnRequest, WriteHandle,
 };
 
 use crate::metrics::Metrics;
@@ -124,6 +125,7 @@ impl StateMachine for KvMachine {
         };
         match command {
             Command::Put(_) | Command::Lease(LeaseCommand::Grant { .. }) => false,
+            Command::Standby(StandbyCommand::Replay { .. }) => false,
             Command::Txn(transaction) => !puts(&transaction),
             _ => true,
         }

@@ -38,6 +38,7 @@ pub(crate) fn of_command(command: &Command) -> String {
         }
         // Each change of users and roles has its own log line.
         Command::Auth(_) => text.push_str("auth"),
+        Command::Standby(_) => text.push_str("standby"),
         Command::Authenticated(_, command) => return of_command(command),
     }
     shortened(text)

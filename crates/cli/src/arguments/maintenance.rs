@@ -50,9 +50,11 @@ each with its own --name and --initial-advertise-peer-urls. Then start them with
 the same flags.
 
 The revision rises and the history is compacted, so that clients notice the
-change. --bump-revision=0 keeps both.
+change. --bump-revision=0 keeps both. So does --standby, which prepares a move
+from a running cluster (see 'jangada migrate --help').
 
---skip-hash-check restores the database file of a stopped etcd, member/snap/db.")]
+--skip-hash-check restores the database file of a stopped etcd, member/snap/db.
+It is refused if the log next to it has later writes.")]
     Restore(SnapshotRestore),
 }
 
@@ -91,6 +93,9 @@ pub(crate) struct SnapshotRestore {
     /// Revision increase [default: 1e9]
     #[arg(long, default_value_t = 1_000_000_000, value_name = "N", hide_default_value = true)]
     pub(crate) bump_revision: u64,
+    /// Make a standby for 'migrate'
+    #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
+    pub(crate) standby: bool,
     /// Accepted for etcdutl
     #[arg(long)]
     pub(crate) mark_compacted: bool,

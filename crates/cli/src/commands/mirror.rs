@@ -84,7 +84,7 @@ pub(crate) fn run(options: &arguments::Client, mirror: &MakeMirror) -> Result<()
 }
 
 /// Resolves on a termination signal.
-async fn interrupted() -> Result<(), Failure> {
+pub(super) async fn interrupted() -> Result<(), Failure> {
     let mut terminated = signal(SignalKind::terminate())?;
     tokio::select! {
         interrupted = tokio::signal::ctrl_c() => interrupted.map_err(Failure::from),

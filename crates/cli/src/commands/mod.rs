@@ -16,6 +16,7 @@ pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod log;
 pub(crate) mod member;
+pub(crate) mod migrate;
 pub(crate) mod mirror;
 #[cfg(any(not(feature = "lab"), test))]
 pub(crate) mod not_built;

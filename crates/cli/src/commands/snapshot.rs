@@ -179,7 +179,8 @@ fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Fa
         &Restoration {
             snapshot: what.file.clone(),
             skip_hash_check: what.skip_hash_check,
-            bump_revision: what.bump_revision,
+            bump_revision: if what.standby { 0 } else { what.bump_revision },
+            standby: what.standby,
         },
     )?;
     if 0 < restored.leases_recreated {

@@ -121,7 +121,7 @@ impl AccessControl<'_> {
             {
                 Ok(())
             }
-            Command::Auth(_) => self.permit(named, Access::Root),
+            Command::Auth(_) | Command::Standby(_) => self.permit(named, Access::Root),
             Command::Lease(LeaseCommand::Grant { .. }) => self.permit(named, Access::Known),
             Command::Lease(LeaseCommand::Revoke { id }) => {
                 self.permit(named, Access::LeaseWrite(*id))

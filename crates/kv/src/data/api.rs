@@ -275,6 +275,8 @@ pub enum KvError {
     InvalidAuthManagement,
     /// Permissions changed after the caller's token was issued.
     AuthOldRevision,
+    /// The store is a standby, whose keys and leases clients cannot change.
+    Standby,
 }
 
 impl std::fmt::Display for KvError {

@@ -16,6 +16,7 @@ use super::api::{
 };
 use super::auth::{AuthCommand, AuthInfo, RequestHeader};
 use super::lease::{LEASE_TAGS, LeaseCommand, decode_lease, encode_lease};
+use super::standby::{STANDBY_TAGS, StandbyCommand};
 use super::validate::TXN_DEPTH_MAX;
 
 /// The version of the encoding that this build writes.
@@ -54,6 +55,8 @@ pub enum Command {
     Lease(LeaseCommand),
     /// Changes users, roles or permissions.
     Auth(AuthCommand),
+    /// Changes a standby.
+    Standby(StandbyCommand),
     /// Another command with its caller. The inner command has no caller of its own.
     Authenticated(AuthInfo, Box<Command>),
 }
@@ -90,6 +93,9 @@ pub enum AlarmKind {
     NoSpace = 1,
     /// A member's data differ from the others'. The store rejects changes.
     Corrupt = 2,
+    /// Marks a standby, with its epoch in place of a member. It is stored like an alarm, but no
+    /// alarm command can name it, and no list of alarms shows it.
+    Standby = 3,
 }
 
 /// An alarm that is raised.
@@ -99,6 +105,18 @@ pub struct Alarm {
     pub kind: AlarmKind,
     /// The member it is about.
     pub member: u64,
+}
+
+impl Alarm {
+    /// The mark of a standby in this epoch.
+    pub(crate) fn standby(epoch: u64) -> Alarm {
+        Alarm { kind: AlarmKind::Standby, member: epoch }
+    }
+
+    /// Whether clients and snapshot files see it.
+    pub(crate) fn is_listed(&self) -> bool {
+        self.kind != AlarmKind::Standby
+    }
 }
 
 /// What a member publishes about itself. Raft's configuration is kept only in the log.
@@ -274,6 +292,7 @@ impl Command {
             }
             Command::Lease(command) => encode_lease(buffer, command),
             Command::Auth(command) => command.encode_into(buffer),
+            Command::Standby(command) => command.encode_into(buffer),
             Command::Authenticated(auth_info, command) => {
                 assert!(
                     !matches!(**command, Command::Authenticated(..)),
@@ -598,6 +617,9 @@ impl<'a, F: Fn(&'a [u8]) -> Bytes> Reader<'a, F> {
             TAG_MEMBER => Command::Member(self.member()?),
             TAG_REMOVE_MEMBER_ATTRIBUTES => Command::RemoveMemberAttributes(self.unsigned()?),
             tag if LEASE_TAGS.contains(&tag) => Command::Lease(decode_lease(tag, &mut self)?),
+            tag if STANDBY_TAGS.contains(&tag) => {
+                Command::Standby(StandbyCommand::decode(tag, &mut self)?)
+            }
             tag if AuthCommand::has_tag(tag) => Command::Auth(AuthCommand::decode(tag, &mut self)?),
             other => return Err(DecodeError::Tag(other)),
         };
@@ -698,6 +720,15 @@ impl<'a, F: Fn(&'a [u8]) -> Bytes> Reader<'a, F> {
 }
 
 impl AlarmKind {
+    /// As [`AlarmKind::of`], for a stored state, which may be a standby's.
+    pub(crate) fn of_stored(number: u8) -> Result<AlarmKind, DecodeError> {
+        if number == AlarmKind::Standby as u8 {
+            Ok(AlarmKind::Standby)
+        } else {
+            AlarmKind::of(number)
+        }
+    }
+
     /// The alarm of this number in etcd's `AlarmType`.
     ///
     /// # Errors

@@ -8,5 +8,6 @@ pub(crate) mod lease;
 pub(crate) mod quota;
 pub(crate) mod reply;
 pub(crate) mod row;
+pub(crate) mod standby;
 pub(crate) mod validate;
 pub(crate) mod versions;

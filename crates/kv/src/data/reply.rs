@@ -25,6 +25,9 @@ pub enum CommandResponse {
     Lease(LeaseResponse),
     /// To [`Command::Auth`](crate::Command::Auth).
     Auth,
+    /// To [`Command::Standby`](crate::Command::Standby): the epoch afterwards, or `None` if the
+    /// store is no standby.
+    Standby(Option<u64>),
 }
 
 /// The reply to the client that waits for a command.

@@ -15,6 +15,7 @@ use super::api::{
 };
 use super::command::Command;
 use super::lease::{LEASE_BYTES, LeaseCommand};
+use super::standby::{KeyChange, StandbyCommand};
 
 /// The deepest nesting of transactions, which bounds the recursion over a request. For etcd's
 /// clients, protobuf's own limit is lower.
@@ -87,7 +88,8 @@ pub fn cost(command: &Command) -> u64 {
         | Command::RemoveMemberAttributes(_)
         | Command::Auth(_) => 0,
         Command::Lease(LeaseCommand::Grant { .. }) => LEASE_BYTES,
-        Command::Lease(_) => 0,
+        Command::Standby(StandbyCommand::Replay { revisions, .. }) => replay_cost(revisions),
+        Command::Lease(_) | Command::Standby(_) => 0,
         Command::Authenticated(_, command) => cost(command),
     }
 }
@@ -101,6 +103,15 @@ pub(crate) fn contains_put(txn: &TxnRequest) -> bool {
 #[must_use]
 pub fn put_cost(key: &[u8], value: &[u8]) -> u64 {
     PUT_COST_BYTES + key.len() as u64 + value.len() as u64
+}
+
+#[cold]
+fn replay_cost(revisions: &[Vec<KeyChange>]) -> u64 {
+    let cost = |change: &KeyChange| match change {
+        KeyChange::Put { key, value, .. } => put_cost(key, value),
+        KeyChange::Delete { .. } => 0,
+    };
+    revisions.iter().flatten().map(cost).sum()
 }
 
 /// The cost of the more expensive branch.

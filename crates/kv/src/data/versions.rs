@@ -38,6 +38,7 @@ impl Command {
             | Command::RemoveMemberAttributes(_)
             | Command::Lease(_)
             | Command::Auth(_)
+            | Command::Standby(_)
             | Command::Authenticated(..) => COMMAND_VERSION,
         }
     }

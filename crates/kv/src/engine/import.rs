@@ -19,6 +19,7 @@ use super::redb_engine::RedbEngine;
 use super::table_stats::TableStats;
 use super::{Engine, EngineError, Meta, Table, Transaction};
 use crate::auth::Auth;
+use crate::data::command::Alarm;
 use crate::data::lease::{LEASE_TTL_MAX, Lease, LeaseUid};
 use crate::data::row::{Revision, RowKey, decode_message, seal};
 
@@ -113,6 +114,9 @@ pub struct ImportMetadata {
     pub leases: Vec<(i64, i64, i64)>,
     /// Users, roles, and whether authentication is enabled.
     pub auth: Auth,
+    /// Whether the store is a standby. Its leases then have their full TTL, since clients may have
+    /// renewed them at the source.
+    pub standby: bool,
 }
 
 /// The result of an import.
@@ -210,7 +214,7 @@ impl Import {
         let mut leases: BTreeMap<i64, Lease> = BTreeMap::new();
         let mut add = |id: i64, ttl: i64, remaining: i64| {
             let ttl = ttl.clamp(1, LEASE_TTL_MAX);
-            let remaining = if remaining <= 0 { ttl } else { remaining.min(ttl) };
+            let remaining = if remaining <= 0 || rest.standby { ttl } else { remaining.min(ttl) };
             let uid = LeaseUid { id, granted: rest.applied };
             leases.insert(id, Lease { uid, ttl, remaining });
         };
@@ -240,6 +244,7 @@ impl Import {
             stats: self.stats,
             leases: leases.into_values().collect(),
             auth: rest.auth,
+            alarms: Vec::from_iter(rest.standby.then_some(Alarm::standby(1))),
             ..Meta::default()
         };
         let mut transaction = self.open()?;

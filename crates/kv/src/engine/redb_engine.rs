@@ -276,7 +276,7 @@ impl Snapshot for RedbSnapshot {
             for row in alarms.iter().map_err(storage_error)? {
                 let (key, ()) =
                     row.map(|(key, value)| (key.value(), value.value())).map_err(storage_error)?;
-                let kind = AlarmKind::of(key.0)
+                let kind = AlarmKind::of_stored(key.0)
                     .map_err(|_| EngineError::Meta(format!("alarm {} is unknown", key.0)))?;
                 meta.alarms.push(Alarm { kind, member: key.1 });
             }

@@ -99,6 +99,13 @@ impl Leases {
         true
     }
 
+    /// Adds a lease, or replaces the one with its ID and keeps the keys.
+    pub(crate) fn set(&mut self, lease: Lease) {
+        let new = Held { lease, keys: LeaseKeys::new() };
+        self.by_id.entry(lease.uid.id).or_insert(new).lease = lease;
+        self.changefeed.note(LeaseChange::Updated(lease));
+    }
+
     /// Removes a lease and returns its keys.
     pub(crate) fn remove(&mut self, uid: LeaseUid) -> Option<LeaseKeys> {
         let held = self.by_id.get(&uid.id);

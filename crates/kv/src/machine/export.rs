@@ -59,7 +59,8 @@ impl ReadHandle {
                 let engine = std::sync::Arc::clone(engine);
                 drop(guard);
                 let snapshot = engine.snapshot()?;
-                let meta = snapshot.meta()?.unwrap_or_default();
+                let mut meta = snapshot.meta()?.unwrap_or_default();
+                meta.alarms.retain(Alarm::is_listed);
                 Ok(Export { meta, rows: Rows::Engine(snapshot) })
             }
             History::Memory(contents) => {

@@ -355,7 +355,13 @@ impl ReadGuard<'_> {
     /// The alarms that are raised, by kind and member.
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
-        self.store.alarms().iter().copied().collect()
+        self.store.alarms().iter().copied().filter(Alarm::is_listed).collect()
+    }
+
+    /// The epoch of a standby; `None` if the store accepts clients' writes.
+    #[must_use]
+    pub fn standby_epoch(&self) -> Option<u64> {
+        self.store.standby_epoch()
     }
 
     /// Whether an alarm of this type is raised for any member.

@@ -336,7 +336,7 @@ fn decode_end(mut rest: &[u8], state: State) -> Result<Content, ChunkError> {
     }
     for _ in 0..number(&mut rest)? {
         let mut alarm = take(&mut rest, 9)?;
-        let kind = AlarmKind::of(alarm.get_u8()).map_err(|_| ChunkError::Field)?;
+        let kind = AlarmKind::of_stored(alarm.get_u8()).map_err(|_| ChunkError::Field)?;
         meta.alarms.push(Alarm { kind, member: alarm.get_u64_le() });
     }
     let leases = number(&mut rest)? as usize;

@@ -97,6 +97,7 @@ impl Store {
                 self.apply_lease(changes, command, entry)
             }
             Command::Auth(command) => self.apply_auth(changes, command),
+            Command::Standby(command) => self.apply_standby(changes, command, entry.index),
             Command::Authenticated(..) => {
                 unreachable!("command: a request header holds no request header")
             }
@@ -164,6 +165,14 @@ impl Store {
     fn refuse_while_raised(&self, need: Need) -> Result<(), KvError> {
         if self.alarms().is_empty() || need == Need::Nothing {
             return Ok(());
+        }
+        self.refuse_for_alarm(need)
+    }
+
+    #[cold]
+    fn refuse_for_alarm(&self, need: Need) -> Result<(), KvError> {
+        if self.is_raised(AlarmKind::Standby) {
+            return Err(KvError::Standby);
         }
         if self.is_raised(AlarmKind::Corrupt) {
             return Err(KvError::Corrupt);
@@ -353,7 +362,7 @@ impl Store {
 enum Need {
     /// Nothing.
     Nothing,
-    /// There is no CORRUPT alarm.
+    /// There is no CORRUPT alarm, and the store is no standby.
     Integrity,
     /// The same, and there is room to grow.
     Space,

@@ -49,6 +49,7 @@ impl Digest {
             Ok(CommandResponse::Member) => self.mix(2),
             Ok(CommandResponse::Lease(answer)) => self.mix_lease(answer),
             Ok(CommandResponse::Auth) => self.mix(6),
+            Ok(CommandResponse::Standby(epoch)) => self.mix(epoch.unwrap_or_default()),
         }
     }
 

@@ -4,8 +4,8 @@
 //! This file knows neither the log nor the engine's file.
 //!
 //! Invariants:
-//! 1. The revision never falls, and each command raises it by at most one. The exception is a
-//!    command that ends several leases, each of which counts as a change of its own.
+//! 1. The revision never falls, and each command raises it by at most one. The exceptions are
+//!    commands that end several leases or replay several revisions.
 //! 2. `compact_revision <= revision`. No version is removed that a read at or above
 //!    `compact_revision` needs.
 //! 3. Every change is also in the open batch.
@@ -21,6 +21,7 @@ pub(crate) mod lock;
 pub(crate) mod memory;
 pub(crate) mod range;
 pub(crate) mod rebuild;
+mod standby;
 pub(crate) mod sweep;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

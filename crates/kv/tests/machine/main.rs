@@ -11,6 +11,7 @@ mod auth_checks;
 mod leases;
 mod rules;
 mod slices;
+mod standby;
 
 mod engine;
 mod hashes;

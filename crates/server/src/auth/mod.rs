@@ -201,6 +201,7 @@ fn needs(method: Method) -> Needs {
         M::Alarm | M::LeaseLeases | M::LeaseTimeToLive => Needs::Nothing,
         M::LeaseGrant | M::LeaseRevoke => Needs::Known,
         M::MemberList | M::Status => Needs::Known,
+        M::StandbyStep => Needs::Root,
         M::MemberAdd | M::MemberRemove | M::MemberUpdate | M::MemberPromote => Needs::Root,
         M::Defragment | M::Hash | M::HashKv | M::Snapshot | M::MoveLeader | M::Downgrade => {
             Needs::Root

@@ -17,9 +17,14 @@ pub(super) const USERS: &[u8] = b"authUsers";
 
 pub(super) const SCHEDULED: &[u8] = b"scheduledCompactRev";
 pub(super) const FINISHED: &[u8] = b"finishedCompactRev";
-const CONSISTENT_INDEX: &[u8] = b"consistent_index";
+pub(super) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 const TERM: &[u8] = b"term";
 const CONF_STATE: &[u8] = b"confState";
+const STORAGE_VERSION: &[u8] = b"storageVersion";
+
+/// The oldest schema that has a version. etcd rejects one that is newer than itself, and ignores
+/// the entry before 3.6.
+const SCHEMA: &[u8] = b"3.6.0";
 
 /// Receives buckets and their entries, both in order.
 pub(super) trait Buckets<E> {
@@ -99,6 +104,7 @@ pub(super) fn fill<E: From<EngineError>>(
         }
         out.put(SCHEDULED, &revision_bytes(revision))?;
     }
+    out.put(STORAGE_VERSION, SCHEMA)?;
     out.put(TERM, &term.to_be_bytes())
 }
 
@@ -117,7 +123,7 @@ pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
         }
 
         fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
-            if !self.in_meta || (key != CONSISTENT_INDEX && key != TERM) {
+            if !self.in_meta || ![CONSISTENT_INDEX, STORAGE_VERSION, TERM].contains(&key) {
                 self.hash = crc32c::crc32c_append(self.hash, key);
                 self.hash = crc32c::crc32c_append(self.hash, value);
             }
@@ -144,6 +150,7 @@ fn alarms(alarms: &[Alarm]) -> Vec<Vec<u8>> {
         let kind = match alarm.kind {
             AlarmKind::NoSpace => pb::AlarmType::Nospace,
             AlarmKind::Corrupt => pb::AlarmType::Corrupt,
+            AlarmKind::Standby => unreachable!("a standby's mark is not listed"),
         };
         pb::AlarmMember { member_id: alarm.member, alarm: kind.into() }.encode_to_vec()
     };

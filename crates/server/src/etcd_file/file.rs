@@ -44,6 +44,8 @@ pub enum SnapshotFileError {
     },
     /// The new store cannot be written, or a row is malformed.
     Import(ImportError),
+    /// The file is the database of an etcd whose log has, or may have, later writes.
+    Incomplete(String),
     /// The target directory is not empty.
     NotEmpty(PathBuf),
     /// The flags are invalid.
@@ -73,6 +75,12 @@ impl std::fmt::Display for SnapshotFileError {
                 write!(f, "the snapshot's bucket '{bucket}' cannot be understood: {problem}")
             }
             SnapshotFileError::Import(error) => error.fmt(f),
+            SnapshotFileError::Incomplete(problem) => write!(
+                f,
+                "this etcd's database may lack acknowledged writes: {problem}; start etcd again, stop \
+                 all members with SIGTERM, and take the database with the highest revision; to \
+                 accept the loss, restore a copy of the file from another directory"
+            ),
             SnapshotFileError::NotEmpty(path) => write!(
                 f,
                 "{} is not empty; name a directory that does not exist yet",

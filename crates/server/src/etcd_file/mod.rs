@@ -5,13 +5,16 @@
 //! (`jangada_bolt`), nor for the store (`jangada_kv`). `docs/snapshot-file.md` describes the
 //! layout.
 
+mod adopt;
 mod auth;
 mod buckets;
 mod file;
+mod log;
 mod restore;
 mod send;
 mod status;
 
+pub(crate) use adopt::adopt;
 pub(crate) use buckets::hash;
 pub(crate) use send::{Piece, send};
 

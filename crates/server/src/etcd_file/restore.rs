@@ -26,9 +26,11 @@ use prost::Message;
 
 use super::auth::Found;
 use super::buckets::{
-    AUTH, FINISHED, KEY, LEASE, LeaseRow, META, ROLES, SCHEDULED, USERS, revision_of,
+    AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LeaseRow, META, ROLES, SCHEDULED, USERS,
+    revision_of,
 };
 use super::file::{Check, SnapshotFile, SnapshotFileError};
+use super::log::EtcdLog;
 use crate::config::{Config, Directories, RESTORING, real};
 use crate::member::{CleanShutdown, STORE_FILE, Start};
 
@@ -46,6 +48,8 @@ pub struct Restoration {
     /// revisions of the old cluster get an error, and do not take new revisions for old ones. With
     /// 0, revisions and history stay.
     pub bump_revision: u64,
+    /// Whether the new cluster is a standby for `jangada migrate`. This needs the revisions kept.
+    pub standby: bool,
 }
 
 /// Result of a restore.
@@ -67,6 +71,8 @@ pub struct Restored {
 /// The content of other buckets than that of the rows.
 #[derive(Default)]
 struct StoreMetadata {
+    /// The last entry of the old log whose effects the file has.
+    consistent_index: u64,
     compacted: Option<i64>,
     leases: Vec<(i64, i64, i64)>,
     auth: Found,
@@ -96,7 +102,7 @@ pub fn restore(config: &Config, what: &Restoration) -> Result<Restored, Snapshot
 }
 
 /// Creates the store and the log.
-fn fill(
+pub(super) fn fill(
     config: &Config,
     what: &Restoration,
     start: &Start,
@@ -107,6 +113,7 @@ fn fill(
     let api = jangada_kv::open_file(&store).map_err(|error| io_at(&store, error))?;
     let mut import = Import::begin(api)?;
     let metadata = read(file, &mut import)?;
+    check_complete(&what.snapshot, metadata.consistent_index)?;
     let configuration = Configuration {
         addresses: start.members.iter().map(|m| (m.id, m.addresses.clone())).collect(),
         ..Configuration::of_voters(start.members.iter().map(|member| member.id))
@@ -119,6 +126,7 @@ fn fill(
     };
     // restore invariant 1
     let hash = import.digest() ^ compacted.unwrap_or_default().rotate_left(32) as u64;
+    let hash = hash ^ u64::from(what.standby);
     let applied_state = AppliedState {
         applied: APPLIED,
         time_ms: 0,
@@ -128,7 +136,14 @@ fn fill(
     };
     let (applied, record) = (APPLIED.index.0, applied_state.encode());
     let auth = metadata.auth.finish()?;
-    let rest = ImportMetadata { applied, record, compacted, leases: metadata.leases, auth };
+    let rest = ImportMetadata {
+        applied,
+        record,
+        compacted,
+        leases: metadata.leases,
+        auth,
+        standby: what.standby,
+    };
     let Imported { revision, rows, leases_recreated } = import.finish(rest)?;
     make_log(directories, start, configuration)?;
     let noted = CleanShutdown::in_directory(&config.data_dir).write(APPLIED);
@@ -140,6 +155,21 @@ fn fill(
         rows,
         leases_recreated,
     })
+}
+
+/// Rejects the database in an etcd's data directory if the log next to it has later writes.
+fn check_complete(database: &Path, consistent_index: u64) -> Result<(), SnapshotFileError> {
+    let database = real(database);
+    if !database.ends_with("snap/db") {
+        return Ok(());
+    }
+    let log = EtcdLog::read(&database.with_file_name("../wal")).map_err(|error| {
+        SnapshotFileError::Incomplete(format!("its log is unreadable ({error})"))
+    })?;
+    match log.writes.iter().filter(|index| consistent_index < **index).count() {
+        0 => Ok(()),
+        later => Err(SnapshotFileError::Incomplete(format!("its log has {later} later requests"))),
+    }
 }
 
 /// The highest restored revision, far below the maximum of its type.
@@ -259,6 +289,9 @@ fn read(file: &SnapshotFile, import: &mut Import) -> Result<StoreMetadata, Snaps
                         problem: "malformed compact revision".to_owned(),
                     })?;
                     metadata.compacted = metadata.compacted.max(Some(revision).filter(|r| 0 < *r));
+                }
+                META if key == CONSISTENT_INDEX => {
+                    metadata.consistent_index = value.try_into().map_or(0, u64::from_be_bytes);
                 }
                 LEASE => metadata.leases.push(lease(key, value)?),
                 AUTH => metadata.auth.setting(key, value)?,

@@ -72,15 +72,15 @@ mod tests {
     use crate::grpc::methods::METHODS;
 
     #[test]
-    fn every_method_but_two_kinds_has_a_path_and_every_path_one_method() {
+    fn every_method_but_three_kinds_has_a_path_and_every_path_one_method() {
         let paths: BTreeSet<_> = PATHS.iter().map(|(path, _)| *path).collect();
         assert_eq!(paths.len(), PATHS.len());
         let offered: BTreeSet<_> = PATHS.iter().map(|(_, method)| method.place()).collect();
         let missing = METHODS.iter().filter(|row| !offered.contains(&row.method.place()));
         let missing: Vec<_> = missing.map(|row| row.name).collect();
         // As in etcd, range streams are only available over gRPC, and health checks have their own
-        // paths.
-        assert_eq!(missing, ["RangeStream", "Check", "Watch"]);
+        // paths. Only `jangada migrate` drives a standby.
+        assert_eq!(missing, ["RangeStream", "Step", "Check", "Watch"]);
     }
 
     #[test]

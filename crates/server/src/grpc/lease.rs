@@ -15,7 +15,7 @@ use tonic::Status;
 use super::header::header;
 use super::messages::Requests;
 use super::streams::{Inbound, Outbound};
-use super::{Received, framing, kv};
+use super::{Received, framing, kv, standby};
 use crate::api_service::Context;
 use crate::auth::{Credentials, OwnedCredentials};
 use crate::errors::ApiError;
@@ -104,6 +104,7 @@ pub(crate) async fn time_to_live<B: MemberApi>(
     let pb::LeaseTimeToLiveRequest { id, keys } = request.message;
     let api = &context.api;
     kv::barrier(context).await?;
+    standby::refuse(context)?;
     if keys {
         let held = api.store().read().lease_keys(id).map_or(0, |held| held.len());
         kv::wait_to_scan(context, held as u64).await;
@@ -175,6 +176,11 @@ pub(crate) async fn keep_alive<B: MemberApi>(
             ids.push(id);
         }
         let api = &context.api;
+        if standby::refuse(&context).is_err() {
+            // The standby may have been opened a moment ago.
+            kv::barrier(&context).await?;
+            standby::refuse(&context)?;
+        }
         // Authenticates once for all requests, because verifying a signature may take long.
         let denied = match context.guard.caller(api, credentials.borrow()).await? {
             Some(auth_info) => denied(&context, &auth_info, &ids).await?,

@@ -33,6 +33,7 @@ pub(crate) fn status<B: MemberApi>(
     if status.leader.is_none() {
         errors.push(ApiError::NoLeader.text().to_owned());
     }
+    errors.extend(super::standby::refuse(context).err().map(|error| error.text().to_owned()));
     // The trailing space is etcd's, which prints a protobuf message here.
     errors.extend(alarms.into_iter().map(|alarm| {
         format!("memberID:{} alarm:{} ", alarm.member, alarm_type(alarm.kind).as_str_name())
@@ -246,6 +247,7 @@ fn alarm_type(kind: AlarmKind) -> pb::AlarmType {
     match kind {
         AlarmKind::NoSpace => pb::AlarmType::Nospace,
         AlarmKind::Corrupt => pb::AlarmType::Corrupt,
+        AlarmKind::Standby => unreachable!("a standby's mark is not listed"),
     }
 }
 

@@ -68,6 +68,7 @@ pub enum Method {
     Leader,
     Observe,
     Resign,
+    StandbyStep,
     HealthCheck,
     HealthWatch,
 }
@@ -93,6 +94,7 @@ const MAINTENANCE: &str = "etcdserverpb.Maintenance";
 const AUTH: &str = "etcdserverpb.Auth";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
+const STANDBY: &str = "jangadapb.Standby";
 const HEALTH: &str = "grpc.health.v1.Health";
 
 const fn row(method: Method, service: &'static str, name: &'static str, flow: Flow) -> Description {
@@ -100,7 +102,7 @@ const fn row(method: Method, service: &'static str, name: &'static str, flow: Fl
 }
 
 /// All methods, in the order of [`Method`].
-pub const METHODS: [Description; 51] = {
+pub const METHODS: [Description; 52] = {
     use Flow::{Bidirectional, ServerStream, Unary};
     use Method as M;
     [
@@ -153,6 +155,7 @@ pub const METHODS: [Description; 51] = {
         row(M::Leader, ELECTION, "Leader", Unary),
         row(M::Observe, ELECTION, "Observe", ServerStream),
         row(M::Resign, ELECTION, "Resign", Unary),
+        row(M::StandbyStep, STANDBY, "Step", Unary),
         row(M::HealthCheck, HEALTH, "Check", Unary),
         row(M::HealthWatch, HEALTH, "Watch", ServerStream),
     ]

@@ -28,6 +28,7 @@ mod outgoing;
 mod range_stream;
 mod slow_call;
 mod snapshot;
+mod standby;
 mod streams;
 pub(crate) mod watch;
 
@@ -354,6 +355,7 @@ async fn dispatch_other<B: MemberApi>(
         | Method::RoleDelete
         | Method::RoleGrantPermission
         | Method::RoleRevokePermission => auth::answer(context, method, credentials, message).await,
+        Method::StandbyStep => standby::step(context, credentials, message).await,
         Method::HealthCheck => health::check(decode(context, message).await?),
         _ => {
             let row = method.description();

@@ -210,6 +210,7 @@ fn alarm_name(kind: AlarmKind) -> &'static str {
     match kind {
         AlarmKind::NoSpace => "NOSPACE",
         AlarmKind::Corrupt => "CORRUPT",
+        AlarmKind::Standby => unreachable!("a standby's mark is not listed"),
     }
 }
 

@@ -142,7 +142,9 @@ pub(super) async fn tick(settings: AutoCompaction, api: LocalMember) {
     loop {
         tokio::time::sleep(compactor.due().saturating_sub(begin.elapsed())).await;
         let status = api.status();
-        let leads = status.leader == Some(status.member_id);
+        // A standby repeats the compactions of its source.
+        let is_standby = api.store().read().standby_epoch().is_some();
+        let leads = status.leader == Some(status.member_id) && !is_standby;
         let Some(to) = compactor.step(begin.elapsed(), revision(), leads) else { continue };
         tracing::info!(revision = to, "starting auto compaction");
         match api.propose(Command::Compact { revision: to, physical: false }).await {

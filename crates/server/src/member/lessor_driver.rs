@@ -221,12 +221,18 @@ impl<T: Timer> LessorDriver<T> {
         members.iter().map(name).collect::<Vec<_>>().join(", ")
     }
 
-    /// Steps the lessor, and proposes its commands.
-    fn advance(self: &Rc<Self>) {
+    /// The term in which this member leads and has applied an entry of its own.
+    fn leads_in(&self) -> Option<u64> {
         let (standing, applied) =
             self.handle.with_status(|status| (status.soft_state, status.applied_state.applied));
         let leads = standing.role == RoleKind::Leader && applied.term == standing.term;
-        let leads_in = leads.then_some(standing.term.0);
+        leads.then_some(standing.term.0)
+    }
+
+    /// Steps the lessor, and proposes its commands.
+    fn advance(self: &Rc<Self>) {
+        // A standby counts no lease. Once it is open, it begins as a new leader does.
+        let leads_in = self.leads_in().filter(|_| self.store.read().standby_epoch().is_none());
         let mut proposals = Vec::new();
         {
             let mut lessor = self.lessor.borrow_mut();
@@ -278,7 +284,7 @@ impl<T: Timer> LessorDriver<T> {
             }
             LeaseInternalRequest::Renew(ids) => self.renew(&ids).await?,
             LeaseInternalRequest::Time => {
-                self.lessor.borrow().leads_in()?;
+                self.leads_in()?;
                 vec![i64::try_from((self.time_ms)()).ok()]
             }
         };

@@ -167,6 +167,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
+    crate::etcd_file::adopt(&config)?;
     let has_log = start::has_log(&config)?;
     if !has_log {
         config.discover()?;

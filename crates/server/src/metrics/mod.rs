@@ -470,6 +470,7 @@ fn expose_store(exposition: &mut Exposition, api: &impl MemberApi) {
         let kind = match alarm.kind {
             AlarmKind::NoSpace => "NOSPACE",
             AlarmKind::Corrupt => "CORRUPT",
+            AlarmKind::Standby => unreachable!("a standby's mark is not listed"),
         };
         family.sample(&[("server_id", &format!("{:x}", alarm.member)), ("alarm_type", kind)], 1);
     }

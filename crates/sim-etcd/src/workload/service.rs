@@ -416,6 +416,7 @@ impl Service {
                         alarm: match alarm.kind {
                             AlarmKind::NoSpace => i32::from(pb::AlarmType::Nospace),
                             AlarmKind::Corrupt => i32::from(pb::AlarmType::Corrupt),
+                            AlarmKind::Standby => unreachable!("a standby's mark is not listed"),
                         },
                     });
                     let alarms = alarms.collect();

@@ -55,6 +55,7 @@ impl Backup {
                 snapshot: snapshot.clone(),
                 skip_hash_check: false,
                 bump_revision: 0,
+                standby: false,
             };
             let done = etcd_file::restore(&config, &what).expect("a sound backup is restored");
             let disk = copied(&config).expect("what was just written can be read");

@@ -1,0 +1,239 @@
+//! An etcd as the target: one transaction for each revision.
+//!
+//! etcd has no standby mode. It accepts other clients' writes and lets leases expire. So this
+//! module renews all leases, and checks the revision after each transaction.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use futures_util::stream;
+use jangada_server::errors::ApiError;
+use jangada_server::proto::etcdserverpb as pb;
+use jangada_server::proto::jangadapb::{Change, Revision};
+use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pb::request_op::Request;
+
+use super::side::{Leases, Side, lease_client, read_barrier, unless};
+use super::start_again;
+use crate::commands::kv::kv_client;
+use crate::failure::Failure;
+
+/// A lease with this ID keeps a second command from writing the same revisions. Unlike a key, it
+/// takes no revision.
+const LOCK: i64 = i64::from_be_bytes(*b"\0migrate");
+
+/// How long the lock outlasts a killed command, in seconds.
+const LOCK_TTL: i64 = 5;
+
+/// The TTL of a lease that has already ended at the source. The deletions of its keys follow.
+const ENDED_TTL: i64 = 3600;
+
+/// How often to look for leases to renew: a quarter of etcd's shortest TTL by default.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The most operations on one level of a transaction. etcd's default of 128 limits the sum over
+/// the levels, so four levels hold a million.
+const OPERATIONS_MAX: usize = 32;
+
+/// The state of the way back.
+pub(super) struct Etcd<'a> {
+    pub(super) source: &'a Side,
+    pub(super) target: &'a Side,
+    pub(super) holds_lock: &'a Cell<bool>,
+    /// The target's leases, as far as they are known.
+    pub(super) leases: Leases,
+}
+
+impl Etcd<'_> {
+    /// Waits until no other command writes to the target.
+    pub(super) async fn lock(&self) -> Result<(), Failure> {
+        if !self.grant(LOCK, LOCK_TTL).await? {
+            tell!("waiting for another 'jangada migrate' that writes to this etcd; stop it now");
+            while !self.grant(LOCK, LOCK_TTL).await? {
+                tokio::time::sleep(RENEWAL_INTERVAL).await;
+            }
+        }
+        self.holds_lock.set(true);
+        if self.source.lease_ids().await?.contains(&LOCK) {
+            return Err(Failure::Usage("--from and --endpoints name the same cluster".to_owned()));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn unlock(&self) {
+        if self.holds_lock.replace(false) {
+            // After a failure the lock expires.
+            let _ = tokio::time::timeout(self.target.options.timeout, self.revoke(LOCK)).await;
+        }
+    }
+
+    pub(super) async fn replay(
+        &mut self,
+        first: i64,
+        revisions: &[Revision],
+    ) -> Result<(), Failure> {
+        for (number, Revision { changes }) in (first..).zip(revisions) {
+            for id in changes.iter().map(|change| change.lease) {
+                if id != 0 && !self.leases.contains_key(&id) {
+                    let ttl = self.source.lease_ttl(id).await?.unwrap_or(ENDED_TTL);
+                    self.grant(id, ttl).await?;
+                    self.leases.insert(id, ttl);
+                }
+            }
+            let (request, is_retry) = (transaction(number, changes), Cell::new(false));
+            let written = self.target.call(async |channel| {
+                let is_retry = is_retry.replace(true);
+                if is_retry && read_barrier(channel.clone()).await?.revision == number {
+                    return Ok(true);
+                }
+                let response = kv_client(channel).txn(request.clone()).await;
+                let response = unless(ApiError::LeaseNotFound, response)?.unwrap_or_default();
+                let revision = response.header.unwrap_or_default().revision;
+                Ok(revision == number && (response.succeeded || is_retry))
+            });
+            if !written.await? {
+                return Err(foreign_write(number));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn check_revision(&self, expected: i64) -> Result<(), Failure> {
+        if self.target.revision().await? == expected {
+            Ok(())
+        } else {
+            Err(foreign_write(expected + 1))
+        }
+    }
+
+    pub(super) async fn set_leases(&mut self, wanted: &Leases) -> Result<(), Failure> {
+        self.target.update_leases(&mut self.leases).await?;
+        for (id, ttl) in self.leases.clone() {
+            if id == LOCK || wanted.get(&id) == Some(&ttl) {
+                continue;
+            }
+            let request = pb::LeaseTimeToLiveRequest { id, keys: true };
+            let ask = async |channel| lease_client(channel).lease_time_to_live(request).await;
+            if self.target.call(ask).await?.into_inner().keys.is_empty() {
+                self.revoke(id).await?;
+                self.leases.remove(&id);
+            } else if let Some(other) = wanted.get(&id) {
+                tell!("lease {id:x} has a TTL of {other} s at the source, and keeps {ttl} s here");
+            }
+        }
+        for (id, ttl) in wanted {
+            if !self.leases.contains_key(id) {
+                self.grant(*id, *ttl).await?;
+                self.leases.insert(*id, *ttl);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the lease is new.
+    async fn grant(&self, id: i64, ttl: i64) -> Result<bool, Failure> {
+        let request = pb::LeaseGrantRequest { id, ttl };
+        let granted = self.target.call(async |channel| {
+            unless(ApiError::LeaseExists, lease_client(channel).lease_grant(request).await)
+        });
+        Ok(granted.await?.is_some())
+    }
+
+    async fn revoke(&self, id: i64) -> Result<(), Failure> {
+        let request = pb::LeaseRevokeRequest { id };
+        let revoked = self.target.call(async |channel| {
+            unless(ApiError::LeaseNotFound, lease_client(channel).lease_revoke(request).await)
+        });
+        revoked.await.map(drop)
+    }
+}
+
+/// Renews each lease of the target after a quarter of its TTL.
+pub(super) async fn renew_leases(target: &Side, holds_lock: &Cell<bool>) -> Infallible {
+    let mut renewed = BTreeMap::new();
+    loop {
+        // A lease that expires after a failure shows as a foreign write.
+        let _ = renew_due(target, holds_lock, &mut renewed).await;
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
+    }
+}
+
+/// `renewed` has the time of the next renewal, by lease.
+async fn renew_due(
+    target: &Side,
+    holds_lock: &Cell<bool>,
+    renewed: &mut BTreeMap<i64, Instant>,
+) -> Result<(), Failure> {
+    /// The most renewals on one stream, so that they take much less than `--timeout`.
+    const RENEWALS_MAX: usize = 256;
+    let (mut ids, now) = (target.lease_ids().await?, Instant::now());
+    renewed.retain(|id, next| now < *next && ids.remove(id));
+    ids.retain(|id| *id != LOCK || holds_lock.get());
+    let due: Vec<_> = ids.into_iter().map(|id| pb::LeaseKeepAliveRequest { id }).collect();
+    for requests in due.chunks(RENEWALS_MAX).map(Vec::from) {
+        let next = target.call(async |channel| {
+            let requests = stream::iter(requests.clone());
+            let mut responses =
+                lease_client(channel).lease_keep_alive(requests).await?.into_inner();
+            let mut next = Vec::new();
+            while let Some(lease) = responses.message().await? {
+                next.push((lease.id, now + Duration::from_secs(lease.ttl.unsigned_abs() / 4)));
+            }
+            Ok(next)
+        });
+        renewed.extend(next.await?);
+    }
+    Ok(())
+}
+
+fn foreign_write(revision: i64) -> Failure {
+    start_again(&format!(
+        "foreign write at the target at revision {revision}: another client has reached it, or a \
+         lease has expired there"
+    ))
+}
+
+/// The transaction that makes revision `number`.
+fn transaction(number: i64, changes: &[Change]) -> pb::TxnRequest {
+    // etcd accepts the deletion of a key that the transaction has put only in a later sibling.
+    let (mut success, mut group, mut keys) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for change in changes {
+        if group.len() == OPERATIONS_MAX || keys.contains(&change.key) {
+            success.push(nested(std::mem::take(&mut group)));
+            keys.clear();
+        }
+        keys.insert(&change.key);
+        group.push(operation(change.clone()));
+    }
+    success.push(nested(group));
+    while OPERATIONS_MAX < success.len() {
+        success = success.chunks(OPERATIONS_MAX).map(|group| nested(group.to_vec())).collect();
+    }
+    // An attempt that timed out may still arrive. It must not put its keys a second time.
+    let guard = changes.iter().rfind(|change| !change.delete).or(changes.last());
+    let compare = guard.map(|change| pb::Compare {
+        result: CompareResult::Less.into(),
+        target: CompareTarget::Mod.into(),
+        key: change.key.clone(),
+        target_union: Some(TargetUnion::ModRevision(number)),
+        ..pb::Compare::default()
+    });
+    pb::TxnRequest { compare: Vec::from_iter(compare), success, failure: Vec::new() }
+}
+
+fn nested(success: Vec<pb::RequestOp>) -> pb::RequestOp {
+    let txn = pb::TxnRequest { success, ..pb::TxnRequest::default() };
+    pb::RequestOp { request: Some(Request::RequestTxn(txn)) }
+}
+
+fn operation(Change { delete, key, range_end, value, lease }: Change) -> pb::RequestOp {
+    let request = match delete {
+        true => {
+            Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
+        }
+        false => Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() }),
+    };
+    pb::RequestOp { request: Some(request) }
+}

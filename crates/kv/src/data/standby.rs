@@ -1,0 +1,159 @@
+//! The commands for a standby, and their bytes (`docs/store-format.md`).
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::command::{DecodeError, Reader, field, signed, unsigned};
+
+/// A step of a migration. It has no effect in a cluster that is no standby.
+///
+/// Propose it only after the store was seen to be a standby. Members of other clusters may run a
+/// build that does not know it. Such a build cannot open or receive a standby's store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StandbyCommand {
+    /// Repeats revisions of the source. Skips those that the store has, and stops at a gap.
+    Replay {
+        /// The number of the first revision.
+        first: i64,
+        /// The changes of consecutive revisions.
+        revisions: Vec<Vec<KeyChange>>,
+    },
+    /// Repeats the source's compaction at this revision.
+    Compact(i64),
+    /// Begins the next epoch.
+    Fence,
+    /// Creates, changes and removes leases.
+    SetLeases {
+        /// The command takes effect only in this epoch.
+        epoch: u64,
+        /// IDs and TTLs. A TTL of 0 removes the lease, unless it has keys.
+        leases: Vec<(i64, i64)>,
+    },
+    /// Ends the standby mode for good.
+    Open {
+        /// The command takes effect only in this epoch.
+        epoch: u64,
+        /// The command takes effect only at this revision.
+        revision: i64,
+    },
+}
+
+/// A change within a revision of the source.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[allow(missing_docs, reason = "the fields are those of the requests")]
+pub enum KeyChange {
+    Put { key: Bytes, value: Bytes, lease: i64 },
+    Delete { key: Bytes, range_end: Bytes },
+}
+
+const TAG_REPLAY: u8 = 48;
+const TAG_COMPACT: u8 = 49;
+const TAG_FENCE: u8 = 50;
+const TAG_SET_LEASES: u8 = 51;
+const TAG_OPEN: u8 = 52;
+
+/// The tags of these commands.
+pub(crate) const STANDBY_TAGS: std::ops::RangeInclusive<u8> = TAG_REPLAY..=TAG_OPEN;
+
+const CHANGE_PUT: u8 = 1;
+const CHANGE_DELETE: u8 = 2;
+
+impl StandbyCommand {
+    #[cold]
+    pub(crate) fn encode_into(&self, buffer: &mut BytesMut) {
+        match self {
+            StandbyCommand::Replay { first, revisions } => {
+                buffer.put_u8(TAG_REPLAY);
+                signed(buffer, *first);
+                unsigned(buffer, revisions.len() as u64);
+                for changes in revisions {
+                    unsigned(buffer, changes.len() as u64);
+                    changes.iter().for_each(|change| change.encode_into(buffer));
+                }
+            }
+            StandbyCommand::Compact(revision) => {
+                buffer.put_u8(TAG_COMPACT);
+                signed(buffer, *revision);
+            }
+            StandbyCommand::Fence => buffer.put_u8(TAG_FENCE),
+            StandbyCommand::SetLeases { epoch, leases } => {
+                buffer.put_u8(TAG_SET_LEASES);
+                unsigned(buffer, *epoch);
+                unsigned(buffer, leases.len() as u64);
+                for (id, ttl) in leases {
+                    signed(buffer, *id);
+                    signed(buffer, *ttl);
+                }
+            }
+            StandbyCommand::Open { epoch, revision } => {
+                buffer.put_u8(TAG_OPEN);
+                unsigned(buffer, *epoch);
+                signed(buffer, *revision);
+            }
+        }
+    }
+
+    /// Reads the command that follows a tag.
+    #[cold]
+    pub(crate) fn decode<'a, F: Fn(&'a [u8]) -> Bytes>(
+        tag: u8,
+        reader: &mut Reader<'a, F>,
+    ) -> Result<StandbyCommand, DecodeError> {
+        Ok(match tag {
+            TAG_REPLAY => StandbyCommand::Replay {
+                first: reader.signed()?,
+                revisions: list(reader, |reader| list(reader, KeyChange::decode))?,
+            },
+            TAG_COMPACT => StandbyCommand::Compact(reader.signed()?),
+            TAG_FENCE => StandbyCommand::Fence,
+            TAG_SET_LEASES => StandbyCommand::SetLeases {
+                epoch: reader.unsigned()?,
+                leases: list(reader, |reader| Ok((reader.signed()?, reader.signed()?)))?,
+            },
+            TAG_OPEN => {
+                StandbyCommand::Open { epoch: reader.unsigned()?, revision: reader.signed()? }
+            }
+            other => return Err(DecodeError::Tag(other)),
+        })
+    }
+}
+
+impl KeyChange {
+    pub(crate) fn key(&self) -> &Bytes {
+        let (KeyChange::Put { key, .. } | KeyChange::Delete { key, .. }) = self;
+        key
+    }
+
+    fn encode_into(&self, buffer: &mut BytesMut) {
+        match self {
+            KeyChange::Put { key, value, lease } => {
+                buffer.put_u8(CHANGE_PUT);
+                field(buffer, key);
+                field(buffer, value);
+                signed(buffer, *lease);
+            }
+            KeyChange::Delete { key, range_end } => {
+                buffer.put_u8(CHANGE_DELETE);
+                field(buffer, key);
+                field(buffer, range_end);
+            }
+        }
+    }
+
+    fn decode<'a, F: Fn(&'a [u8]) -> Bytes>(
+        reader: &mut Reader<'a, F>,
+    ) -> Result<KeyChange, DecodeError> {
+        let (tag, key) = (reader.byte()?, reader.field()?);
+        Ok(match tag {
+            CHANGE_PUT => KeyChange::Put { key, value: reader.field()?, lease: reader.signed()? },
+            CHANGE_DELETE => KeyChange::Delete { key, range_end: reader.field()? },
+            other => return Err(DecodeError::Tag(other)),
+        })
+    }
+}
+
+fn list<'a, T, F: Fn(&'a [u8]) -> Bytes>(
+    reader: &mut Reader<'a, F>,
+    item: impl Fn(&mut Reader<'a, F>) -> Result<T, DecodeError>,
+) -> Result<Vec<T>, DecodeError> {
+    (0..reader.count()?).map(|_| item(reader)).collect()
+}

@@ -1,0 +1,111 @@
+//! Executes the commands for a standby: a store that repeats the history of another cluster
+//! (`docs/adr/010-migration.md`).
+//!
+//! Invariants:
+//! 1. Only an import creates a standby. An opened store never becomes one again.
+//! 2. Only `Replay` changes a standby's keys, and each change gets the revision that it names.
+//! 3. The epoch only rises. A command that names an earlier one has no effect.
+
+use super::effects::MetadataChange;
+use super::{Changes, Store, Write};
+use crate::data::api::KvError;
+use crate::data::command::{Alarm, AlarmKind};
+use crate::data::interval::Interval;
+use crate::data::lease::{LEASE_TTL_MAX, Lease, LeaseUid};
+use crate::data::reply::CommandResponse;
+use crate::data::standby::{KeyChange, StandbyCommand};
+
+impl Store {
+    /// The epoch; `None` if the store is no standby.
+    pub(crate) fn standby_epoch(&self) -> Option<u64> {
+        let mark = self.alarms().iter().find(|alarm| alarm.kind == AlarmKind::Standby);
+        mark.map(|mark| mark.member)
+    }
+
+    /// Executes the command of the entry at `index`.
+    #[cold]
+    pub(crate) fn apply_standby(
+        &mut self,
+        changes: &mut Changes,
+        command: StandbyCommand,
+        index: u64,
+    ) -> Result<CommandResponse, KvError> {
+        let Some(current) = self.standby_epoch() else {
+            return Ok(CommandResponse::Standby(None));
+        };
+        match command {
+            // No alarm may keep an operator from undoing the migration.
+            StandbyCommand::Fence => {
+                self.clear(Alarm::standby(current));
+                self.raise(Alarm::standby(current.saturating_add(1)));
+            }
+            _ if self.is_raised(AlarmKind::Corrupt) => return Err(KvError::Corrupt),
+            StandbyCommand::Compact(revision) => {
+                if self.compact_revision() < revision && revision <= self.revision() {
+                    self.compact_to(revision);
+                    changes.digest.mix(revision as u64);
+                }
+            }
+            _ if self.is_raised(AlarmKind::NoSpace) => return Err(KvError::NoSpace),
+            StandbyCommand::Replay { first, revisions } => {
+                if revisions.iter().flatten().any(|change| change.key().is_empty()) {
+                    return Err(KvError::EmptyKey);
+                }
+                for (number, revision) in (first..=i64::MAX).zip(revisions) {
+                    if number == self.revision() + 1 {
+                        revision.iter().for_each(|change| self.replay(changes, change, index));
+                        self.end_part(changes);
+                    }
+                }
+            }
+            StandbyCommand::SetLeases { epoch, leases } if epoch == current => {
+                leases.into_iter().for_each(|(id, ttl)| self.set_lease(changes, id, ttl, index));
+            }
+            StandbyCommand::Open { epoch, revision }
+                if epoch == current && revision == self.revision() =>
+            {
+                self.clear(Alarm::standby(current));
+            }
+            StandbyCommand::SetLeases { .. } | StandbyCommand::Open { .. } => {}
+        }
+        Ok(CommandResponse::Standby(self.standby_epoch()))
+    }
+
+    /// A watch reports neither grants nor revocations. So a lease comes with its first key and goes
+    /// with its last, until `SetLeases` brings the source's list.
+    fn replay(&mut self, changes: &mut Changes, change: &KeyChange, index: u64) {
+        let previous_lease = self.keys().get(change.key()).map_or(0, |record| record.lease());
+        match change {
+            KeyChange::Put { key, value, lease } => {
+                if !self.leases().contains(*lease) {
+                    self.set_lease(changes, *lease, LEASE_TTL_MAX, index);
+                }
+                let write = Write { key, value: Some(value), lease: Some(*lease), prev_kv: false };
+                self.put(changes, write);
+            }
+            KeyChange::Delete { key, range_end } => {
+                self.delete(changes, Interval::new(key, range_end), false);
+            }
+        }
+        self.set_lease(changes, previous_lease, 0, index);
+    }
+
+    fn set_lease(&mut self, changes: &mut Changes, id: i64, ttl: i64, index: u64) {
+        if id == 0 {
+            return;
+        }
+        if 0 < ttl {
+            let ttl = ttl.min(LEASE_TTL_MAX);
+            let lease = Lease { uid: LeaseUid { id, granted: index }, ttl, remaining: ttl };
+            self.leases_mut().set(lease);
+            self.open_mut().metadata_changes.push(MetadataChange::Lease(lease));
+        } else if let Some(lease) = self.leases().get(id)
+            && self.leases().keys(id).is_some_and(|keys| keys.is_empty())
+        {
+            self.leases_mut().remove(lease.uid);
+            self.open_mut().metadata_changes.push(MetadataChange::LeaseGone(id));
+        }
+        changes.digest.mix(id as u64);
+        changes.digest.mix(self.leases().get(id).map_or(0, |lease| lease.ttl) as u64);
+    }
+}

@@ -1,0 +1,76 @@
+//! The Standby service, which `jangada migrate` calls.
+
+use bytes::Bytes;
+use jangada_kv::auth::Access;
+use jangada_kv::{Command, CommandResponse, KeyChange, StandbyCommand};
+use tonic::Status;
+
+use super::{decode, framing, kv};
+use crate::api_service::Context;
+use crate::auth::Credentials;
+use crate::errors::ApiError;
+use crate::member_api::MemberApi;
+use crate::proto::jangadapb::{self as pb, step_request::Step};
+
+/// Carries out a step, and returns the state afterwards.
+pub(crate) async fn step<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    message: Bytes,
+) -> Result<Bytes, Status> {
+    // A new member does not know that it is a standby's before it has caught up.
+    kv::barrier(context).await?;
+    context.guard.authorize(&context.api, credentials, Access::Root).await?;
+    let (mut revision, mut epoch) = {
+        let guard = context.api.store().read();
+        (guard.revision(), guard.standby_epoch())
+    };
+    // In any other cluster, a command would stop members of older builds.
+    let pb::StepRequest { step, list_leases } = match epoch {
+        Some(_) => decode(context, message).await?.message,
+        None => pb::StepRequest::default(),
+    };
+    if let Some(step) = step {
+        let command = Command::Standby(command(step));
+        kv::check_quota(context, jangada_kv::cost(&command)).await?;
+        (revision, epoch) = match kv::propose_for(context, credentials, command).await? {
+            (revision, CommandResponse::Standby(epoch)) => (revision, epoch),
+            other => panic!("a standby's command is answered as one, not by {other:?}"),
+        };
+        if epoch.is_none() {
+            tracing::info!(revision, "the standby is open and accepts writes");
+        }
+    }
+    let leases = if list_leases { context.api.store().read().leases() } else { Vec::new() };
+    let leases = leases.iter().map(|lease| pb::Lease { id: lease.uid.id, ttl: lease.ttl });
+    let epoch = epoch.unwrap_or_default();
+    framing::encode(&pb::StepResponse { revision, epoch, leases: leases.collect() })
+}
+
+/// Rejects a request about the time of a lease, which only the source counts.
+pub(super) fn refuse<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
+    context.api.store().read().standby_epoch().map_or(Ok(()), |_| Err(ApiError::Standby))
+}
+
+fn command(step: Step) -> StandbyCommand {
+    match step {
+        Step::Replay(pb::Replay { first, revisions }) => {
+            let changes = |one: pb::Revision| one.changes.into_iter().map(change).collect();
+            StandbyCommand::Replay {
+                first,
+                revisions: revisions.into_iter().map(changes).collect(),
+            }
+        }
+        Step::Compact(revision) => StandbyCommand::Compact(revision),
+        Step::Fence(pb::Fence {}) => StandbyCommand::Fence,
+        Step::SetLeases(pb::SetLeases { epoch, leases }) => {
+            let leases = leases.iter().map(|lease| (lease.id, lease.ttl)).collect();
+            StandbyCommand::SetLeases { epoch, leases }
+        }
+        Step::Open(pb::Open { epoch, revision }) => StandbyCommand::Open { epoch, revision },
+    }
+}
+
+fn change(pb::Change { delete, key, range_end, value, lease }: pb::Change) -> KeyChange {
+    if delete { KeyChange::Delete { key, range_end } } else { KeyChange::Put { key, value, lease } }
+}
