@@ -188,7 +188,7 @@ impl Report {
 /// # Errors
 ///
 /// An option is invalid, or no endpoint responds. Failed requests are part of the report.
-pub fn run(options: &Options, progress: impl Fn(Progress)) -> Result<Report, BenchError> {
+pub fn run(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report, BenchError> {
     check(options)?;
     runtime::block_on(drive(options, progress))
 }
@@ -212,7 +212,7 @@ fn check(options: &Options) -> Result<(), BenchError> {
     Err(BenchError::Option { problem: problem.to_owned() })
 }
 
-async fn drive(options: &Options, progress: impl Fn(Progress)) -> Result<Report, BenchError> {
+async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report, BenchError> {
     let mut links = Vec::new();
     for number in 0..options.connections {
         links.push(Rc::new(Link::open(&options.endpoints, &options.access, number).await?));
@@ -275,7 +275,7 @@ async fn wait(
     run: &Run,
     clients: &mut JoinSet<()>,
     begin: Instant,
-    progress: impl Fn(Progress),
+    progress: &dyn Fn(Progress),
 ) {
     let mut done_before = 0;
     let mut alive = Instant::now();

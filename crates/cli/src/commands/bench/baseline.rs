@@ -97,7 +97,7 @@ fn load(
             disk: None,
             seed: 1,
         },
-        |_| {},
+        &|_| {},
     )?;
     match report.error_count() {
         0 => Ok(report),

@@ -173,7 +173,7 @@ pub(super) fn fill(cluster: &Contestant, keys: u64, value_bytes: usize) -> Resul
             busy: Busy::AskedAgain,
             ..puts(cluster, keys, value_bytes)
         },
-        |_| {},
+        &|_| {},
     )?;
     if 0 < report.busy {
         tell!("{} times a write was refused as busy, and asked again", report.busy);
@@ -199,7 +199,7 @@ fn measure(
         stop: Stop::Duration(duration),
         ..puts(cluster, options.keys, options.val_size)
     };
-    Ok(load::run(&puts, |_| {})?)
+    Ok(load::run(&puts, &|_| {})?)
 }
 
 /// Options for a client that writes random keys for a moment; callers change what they need.

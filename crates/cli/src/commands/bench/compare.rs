@@ -261,7 +261,7 @@ impl Contestant {
             disk: Some(self.folder.clone()),
             seed: 1,
         };
-        Ok(load::run(&options, |_| {})?)
+        Ok(load::run(&options, &|_| {})?)
     }
 }
 

@@ -187,7 +187,7 @@ fn measure(
             disk: (!load.no_baseline && is_here(endpoints)).then(|| load.baseline_dir.clone()),
             seed: load.seed,
         },
-        |progress| advance(&bar, stop, progress),
+        &|progress| advance(&bar, stop, progress),
     )?;
     bar.finish_and_clear();
     Ok(report)
