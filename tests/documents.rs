@@ -142,14 +142,10 @@ fn imports(sources: &Path) -> BTreeMap<String, BTreeSet<String>> {
     imports
 }
 
-/// Crates whose folders still import one another.
-const CRATES_WITH_CYCLES: [&str; 1] = ["server"];
-
 #[test]
 fn no_folder_is_part_of_an_import_cycle() {
     let mut cycles = Vec::new();
-    for (name, sources) in crates().filter(|(name, _)| !CRATES_WITH_CYCLES.contains(&name.as_str()))
-    {
+    for (name, sources) in crates() {
         let imports = imports(&sources);
         for folder in imports.keys().filter(|module| sources.join(module).is_dir()) {
             let mut seen = BTreeSet::new();

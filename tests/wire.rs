@@ -5,7 +5,7 @@ mod support;
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use jangada_server::grpc::methods::{METHODS, Method};
+use jangada_server::methods::{METHODS, Method};
 use jangada_server::proto::etcdserverpb as pb;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage};

@@ -16,12 +16,13 @@ use tonic::Status;
 use crate::admission::{Admission, Share};
 use crate::auth::{Credentials, Guard};
 use crate::backlog::Backlog;
-use crate::body::{Body, RequestBody, StreamBody};
 use crate::connection_slots::ConnectionSlots;
+use crate::context::{Context, OfConnection, Remote, Transport};
 use crate::grpc;
-use crate::grpc::methods::Method;
+use crate::grpc::body::{Body, RequestBody, StreamBody};
 use crate::http_api;
 use crate::member_api::MemberApi;
+use crate::methods::Method;
 use crate::metrics::Metrics;
 use crate::settings::Settings;
 use crate::shutdown::ShutdownSignal;
@@ -44,15 +45,6 @@ struct Inner<B> {
     admission: Admission,
 }
 
-/// How a connection is secured.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Transport {
-    /// Plain text.
-    Plain,
-    /// TLS.
-    Tls,
-}
-
 /// The peer of a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
@@ -63,96 +55,9 @@ pub(crate) struct Client {
     pub(crate) remote: Option<SocketAddr>,
 }
 
-/// The client's address, as a request extension.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Remote(pub(crate) SocketAddr);
-
-/// The state that request handlers share. Clones share the same state.
-#[derive(Clone, Debug)]
-pub(crate) struct Context<B> {
-    pub(crate) api: B,
-    pub(crate) settings: Arc<Settings>,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) guard: Arc<Guard>,
-    /// Ends streams and waiting calls when the member stops serving.
-    pub(crate) shutdown: ShutdownSignal,
-    /// Responses that the connection has not sent yet.
-    pub(crate) backlog: Backlog,
-    /// The connection's admission limits.
-    pub(crate) share: Share,
-}
-
-/// State of one connection, as a request extension: the router exists before any connection does.
-#[derive(Clone, Debug)]
-struct OfConnection {
-    backlog: Backlog,
-    share: Share,
-}
-
 /// The most connections to the metrics addresses. They have slots of their own, so that API clients
 /// cannot lock out a metrics scraper ([`ConnectionSlots`]).
 const METRICS_CONNECTIONS_MAX: usize = 32;
-
-/// Work on messages up to this size, in bytes of JSON, runs inline. It takes about 50 µs;
-/// offloading it to another thread costs a tenth of that.
-pub(crate) const INLINE_BYTES_MAX: usize = 4 << 10;
-
-impl<B: MemberApi> Context<B> {
-    /// Runs a long read on another thread, so that it blocks neither the member's event loop nor
-    /// other requests.
-    pub(crate) async fn read_offloaded<R: Send + 'static>(
-        &self,
-        read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
-    ) -> R {
-        let permit = self.share.long_read().await;
-        let store = self.api.store().clone();
-        // The read completes even if the client cancels the request, so the permit must live as
-        // long.
-        let read = move || {
-            let _permit = permit;
-            read(&store)
-        };
-        self.api.compute(read).await
-    }
-
-    /// Processes a request or response message of `bytes` bytes. Small messages are processed
-    /// inline. Large ones wait for the client's admission permit and run on another thread.
-    pub(crate) async fn work_on<R: Send + 'static>(
-        &self,
-        bytes: usize,
-        work: impl FnOnce() -> R + Send + 'static,
-    ) -> R {
-        if bytes <= INLINE_BYTES_MAX {
-            return work();
-        }
-        self.work_offloaded(work).await
-    }
-
-    /// Runs about a millisecond of work or more on another thread, once the client's admission
-    /// permit is granted.
-    pub(crate) async fn work_offloaded<R: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> R + Send + 'static,
-    ) -> R {
-        let waiter = self.share.permit().await;
-        // The work completes even if the client cancels the request, and counts towards the limit
-        // until then.
-        let work = move || {
-            let _waiter = waiter;
-            work()
-        };
-        self.api.compute(work).await
-    }
-
-    /// The context with the limits of the connection on which the request arrived.
-    pub(crate) fn for_request(&self, extensions: &Extensions) -> Context<B> {
-        let mut context = self.clone();
-        if let Some(OfConnection { backlog, share }) = extensions.get().cloned() {
-            (context.backlog, context.share) = (backlog, share);
-        }
-        context
-    }
-}
 
 /// How many threads run CPU-intensive work for clients: half the processors, which leaves the other
 /// half to the member.

@@ -21,8 +21,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-use crate::grpc::EncodedResponse;
-
 /// The backlog of one connection above which further reads wait, in bytes: enough to serve a client
 /// that keeps reading without a pause.
 pub(crate) const CONNECTION_BYTES_MAX: usize = 32 << 20;
@@ -37,7 +35,7 @@ pub(crate) const CLIENT_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;
 
 /// Smaller responses are not counted, in bytes: a thousand of them take no more than one large
 /// response.
-const COUNTED_BYTES: usize = 32 << 10;
+pub(crate) const COUNTED_BYTES: usize = 32 << 10;
 
 /// The responses of one connection, one client or all of them.
 #[derive(Debug, Default)]
@@ -182,25 +180,12 @@ impl Backlog {
         }
     }
 
-    /// Counts a gRPC response until it is sent.
-    pub(crate) fn count(&self, response: EncodedResponse) -> EncodedResponse {
-        if response.message_bytes() < COUNTED_BYTES {
-            return response;
-        }
-        match response {
-            EncodedResponse::Whole(part) => EncodedResponse::Whole(self.count_text(part)),
-            EncodedResponse::Pieces(parts) => {
-                EncodedResponse::Pieces(parts.into_iter().map(|part| self.counted(part)).collect())
-            }
-        }
-    }
-
     /// Counts an HTTP response until it is sent.
     pub(crate) fn count_text(&self, text: Bytes) -> Bytes {
         if text.len() < COUNTED_BYTES { text } else { self.counted(text) }
     }
 
-    fn counted(&self, part: Bytes) -> Bytes {
+    pub(crate) fn counted(&self, part: Bytes) -> Bytes {
         let bytes = part.len();
         for level in self.own.levels() {
             level.complete.fetch_add(bytes, Ordering::SeqCst);
@@ -220,24 +205,17 @@ mod tests {
         future.poll(&mut Context::from_waker(Waker::noop())) == Poll::Ready(())
     }
 
-    fn answer(bytes: usize) -> EncodedResponse {
-        EncodedResponse::Whole(vec![0; bytes].into())
-    }
-
-    fn bytes_of(response: EncodedResponse) -> Bytes {
-        match response {
-            EncodedResponse::Whole(bytes) => bytes,
-            EncodedResponse::Pieces(_) => panic!("it was whole"),
-        }
+    fn answer(bytes: usize) -> Bytes {
+        vec![0; bytes].into()
     }
 
     #[tokio::test]
     async fn a_connection_waits_only_for_its_own_responses() {
         let first = Backlog::default();
         let second = first.of_another(&Arc::default());
-        let small = first.count(answer(COUNTED_BYTES / 2));
+        let small = first.count_text(answer(COUNTED_BYTES / 2));
         assert_eq!(first.own.responses.all(), 0, "small ones are not counted");
-        let large = bytes_of(first.count(answer(CONNECTION_BYTES_MAX)));
+        let large = first.count_text(answer(CONNECTION_BYTES_MAX));
         assert!(!is_ready(first.room()) && is_ready(second.room()));
         let waiting = tokio::spawn({
             let first = first.clone();
@@ -275,7 +253,7 @@ mod tests {
     async fn connections_of_one_client_have_a_bound_together() {
         let (first, client) = (Backlog::default(), Arc::default());
         let connections: Vec<Backlog> = (0..9).map(|_| first.of_another(&client)).collect();
-        let answers = connections.iter().map(|one| one.count(answer(CONNECTION_BYTES_MAX)));
+        let answers = connections.iter().map(|one| one.count_text(answer(CONNECTION_BYTES_MAX)));
         let mut answers: Vec<EncodedResponse> = answers.take(8).collect();
         let (idle, other) = (&connections[8], first.of_another(&Arc::default()));
         assert!(!is_ready(idle.room()) && is_ready(other.room()));
@@ -318,7 +296,7 @@ mod tests {
         };
         // Sets the counter alone, which needs no memory.
         backlogs[0].own.total.responses.complete.store(TOTAL_BYTES_MAX, Ordering::SeqCst);
-        let held = backlogs[1].count(answer(COUNTED_BYTES + 5));
+        let held = backlogs[1].count_text(answer(COUNTED_BYTES + 5));
         assert!(is_ready(backlogs[0].room()), "it has nothing waiting");
         assert!(!is_ready(backlogs[1].room()), "it has");
         drop(held);

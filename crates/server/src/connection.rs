@@ -43,8 +43,9 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 use crate::admission;
-use crate::api_service::{ApiService, Client, Transport};
+use crate::api_service::{ApiService, Client};
 use crate::connection_slots::{ConnectionSlot, ConnectionSlots};
+use crate::context::Transport;
 use crate::member_api::MemberApi;
 use crate::metered::{Meter, Metered};
 use crate::protocol::{self, Protocol};

@@ -11,8 +11,6 @@
 use jangada_kv::KvError;
 use tonic::{Code, Status};
 
-use crate::member_api::RequestError;
-
 /// Why a watch on an empty range is cancelled. As in etcd, this ends the watch and not the call.
 pub const WATCH_EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
@@ -450,6 +448,51 @@ impl From<RequestError> for ApiError {
         }
     }
 }
+
+/// Why the member could not complete a request. A proposal certainly does not take effect after
+/// [`RequestError::Busy`], [`RequestError::TooLarge`], [`RequestError::NotCapable`] or
+/// [`RequestError::NotProposed`]. After any other error it is in doubt.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum RequestError {
+    /// The member knows no leader.
+    NoLeader,
+    /// No leader accepted the proposal in time.
+    NotProposed,
+    /// The member is not the leader, and only the leader can serve the request.
+    NotLeader,
+    /// The leader changed while the request was in flight.
+    LeaderChanged,
+    /// The request timed out.
+    Timeout,
+    /// The request timed out, and the leader was lost meanwhile.
+    InDoubt,
+    /// The request timed out, and the connection to the leader was lost meanwhile.
+    TimeoutConnectionLost,
+    /// The leader confirmed the read index, but this member did not apply up to it in time.
+    TimeoutApplied,
+    /// Too many requests are in flight; nothing was proposed.
+    Busy,
+    /// The member is stopping.
+    Stopped,
+    /// The command exceeds the maximum size of an entry; nothing was proposed.
+    TooLarge,
+    /// Some members do not support the command's version; nothing was proposed.
+    NotCapable,
+    /// The disk of the leader's log is nearly full; nothing was proposed.
+    NoSpace,
+    /// This member has no disk space to follow the log; nothing was proposed.
+    DiskFull,
+    /// The member is quarantined: its state differs from the majority's. Nothing was proposed.
+    Corrupt,
+}
+
+impl std::fmt::Display for RequestError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(ApiError::from(*self).text())
+    }
+}
+
+impl std::error::Error for RequestError {}
 
 #[cfg(test)]
 mod tests {

@@ -14,15 +14,15 @@
 //! trait [`MemberApi`].
 
 mod admission;
-pub mod api_service;
-pub mod auth;
+mod api_service;
+mod auth;
 mod backlog;
-pub mod body;
 pub mod config;
 pub mod connection;
 mod connection_slots;
+mod context;
 mod convert;
-pub mod discovery;
+mod duration;
 pub mod errors;
 pub mod etcd_file;
 #[cfg(feature = "fuzz")]
@@ -30,27 +30,34 @@ pub mod fuzz;
 mod gateway;
 pub mod grpc;
 mod http_api;
+mod http_common;
+pub mod jwt;
 pub mod lease;
 pub mod machine;
 mod member;
 pub mod member_api;
 pub mod membership;
 mod metered;
-pub mod metrics;
+pub mod methods;
+mod metrics;
 mod names;
+pub mod prometheus;
 mod protocol;
 mod request_text;
+mod rlimit;
 pub mod settings;
 pub mod shutdown;
-pub mod slow;
+mod slow;
 
 pub use api_service::ApiService;
 pub use connection::tune_socket;
+pub use grpc::body::StreamBody;
 pub use jangada_proto as proto;
 pub use member::{
-    BackgroundTask, LessorDriver, LocalMember, LocalMemberOptions, RunError, Space,
-    SpaceObservation, Timer, TokioTimer, has_log, raise_open_files_limit, run,
+    BackgroundTask, LessorDriver, LocalMember, LocalMemberOptions, Restoration, Restored, RunError,
+    Space, SpaceObservation, Timer, TokioTimer, has_log, restore, run,
 };
 pub use member_api::MemberApi;
 pub use metrics::Metrics;
+pub use rlimit::raise_open_files_limit;
 pub use settings::{Settings, WatchResponseLimits};

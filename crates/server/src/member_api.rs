@@ -22,58 +22,13 @@ use bytes::BytesMut;
 use jangada_entry::EntryBuilder;
 use jangada_kv::{Command, ReadHandle, Reply};
 
-use crate::errors::ApiError;
+use crate::errors::{ApiError, RequestError};
 use crate::etcd_file::Exported;
-use crate::membership::{Change, Rules};
-use crate::metrics::Exposition;
+use crate::membership::{Change, Member, Rules};
+use crate::prometheus::Exposition;
 
 /// Initial buffer size for a command. Larger commands allocate their own.
 const COMMAND_BYTES: usize = 512;
-
-/// Why the member could not complete a request. A proposal certainly does not take effect after
-/// [`RequestError::Busy`], [`RequestError::TooLarge`], [`RequestError::NotCapable`] or
-/// [`RequestError::NotProposed`]. After any other error it is in doubt.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum RequestError {
-    /// The member knows no leader.
-    NoLeader,
-    /// No leader accepted the proposal in time.
-    NotProposed,
-    /// The member is not the leader, and only the leader can serve the request.
-    NotLeader,
-    /// The leader changed while the request was in flight.
-    LeaderChanged,
-    /// The request timed out.
-    Timeout,
-    /// The request timed out, and the leader was lost meanwhile.
-    InDoubt,
-    /// The request timed out, and the connection to the leader was lost meanwhile.
-    TimeoutConnectionLost,
-    /// The leader confirmed the read index, but this member did not apply up to it in time.
-    TimeoutApplied,
-    /// Too many requests are in flight; nothing was proposed.
-    Busy,
-    /// The member is stopping.
-    Stopped,
-    /// The command exceeds the maximum size of an entry; nothing was proposed.
-    TooLarge,
-    /// Some members do not support the command's version; nothing was proposed.
-    NotCapable,
-    /// The disk of the leader's log is nearly full; nothing was proposed.
-    NoSpace,
-    /// This member has no disk space to follow the log; nothing was proposed.
-    DiskFull,
-    /// The member is quarantined: its state differs from the majority's. Nothing was proposed.
-    Corrupt,
-}
-
-impl std::fmt::Display for RequestError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(crate::errors::ApiError::from(*self).text())
-    }
-}
-
-impl std::error::Error for RequestError {}
 
 /// What a member may lack after a restart, until a leader confirms the commit index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -129,35 +84,6 @@ pub struct Sizes {
     pub in_use: u64,
     /// The quota; 0 for none.
     pub quota: u64,
-}
-
-/// A member, as clients see it.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Member {
-    /// The member's ID.
-    pub id: u64,
-    /// Its name; empty until the member has published it.
-    pub name: String,
-    /// Its peer URLs.
-    pub peer_urls: Vec<String>,
-    /// Its client URLs; empty until the member has published them.
-    pub client_urls: Vec<String>,
-    /// Whether it is a learner.
-    pub is_learner: bool,
-    /// The connection from the queried member to it.
-    pub connection: Connection,
-}
-
-/// State of a connection between two members.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Connection {
-    /// Not connected.
-    #[default]
-    None,
-    /// Connected for less than [`HEALTHY_AFTER`](crate::membership::HEALTHY_AFTER).
-    Fresh,
-    /// Connected for longer. A member's connection to itself always counts as such.
-    Lasting,
 }
 
 /// A future that resolves after some time.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::auth::AuthSettings;
+use crate::jwt::Jwt;
 
 /// How much a message may exceed the request limit before the transport rejects it, in bytes. So a
 /// request slightly above the limit gets etcd's error about requests, not one about messages. The
@@ -152,13 +152,64 @@ const CONNECTION_BYTES_MAX: u64 = 128 << 10;
 /// The default for the most connections. They fit into the limit of open files less the reserved
 /// ones, and into half the memory whatever their clients send.
 fn connections_max() -> usize {
-    let files = crate::metrics::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
-    connections_within(files, crate::metrics::memory_limit().unwrap_or(u64::MAX))
+    let files = crate::rlimit::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
+    connections_within(files, crate::rlimit::memory_limit().unwrap_or(u64::MAX))
 }
 
 fn connections_within(files: usize, memory_bytes: u64) -> usize {
     let fitting = usize::try_from(memory_bytes / 2 / CONNECTION_BYTES_MAX).unwrap_or(usize::MAX);
     files.saturating_sub(FILES_RESERVED).min(fitting).clamp(64, 1 << 20)
+}
+
+/// The type of token that clients authenticate with.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum TokenSettings {
+    /// Signed with a key in the replicated state (`--auth-token simple`).
+    Simple {
+        /// How long a token is valid after its last use (`--auth-token-ttl`).
+        ttl: Duration,
+    },
+    /// JSON Web Tokens, signed with the operator's key (`--auth-token jwt,...`).
+    Jwt(Jwt),
+}
+
+/// Settings for authentication.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AuthSettings {
+    /// The type of token.
+    pub tokens: TokenSettings,
+    /// The bcrypt cost of a password hash, as a power of two (`--bcrypt-cost`).
+    pub bcrypt_cost: u32,
+    /// The most concurrent password hashes. The default depends on the number of processors.
+    pub hashes_at_once: usize,
+    /// Whether the common name of a client's certificate identifies the user if the request has no
+    /// token (`--client-cert-auth`).
+    pub certificates: bool,
+}
+
+impl Default for AuthSettings {
+    fn default() -> AuthSettings {
+        let tokens = TokenSettings::Simple { ttl: Duration::from_secs(300) };
+        AuthSettings {
+            tokens,
+            bcrypt_cost: BCRYPT_COST_DEFAULT,
+            hashes_at_once: hashes_at_once(),
+            certificates: false,
+        }
+    }
+}
+
+/// The default cost; etcd's.
+const BCRYPT_COST_DEFAULT: u32 = 10;
+
+/// The most concurrent hashes on any host: a flood of logins must leave processors to other
+/// requests.
+const HASHES_AT_ONCE_MAX: usize = 4;
+
+/// The most concurrent hashes on this host.
+fn hashes_at_once() -> usize {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    (processors / 2).clamp(1, HASHES_AT_ONCE_MAX)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::config::timestamp;
-use crate::metrics::Counter;
+use crate::prometheus::Counter;
 
 /// The largest burst of lines. When a disk stalls, thousands of requests are slow at once, and a
 /// line for each would delay the member further.
@@ -130,6 +130,34 @@ impl Budget {
         }
         self.lines += 1;
         Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+/// The duration from which a sync counts as slow; etcd's value.
+pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
+
+/// The slow syncs since the last check. The log's thread adds them, and the member's event loop
+/// takes them.
+#[derive(Debug, Default)]
+pub struct SlowSyncs {
+    count: AtomicU64,
+    slowest_us: AtomicU64,
+}
+
+impl SlowSyncs {
+    /// Records the duration of a sync, if it was slow.
+    pub(crate) fn note(&self, took: Duration) {
+        if SLOW_SYNC <= took {
+            let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+            self.slowest_us.fetch_max(took_us, Ordering::Relaxed);
+            self.count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// The number of slow syncs since the last call, and the duration of the slowest.
+    pub(crate) fn take(&self) -> (u64, Duration) {
+        let slowest_us = self.slowest_us.swap(0, Ordering::Relaxed);
+        (self.count.swap(0, Ordering::Relaxed), Duration::from_micros(slowest_us))
     }
 }
 

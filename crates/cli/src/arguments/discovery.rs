@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use clap::Args;
-use jangada_server::discovery::Discovery;
+use jangada_server::config::discovery::Discovery;
 
 /// Where endpoints are found, if not by `--endpoints`.
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]

@@ -8,8 +8,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use jangada_server::Restoration;
 use jangada_server::config::Invocation;
-use jangada_server::etcd_file::{self, Restoration, SnapshotFileError, SnapshotStatus};
+use jangada_server::etcd_file::{self, SnapshotFileError, SnapshotStatus};
 use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_server::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use serde_json::json;
@@ -174,7 +175,7 @@ fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Fa
     let Invocation::Serve(config) = Invocation::parse(words, [])? else {
         unreachable!("none of these flags asks for a text")
     };
-    let restored = etcd_file::restore(
+    let restored = jangada_server::restore(
         &config,
         &Restoration {
             snapshot: what.file.clone(),

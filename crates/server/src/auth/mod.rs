@@ -13,8 +13,6 @@
 //! 3. Passwords and tokens are never logged or stored.
 
 mod hash_queue;
-mod jwt;
-mod jwt_algorithms;
 mod open_call;
 mod passwords;
 mod simple;
@@ -27,52 +25,14 @@ use jangada_kv::auth::{Access, AuthInfo};
 use jangada_kv::{Command, ReadHandle};
 
 use crate::errors::ApiError;
-use crate::grpc::methods::Method;
+use crate::jwt::Jwt;
 use crate::member_api::MemberApi;
-pub use jwt::{Jwt, JwtError};
+use crate::methods::Method;
+use crate::settings::{AuthSettings, TokenSettings};
 pub(crate) use open_call::{OpenCall, ended};
 use passwords::Passwords;
-pub use passwords::{BCRYPT_COST_DEFAULT, BCRYPT_COSTS};
 pub(crate) use passwords::{Requester, without_randomness};
 use simple::{SimpleTokens, TokenError};
-
-/// The type of token that clients authenticate with.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum TokenSettings {
-    /// Signed with a key in the replicated state (`--auth-token simple`).
-    Simple {
-        /// How long a token is valid after its last use (`--auth-token-ttl`).
-        ttl: Duration,
-    },
-    /// JSON Web Tokens, signed with the operator's key (`--auth-token jwt,...`).
-    Jwt(Jwt),
-}
-
-/// Settings for authentication.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct AuthSettings {
-    /// The type of token.
-    pub tokens: TokenSettings,
-    /// The bcrypt cost of a password hash, as a power of two (`--bcrypt-cost`).
-    pub bcrypt_cost: u32,
-    /// The most concurrent password hashes. The default depends on the number of processors.
-    pub hashes_at_once: usize,
-    /// Whether the common name of a client's certificate identifies the user if the request has no
-    /// token (`--client-cert-auth`).
-    pub certificates: bool,
-}
-
-impl Default for AuthSettings {
-    fn default() -> AuthSettings {
-        let tokens = TokenSettings::Simple { ttl: Duration::from_secs(300) };
-        AuthSettings {
-            tokens,
-            bcrypt_cost: BCRYPT_COST_DEFAULT,
-            hashes_at_once: passwords::hashes_at_once(),
-            certificates: false,
-        }
-    }
-}
 
 /// What identifies a request's user.
 #[derive(Clone, Copy, Debug)]

@@ -19,16 +19,6 @@ use super::hash_queue::{Full, HashQueue};
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 
-/// The range of costs that bcrypt supports.
-pub const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
-
-/// The default cost; etcd's.
-pub const BCRYPT_COST_DEFAULT: u32 = 10;
-
-/// The most concurrent hashes on any host: a flood of logins must leave processors to other
-/// requests.
-const HASHES_AT_ONCE_MAX: usize = 4;
-
 /// bcrypt ignores further bytes of a password.
 const PASSWORD_BYTES_MAX: usize = 72;
 
@@ -140,17 +130,11 @@ pub(crate) fn without_randomness(error: std::io::Error) -> Status {
     Status::unavailable(format!("the system's random source failed: {error}"))
 }
 
-/// The most concurrent hashes on this host.
-pub(super) fn hashes_at_once() -> usize {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    (processors / 2).clamp(1, HASHES_AT_ONCE_MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const CHEAP: u32 = *BCRYPT_COSTS.start();
+    const CHEAP: u32 = 4;
 
     #[test]
     fn only_the_right_password_matches() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::error::ConfigError;
 use super::settings::Settings;
-use super::value::parse_duration;
+use crate::duration::parse_duration;
 
 /// How much history automatic compaction keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use jangada_tls::TlsError;
 
-use crate::discovery::DiscoveryError;
+use crate::config::discovery::DiscoveryError;
 
 use super::source::Source;
 

@@ -14,6 +14,7 @@ mod arguments;
 pub(crate) mod cluster;
 mod compaction;
 mod directory;
+pub mod discovery;
 mod discovery_service;
 mod environment;
 mod error;
@@ -60,8 +61,9 @@ pub use url::{Scheme, Url, UrlError};
 pub use value::Value;
 pub use warning::Warning;
 
-use crate::auth::{AuthSettings, Jwt, TokenSettings};
-use crate::discovery::Discovery;
+use crate::config::discovery::Discovery;
+use crate::jwt::Jwt;
+use crate::settings::{AuthSettings, TokenSettings};
 
 /// etcd's maximum for `--election-timeout`.
 const ELECTION_MS_MAX: u64 = 50_000;

@@ -9,14 +9,14 @@ use prost::Message;
 use super::file::SnapshotFileError;
 use crate::proto::authpb;
 
-pub(super) const ENABLED: &[u8] = b"authEnabled";
-pub(super) const REVISION: &[u8] = b"authRevision";
+pub(crate) const ENABLED: &[u8] = b"authEnabled";
+pub(crate) const REVISION: &[u8] = b"authRevision";
 
 /// The entries of a bucket.
-pub(super) type Entries = Vec<(Vec<u8>, Vec<u8>)>;
+pub(crate) type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// The entries of `auth`. A cluster that never had users has none.
-pub(super) fn settings(auth: &Auth) -> Entries {
+pub(crate) fn settings(auth: &Auth) -> Entries {
     if *auth == Auth::default() {
         return Vec::new();
     }
@@ -26,7 +26,7 @@ pub(super) fn settings(auth: &Auth) -> Entries {
 }
 
 /// The entries of `authRoles`.
-pub(super) fn roles(auth: &Auth) -> Entries {
+pub(crate) fn roles(auth: &Auth) -> Entries {
     let entry = |(name, role): (&String, &Role)| {
         let permission = |permission: &Permission| authpb::Permission {
             perm_type: match permission.kind {
@@ -46,7 +46,7 @@ pub(super) fn roles(auth: &Auth) -> Entries {
 }
 
 /// The entries of `authUsers`.
-pub(super) fn users(auth: &Auth) -> Entries {
+pub(crate) fn users(auth: &Auth) -> Entries {
     let entry = |(name, user): (&String, &User)| {
         let row = authpb::User {
             name: Bytes::copy_from_slice(name.as_bytes()),
@@ -61,7 +61,7 @@ pub(super) fn users(auth: &Auth) -> Entries {
 
 /// Users and roles read from the three buckets.
 #[derive(Default)]
-pub(super) struct Found {
+pub(crate) struct Found {
     enabled: bool,
     revision: u64,
     users: BTreeMap<String, User>,
@@ -70,7 +70,7 @@ pub(super) struct Found {
 
 impl Found {
     /// Reads an entry of `auth`.
-    pub(super) fn setting(&mut self, key: &[u8], value: &[u8]) -> Result<(), SnapshotFileError> {
+    pub(crate) fn setting(&mut self, key: &[u8], value: &[u8]) -> Result<(), SnapshotFileError> {
         match key {
             ENABLED => self.enabled = value == [1],
             REVISION => {
@@ -84,7 +84,7 @@ impl Found {
     }
 
     /// Reads an entry of `authUsers`.
-    pub(super) fn user(&mut self, value: &[u8]) -> Result<(), SnapshotFileError> {
+    pub(crate) fn user(&mut self, value: &[u8]) -> Result<(), SnapshotFileError> {
         let row = authpb::User::decode(value).map_err(|_| bad("authUsers", "malformed user"))?;
         let name = name_of("authUsers", &row.name)?;
         let user = User {
@@ -98,7 +98,7 @@ impl Found {
     }
 
     /// Reads an entry of `authRoles`.
-    pub(super) fn role(&mut self, value: &[u8]) -> Result<(), SnapshotFileError> {
+    pub(crate) fn role(&mut self, value: &[u8]) -> Result<(), SnapshotFileError> {
         let row = authpb::Role::decode(value).map_err(|_| bad("authRoles", "malformed role"))?;
         let name = name_of("authRoles", &row.name)?;
         let permission = |permission: authpb::Permission| {
@@ -116,7 +116,7 @@ impl Found {
 
     /// Converts to the store's state, without a key for tokens: a copy of the file must not allow
     /// anyone to forge a token. Old tokens become invalid, because all users count as new.
-    pub(super) fn finish(mut self) -> Result<Auth, SnapshotFileError> {
+    pub(crate) fn finish(mut self) -> Result<Auth, SnapshotFileError> {
         let Found { enabled, revision, .. } = self;
         for user in self.users.values_mut() {
             user.generation = revision;

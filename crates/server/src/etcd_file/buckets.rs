@@ -5,19 +5,19 @@ use prost::Message;
 use serde_json::{Value, json};
 
 use super::{Exported, auth};
-use crate::member_api::Member;
+use crate::membership::Member;
 use crate::proto::etcdserverpb as pb;
 
-pub(super) const KEY: &[u8] = b"key";
-pub(super) const META: &[u8] = b"meta";
-pub(super) const LEASE: &[u8] = b"lease";
-pub(super) const AUTH: &[u8] = b"auth";
-pub(super) const ROLES: &[u8] = b"authRoles";
-pub(super) const USERS: &[u8] = b"authUsers";
+pub(crate) const KEY: &[u8] = b"key";
+pub(crate) const META: &[u8] = b"meta";
+pub(crate) const LEASE: &[u8] = b"lease";
+pub(crate) const AUTH: &[u8] = b"auth";
+pub(crate) const ROLES: &[u8] = b"authRoles";
+pub(crate) const USERS: &[u8] = b"authUsers";
 
-pub(super) const SCHEDULED: &[u8] = b"scheduledCompactRev";
-pub(super) const FINISHED: &[u8] = b"finishedCompactRev";
-pub(super) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
+pub(crate) const SCHEDULED: &[u8] = b"scheduledCompactRev";
+pub(crate) const FINISHED: &[u8] = b"finishedCompactRev";
+pub(crate) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 const TERM: &[u8] = b"term";
 const CONF_STATE: &[u8] = b"confState";
 const STORAGE_VERSION: &[u8] = b"storageVersion";
@@ -27,7 +27,7 @@ const STORAGE_VERSION: &[u8] = b"storageVersion";
 const SCHEMA: &[u8] = b"3.6.0";
 
 /// Receives buckets and their entries, both in order.
-pub(super) trait Buckets<E> {
+pub(crate) trait Buckets<E> {
     /// Begins a bucket.
     fn bucket(&mut self, name: &[u8]) -> Result<(), E>;
     /// Adds an entry to the current bucket.
@@ -46,17 +46,17 @@ impl<E> Buckets<E> for jangada_bolt::Content<'_, E> {
 
 /// etcd's lease message.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct LeaseRow {
+pub(crate) struct LeaseRow {
     #[prost(int64, tag = "1")]
-    pub(super) id: i64,
+    pub(crate) id: i64,
     #[prost(int64, tag = "2")]
-    pub(super) ttl: i64,
+    pub(crate) ttl: i64,
     #[prost(int64, tag = "3")]
-    pub(super) remaining: i64,
+    pub(crate) remaining: i64,
 }
 
 /// Writes all buckets.
-pub(super) fn fill<E: From<EngineError>>(
+pub(crate) fn fill<E: From<EngineError>>(
     exported: &Exported,
     out: &mut dyn Buckets<E>,
 ) -> Result<(), E> {
@@ -210,7 +210,7 @@ fn revision_bytes(revision: i64) -> Vec<u8> {
 }
 
 /// The main revision in a row's key.
-pub(super) fn revision_of(row_key: &[u8]) -> Option<i64> {
+pub(crate) fn revision_of(row_key: &[u8]) -> Option<i64> {
     row_key.first_chunk().map(|main| i64::from_be_bytes(*main))
 }
 
@@ -228,7 +228,7 @@ mod tests {
             peer_urls: Vec::new(),
             client_urls: Vec::new(),
             is_learner: false,
-            connection: crate::member_api::Connection::default(),
+            connection: crate::membership::Connection::default(),
         };
         let members = [0x0901_7aa3_bbec_8181, 0x1231_b920_f913_7579, 0xce91_44d0_f4b1_b8a7];
         let names: Vec<_> = named(&members.map(member)).into_iter().map(|(name, _)| name).collect();

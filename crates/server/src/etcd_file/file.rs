@@ -120,7 +120,7 @@ impl From<ImportError> for SnapshotFileError {
 
 /// Whether to verify the checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Check {
+pub(crate) enum Check {
     /// Fails without a valid checksum.
     Always,
     /// Fails only if there is an invalid checksum.
@@ -130,14 +130,14 @@ pub(super) enum Check {
 }
 
 /// An open snapshot file.
-pub(super) struct SnapshotFile {
+pub(crate) struct SnapshotFile {
     file: File,
     /// The content's length, in bytes.
     length: u64,
 }
 
 impl SnapshotFile {
-    pub(super) fn open(path: &Path, check: Check) -> Result<SnapshotFile, SnapshotFileError> {
+    pub(crate) fn open(path: &Path, check: Check) -> Result<SnapshotFile, SnapshotFileError> {
         let io = |error| SnapshotFileError::Io { path: path.to_owned(), error };
         let file = File::open(path).map_err(io)?;
         let whole = file.metadata().map_err(io)?.len();
@@ -163,7 +163,7 @@ impl SnapshotFile {
         Ok(SnapshotFile { file, length })
     }
 
-    pub(super) fn reader(&self) -> Result<Reader<'_, File>, SnapshotFileError> {
+    pub(crate) fn reader(&self) -> Result<Reader<'_, File>, SnapshotFileError> {
         Ok(Reader::open(&self.file, self.length)?)
     }
 }

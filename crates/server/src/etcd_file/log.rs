@@ -23,23 +23,23 @@ const WRITE_FIELDS: [u32; 16] =
 
 /// A summary of the log.
 #[derive(Default)]
-pub(super) struct EtcdLog {
-    pub(super) owner: Owner,
+pub(crate) struct EtcdLog {
+    pub(crate) owner: Owner,
     /// The members that the cluster was created with.
-    pub(super) members: Vec<MemberAddress>,
+    pub(crate) members: Vec<MemberAddress>,
     /// Whether a leader has appended an entry.
-    pub(super) has_served: bool,
+    pub(crate) has_served: bool,
     /// The indexes of the entries with writes, ascending.
-    pub(super) writes: Vec<u64>,
+    pub(crate) writes: Vec<u64>,
 }
 
 /// `etcdserverpb.Metadata`.
 #[derive(Message)]
-pub(super) struct Owner {
+pub(crate) struct Owner {
     #[prost(uint64, tag = "1")]
-    pub(super) member: u64,
+    pub(crate) member: u64,
     #[prost(uint64, tag = "2")]
-    pub(super) cluster: u64,
+    pub(crate) cluster: u64,
 }
 
 /// `walpb.Record`.
@@ -80,7 +80,7 @@ struct Member {
 
 impl EtcdLog {
     /// Reads the log in a directory. Without the directory, the log is empty.
-    pub(super) fn read(folder: &Path) -> io::Result<EtcdLog> {
+    pub(crate) fn read(folder: &Path) -> io::Result<EtcdLog> {
         let mut log = EtcdLog::default();
         for path in files(folder)?.iter().filter(|path| is_segment(path)) {
             let mut file = BufReader::new(File::open(path)?);
@@ -112,7 +112,7 @@ impl EtcdLog {
 }
 
 /// The files in a directory, by name; none if it does not exist.
-pub(super) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -124,7 +124,7 @@ pub(super) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Whether the file has the name of one of etcd's segments: `SEQUENCE-INDEX.wal`.
-pub(super) fn is_segment(path: &Path) -> bool {
+pub(crate) fn is_segment(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
     let numbers = name.and_then(|name| name.strip_suffix(".wal")?.split_once('-'));
     numbers.is_some_and(|(sequence, index)| sequence.len() == 16 && index.len() == 16)

@@ -5,26 +5,22 @@
 //! (`jangada_bolt`), nor for the store (`jangada_kv`). `docs/snapshot-file.md` describes the
 //! layout.
 
-mod adopt;
-mod auth;
-mod buckets;
-mod file;
-mod log;
-mod restore;
+pub(crate) mod auth;
+pub(crate) mod buckets;
+pub(crate) mod file;
+pub(crate) mod log;
 mod send;
 mod status;
 
-pub(crate) use adopt::adopt;
 pub(crate) use buckets::hash;
 pub(crate) use send::{Piece, send};
 
 pub use file::SnapshotFileError;
-pub use restore::{Restoration, Restored, restore};
 pub use status::{SnapshotStatus, status};
 
 use jangada_kv::{EngineError, Export};
 
-use crate::member_api::Member;
+use crate::membership::Member;
 
 /// The whole snapshot file, for callers without a connection to stream it on.
 ///

@@ -16,7 +16,7 @@ use super::request::Refusal;
 use super::translate::{Pending, Translator};
 use super::{Described, ErrorFormat, too_late};
 use crate::backlog::Backlog;
-use crate::body::{Body, BodyError};
+use crate::grpc::body::{Body, BodyError};
 use crate::grpc::framing::PREFIX_BYTES;
 
 /// Converts the single message of a response.

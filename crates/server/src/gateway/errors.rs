@@ -5,8 +5,8 @@ use http::{HeaderValue, StatusCode, header};
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::{Answer, with_json};
-use crate::http_api::text;
+use super::{HttpResponse, with_json};
+use crate::http_common::text;
 use crate::settings::Versions;
 
 /// The major version of the library grpc-gateway that etcd uses.
@@ -22,7 +22,7 @@ impl ErrorFormat {
         if version.is_before(3, 6) { ErrorFormat::V1 } else { ErrorFormat::V2 }
     }
 
-    pub(super) fn response(self, status: &Status) -> Answer {
+    pub(super) fn response(self, status: &Status) -> HttpResponse {
         let (code, message) = (status.code() as i32, status.message());
         let body = match self {
             ErrorFormat::V1 => json!({"error": message, "code": code, "message": message}),
@@ -47,14 +47,14 @@ impl ErrorFormat {
         format!("{}\n", json!({"error": error})).into()
     }
 
-    pub(super) fn not_found(self) -> Answer {
+    pub(super) fn not_found(self) -> HttpResponse {
         match self {
             ErrorFormat::V1 => text(StatusCode::NOT_FOUND, "Not Found"),
             ErrorFormat::V2 => self.response(&Status::not_found("Not Found")),
         }
     }
 
-    pub(super) fn wrong_method(self) -> Answer {
+    pub(super) fn wrong_method(self) -> HttpResponse {
         let mut response = match self {
             ErrorFormat::V1 => text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"),
             ErrorFormat::V2 => self.response(&Status::unimplemented("Method Not Allowed")),

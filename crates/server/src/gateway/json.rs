@@ -11,7 +11,7 @@ use serde_json::Value;
 use tonic::Status;
 
 use super::Described;
-use crate::grpc::methods::Method;
+use crate::methods::Method;
 use crate::proto;
 
 /// The descriptors of all messages and methods.
@@ -124,7 +124,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::grpc::methods::METHODS;
+    use crate::methods::METHODS;
     use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader, StatusResponse};
 
     #[test]

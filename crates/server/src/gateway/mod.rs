@@ -21,12 +21,13 @@ use http::{HeaderMap, HeaderValue, Method as HttpMethod, Request, StatusCode, he
 use prost_reflect::MethodDescriptor;
 use tonic::{Code, Status};
 
-use crate::api_service::{Context, Remote};
 use crate::auth::Credentials;
-use crate::body::RequestBody;
+use crate::context::{Context, Remote};
 use crate::grpc;
-use crate::grpc::methods::{Flow, Method};
+use crate::grpc::body::RequestBody;
+use crate::http_common::HttpResponse;
 use crate::member_api::MemberApi;
+use crate::methods::{Flow, Method};
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use errors::{ErrorFormat, status_of};
 use request::{JsonMessages, Refused, Rest};
@@ -36,9 +37,6 @@ use translate::Translator;
 /// A method's descriptor.
 type Described = MethodDescriptor;
 
-/// An HTTP response.
-type Answer = http::Response<axum::body::Body>;
-
 /// Prefix of HTTP headers that are passed on as gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
@@ -46,7 +44,7 @@ const METADATA_PREFIX: &str = "grpc-metadata-";
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
     request: Request<axum::body::Body>,
-) -> Answer {
+) -> HttpResponse {
     let context = &context.for_request(request.extensions());
     let errors = ErrorFormat::of(&context.settings.version);
     let Some(method) = paths::method_of(request.uri().path()) else {
@@ -82,7 +80,7 @@ async fn answer_post<B: MemberApi>(
     deadline: Deadline,
     body: axum::body::Body,
     rest: Rest,
-) -> Answer {
+) -> HttpResponse {
     let errors = ErrorFormat::of(&context.settings.version);
     let described = json::described(method);
     // A watch continues after its last request; other streams end with theirs.
@@ -175,8 +173,8 @@ fn too_late() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-fn with_json(status: StatusCode, body: impl Into<axum::body::Body>) -> Answer {
-    let mut answer = Answer::new(body.into());
+fn with_json(status: StatusCode, body: impl Into<axum::body::Body>) -> HttpResponse {
+    let mut answer = HttpResponse::new(body.into());
     *answer.status_mut() = status;
     let kind = HeaderValue::from_static("application/json");
     answer.headers_mut().insert(header::CONTENT_TYPE, kind);

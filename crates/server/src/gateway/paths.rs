@@ -1,6 +1,6 @@
 //! The gateway's paths and their methods.
 
-use crate::grpc::methods::Method;
+use crate::methods::Method;
 
 /// All paths, in the order of etcd's own list.
 pub(crate) const PATHS: &[(&str, Method)] = &[
@@ -69,7 +69,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::grpc::methods::METHODS;
+    use crate::methods::METHODS;
 
     #[test]
     fn every_method_but_three_kinds_has_a_path_and_every_path_one_method() {

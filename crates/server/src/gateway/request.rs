@@ -22,8 +22,8 @@ use tonic::Status;
 
 use super::translate::{Pending, Translator};
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
-use crate::api_service::INLINE_BYTES_MAX;
-use crate::body::BodyError;
+use crate::context::INLINE_BYTES_MAX;
+use crate::grpc::body::BodyError;
 use crate::grpc::{framing, not_in_time};
 
 /// The error of an invalid request on an open stream. It replaces the call's own status.
@@ -411,7 +411,7 @@ mod tests {
 
     use super::*;
     use crate::gateway::json::described;
-    use crate::grpc::methods::Method;
+    use crate::methods::Method;
     use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 
     /// A body that arrives in the given pieces.

@@ -9,7 +9,7 @@ use prost_reflect::MessageDescriptor;
 use tonic::Status;
 
 use super::json;
-use crate::api_service;
+use crate::context;
 use crate::member_api::MemberApi;
 
 type Work = Box<dyn FnOnce() -> Result<Bytes, Status> + Send>;
@@ -22,7 +22,7 @@ type Translation = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 pub(super) struct Translator(Arc<dyn Fn(usize, Work) -> Translation + Send + Sync>);
 
 impl Translator {
-    pub(super) fn new<B: MemberApi>(context: &api_service::Context<B>) -> Translator {
+    pub(super) fn new<B: MemberApi>(context: &context::Context<B>) -> Translator {
         let context = context.clone();
         Translator(Arc::new(move |bytes, work| {
             let context = context.clone();

@@ -24,13 +24,13 @@ use http_body_util::BodyExt;
 use tokio::sync::mpsc;
 
 use super::request::Rest;
-use super::{Answer, Sender, answer_post, message_bytes_max, metadata};
-use crate::api_service::Context;
+use super::{HttpResponse, Sender, answer_post, message_bytes_max, metadata};
 use crate::connection_slots::ConnectionSlot;
-use crate::grpc::methods::Method;
-use crate::http_api;
+use crate::context::Context;
+use crate::http_common;
 use crate::member_api::MemberApi;
 use crate::metered::Meter;
+use crate::methods::Method;
 
 /// The subprotocol with which browsers send a token: `Bearer`, followed by the token.
 const BEARER: &str = "Bearer";
@@ -49,10 +49,10 @@ pub(super) async fn open<B: MemberApi>(
     context: &Context<B>,
     method: Method,
     request: Request<axum::body::Body>,
-) -> Answer {
-    if !http_api::origin_may_connect(&request, &context.settings.cors) {
+) -> HttpResponse {
+    if !http_common::origin_may_connect(&request, &context.settings.cors) {
         let sentence = "the page is of an origin that --cors does not name; add the origin to it";
-        return http_api::text(StatusCode::FORBIDDEN, sentence);
+        return http_common::text(StatusCode::FORBIDDEN, sentence);
     }
     let (mut head, _) = request.into_parts();
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut head, &()).await {

@@ -13,12 +13,12 @@ use jangada_kv::auth::{
 use jangada_kv::{Command, CommandResponse};
 use tonic::Status;
 
-use super::methods::Method;
 use super::{decode, framing, header::header, kv};
-use crate::api_service::Context;
 use crate::auth::{Credentials, Requester, Unissued, without_randomness};
+use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
+use crate::methods::Method;
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
 

@@ -9,12 +9,12 @@ use jangada_kv::auth::Access;
 use tonic::Status;
 
 use super::{Received, framing, header::header, kv};
-use crate::api_service::Context;
 use crate::auth::Credentials;
 use crate::config::{MemberId, Url};
+use crate::context::Context;
 use crate::errors::ApiError;
-use crate::member_api::{Member, MemberApi};
-use crate::membership::{Change, NewRole, Rules};
+use crate::member_api::MemberApi;
+use crate::membership::{Change, Member, NewRole, Rules};
 use crate::proto::etcdserverpb as pb;
 
 /// Metadata of `MemberAdd` with which a client skips the catch-up phase of a new voter: with the

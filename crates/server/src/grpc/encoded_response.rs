@@ -14,6 +14,7 @@ use prost::{Message, encode_length_delimiter, length_delimiter_len};
 use tonic::Status;
 
 use super::framing::{self, PREFIX_BYTES};
+use crate::backlog::{Backlog, COUNTED_BYTES};
 use crate::convert;
 use crate::proto::etcdserverpb as pb;
 
@@ -40,6 +41,17 @@ impl EncodedResponse {
             EncodedResponse::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
         };
         bytes - PREFIX_BYTES
+    }
+
+    /// Counts the response until it is sent.
+    pub(crate) fn counted_in(self, backlog: &Backlog) -> EncodedResponse {
+        match self {
+            small if small.message_bytes() < COUNTED_BYTES => small,
+            EncodedResponse::Whole(part) => EncodedResponse::Whole(backlog.counted(part)),
+            EncodedResponse::Pieces(parts) => EncodedResponse::Pieces(
+                parts.into_iter().map(|part| backlog.counted(part)).collect(),
+            ),
+        }
     }
 
     /// The message in one piece, without the prefix.

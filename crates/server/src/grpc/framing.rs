@@ -16,7 +16,7 @@ use jangada_http2::{Incoming, ServerResponse};
 use prost::Message;
 use tonic::Status;
 
-use crate::body::Body;
+use crate::grpc::body::Body;
 
 /// Length of the prefix, in bytes: a compression flag and the length.
 pub(crate) const PREFIX_BYTES: usize = 5;

@@ -18,13 +18,13 @@ use tonic::Status;
 
 use super::framing::{self, PREFIX_BYTES};
 use super::messages::WireMessages;
-use super::methods::{Flow, Method};
 use super::{message_bytes_max, not_in_time};
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
-use crate::api_service::Context;
 use crate::auth::Credentials;
-use crate::body::{Body, BodyError};
+use crate::context::Context;
+use crate::grpc::body::{Body, BodyError};
 use crate::member_api::MemberApi;
+use crate::methods::{Flow, Method};
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 

@@ -17,11 +17,11 @@ use tonic::Status;
 
 use super::encoded_response::{self, EncodedResponse, RangeEncoder};
 use super::{Received, framing, header::header};
-use crate::api_service::Context;
 use crate::auth::{Authorized, Credentials};
+use crate::context::Context;
 use crate::convert;
-use crate::errors::ApiError;
-use crate::member_api::{MemberApi, RequestError, Startup};
+use crate::errors::{ApiError, RequestError};
+use crate::member_api::{MemberApi, Startup};
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
 

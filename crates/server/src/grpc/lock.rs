@@ -11,8 +11,8 @@ use tonic::Status;
 use super::header::header;
 use super::lock_queue::{self, QueuePosition};
 use super::{Received, framing, kv};
-use crate::api_service::Context;
 use crate::auth::Credentials;
+use crate::context::Context;
 use crate::member_api::MemberApi;
 use crate::proto::v3lockpb as pb;
 

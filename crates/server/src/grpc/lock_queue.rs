@@ -24,8 +24,8 @@ use jangada_kv::{
 use tonic::Status;
 
 use super::{kv, lease};
-use crate::api_service::Context;
 use crate::auth::{Credentials, OpenCall};
+use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 

@@ -8,8 +8,8 @@ use jangada_kv::{Alarm, AlarmAction as Action, AlarmKind, Command, CommandRespon
 use tonic::Status;
 
 use super::{Received, framing, header::header, kv};
-use crate::api_service::Context;
 use crate::auth::Credentials;
+use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;

@@ -15,8 +15,8 @@ use tonic::Status;
 use super::framing::{PREFIX_BYTES, broke_off, check_prefix, message_bytes};
 use super::{message_bytes_max, not_in_time};
 use crate::admission::MESSAGE_TIMEOUT;
-use crate::api_service;
-use crate::body::RequestBody;
+use crate::context;
+use crate::grpc::body::RequestBody;
 use crate::member_api::{MemberApi, Pause};
 
 /// A source of requests.
@@ -39,7 +39,7 @@ impl Requests for BoxStream<'static, Result<Bytes, Status>> {
 
 /// The messages of a request's body.
 pub(crate) fn of_body<B: MemberApi>(
-    context: &api_service::Context<B>,
+    context: &context::Context<B>,
     body: RequestBody,
 ) -> Box<dyn Requests + Send> {
     match body {
@@ -63,7 +63,7 @@ pub(super) struct WireMessages {
 type Prefix = Option<(u8, usize)>;
 
 impl WireMessages {
-    pub(super) fn new<B: MemberApi>(context: &api_service::Context<B>, body: Incoming) -> Self {
+    pub(super) fn new<B: MemberApi>(context: &context::Context<B>, body: Incoming) -> Self {
         let (api, limit) = (context.api.clone(), message_bytes_max(context));
         let pause = Box::new(move || api.pause(MESSAGE_TIMEOUT));
         WireMessages { body, limit, length: None, pause, deadline: None }

@@ -9,6 +9,7 @@
 //!    ends. A call whose client disconnects counts as cancelled.
 
 mod auth;
+pub(crate) mod body;
 pub mod cluster;
 mod election;
 mod encoded_response;
@@ -22,7 +23,6 @@ mod lock;
 mod lock_queue;
 mod maintenance;
 pub(crate) mod messages;
-pub mod methods;
 mod once_then_pending;
 mod outgoing;
 mod range_stream;
@@ -43,20 +43,20 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
-use crate::api_service::Context;
 use crate::auth::Credentials;
-use crate::body::{Body, RequestBody, StreamBody};
+use crate::context::Context;
 use crate::convert;
 use crate::errors::ApiError;
+use crate::grpc::body::{Body, RequestBody, StreamBody};
 use crate::member_api::{self, MemberApi, Startup};
+use crate::methods::{Flow, Method};
 use crate::metrics::Metrics;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use crate::shutdown::Ended;
 pub(crate) use encoded_response::EncodedResponse;
 use gzip::Encoding;
-use methods::{Flow, Method};
-pub use once_then_pending::OnceThenPending;
-pub use outgoing::Outgoing;
+use once_then_pending::OnceThenPending;
+use outgoing::Outgoing;
 use slow_call::TimedCall;
 use streams::{Ends, Inbound, Streaming};
 
@@ -92,7 +92,7 @@ pub(crate) async fn answer<B: MemberApi>(
             Err(status) => return call.failed(status),
         };
         match unary(context, method, credentials, message).await {
-            Ok(response) => call.succeeded(context.backlog.count(response)),
+            Ok(response) => call.succeeded(response.counted_in(&context.backlog)),
             Err(status) => call.failed(status),
         }
     } else {

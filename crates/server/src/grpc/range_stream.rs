@@ -15,11 +15,11 @@ use jangada_kv::{RangeRequest, RangeSlices, SortOrder, SortTarget};
 use tonic::Status;
 
 use super::{Call, Received, framing, header::header, kv};
-use crate::api_service::Context;
 use crate::auth::{Credentials, OpenCall};
-use crate::body::{BodyError, StreamBody};
+use crate::context::Context;
 use crate::convert;
 use crate::errors::ApiError;
+use crate::grpc::body::{BodyError, StreamBody};
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
@@ -31,7 +31,7 @@ pub(crate) async fn range_stream<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     request: Received<pb::RangeRequest>,
-) -> Result<Answer<B>, Status> {
+) -> Result<RangeStream<B>, Status> {
     let serializable = request.message.serializable;
     let mut range = convert::range(request.message)?;
     // Unlike in a range request, a sort target without an order does not sort.
@@ -52,7 +52,7 @@ pub(crate) async fn range_stream<B: MemberApi>(
         let response = convert::range_response(response, header(&context.api, revision));
         Source::Whole(Some(Box::new(response)))
     };
-    Ok(Answer { context, source, user, key, range_end, pause: false })
+    Ok(RangeStream { context, source, user, key, range_end, pause: false })
 }
 
 /// etcd's checks, in its order.
@@ -73,7 +73,7 @@ fn check(range: &RangeRequest) -> Result<(), Status> {
 }
 
 /// The rest of a response.
-pub(crate) struct Answer<B> {
+pub(crate) struct RangeStream<B> {
     context: Context<B>,
     source: Source,
     /// Authorised again for each message, because the response may take long.
@@ -91,7 +91,7 @@ enum Source {
     Whole(Option<Box<pb::RangeResponse>>),
 }
 
-impl<B: MemberApi> Answer<B> {
+impl<B: MemberApi> RangeStream<B> {
     /// The next message; `None` after the last.
     fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let response = match &mut self.source {
@@ -135,7 +135,7 @@ fn slice<B: MemberApi>(
 }
 
 struct RangeBody<B> {
-    answer: Answer<B>,
+    answer: RangeStream<B>,
     call: Call,
     done: bool,
 }

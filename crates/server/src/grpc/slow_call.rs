@@ -10,9 +10,9 @@ use jangada_kv::{RequestOp, TxnRequest};
 use prost::Message;
 use tonic::Status;
 
-use super::methods::Method;
 use super::{EncodedResponse, framing};
 use crate::auth::Credentials;
+use crate::methods::Method;
 use crate::proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use crate::slow::{SlowCall, SlowRequests};
 use crate::{convert, request_text};

@@ -8,8 +8,8 @@ use tonic::Status;
 
 use super::outgoing::Messages;
 use super::{Received, framing};
-use crate::api_service::Context;
 use crate::auth::{Credentials, OpenCall};
+use crate::context::Context;
 use crate::errors::ApiError;
 use crate::etcd_file::{self, Piece};
 use crate::member_api::MemberApi;

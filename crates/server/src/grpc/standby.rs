@@ -6,8 +6,8 @@ use jangada_kv::{Command, CommandResponse, KeyChange, StandbyCommand};
 use tonic::Status;
 
 use super::{decode, framing, kv};
-use crate::api_service::Context;
 use crate::auth::Credentials;
+use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 use crate::proto::jangadapb::{self as pb, step_request::Step};

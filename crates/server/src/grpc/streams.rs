@@ -23,13 +23,13 @@ use tonic::Status;
 
 use super::framing::{self, PREFIX_BYTES};
 use super::messages::Requests;
-use super::methods::Method;
 use super::watch::leader::LeaderWatch;
 use super::{Call, Metrics, wants_leader};
-use crate::api_service;
-use crate::body::{BodyError, StreamBody};
+use crate::context;
 use crate::errors::ApiError;
+use crate::grpc::body::{BodyError, StreamBody};
 use crate::member_api::MemberApi;
+use crate::methods::Method;
 use crate::shutdown::Ended;
 
 /// The most responses that wait: enough to send several at a time, and few enough that a client
@@ -116,10 +116,7 @@ pub(super) struct Ends {
 }
 
 impl Ends {
-    pub(super) fn of<B: MemberApi>(
-        context: &api_service::Context<B>,
-        metadata: &HeaderMap,
-    ) -> Ends {
+    pub(super) fn of<B: MemberApi>(context: &context::Context<B>, metadata: &HeaderMap) -> Ends {
         let lost = wants_leader(metadata).then(|| {
             let api = context.api.clone();
             let mut leader = LeaderWatch::new(&api, context.settings.election_timeout);

@@ -9,8 +9,8 @@ use http::{Method, StatusCode, Uri};
 use jangada_kv::{AlarmKind, RangeRequest};
 use serde::Serialize;
 
-use super::{Answer, method_not_allowed, not_found, text, with_type};
-use crate::api_service::Context;
+use super::{HttpResponse, method_not_allowed, not_found, text, with_type};
+use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::{MemberApi, Startup};
 use crate::metrics::HEALTH_CHECKS;
@@ -37,7 +37,7 @@ pub(super) async fn health<B: MemberApi>(
     State(context): State<Context<B>>,
     method: Method,
     uri: Uri,
-) -> Answer {
+) -> HttpResponse {
     if method != Method::GET {
         return method_not_allowed();
     }
@@ -94,7 +94,7 @@ pub(super) async fn livez<B: MemberApi>(
     State(context): State<Context<B>>,
     method: Method,
     uri: Uri,
-) -> Answer {
+) -> HttpResponse {
     checks(&context, method, &uri, "livez").await
 }
 
@@ -103,7 +103,7 @@ pub(super) async fn readyz<B: MemberApi>(
     State(context): State<Context<B>>,
     method: Method,
     uri: Uri,
-) -> Answer {
+) -> HttpResponse {
     checks(&context, method, &uri, "readyz").await
 }
 
@@ -113,7 +113,7 @@ async fn checks<B: MemberApi>(
     method: Method,
     uri: &Uri,
     endpoint: &str,
-) -> Answer {
+) -> HttpResponse {
     if method != Method::GET {
         return method_not_allowed();
     }

@@ -15,15 +15,13 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use serde::Serialize;
 use tower::Service;
 
-use crate::api_service::{Context, Transport};
-use crate::body::Body;
+use crate::context::{Context, Transport};
 use crate::gateway;
+use crate::grpc::body::Body;
+use crate::http_common::{HttpResponse, allowed_origin, text, with_type};
 use crate::member_api::MemberApi;
 use crate::metrics;
 use crate::settings::Settings;
-
-/// The response of a handler.
-type Answer = Response<axum::body::Body>;
 
 /// The routes for metrics and health.
 fn metrics_paths<B: MemberApi>() -> Router<Context<B>> {
@@ -72,7 +70,7 @@ pub(crate) async fn answer(
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(axum::body::Body::empty())
     } else {
-        let answered: Result<Answer, Infallible> = router.clone().call(request).await;
+        let answered: Result<HttpResponse, Infallible> = router.clone().call(request).await;
         answered.unwrap_or_else(|never| match never {})
     };
     if let Some(origin) = origin {
@@ -98,7 +96,7 @@ struct VersionAnswer<'a> {
     storage: &'a str,
 }
 
-async fn version<B: MemberApi>(State(context): State<Context<B>>, method: Method) -> Answer {
+async fn version<B: MemberApi>(State(context): State<Context<B>>, method: Method) -> HttpResponse {
     if method != Method::GET {
         return method_not_allowed();
     }
@@ -113,7 +111,7 @@ async fn version<B: MemberApi>(State(context): State<Context<B>>, method: Method
 }
 
 /// Go's `expvar`, which monitoring agents read.
-async fn variables(method: Method) -> Answer {
+async fn variables(method: Method) -> HttpResponse {
     if method != Method::GET {
         return method_not_allowed();
     }
@@ -123,7 +121,7 @@ async fn variables(method: Method) -> Answer {
 async fn through_gateway<B: MemberApi>(
     State(context): State<Context<B>>,
     request: Request<axum::body::Body>,
-) -> Answer {
+) -> HttpResponse {
     gateway::answer(&context, request).await
 }
 
@@ -134,11 +132,11 @@ const EXPOSITION_TIME: Duration = Duration::from_millis(1);
 async fn exposition<B: MemberApi>(
     State(context): State<Context<B>>,
     request: Request<axum::body::Body>,
-) -> Answer {
+) -> HttpResponse {
     let share = context.for_request(request.extensions()).share;
     share.may_block(EXPOSITION_TIME, |time| context.api.pause(time)).await;
     let body = context.metrics.render(&context.api, &context.settings);
-    with_type(metrics::CONTENT_TYPE, body)
+    with_type(crate::prometheus::CONTENT_TYPE, body)
 }
 
 /// Whether the request's `Host` header is on the list; `*` allows all. This prevents DNS rebinding,
@@ -166,44 +164,13 @@ fn without_port(host: &str) -> &str {
     }
 }
 
-/// The origin that may read the response, if any.
-fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option<HeaderValue> {
-    if list.iter().any(|origin| origin == "*") {
-        return Some(HeaderValue::from_static("*"));
-    }
-    let origin = request.headers().get(header::ORIGIN)?;
-    list.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes()).then(|| origin.clone())
-}
-
-/// Whether the client may open a connection for which the browser does not enforce the origin.
-/// Programs may, and web pages whose origin is on the list.
-pub(crate) fn origin_may_connect<T>(request: &Request<T>, list: &[String]) -> bool {
-    !request.headers().contains_key(header::ORIGIN) || allowed_origin(request, list).is_some()
-}
-
-fn with_type(content_type: &'static str, body: String) -> Answer {
-    let mut response = Response::new(axum::body::Body::from(body));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
-}
-
-/// A response with a line of text.
-pub(crate) fn text(status: StatusCode, line: &str) -> Answer {
-    let mut response = with_type("text/plain; charset=utf-8", format!("{line}\n"));
-    *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
-}
-
-fn method_not_allowed() -> Answer {
+fn method_not_allowed() -> HttpResponse {
     let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
     response
 }
 
-fn not_found() -> Answer {
+fn not_found() -> HttpResponse {
     text(StatusCode::NOT_FOUND, "404 page not found")
 }
 

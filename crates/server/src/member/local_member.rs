@@ -18,15 +18,13 @@ use jangada_kv::{COMMAND_VERSION, Command, ReadHandle, Reply};
 use super::clock::{ClusterClock, EntryTime};
 use super::disks::{DiskReport, DiskResponse, Disks};
 use super::transfers;
-use crate::errors::ApiError;
+use crate::errors::{ApiError, RequestError};
 use crate::etcd_file::Exported;
 use crate::lease::{self, LeaseInternalRequest};
 use crate::machine::KvMachine;
-use crate::member_api::{
-    Connection, Member, MemberApi, Pause, RequestError, Sizes, Startup, Status,
-};
-use crate::membership::{self, Change, Connectivity, Rules};
-use crate::metrics::{Exposition, Kind};
+use crate::member_api::{MemberApi, Pause, Sizes, Startup, Status};
+use crate::membership::{self, Change, Connection, Connectivity, Member, Rules};
+use crate::prometheus::{Exposition, Kind};
 
 /// The runtime's clock, threads and randomness. The server uses tokio's. The simulator has its own,
 /// whose clock advances only from event to event.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jangada_kv::{EngineError, EngineThread, Options, WriteHandle};
 
 pub(super) use crate::machine::KvMachine;
-use crate::metrics::Histogram;
+use crate::prometheus::Histogram;
 
 /// The storage engine's file in the data directory.
 pub(crate) const STORE_FILE: &str = "db";

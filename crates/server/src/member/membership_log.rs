@@ -5,7 +5,8 @@
 
 use super::local_member::LocalMember;
 use crate::config::MemberId;
-use crate::member_api::{Member, MemberApi};
+use crate::member_api::MemberApi;
+use crate::membership::Member;
 
 /// How a member has changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

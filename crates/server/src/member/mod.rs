@@ -11,7 +11,9 @@
 //! requests do on either side. Long work runs on further threads with a lower priority
 //! (`docs/adr/007-threads.md`).
 
+mod adopt;
 mod certificates;
+mod checks;
 mod clean_shutdown;
 mod clock;
 mod compaction;
@@ -24,14 +26,13 @@ mod membership_log;
 mod probe;
 mod quorum;
 mod reports;
-mod rlimit;
+mod restore;
 mod security;
 mod serve;
 mod slow_disk;
 mod space;
 mod start;
 mod transfers;
-mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +46,7 @@ use jangada_kv::EngineError;
 use crate::config::{ClusterState, Config, ConfigError, FATAL_TARGET, Url};
 use crate::member_api::Startup;
 use crate::names;
+use crate::rlimit::raise_open_files_limit;
 use crate::settings::Versions;
 use crate::slow::SlowRequests;
 use crate::{ApiService, Metrics, Settings};
@@ -53,8 +55,7 @@ use join::JoinError;
 pub use lessor_driver::{BackgroundTask, LessorDriver};
 pub use local_member::{LocalMember, LocalMemberOptions, Timer, TokioTimer};
 pub(crate) use machine::STORE_FILE;
-pub use rlimit::raise_open_files_limit;
-pub(crate) use slow_disk::SlowSyncs;
+pub use restore::{Restoration, Restored, restore};
 pub use space::{Space, SpaceObservation};
 pub(crate) use start::Start;
 pub use start::has_log;
@@ -167,7 +168,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    crate::etcd_file::adopt(&config)?;
+    adopt::adopt(&config)?;
     let has_log = start::has_log(&config)?;
     if !has_log {
         config.discover()?;

@@ -24,7 +24,7 @@ use super::local_member::{LocalMember, TokioTimer};
 use super::machine::KvMachine;
 use super::reports::Reports;
 use super::{
-    CleanShutdown, RunError, certificates, compaction, membership_log, probe, texts, watch,
+    CleanShutdown, RunError, certificates, checks, compaction, membership_log, probe, texts,
 };
 use crate::config::{Config, Listener, Listeners, MemberId, Scheme};
 use crate::connection::{ClientListener, Security, serve_secured};
@@ -102,7 +102,7 @@ pub(super) async fn serve(
         .map(|settings| tokio::task::spawn_local(compaction::tick(settings, api.clone())));
     let logging = tokio::task::spawn_local(membership_log::follow(api.clone()));
     let publishing = tokio::task::spawn_local(publish(api.clone(), config));
-    let watching = tokio::task::spawn_local(watch::watch(node_metrics, api, shutdown, reports));
+    let watching = tokio::task::spawn_local(checks::run(node_metrics, api, shutdown, reports));
     let mut signals = Signals::open()?;
     let ended = tokio::select! {
         () = signals.stop() => None,

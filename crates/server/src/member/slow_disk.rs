@@ -5,15 +5,12 @@
 //! transfers leadership.
 //!
 //! Invariants:
-//! 1. A sync that took [`SLOW`] or longer is reported once it has ended, with at most one line per
+//! 1. A sync that took a second or longer is reported once it has ended, with at most one line per
 //!    [`INTERVAL`]. A line covers all slow syncs since the previous one.
 //! 2. A sync that does not end is reported while it lasts, at the same rate.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-
-/// The duration from which a sync counts as slow; etcd's value.
-pub(crate) const SLOW: Duration = Duration::from_secs(1);
 
 /// Minimum time between two log lines, so that a disk that is slow for hours does not flood the
 /// log.
@@ -24,31 +21,6 @@ const STALLED: Duration = Duration::from_secs(5);
 
 /// While no sync takes longer than this, the current leader counts as the one before a slow sync.
 const STEADY: Duration = Duration::from_millis(100);
-
-/// The slow syncs since the last check. The log's thread adds them, and the member's event loop
-/// takes them.
-#[derive(Debug, Default)]
-pub struct SlowSyncs {
-    count: AtomicU64,
-    slowest_us: AtomicU64,
-}
-
-impl SlowSyncs {
-    /// Records the duration of a sync, if it was slow.
-    pub(crate) fn note(&self, took: Duration) {
-        if SLOW <= took {
-            let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-            self.slowest_us.fetch_max(took_us, Ordering::Relaxed);
-            self.count.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// The number of slow syncs since the last call, and the duration of the slowest.
-    pub(super) fn take(&self) -> (u64, Duration) {
-        let slowest_us = self.slowest_us.swap(0, Ordering::Relaxed);
-        (self.count.swap(0, Ordering::Relaxed), Duration::from_micros(slowest_us))
-    }
-}
 
 /// The member's observations.
 #[derive(Clone, Copy, Debug, Default)]

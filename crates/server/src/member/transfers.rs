@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jangada::{NodeId, PeerSnapshots};
 
-use crate::metrics::{Exposition, Kind};
+use crate::prometheus::{Exposition, Kind};
 
 /// Writes etcd's snapshot metrics, each sample labelled with the peer's ID.
 pub(super) fn write(peers: &BTreeMap<NodeId, PeerSnapshots>, exposition: &mut Exposition) {

@@ -7,7 +7,7 @@ use jangada::raft::{CatchUp, Configuration, MemberChange, NodeId};
 
 use super::{Change, NewRole};
 use crate::errors::ApiError;
-use crate::member_api::{Connection, Member};
+use crate::membership::{Connection, Member};
 
 /// The target of a configuration. Voters that still have to catch up count as voters.
 #[derive(Clone, PartialEq, Eq, Debug)]

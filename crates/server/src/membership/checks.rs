@@ -5,7 +5,7 @@ use jangada::raft::{CatchUp, Configuration, MemberChange, NodeId};
 use super::{Change, Connectivity, NewRole};
 use crate::config::Url;
 use crate::errors::ApiError;
-use crate::member_api::{Connection, Member};
+use crate::membership::{Connection, Member};
 
 /// Settings for the checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

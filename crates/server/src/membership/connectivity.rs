@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::HEALTHY_AFTER;
-use crate::member_api::Connection;
+use crate::membership::Connection;
 
 /// How long each member has been connected to one of them. That one counts as connected to itself.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

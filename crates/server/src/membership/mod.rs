@@ -67,3 +67,32 @@ pub enum NewRole {
     /// Votes at once. Until it has caught up, the cluster may lack a quorum.
     VoterAtOnce,
 }
+
+/// A member, as clients see it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Member {
+    /// The member's ID.
+    pub id: u64,
+    /// Its name; empty until the member has published it.
+    pub name: String,
+    /// Its peer URLs.
+    pub peer_urls: Vec<String>,
+    /// Its client URLs; empty until the member has published them.
+    pub client_urls: Vec<String>,
+    /// Whether it is a learner.
+    pub is_learner: bool,
+    /// The connection from the queried member to it.
+    pub connection: Connection,
+}
+
+/// State of a connection between two members.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Connection {
+    /// Not connected.
+    #[default]
+    None,
+    /// Connected for less than [`HEALTHY_AFTER`].
+    Fresh,
+    /// Connected for longer. A member's connection to itself always counts as such.
+    Lasting,
+}

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 
 use tonic::Code;
 
-use super::exposition::{Exposition, Kind};
-use super::value::{Counter, Histogram};
-use crate::grpc::methods::{METHODS, Method};
+use crate::methods::{METHODS, Method};
+use crate::prometheus::{Counter, Exposition, Histogram, Kind};
 
 /// The number of gRPC codes, including `OK`.
 const CODES: usize = 17;

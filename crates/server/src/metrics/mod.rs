@@ -6,11 +6,9 @@
 
 mod calls;
 mod certificates;
-mod exposition;
 mod leases;
 mod process;
 mod round_trips;
-mod value;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,19 +17,16 @@ use std::time::Duration;
 use jangada_kv::{Alarm, AlarmKind};
 
 use crate::errors::ApiError;
-use crate::member::SlowSyncs;
 use crate::member_api::{MemberApi, Startup};
+use crate::prometheus::{Counter, Exposition, Gauge, Histogram, Kind};
 use crate::settings::Settings;
-use crate::slow::SlowRequests;
+use crate::slow::{SlowRequests, SlowSyncs};
 
 pub use calls::{CallCounts, Calls};
 pub use certificates::Certificates;
-pub use exposition::{CONTENT_TYPE, Exposition, Family, Kind, Labels};
 pub use leases::Leases;
 pub(crate) use process::variables;
-pub use process::{memory_limit, open_files_limit};
 pub use round_trips::RoundTrips;
-pub use value::{Counter, Gauge, Histogram};
 
 /// The checks of `/livez` and `/readyz`, as the endpoint's and the check's name.
 pub const HEALTH_CHECKS: [(&str, &str); 5] = [

@@ -2,11 +2,12 @@
 //!
 //! Read from `/proc` on each scrape; omitted on systems without it.
 
+use crate::rlimit::open_files_limit;
 use std::sync::OnceLock;
 
 use serde_json::{Value, json};
 
-use super::exposition::{Exposition, Kind};
+use crate::prometheus::{Exposition, Kind};
 
 /// When this process started; cached, because finding out takes a while.
 static STARTED: OnceLock<Option<f64>> = OnceLock::new();
@@ -69,27 +70,6 @@ pub(crate) fn variables() -> Value {
 fn open_files() -> Option<f64> {
     let entries = std::fs::read_dir("/proc/self/fd").ok()?;
     Some(entries.count().saturating_sub(1) as f64)
-}
-
-/// The limit of open files; `None` if there is none.
-#[must_use]
-pub fn open_files_limit() -> Option<f64> {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-    limit.current.map(|limit| limit as f64)
-}
-
-/// The memory that this process may use, in bytes: the host's, or the limit of its control group.
-/// `None` if it is unknown.
-#[must_use]
-pub fn memory_limit() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kilobytes: u64 = total.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    let groups = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-    let limits = groups.iter().filter_map(|path| std::fs::read_to_string(path).ok());
-    // Without a limit, the file contains a word, or a number above the host's memory.
-    let limits = limits.filter_map(|text| text.trim().parse().ok());
-    limits.chain([kilobytes << 10]).min()
 }
 
 /// Virtual and resident size, in bytes.

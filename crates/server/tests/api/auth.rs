@@ -2,12 +2,12 @@
 
 use jangada_kv::auth::{AuthCommand, TOKEN_KEY_BYTES, TokenKey};
 use jangada_kv::{AlarmAction, AlarmKind, Command};
-use jangada_server::auth::{AuthSettings, TokenSettings};
 use jangada_server::errors::ApiError as E;
 use jangada_server::proto::authpb::{Permission, UserAddOptions, permission::Type};
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_server::proto::v3lockpb::LockRequest;
 use jangada_server::proto::v3lockpb::lock_client::LockClient;
+use jangada_server::settings::{AuthSettings, TokenSettings};
 use jangada_server::{ApiService, Metrics, Settings};
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
@@ -458,7 +458,7 @@ async fn another_member_over_the_same_state_takes_a_token() {
     metadata.insert("token", token.parse().expect("it is a header"));
     let put = pb::PutRequest { key: bytes("a"), ..Default::default() };
     let message = bytes::Bytes::from(prost::Message::encode_to_vec(&put));
-    let method = jangada_server::grpc::methods::Method::Put;
+    let method = jangada_server::methods::Method::Put;
     let answer = service.answer_message(method, &metadata, message).await;
     assert!(answer.is_ok(), "{answer:?}");
 }
@@ -482,7 +482,7 @@ async fn a_token_of_an_older_auth_revision_gets_a_specific_error() {
     let secret = folder.path().join("secret");
     std::fs::write(&secret, "of these tests").expect("the folder can be written");
     let options = format!("sign-method=HS256,priv-key={},ttl=10m", secret.display());
-    let jwt = jangada_server::auth::Jwt::of_options(&options).expect("the options are good");
+    let jwt = jangada_server::jwt::Jwt::of_options(&options).expect("the options are good");
     let auth = AuthSettings { tokens: TokenSettings::Jwt(jwt), ..settings().auth };
     let server = Server::with(Settings { auth, ..settings() }).await;
     let anonymous = Client::of(&server).await;

@@ -1,7 +1,6 @@
 //! The Cluster service.
 
-use jangada_server::errors::ApiError;
-use jangada_server::member_api::RequestError;
+use jangada_server::errors::{ApiError, RequestError};
 use jangada_server::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 

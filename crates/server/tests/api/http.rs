@@ -2,7 +2,7 @@
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
 use jangada_server::Settings;
-use jangada_server::member_api::RequestError;
+use jangada_server::errors::RequestError;
 use jangada_server::proto::etcdserverpb::PutRequest;
 use jangada_server::settings::Versions;
 

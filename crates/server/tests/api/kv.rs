@@ -2,8 +2,7 @@
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
 use jangada_server::Settings;
-use jangada_server::errors::ApiError;
-use jangada_server::member_api::RequestError;
+use jangada_server::errors::{ApiError, RequestError};
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_server::proto::mvccpb::KeyValue;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};

@@ -1,8 +1,7 @@
 //! The Lease service.
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
-use jangada_server::errors::ApiError;
-use jangada_server::member_api::RequestError;
+use jangada_server::errors::{ApiError, RequestError};
 use jangada_server::proto::etcdserverpb::lease_client::LeaseClient;
 use jangada_server::proto::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,

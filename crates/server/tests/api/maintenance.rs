@@ -2,8 +2,8 @@
 
 use jangada_kv::{AlarmAction as Action, AlarmKind, Command};
 use jangada_server::Settings;
-use jangada_server::errors::ApiError;
-use jangada_server::member_api::{MemberApi, RequestError};
+use jangada_server::errors::{ApiError, RequestError};
+use jangada_server::member_api::MemberApi;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_server::settings::Versions;
 use pb::alarm_request::AlarmAction;

@@ -2,8 +2,7 @@
 
 use jangada_server::Settings;
 use jangada_server::errors::ApiError;
-use jangada_server::member_api::Connection;
-use jangada_server::membership::{Change, NewRole};
+use jangada_server::membership::{Change, Connection, NewRole};
 use jangada_server::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -76,8 +75,8 @@ async fn bad_additions_are_refused_as_in_etcd() {
     assert_eq!(server.fake.changes(), []);
 }
 
-fn unstarted(id: u64) -> jangada_server::member_api::Member {
-    jangada_server::member_api::Member {
+fn unstarted(id: u64) -> jangada_server::membership::Member {
+    jangada_server::membership::Member {
         is_learner: false,
         name: String::new(),
         ..member(id, "", 7)

@@ -1,13 +1,14 @@
 //! The effect of changed users, roles and permissions on open calls and tokens.
 
 use jangada_server::Settings;
-use jangada_server::auth::{AuthSettings, Jwt, TokenSettings};
 use jangada_server::errors::{ApiError as E, status_text};
+use jangada_server::jwt::Jwt;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_server::proto::v3electionpb::LeaderRequest;
 use jangada_server::proto::v3electionpb::election_client::ElectionClient;
 use jangada_server::proto::v3lockpb::LockRequest;
 use jangada_server::proto::v3lockpb::lock_client::LockClient;
+use jangada_server::settings::{AuthSettings, TokenSettings};
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;

@@ -1,7 +1,7 @@
 //! Streams and waiting calls end with a status that makes their clients try another member.
 
-use jangada_server::errors::ApiError;
-use jangada_server::member_api::{RequestError, Startup};
+use jangada_server::errors::{ApiError, RequestError};
+use jangada_server::member_api::Startup;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_server::proto::health::HealthCheckRequest;
 use jangada_server::proto::health::health_client::HealthClient;

@@ -9,9 +9,10 @@ use jangada_kv::{
     RangeRequest, WriteHandle,
 };
 use jangada_server::config::{Config, Invocation};
-use jangada_server::etcd_file::{Restoration, Restored, SnapshotFileError, restore, status};
+use jangada_server::etcd_file::{SnapshotFileError, status};
 use jangada_server::member_api::MemberApi;
 use jangada_server::proto::etcdserverpb as pb;
+use jangada_server::{Restoration, Restored, restore};
 use pb::maintenance_client::MaintenanceClient;
 use ring::digest::{SHA256, digest};
 use tempfile::TempDir;

@@ -8,13 +8,11 @@ use bytes::{Bytes, BytesMut};
 use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_kv::{Command, CommittedCommand, Options, ReadHandle, Reply, WriteHandle};
 use jangada_server::connection::serve;
-use jangada_server::errors::ApiError;
+use jangada_server::errors::{ApiError, RequestError};
 use jangada_server::etcd_file::Exported;
-use jangada_server::member_api::{
-    Connection, Member, MemberApi, Pause, RequestError, Sizes, Startup, Status,
-};
-use jangada_server::membership::{self, Change, NewRole, Rules};
-use jangada_server::metrics::{Exposition, Kind as MetricKind};
+use jangada_server::member_api::{MemberApi, Pause, Sizes, Startup, Status};
+use jangada_server::membership::{self, Change, Connection, Member, NewRole, Rules};
+use jangada_server::prometheus::{Exposition, Kind as MetricKind};
 use jangada_server::proto::etcdserverpb::kv_client::KvClient;
 use jangada_server::shutdown::ShutdownSignal;
 use jangada_server::{ApiService, Metrics, Settings};

@@ -5,7 +5,7 @@
 //! store's state, so the caller passes on the revisions in the last responses.
 
 use bytes::Bytes;
-use jangada_server::grpc::methods::Method;
+use jangada_server::methods::Method;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use pb::compare::TargetUnion;

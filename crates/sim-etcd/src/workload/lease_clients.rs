@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use http::{HeaderMap, HeaderValue};
 use jangada_raft::{Index, NodeId, RoleKind};
 use jangada_server::errors::ApiError;
-use jangada_server::grpc::methods::Method;
+use jangada_server::methods::Method;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use jangada_sim::invariants::Violation;

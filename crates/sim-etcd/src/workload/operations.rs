@@ -20,7 +20,7 @@ use bytes::Bytes;
 use jangada_entry::ProposalId;
 use jangada_kv::{Command, MemberAttributes, RangeRequest};
 use jangada_raft::{Index, NodeId};
-use jangada_server::grpc::methods::Method;
+use jangada_server::methods::Method;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use jangada_sim::clients::Clients;

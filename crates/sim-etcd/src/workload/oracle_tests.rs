@@ -1,7 +1,7 @@
 //! Tests that correct responses pass and that every type of wrong one is detected.
 
 use jangada_raft::{LogId, Term};
-use jangada_server::grpc::methods::Method;
+use jangada_server::methods::Method;
 use jangada_server::proto::mvccpb::KeyValue;
 use prost::Message;
 

@@ -4,7 +4,7 @@
 //! message alone, so coverage does not depend on the intentions of the generator.
 
 use bytes::Bytes;
-use jangada_server::grpc::methods::Method;
+use jangada_server::methods::Method;
 use jangada_server::proto::etcdserverpb as pb;
 use prost::Message;
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use jangada_server::errors::ApiError;
-use jangada_server::grpc::methods::Method;
+use jangada_server::methods::Method;
 use jangada_server::proto::authpb;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use jangada_raft::{Index, NodeId};
 use jangada_server::errors::ApiError;
-use jangada_server::grpc::methods::Method;
+use jangada_server::methods::Method;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use jangada_sim::invariants::Violation;

@@ -17,9 +17,9 @@ use http_body_util::BodyExt;
 
 use super::Call;
 use super::messages::Requests;
-use crate::api_service::Context;
 use crate::auth::Credentials;
-use crate::body::StreamBody;
+use crate::context::Context;
+use crate::grpc::body::StreamBody;
 use crate::member_api::MemberApi;
 use body::WatchBody;
 

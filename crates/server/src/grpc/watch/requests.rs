@@ -3,8 +3,8 @@
 use jangada_kv::auth::Access;
 use jangada_kv::{WatchRefusal, WatchRequest, WatchStream};
 
-use crate::api_service::Context;
 use crate::auth::OpenCall;
+use crate::context::Context;
 use crate::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE, status_text};
 use crate::grpc::header::header;
 use crate::member_api::MemberApi;

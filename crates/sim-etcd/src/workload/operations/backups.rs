@@ -9,8 +9,9 @@ use std::{env, fs, io, process};
 
 use jangada::AppliedState;
 use jangada_raft::{Index, NodeId};
+use jangada_server::Restoration;
 use jangada_server::config::{Config, Invocation};
-use jangada_server::etcd_file::{self, Exported, Restoration};
+use jangada_server::etcd_file::{self, Exported};
 use jangada_server::machine::KvMachine;
 use jangada_sim::disk::SimDisk;
 use jangada_sim::world::restored::RestoredServer;
@@ -57,7 +58,7 @@ impl Backup {
                 bump_revision: 0,
                 standby: false,
             };
-            let done = etcd_file::restore(&config, &what).expect("a sound backup is restored");
+            let done = jangada_server::restore(&config, &what).expect("a sound backup is restored");
             let disk = copied(&config).expect("what was just written can be read");
             RestoredServer { id: NodeId(done.member_id), address: address(server), disk }
         };

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use jangada_raft::NodeId;
 use jangada_server::errors::ApiError;
-use jangada_server::grpc::methods::Method;
+use jangada_server::methods::Method;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::faults::Fault;
 use jangada_sim::invariants::Violation;

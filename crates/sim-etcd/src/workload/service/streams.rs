@@ -17,8 +17,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Body, Frame};
 use jangada_raft::{Index, NodeId};
-use jangada_server::body::StreamBody;
-use jangada_server::grpc::methods::Method;
+use jangada_server::StreamBody;
+use jangada_server::methods::Method;
 use jangada_sim::world::World;
 
 use super::{CallId, CallWaker, Refusal, Service, lock};

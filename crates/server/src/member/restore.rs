@@ -24,15 +24,15 @@ use jangada_bolt::{Item, WalkError};
 use jangada_kv::{Import, ImportMetadata, Imported};
 use prost::Message;
 
-use super::auth::Found;
-use super::buckets::{
+use super::{CleanShutdown, STORE_FILE, Start};
+use crate::config::{Config, Directories, RESTORING, real};
+use crate::etcd_file::auth::Found;
+use crate::etcd_file::buckets::{
     AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LeaseRow, META, ROLES, SCHEDULED, USERS,
     revision_of,
 };
-use super::file::{Check, SnapshotFile, SnapshotFileError};
-use super::log::EtcdLog;
-use crate::config::{Config, Directories, RESTORING, real};
-use crate::member::{CleanShutdown, STORE_FILE, Start};
+use crate::etcd_file::file::{Check, SnapshotFile, SnapshotFileError};
+use crate::etcd_file::log::EtcdLog;
 
 /// The log ID of the restored state.
 const APPLIED: LogId = LogId { index: Index(1), term: Term(1) };

@@ -10,7 +10,8 @@ use super::broken;
 use super::local_member::LocalMember;
 use super::reports::Reports;
 use super::space::{Space, SpaceObservation};
-use crate::member_api::{Connection, MemberApi};
+use crate::member_api::MemberApi;
+use crate::membership::Connection;
 use crate::shutdown::ShutdownSignal;
 
 /// How often the checks run.
@@ -36,7 +37,7 @@ const LOG_WARNING_BYTES: u64 = 1 << 30;
 /// - aborts the process if the storage engine could not be read, because its content is then
 ///   unknown;
 /// - ends the streams of a member that is quarantined, or has no space to follow the log.
-pub(super) async fn watch(
+pub(super) async fn run(
     metrics: Arc<jangada::NodeMetrics>,
     api: LocalMember,
     shutdown: ShutdownSignal,

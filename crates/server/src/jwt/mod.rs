@@ -4,6 +4,8 @@
 //! verifying tokens. Members with the same keys accept each other's tokens, and tokens that other
 //! services have signed with these keys.
 
+mod algorithms;
+
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
@@ -14,7 +16,7 @@ use jangada_kv::auth::AuthInfo;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Kind, Value};
+use crate::duration::parse_duration;
 
 /// The default lifetime of a token; etcd's value.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);
@@ -68,7 +70,7 @@ impl Jwt {
     /// # Errors
     /// The option is invalid, or a file cannot be used.
     pub fn of_options(text: &str) -> Result<Jwt, JwtError> {
-        super::jwt_algorithms::install();
+        algorithms::install();
         let options = Options::parse(text)?;
         let method = options.sign_method.ok_or_else(|| {
             problem("it names no sign-method; write sign-method=RS256 or another")
@@ -108,7 +110,7 @@ impl Jwt {
     }
 
     /// Issues a token; `None` if this member has no key to sign with.
-    pub(super) fn issue(&self, user: &str, revision: u64) -> Option<String> {
+    pub(crate) fn issue(&self, user: &str, revision: u64) -> Option<String> {
         let Inner { algorithm, ttl, signing, .. } = &*self.inner;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let exp = since.saturating_add(*ttl).as_secs();
@@ -117,7 +119,7 @@ impl Jwt {
     }
 
     /// Verifies a token and returns its user; `None` if it is invalid or has expired.
-    pub(super) fn read(&self, token: &[u8]) -> Option<AuthInfo> {
+    pub(crate) fn read(&self, token: &[u8]) -> Option<AuthInfo> {
         let mut validation = Validation::new(self.inner.algorithm);
         validation.leeway = 0;
         validation.validate_aud = false;
@@ -141,8 +143,8 @@ impl<'a> Options<'a> {
                 "sign-method" => options.sign_method.replace(value).is_some(),
                 "pub-key" => options.pub_key.replace(value).is_some(),
                 "priv-key" => options.priv_key.replace(value).is_some(),
-                "ttl" => match Value::parse(Kind::Duration, value) {
-                    Ok(Value::Duration(ttl)) => options.ttl.replace(ttl).is_some(),
+                "ttl" => match parse_duration(value) {
+                    Some(ttl) => options.ttl.replace(ttl).is_some(),
                     _ => return Err(problem(format!("'{value}' is no ttl; write 10m or 300s"))),
                 },
                 _ => {

@@ -11,11 +11,11 @@ use std::path::Path;
 
 use jangada::InitialClusterState;
 
-use super::file::{Check, SnapshotFile};
-use super::log::{EtcdLog, files, is_segment};
 use super::restore::{Restoration, fill};
+use super::{STORE_FILE, Start};
 use crate::config::{Config, ConfigError};
-use crate::member::{STORE_FILE, Start};
+use crate::etcd_file::file::{Check, SnapshotFile};
+use crate::etcd_file::log::{EtcdLog, files, is_segment};
 
 /// The names of etcd's folder before, during and after the conversion.
 const MEMBER: &str = "member";

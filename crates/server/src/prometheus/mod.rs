@@ -4,9 +4,11 @@
 //! etcd's. Some of etcd's counters end in `_total` and some do not, and some of its gauges do.
 //! Libraries for the newer format add or require this suffix.
 
+mod value;
+
 use std::fmt::{Display, Write};
 
-use super::value::{Counter, Gauge, Histogram};
+pub use value::{Counter, Gauge, Histogram};
 
 /// The content type of [`Exposition::finish`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

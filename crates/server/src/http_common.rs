@@ -1,0 +1,37 @@
+//! Plain responses and the check of origins, for the HTTP endpoints and the JSON gateway.
+
+use http::{HeaderValue, Request, Response, StatusCode, header};
+
+/// The response of a handler.
+pub(crate) type HttpResponse = Response<axum::body::Body>;
+
+/// The origin that may read the response, if any.
+pub(crate) fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option<HeaderValue> {
+    if list.iter().any(|origin| origin == "*") {
+        return Some(HeaderValue::from_static("*"));
+    }
+    let origin = request.headers().get(header::ORIGIN)?;
+    list.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes()).then(|| origin.clone())
+}
+
+/// Whether the client may open a connection for which the browser does not enforce the origin.
+/// Programs may, and web pages whose origin is on the list.
+pub(crate) fn origin_may_connect<T>(request: &Request<T>, list: &[String]) -> bool {
+    !request.headers().contains_key(header::ORIGIN) || allowed_origin(request, list).is_some()
+}
+
+pub(crate) fn with_type(content_type: &'static str, body: String) -> HttpResponse {
+    let mut response = Response::new(axum::body::Body::from(body));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// A response with a line of text.
+pub(crate) fn text(status: StatusCode, line: &str) -> HttpResponse {
+    let mut response = with_type("text/plain; charset=utf-8", format!("{line}\n"));
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
