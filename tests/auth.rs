@@ -17,13 +17,11 @@ use support::process::Process;
 use support::{run, third_party, until};
 use tokio::task::JoinSet;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// A cost of password hashes that takes little time.
+/// Keeps password hashes fast.
 const COST: u32 = 4;
 
-/// Random requests for each etcd.
 const REQUESTS: usize = 1_200;
 
 const BEGIN: &[&str] = &[
@@ -209,8 +207,7 @@ fn random_requests_are_answered_as_etcd_does() {
     });
 }
 
-/// Sends the same requests by the same users to two clusters. The tokens are renewed when either
-/// cluster requires it.
+/// Tokens are renewed when either cluster requires it.
 async fn compare(seed: u64, version: &str, theirs: &Cluster, ours: &Cluster) {
     let mut dice = fastrand::Rng::with_seed(seed);
     let mut theirs = Asker::new(&theirs.members[0].client_url);

@@ -18,7 +18,6 @@ use support::third_party;
 use support::{run, until};
 use tonic::{Code, Status};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(120);
 
 async fn one() -> Cluster {

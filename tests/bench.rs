@@ -1,5 +1,4 @@
-//! `jangada bench` against real members, of this server and of etcd: it does what was requested,
-//! counts it and reports it. Its speed is not checked.
+//! `jangada bench` against Jangada and etcd. Its speed is not checked.
 
 mod support;
 
@@ -13,15 +12,12 @@ use support::cluster::{Cluster, Plan, Program};
 use support::ports::free_base_port;
 use support::third_party;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Runs a benchmark and returns its report.
 async fn bench(endpoints: &str, words: &[&str]) -> Value {
     ask(endpoints, &[&["bench"], words, &["--no-baseline"]].concat()).await
 }
 
-/// Runs a command on the cluster and returns what it prints.
 async fn ask(endpoints: &str, words: &[&str]) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
     command.args(words).args(["-o", "json"]);

@@ -1,8 +1,5 @@
-//! Three real processes under load, while they are killed and paused.
-//!
-//! Clients on all members put, delete, compare and read, and record the responses. The whole
-//! history must be linearizable, so nothing acknowledged is lost and nothing stale is read. No test
-//! asserts how fast anything is; they only wait until writes resume.
+//! Three real processes under load, while they are killed and paused. The clients' history must be
+//! linearizable.
 
 mod support;
 
@@ -16,16 +13,13 @@ use support::cluster::Cluster;
 use support::run;
 use workload::Workload;
 
-/// How often the leader is killed.
 const LEADER_KILLS: usize = 20;
 
-/// How often a member is paused, and all members are killed.
 const ROUNDS: usize = 4;
 
 /// Writes that must be acknowledged between two faults, and during a pause.
 const WRITES_BETWEEN: usize = 100;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(300);
 
 #[test]

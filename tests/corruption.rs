@@ -1,7 +1,7 @@
-//! Real corruption: a full disk, a log that has lost its end, a log with a wrong bit.
+//! Real corruption: a full disk, a truncated log, a flipped bit.
 //!
-//! A corrupt member either recovers what it had or stops with a message. It never serves wrong
-//! data. The two others continue in the meantime, and nothing acknowledged is lost.
+//! The member recovers or stops with a message, and never serves wrong data. The others continue,
+//! and nothing acknowledged is lost.
 
 mod support;
 
@@ -19,13 +19,10 @@ use support::cluster::{Cluster, Plan, Program, get_http};
 use support::disk::SmallDisk;
 use support::{run, until};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// The member that is corrupted.
 const CORRUPTED: usize = 2;
 
-/// Keys and values whose puts were acknowledged.
 #[derive(Default)]
 struct Acknowledged {
     puts: BTreeMap<String, Vec<u8>>,
@@ -33,7 +30,7 @@ struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// Puts a new key with a value that no other key has. Returns whether this was acknowledged.
+    /// Returns whether the put was acknowledged.
     async fn put(&mut self, client: &mut Client, bytes: usize) -> bool {
         self.count += 1;
         let key = format!("key {:08}", self.count);
@@ -57,7 +54,6 @@ impl Acknowledged {
         }
     }
 
-    /// Reads every key from one member, linearizably.
     async fn verify(&self, client: &mut Client) {
         let request = RangeRequest {
             key: b"\0".as_slice().into(),
@@ -85,7 +81,6 @@ fn describe(value: Option<&Vec<u8>>) -> String {
     value.map_or("missing".to_owned(), |value| format!("{} bytes", value.len()))
 }
 
-/// The outcome of starting a member.
 enum Settled {
     Serves,
     Ended(ExitStatus),
@@ -103,12 +98,10 @@ async fn settled(cluster: &mut Cluster, member: usize) -> Settled {
     .await
 }
 
-/// How a file of the log is corrupted, at a position in percent of what is written in it.
+/// Positions are in percent of the file's written part.
 #[derive(Clone, Copy, Debug)]
 enum Corruption {
-    /// Its end is removed.
     Truncate { file: Which, percent: u64 },
-    /// One bit is wrong.
     Flip { file: Which, percent: u64 },
 }
 
@@ -262,7 +255,7 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
     });
 }
 
-/// An empty log in its place would look like one that was reset to a snapshot.
+/// An empty log in its place would look as if it was reset to a snapshot.
 #[test]
 fn a_missing_log_is_reported_at_every_start() {
     run(LIMIT, async {

@@ -13,10 +13,8 @@ use support::ports::free_base_port;
 use support::process::Process;
 use support::{run, until};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// A run of `jangada dev`, and its folder.
 struct Dev {
     process: Process,
     folder: PathBuf,
@@ -56,7 +54,6 @@ impl Dev {
         serde_json::from_slice(&text).ok()
     }
 
-    /// Process and endpoint of each member.
     fn members(&self) -> Vec<(Pid, String)> {
         let written = self.written().unwrap_or_default();
         let members = written["members"].as_array().cloned().unwrap_or_default();
@@ -96,7 +93,6 @@ impl Drop for Dev {
     }
 }
 
-/// Runs a client command.
 fn jangada(endpoints: &str, words: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
         .args(words)
@@ -150,7 +146,6 @@ fn dev_serves_survives_a_killed_member_and_keeps_its_data() {
     });
 }
 
-/// put, get, del, status, member list, as text and as JSON, and their exit statuses.
 fn see_commands(endpoints: &str) {
     let put = json(endpoints, &["put", "greeting", "hello"]);
     let revision = put["header"]["revision"].as_i64().expect("a revision");

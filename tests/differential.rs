@@ -1,9 +1,5 @@
-//! The same random requests to a real etcd and to Jangada: the responses must be equal.
-//!
-//! Each etcd on this machine is a reference of its own. Whole responses are compared: keys, values,
-//! revisions, versions, counts, `more`, the revisions in headers, error codes and error texts.
-//! Cluster IDs, member IDs and terms differ between clusters. The few differences among etcd's own
-//! versions are listed in `differential/table.rs`.
+//! The same random requests to each installed etcd and to Jangada. Whole responses must be equal,
+//! except for IDs, terms and the differences in `differential/table.rs`.
 //!
 //! `JANGADA_SEED` runs another sequence.
 
@@ -37,13 +33,10 @@ use support::cluster::{Cluster, Plan, Program};
 use support::http::Http;
 use support::third_party::{self, Etcd};
 
-/// How many requests each reference and Jangada receive.
 const REQUESTS: usize = 10_000;
 
-/// The hashes of both are compared after this many requests.
 const HASHED_EACH: usize = 500;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(600);
 
 fn seed() -> u64 {
@@ -51,22 +44,20 @@ fn seed() -> u64 {
     given.unwrap_or(20_261)
 }
 
-/// Three members of Jangada. The client uses one that may be a follower.
+/// The client's member may be a follower.
 async fn ours() -> (Cluster, Client) {
     let cluster = Cluster::three().await;
     let client = cluster.client(1);
     (cluster, client)
 }
 
-/// One member of a real etcd. It intentionally keeps nothing durable: only its responses matter
-/// here.
+/// This etcd keeps nothing durable, because only its responses matter.
 async fn reference(etcd: &Etcd) -> (Cluster, Client) {
     let cluster = Plan::new(Program::Etcd(etcd.clone()), 1).start().await;
     let client = cluster.client(0);
     (cluster, client)
 }
 
-/// Runs the whole sequence against both, and reports which known differences occurred.
 async fn compare(seed: u64, etcd: &Etcd, theirs: &mut Client, ours: &mut Client) {
     let mut generator = Generator::new(seed);
     let mut met: BTreeMap<&str, usize> = BTreeMap::new();
@@ -130,7 +121,6 @@ async fn compare_past(generator: &Generator, theirs: &mut Client, ours: &mut Cli
     }
 }
 
-/// Large values are not worth printing whole.
 fn shorten(value: &impl std::fmt::Debug) -> String {
     let mut text = format!("{value:#?}");
     if 6000 < text.len() {

@@ -18,7 +18,6 @@ use support::process::Process;
 use support::{run, until};
 use tokio::net::UdpSocket;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
 type Records = BTreeMap<String, Vec<(u16, String)>>;
@@ -76,7 +75,6 @@ fn port(url: &str) -> u16 {
     url.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("a URL with a port")
 }
 
-/// What a command has printed, and how it ended.
 async fn ended(mut process: Process) -> (Option<i32>, String) {
     let status = process.ended().await;
     (status.code(), process.log())

@@ -16,7 +16,6 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).expect("the file can be read")
 }
 
-/// All files with this ending below a folder.
 fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).expect("the folder can be read") {
@@ -30,7 +29,6 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The texts between backticks, without code blocks.
 fn quoted(text: &str) -> Vec<&str> {
     let prose = text.split("```").step_by(2);
     prose.flat_map(|prose| prose.split('`').skip(1).step_by(2)).collect()
@@ -180,7 +178,6 @@ const WORDS: [(&str, &str); 12] = [
     ("stepped part", "sans-I/O component"),
 ];
 
-/// The longest line of a comment or of prose.
 const COLUMNS_MAX: usize = 100;
 
 #[test]

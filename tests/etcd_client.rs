@@ -12,7 +12,6 @@ use support::cluster::Cluster;
 use support::process::Process;
 use support::{run, third_party};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[test]

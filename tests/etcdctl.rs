@@ -1,8 +1,7 @@
 //! `etcdctl`, unchanged, against three members of Jangada.
 //!
-//! Every command in a list also runs against a real etcd, and must print the same and end with the
-//! same status. IDs, terms and the client's own log lines are removed first. Output that contains
-//! addresses or sizes (status, health, members) is compared with the expected text.
+//! Output and exit status must match those with a real etcd, apart from IDs, terms and log lines.
+//! Output with addresses or sizes is compared with the expected text.
 
 mod support;
 
@@ -27,11 +26,9 @@ use support::ports::free_port;
 use support::third_party::{self, Etcd};
 use support::{run, until};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// The commands, in order. Words are separated by a bar, so that one can be empty or contain
-/// blanks.
+/// Words are separated by a bar, so that they can be empty or contain blanks.
 const COMMANDS: &[&str] = &[
     "put|a|1",
     "put|ab|2",
@@ -101,7 +98,6 @@ const LATER_COMMANDS: &[&str] =
 const TXN: &str = "value(\"a\") = \"5\"\nversion(\"a\") > \"1\"\n\nput a from-txn\nget a\nput t 1\n\n\
                    put failed 1\n\n";
 
-/// What a command has printed, in a comparable form.
 #[derive(PartialEq, Debug)]
 struct Printed {
     success: bool,
@@ -136,7 +132,6 @@ fn etcdctl(program: &Etcd, endpoints: &str, words: &[&str]) -> Printed {
     }
 }
 
-/// Removes IDs and terms.
 fn comparable(out: &str) -> String {
     if let Ok(Value::Object(mut answer)) = serde_json::from_str(out) {
         if let Some(Value::Object(header)) = answer.get_mut("header") {

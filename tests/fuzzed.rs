@@ -1,8 +1,7 @@
-//! Requests that no client makes, to a running server: malformed, oversized, deeply nested, not
-//! allowed, or never finished, as JSON, as gRPC frames and as bytes that are neither. Each
-//! rejection has a message, the server stays up, and its memory stays within a limit.
+//! Malformed, oversized, deeply nested and unfinished requests to a running server. Each rejection
+//! has a message, and the server stays up with bounded memory.
 //!
-//! `JANGADA_SEED` runs another sequence; the seed is printed.
+//! `JANGADA_SEED` runs another sequence.
 
 mod support;
 
@@ -21,27 +20,21 @@ use support::http::Http;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// How many requests of each kind.
 const REQUESTS: usize = 80;
 
-/// How many connections begin a request and never finish it.
 const UNFINISHED: usize = 50;
 
-/// The most memory of the server at any time: what it needs at rest, a request of the largest size,
-/// and what that takes while it is decoded. If the request consists of the smallest parts, this is
-/// dozens of times its size.
+/// Covers the idle server and the decoding of the largest request, which can take dozens of times
+/// its size.
 const MEMORY_MAX_KIB: u64 = 768 << 10;
 
-/// A body larger than any request.
 const OVERSIZED_BYTES: usize = 6 << 20;
 
 /// When to give up a call that may wait for others.
 const GIVEN_UP: Duration = Duration::from_millis(200);
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Valid requests, to be spoiled.
 const GOOD: &[(&str, &str)] = &[
     ("/v3/kv/put", r#"{"key":"YQ==","value":"MQ==","prev_kv":true}"#),
     ("/v3/kv/range", r#"{"key":"YQ==","range_end":"Yg==","limit":"3","sort_order":"ASCEND"}"#),
@@ -59,7 +52,6 @@ const GOOD: &[(&str, &str)] = &[
     ("/v3/maintenance/status", "{}"),
 ];
 
-/// Replacements for a value.
 const WRONG: &[&str] = &[
     "\"*\"",
     "\"YQ=\"",
@@ -79,7 +71,7 @@ const WRONG: &[&str] = &[
     "[[1]]",
 ];
 
-/// Methods that are called with generated frames. None of them changes members, users or alarms.
+/// None of these changes members, users or alarms.
 const METHODS: &[&str] = &[
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Put",
@@ -96,7 +88,6 @@ const METHODS: &[&str] = &[
     "/",
 ];
 
-/// A request's path and body as JSON, spoiled.
 fn json(rng: &mut Rng) -> (String, Vec<u8>) {
     let (path, good) = GOOD[rng.usize(0..GOOD.len())];
     let mut path = path.to_owned();
@@ -162,7 +153,7 @@ fn assert_polite(status: u16, kind: &str, body: &[u8], what: &str) {
     }
 }
 
-/// Sends spoiled JSON. A client that sends too much may be disconnected before it has read why.
+/// A client that sends too much may be disconnected before it has read why.
 async fn ask_in_json(url: &str, rng: &mut Rng) {
     let (path, body) = json(rng);
     let what = format!("{path} {}", String::from_utf8_lossy(&body[..body.len().min(300)]));
@@ -194,7 +185,6 @@ async fn ask_in_json(url: &str, rng: &mut Rng) {
     }
 }
 
-/// The body of a call, spoiled.
 fn frames(rng: &mut Rng) -> Bytes {
     let message = match rng.u32(0..6) {
         0 => Vec::new(),
@@ -242,7 +232,6 @@ fn frames(rng: &mut Rng) -> Bytes {
     body.freeze()
 }
 
-/// Sends spoiled frames to a method, which may not exist.
 async fn ask_in_grpc(url: &str, rng: &mut Rng) {
     let path = METHODS[rng.usize(0..METHODS.len())];
     let body = frames(rng);
@@ -280,7 +269,7 @@ async fn ask_in_grpc(url: &str, rng: &mut Rng) {
     driver.abort();
 }
 
-/// Sends bytes that are neither, and reads the response.
+/// Sends bytes that are neither JSON nor gRPC.
 async fn ask_in_tongues(url: &str, rng: &mut Rng) {
     let address = url.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).await.expect("the member listens");
@@ -301,7 +290,6 @@ async fn ask_in_tongues(url: &str, rng: &mut Rng) {
     let _ = stream.read_to_end(&mut Vec::new()).await;
 }
 
-/// The highest memory usage of the process, if the system reports it.
 fn memory_max_kib(cluster: &mut Cluster) -> Option<u64> {
     let pid = cluster.process(0).pid().as_raw_nonzero();
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;

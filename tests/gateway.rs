@@ -18,7 +18,6 @@ use support::cluster::{Cluster, Plan, Program};
 use support::http::Http;
 use support::{run, third_party, until};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
 #[test]

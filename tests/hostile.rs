@@ -1,5 +1,5 @@
 //! Hostile clients without credentials: the member does no work for them, keeps within its limits,
-//! and serves others. No test asserts how fast anything is.
+//! and serves others.
 
 mod support;
 
@@ -19,11 +19,9 @@ use support::target::Target;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// The error code of a connection that is closed because of its client's load (RFC 9113, section
-/// 7).
+/// RFC 9113, section 7.
 const ENHANCE_YOUR_CALM: u32 = 11;
 
 /// Unfinished requests send this much of a message that claims to be longer.
@@ -36,8 +34,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// The JSON of a transaction with many operations. It takes long to translate, and is rejected
-/// because they are too many.
+/// A transaction that takes long to translate and has too many operations.
 fn large_json() -> String {
     let operation = r#"{"request_range":{"key":"YQ==","range_end":"Yg==","limit":"1"}}"#;
     format!(r#"{{"success":[{}]}}"#, [operation; 20_000].join(","))
@@ -171,7 +168,6 @@ async fn send_until_stuck(stream: &mut TcpStream, bytes: &[u8]) -> usize {
     sent
 }
 
-/// The error code of a GOAWAY.
 fn code_of(goaway: &Frame) -> u32 {
     let code = goaway.payload[4..8].try_into().expect("a GOAWAY has a code");
     u32::from_be_bytes(code)

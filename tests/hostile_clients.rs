@@ -16,14 +16,11 @@ use support::target::{GROWTH_BYTES_MAX, Target};
 use support::{run, until};
 use tonic::{Code, Request};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// Connections that do nothing.
 const IDLE: usize = 1000;
 
-/// By how much the server may grow with so many connections: 64 KiB for each, which is far above
-/// what one takes.
+/// 64 KiB for each connection, which is far above what it takes.
 const IDLE_BYTES_MAX: u64 = 64 << 20;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";

@@ -1,9 +1,7 @@
-//! Leases, locks and elections with real processes, whichever member leads and whichever a client
-//! uses.
+//! Leases, locks and elections with real processes.
 //!
-//! A lease that is renewed outlives its leader. One that is not renewed expires with its keys, and
-//! never before its time. The same random requests go to a real etcd and to Jangada, and etcdctl
-//! and `jangada` are run. No test asserts how late a lease expires.
+//! A renewed lease outlives its leader. Others expire with their keys, and never early. No test
+//! asserts how late a lease expires.
 
 mod support;
 
@@ -23,16 +21,14 @@ use tonic::Status;
 use tonic::codegen::tokio_stream;
 use tonic::transport::{Channel, Endpoint};
 
-/// The time to live of the lease that is renewed, in seconds: longer than this machine may stall.
+/// The renewed lease's TTL in seconds: longer than this host may stall.
 const KEPT: i64 = 8;
 
-/// The time to live of the lease that is not renewed, in seconds.
+/// The other lease's TTL in seconds.
 const LEFT: i64 = 3;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(240);
 
-/// A client of one member's leases.
 pub(crate) fn leases(cluster: &Cluster, member: usize) -> LeaseClient<Channel> {
     LeaseClient::new(channel(cluster, member))
 }
@@ -43,7 +39,7 @@ pub(crate) fn channel(cluster: &Cluster, member: usize) -> Channel {
     endpoint.connect_timeout(Duration::from_secs(2)).timeout(LIMIT).connect_lazy()
 }
 
-/// Renews a lease once. Returns its time to live.
+/// Returns the lease's TTL.
 pub(crate) async fn renew(client: &mut LeaseClient<Channel>, id: i64) -> Result<i64, Status> {
     let requests = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
     let mut answers = client.lease_keep_alive(requests).await?.into_inner();
@@ -68,7 +64,6 @@ async fn put(cluster: &Cluster, member: usize, key: &str, lease: i64) {
     until(async || cluster.client(member).put(request.clone()).await.ok()).await;
 }
 
-/// Whether a key exists, by a linearizable read of a member that responds.
 async fn exists(cluster: &Cluster, member: usize, key: &str) -> bool {
     until(async || cluster.client(member).get_key(key).await.ok()).await.is_some()
 }

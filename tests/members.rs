@@ -1,5 +1,4 @@
-//! Members are added and removed, leaders are moved and stopped, servers lose their disks: with
-//! real processes and real disks, and clients that should notice as little as possible.
+//! Membership changes, leadership transfers and lost disks, with real processes under load.
 
 mod support;
 
@@ -24,13 +23,10 @@ use workload::Workload;
 /// Writes that must be acknowledged between two changes.
 const WRITES_BETWEEN: usize = 100;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// What a removed member reports.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
-/// Adds another member, and waits until it serves.
 async fn grow(cluster: &mut Cluster, present: &mut Vec<usize>, workload: &Workload) {
     let member = cluster.lay_out();
     cluster.join(member, present[0], false).await;
@@ -40,7 +36,7 @@ async fn grow(cluster: &mut Cluster, present: &mut Vec<usize>, workload: &Worklo
     workload.acknowledged(WRITES_BETWEEN).await;
 }
 
-/// Removes a member through another one, with retries, and waits until its process has ended.
+/// Removes a member and waits until its process has ended.
 async fn leave(cluster: &mut Cluster, present: &mut Vec<usize>, member: usize, id: u64) {
     present.retain(|other| *other != member);
     remove(cluster, *present.last().expect("others stay"), id).await;
@@ -68,7 +64,7 @@ async fn ids(cluster: &Cluster, members: &[usize]) -> Vec<u64> {
     ids
 }
 
-/// The IDs of the members, as one of them lists them. All of them must be voters.
+/// All listed members must be voters.
 async fn listed(cluster: &Cluster, asked: usize) -> Vec<u64> {
     let list = until(async || cluster.client(asked).member_list().await.ok()).await;
     assert!(list.members.iter().all(|member| !member.is_learner), "{list:?}");
@@ -171,7 +167,6 @@ async fn fill(cluster: &Cluster) -> u64 {
     keys
 }
 
-/// How many keys have this prefix, linearizably.
 async fn count(client: &mut Client, prefix: &str) -> u64 {
     let mut end = prefix.as_bytes().to_vec();
     *end.last_mut().expect("a prefix is not empty") += 1;
@@ -212,7 +207,6 @@ fn concurrent_member_changes_through_two_members_are_all_applied() {
     });
 }
 
-/// Adds a member that never starts, through the member `asked`. Returns its ID.
 async fn added(cluster: &Cluster, asked: usize) -> u64 {
     let urls = [format!("http://127.0.0.1:{}", free_port())];
     let answer = until(async || cluster.client(asked).member_add(&urls, false).await.ok()).await;
@@ -315,7 +309,6 @@ fn a_start_with_corrected_flags_succeeds_after_a_failed_first_start() {
     });
 }
 
-/// What a member reports that continues alone, and the flag for it.
 const FORCED: &str = "FORCED A NEW CLUSTER";
 const FORCE: &[&str] = &["--force-new-cluster"];
 
@@ -361,7 +354,7 @@ fn the_last_of_three_goes_on_alone_and_lets_new_members_in() {
         let status = cluster.process(0).ended().await;
         assert_eq!(status.code(), Some(0), "{}", cluster.process(0).tail());
         assert!(cluster.process(0).log().contains(REMOVED), "{}", cluster.process(0).tail());
-        // The new members have all data, without the one that provided it.
+        // The new members have all data, even without its source.
         cluster.kill(2).await;
         for member in [3, 4] {
             let mut client = cluster.client(member);
@@ -374,7 +367,6 @@ fn the_last_of_three_goes_on_alone_and_lets_new_members_in() {
     });
 }
 
-/// A member loses its machine.
 async fn lose(cluster: &mut Cluster, member: usize) {
     cluster.kill(member).await;
     std::fs::remove_dir_all(&cluster.members[member].data).expect("a folder can be removed");
@@ -407,7 +399,6 @@ fn a_supervisor_is_notified_when_a_member_is_ready() {
     });
 }
 
-/// The peer URLs in a member's list, sorted.
 async fn peer_urls(cluster: &Cluster, asked: usize) -> Vec<String> {
     let list = until(async || cluster.client(asked).member_list().await.ok()).await;
     let mut urls: Vec<String> = list.members.into_iter().flat_map(|m| m.peer_ur_ls).collect();
@@ -488,8 +479,7 @@ fn a_server_that_was_not_added_does_not_join() {
 /// Longer than any leadership transfer, and longer than a test waits for anything else.
 const ELECTION_TIMEOUT_MS: u64 = 5000;
 
-/// Puts one value after the other. Returns how many were acknowledged, how long the slowest one
-/// took, and the first error.
+/// Returns the number of acknowledged puts, the slowest one's duration, and the first error.
 async fn put_until(
     mut client: Client,
     name: String,

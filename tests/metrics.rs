@@ -9,12 +9,10 @@ use std::time::Duration;
 use support::cluster::{Cluster, Plan, Program, get_http};
 use support::{run, third_party, until};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// The names that the queries of etcd's alerts and dashboard read (`contrib/mixin` of etcd's
-/// repository), and the least value that each has on a member of a cluster that has been written
-/// to; of a histogram, that is its count.
+/// The names that etcd's alerts and dashboard read (`contrib/mixin`), with their least values after
+/// some writes. A histogram's value is its count.
 const MIXIN: &[(&str, f64)] = &[
     ("etcd_disk_backend_commit_duration_seconds", 1.0),
     ("etcd_disk_wal_fsync_duration_seconds", 1.0),
@@ -62,7 +60,6 @@ async fn exposition(cluster: &Cluster, member: usize) -> Exposition {
     Exposition { kinds, sums }
 }
 
-/// The body of an HTTP response, joined if it came in chunks.
 fn body(answer: &str) -> String {
     let (head, body) = answer.split_once("\r\n\r\n").expect("an answer has a head");
     if !head.to_ascii_lowercase().contains("transfer-encoding: chunked") {

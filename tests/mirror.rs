@@ -15,14 +15,12 @@ use support::process::Process;
 use support::third_party;
 use support::{run, until};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(300);
 
 async fn one(program: Program) -> Cluster {
     Plan::new(program, 1).start().await
 }
 
-/// Starts `jangada make-mirror` with these arguments after the destination.
 fn mirror(name: &str, from: &Cluster, to: &Cluster, words: &[&str]) -> Process {
     let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
     command
@@ -33,7 +31,7 @@ fn mirror(name: &str, from: &Cluster, to: &Cluster, words: &[&str]) -> Process {
     Process::start(name, command, &from.home().join(format!("{name}.log")))
 }
 
-/// All keys that begin with the prefix: their values and modification revisions.
+/// Returns the values and modification revisions.
 async fn keys(cluster: &Cluster, prefix: &str) -> BTreeMap<String, (String, i64)> {
     let mut end = prefix.as_bytes().to_vec();
     match end.last_mut() {
@@ -64,7 +62,7 @@ async fn delete(cluster: &Cluster, key: &str) {
     cluster.client(0).delete_range(request).await.expect("a healthy cluster");
 }
 
-/// Puts all of these keys in one transaction. Returns its revision.
+/// Returns the transaction's revision.
 async fn put_together(cluster: &Cluster, keys: &[String], value: &str) -> i64 {
     let put = |key: &String| {
         let (key, value) = (key.clone().into(), value.to_owned().into());
@@ -77,7 +75,6 @@ async fn put_together(cluster: &Cluster, keys: &[String], value: &str) -> i64 {
     answer.header.expect("every answer has a header").revision
 }
 
-/// Waits until the destination has what the source has.
 async fn mirrored(mirror: &mut Process, from: (&Cluster, &str), to: (&Cluster, &str)) {
     until(async || {
         assert!(mirror.status().is_none(), "it ended: {}", mirror.log());
@@ -96,7 +93,6 @@ async fn fill(cluster: &Cluster) {
     cluster.client(0).put_key("b/other", "not mirrored").await.expect("a healthy cluster");
 }
 
-/// Changes the source while it is mirrored.
 async fn change(cluster: &Cluster) {
     delete(cluster, "a/000").await;
     let keys: Vec<String> = (0..3).map(|key| format!("a/together{key}")).collect();

@@ -41,11 +41,9 @@ const SEED: u64 = 1;
 /// After this time, the operator of a seed starts no new action.
 const WORKS: Duration = Duration::from_secs(30);
 
-/// The hang guard of one seed.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Everything that the operator waits for must happen within this time, which is enough for many
-/// elections, reconnections and replays of a log.
+/// Enough for many elections, reconnections and replays of a log.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The member with a small disk, which the operator can fill.
@@ -54,7 +52,7 @@ const SMALL: usize = 0;
 /// Enough for a log, a store, and the copies that a compaction of either makes.
 const SMALL_MEBIBYTES: u32 = 400;
 
-/// How long a token is valid, in seconds. The operator waits for longer.
+/// A token's lifetime. The operator waits for longer.
 const TOKEN_SECONDS: u64 = 2;
 
 fn variable<T: FromStr>(name: &str) -> Option<T> {
@@ -77,7 +75,6 @@ fn clusters_stay_consistent_during_random_operator_actions() {
     }
 }
 
-/// Runs the operator of a seed on a new cluster.
 fn work(seed: u64) {
     println!("JANGADA_OPERATOR_SEED={seed}");
     run(LIMIT, async {
@@ -90,7 +87,6 @@ fn work(seed: u64) {
     });
 }
 
-/// Whether a member counts towards the quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Role {
     Voter,
@@ -99,16 +95,13 @@ enum Role {
     Learner,
 }
 
-/// What the operator knows about a member.
 struct Standing {
     id: u64,
     role: Role,
-    /// Whether the operator has started it, and has not ended it since.
     runs: bool,
 }
 
-/// A cluster, its clients, and what the operator knows about it. Members are identified by
-/// position.
+/// Members are identified by position.
 struct Operator {
     rng: Rng,
     began: Instant,
@@ -117,7 +110,6 @@ struct Operator {
     cluster: Cluster,
     /// `None` if the tests may not mount one. Unmounted after the processes have ended.
     disk: Option<SmallDisk>,
-    /// Whether the small disk is full.
     is_full: bool,
     _folder: TempDir,
 }
@@ -155,12 +147,10 @@ impl Operator {
         operator
     }
 
-    /// Prints an event, which a failed test shows.
     fn tell(&self, what: impl Display) {
         println!("{:6.1} s  {what}", self.began.elapsed().as_secs_f64());
     }
 
-    /// Adds a running member to those of the cluster.
     fn admit(&mut self, member: usize, id: u64, role: Role) {
         self.members.insert(member, Standing { id, role, runs: true });
         self.clients.ask(member, &self.cluster.members[member].client_url);
@@ -177,15 +167,13 @@ impl Operator {
         self.running().into_iter().filter(has_space).collect()
     }
 
-    /// The healthy members that serve everything: all but learners.
     fn serving(&self) -> Vec<usize> {
         let mut healthy = self.healthy();
         healthy.retain(|member| self.members[member].role != Role::Learner);
         healthy
     }
 
-    /// Whether these members are a quorum: first if only the certain voters vote, and then if those
-    /// that are awaited vote, too.
+    /// First counts only the certain voters, then also the awaited ones.
     fn are_quorum(&self, members: &[usize]) -> [bool; 2] {
         [&[Role::Voter][..], &[Role::Voter, Role::Awaited]].map(|voting| {
             let voters =
@@ -281,7 +269,6 @@ impl Operator {
     }
 }
 
-/// Waits for something that must happen, and fails if it does not.
 async fn patiently<T>(what: impl Display, future: impl Future<Output = T>) -> T {
     let ended = tokio::time::timeout(PATIENCE, future).await;
     ended.unwrap_or_else(|_| panic!("this does not happen within {PATIENCE:?}: {what}"))

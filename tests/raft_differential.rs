@@ -1,9 +1,8 @@
-//! The consensus module compared with the crate `raft`: the same schedules, the same committed
-//! sequences.
+//! Compares the consensus module with the crate `raft`.
 //!
-//! That crate's build needs more than ours, so the program is a package of its own
-//! (`tests/raft-differential`). `.ci/run` builds it and names it in `JANGADA_RAFT_DIFFERENTIAL`;
-//! without that the test is skipped. More schedules: run the program with their number.
+//! That crate's build needs more than ours, so `tests/raft-differential` is a separate package.
+//! `.ci/run` builds it and sets `JANGADA_RAFT_DIFFERENTIAL`; without that the test is skipped. The
+//! program's argument is the number of schedules.
 
 mod support;
 

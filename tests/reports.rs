@@ -8,7 +8,6 @@ use std::time::Duration;
 use support::cluster::{Cluster, Plan, Program};
 use support::run;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(120);
 
 fn jangada(words: &[&str]) -> Command {

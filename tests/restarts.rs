@@ -11,7 +11,6 @@ use support::users::{enable, login, read_with, users};
 use support::{run, until};
 use tonic::Status;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
 /// A serializable read of a key, as soon as the member accepts connections.

@@ -16,14 +16,11 @@ use support::cluster::{Cluster, Plan, Program};
 use support::third_party::{self, Etcd};
 use support::{run, until};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// The revision that [`fill`] compacts.
 const COMPACTED: i64 = 150;
 
-/// Puts, overwrites, deletes and compacts, which makes pages of every kind and long values. Returns
-/// the newest revision.
+/// Makes pages of every kind and long values. Returns the newest revision.
 async fn fill(client: &mut Client) -> i64 {
     let put = |key: String, value: String| PutRequest {
         key: key.into(),
@@ -54,7 +51,6 @@ fn everything(revision: i64) -> RangeRequest {
     RangeRequest { key, range_end, revision, ..RangeRequest::default() }
 }
 
-/// Both have the same data, now and at every revision that still exists.
 async fn compare(one: &mut Client, other: &mut Client, newest: i64) {
     for revision in COMPACTED..=newest {
         let one = one.range(everything(revision)).await.expect("it is not compacted");
@@ -105,7 +101,6 @@ fn restore(restorer: Command, snapshot: &Path, cluster: &Cluster, member: usize,
     output(restorer, &words);
 }
 
-/// The statistics of the file, as a program prints them.
 fn numbers(program: Command, format: &str, snapshot: &Path) -> Value {
     json(program, &["snapshot", "status", text(snapshot), format])
 }
@@ -234,7 +229,7 @@ fn members_that_are_restored_from_different_files_do_not_go_on_together() {
             new.start(member);
         }
         new.ready(0).await;
-        // The state of the others repairs the one that differs.
+        // The others' state repairs the diverged member.
         until(async || {
             new.client(0).put_key("goes", "on").await.ok()?;
             let found = new.client(2).get_key("more").await.ok()?;

@@ -17,10 +17,8 @@ use support::third_party::{self, Etcd};
 use support::{run, until};
 use tempfile::TempDir;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// A member by itself or one of several.
 struct Member {
     client: String,
     peer: String,
@@ -28,14 +26,12 @@ struct Member {
     process: Option<Process>,
 }
 
-/// Members in one folder.
 struct Members {
     home: TempDir,
     members: Vec<Member>,
 }
 
 impl Members {
-    /// Lays out members whose URLs begin with these schemes.
     fn new(count: usize, client: &str, peer: &str) -> Members {
         let home = TempDir::new().expect("a temporary folder can be made");
         let member = |_| Member {
@@ -110,7 +106,7 @@ impl Access {
         arguments
     }
 
-    /// Runs a command of our own client. This blocks, but the members run in their own processes.
+    /// Blocking is harmless, because the members run in their own processes.
     fn jangada(&self, endpoint: &str, command: &[&str]) -> Output {
         Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
             .args(command)
@@ -120,7 +116,6 @@ impl Access {
             .expect("the program runs")
     }
 
-    /// Runs a command of etcdctl.
     fn etcdctl(&self, etcdctl: &Etcd, endpoint: &str, command: &[&str]) -> Output {
         Command::new(&etcdctl.path)
             .env("ETCDCTL_API", "3")
@@ -131,7 +126,6 @@ impl Access {
             .expect("the program runs")
     }
 
-    /// Waits until a put succeeds.
     async fn put(&self, endpoint: &str, key: &str, value: &str) {
         until(async || self.jangada(endpoint, &["put", key, value]).status.success().then_some(()))
             .await;

@@ -10,7 +10,6 @@ use support::cluster::Cluster;
 use support::process::Process;
 use support::run;
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
 fn watch(cluster: &Cluster, name: &str, words: &[&str]) -> Process {

@@ -76,7 +76,6 @@ fn configuration(words: &[String], variables: &[(String, String)]) {
     }
 }
 
-/// The invariants of a configuration.
 fn sound(config: &Config) {
     let ids: Vec<_> = config.initial.members.iter().map(|member| member.id).collect();
     assert!(ids.is_sorted_by(|one, other| one < other), "configuration invariant 1");
@@ -92,8 +91,8 @@ fn sound(config: &Config) {
     config.warnings.iter().for_each(|warning| sentence(warning));
 }
 
-/// A printed configuration is a valid configuration file with the same settings. An empty setting
-/// in a file means its default, so a text that was set to nothing cannot be compared.
+/// A printed configuration must parse to the same settings. Empty texts cannot be compared, because
+/// in a file they mean the default.
 fn reads_back(config: &Config, text: &str) {
     // Secrets are not printed.
     if config.discovery_service.is_some()

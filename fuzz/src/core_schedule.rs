@@ -1,7 +1,6 @@
-//! Schedules of the consensus module: the input decides, byte by byte, what happens next in a
-//! cluster of the module alone. Half of the inputs are schedules of the module's own tests
-//! (`schedule.rs`), in which anything may come in any order. The others are seeds of the
-//! simulator's core world, in which the specification must allow every step.
+//! Schedules of the consensus module alone. Half of the inputs drive the module's own
+//! `schedule.rs`, in which anything may come in any order. The others are seeds of the simulator's
+//! core world.
 
 use jangada_raft::{Configuration, NodeId};
 use jangada_sim::core_world::{self, CORE_FAULTS, CoreOptions};
@@ -14,11 +13,10 @@ mod harness;
 
 use harness::schedule::{Random, run};
 
-/// Steps before the faults stop: enough for a few elections, little enough for thousands of runs a
-/// minute.
+/// Enough for a few elections, and few enough for thousands of runs a minute.
 const STEPS: u64 = 400;
 
-/// How long a core world has faults, in simulated microseconds.
+/// How long a core world has faults.
 const DURATION_US: u64 = 3_000_000;
 
 /// Runs one schedule in a cluster of one of four shapes, or in a core world of one to four sizes.

@@ -9,11 +9,7 @@ use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 
 use crate::{Input, sentence};
 
-/// Decodes the input as entries, as it is and with correct checksums, and as a configuration. Also
-/// encodes an entry whose fields come from the input.
-///
-/// # Panics
-/// If a check fails.
+/// Decodes the input, also with corrected checksums, and encodes an entry made from it.
 pub(crate) fn check(data: &[u8]) {
     frames(data);
     let mut sealed = data.to_vec();
@@ -105,7 +101,6 @@ fn made(data: &[u8]) {
     assert!(twice.is_empty());
 }
 
-/// An entry with these fields.
 pub(crate) fn entry(kind: EntryType, index: u64, term: u64, payload: &[u8]) -> Entry {
     let mut buffer = EntryBuilder::buffer(payload.len());
     buffer.extend_from_slice(payload);
@@ -114,10 +109,8 @@ pub(crate) fn entry(kind: EntryType, index: u64, term: u64, payload: &[u8]) -> E
     EntryBuilder::new(buffer, kind, 1, GROUP, proposal_id).stamp(log_id, 1_700_000_000_000 + index)
 }
 
-/// The group ID in all seeds.
 pub(crate) const GROUP: u64 = 7;
 
-/// A configuration in every form.
 pub(crate) fn configurations() -> [Configuration; 4] {
     let members = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
     [
@@ -133,7 +126,6 @@ pub(crate) fn configurations() -> [Configuration; 4] {
     ]
 }
 
-/// Entries of each type, alone and in sequence, and configurations.
 #[must_use]
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![

@@ -1,5 +1,5 @@
-//! Requests of clients: gRPC framing, the messages, and what the store does with them. If a command
-//! is accepted from a client, every member must be able to apply it and return a response.
+//! gRPC requests of clients. Every member must be able to apply an accepted command and respond to
+//! it.
 
 use std::collections::VecDeque;
 
@@ -11,10 +11,8 @@ use prost::Message;
 
 use crate::Input;
 
-/// The largest message.
 const LIMIT: usize = 4096;
 
-/// The most operations of a transaction.
 const TXN_OPS_MAX: usize = 8;
 
 const METHODS: [Method; 5] =

@@ -1,5 +1,5 @@
-//! One HTTP/2 connection (`jangada_http2`): whatever a client sends, in whatever pieces, it gets a
-//! response or an error, and everything that it receives can be decoded.
+//! One HTTP/2 connection: whatever a client sends, in any pieces, it gets a response or an error
+//! that can be decoded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -80,7 +80,6 @@ impl Windows {
     }
 }
 
-/// Appends a frame that the input chooses, or raw bytes.
 fn say(input: &mut Input<'_>, said: &mut Vec<u8>) {
     let stream = u32::from(input.byte() % 16);
     let mut add = |kind, flags, stream, payload: &[u8]| {

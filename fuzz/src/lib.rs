@@ -1,14 +1,10 @@
-//! The fuzz targets, and what must hold for them. Each target has a module with a function `check`,
-//! which accepts any bytes and panics if a check fails.
+//! The fuzz targets. Each has a function `check`, which accepts any bytes and panics if a check
+//! fails.
 //!
-//! The checks look for more than panics. What decodes must encode to the same bytes, and what was
-//! encoded must decode to the same value. Errors must be sentences. Memory must depend on the bytes
-//! in the input, never on a number that they claim. `cargo fuzz` drives the checks by coverage
-//! (`fuzz_targets/`). The tests run them on the initial inputs and on every input that ever failed
-//! (`regressions/`).
+//! Codecs must round-trip in both directions. Errors must be sentences. Memory must depend on the
+//! bytes in the input, never on a number that they claim.
 //!
-//! Checksums would keep a fuzzer out of most code. So where a format has them, an input is tried as
-//! it is, and again with correct checksums.
+//! Checksums would keep a fuzzer out of most code, so inputs are also tried with corrected ones.
 
 pub mod config;
 pub mod core_schedule;
@@ -55,8 +51,7 @@ pub const TARGETS: [Target; 11] = [
     Target { name: "world_schedule", check: world_schedule::check, seeds: world_schedule::seeds },
 ];
 
-/// The most bytes of an error's text: a few times as many as an input of libFuzzer has, because an
-/// error may quote the input.
+/// A few times the size of a libFuzzer input, because an error may quote it.
 const SENTENCE_BYTES_MAX: usize = 16 << 10;
 
 /// Checks that an error reads as a sentence, whatever the input was.

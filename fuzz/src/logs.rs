@@ -11,7 +11,6 @@ use jangada_wal::{Batch, Disk, File, Identity, MemoryDisk, Options, Wal};
 use crate::Input;
 use crate::entry::{GROUP, entry};
 
-/// The unit of corruption.
 pub(crate) const SECTOR: usize = 512;
 
 /// Small segments, so that short histories fill them.
@@ -19,7 +18,6 @@ pub(crate) fn options(seed: u64) -> Options {
     Options { segment_bytes_min: 4096, segment_bytes_max: 8192, spares: 1, seed: Some(seed) }
 }
 
-/// The content of the log after one batch.
 #[derive(Clone, Debug)]
 pub(crate) struct Moment {
     pub(crate) hard_state: HardState,
@@ -27,19 +25,16 @@ pub(crate) struct Moment {
     pub(crate) configuration: Configuration,
     /// All entries, from index 1 on.
     pub(crate) entries: Vec<Entry>,
-    /// The folder.
     pub(crate) disk: MemoryDisk,
 }
 
-/// A log's history.
 #[derive(Debug)]
 pub(crate) struct History {
     /// After each batch.
     pub(crate) moments: Vec<Moment>,
-    /// For each batch, the log as the beginning of its segment describes it without the batch.
-    /// Everything dropped is dropped, and the metadata apply, but none of the batch's entries is
-    /// there. This is the state after a crash in the middle of the batch, or if the segment has
-    /// lost all but its header.
+    /// For each batch, the log as its segment's header describes it: truncated and with the
+    /// metadata, but without the batch's entries. A crash in the middle of the batch leaves this
+    /// state.
     pub(crate) beginnings: Vec<Moment>,
 }
 
@@ -48,7 +43,6 @@ impl History {
         self.moments.last().expect("a history has moments")
     }
 
-    /// The entry with this log ID, if the log ever contained it.
     pub(crate) fn written(&self, log_id: LogId) -> Option<&Entry> {
         self.moments
             .iter()
@@ -157,18 +151,14 @@ fn payload(index: u64, term: u64, bytes: usize) -> Vec<u8> {
         .collect()
 }
 
-/// How severe the corruption is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Corruption {
-    /// Nothing was changed.
     None,
-    /// A single bit.
     Bit,
-    /// Anything else.
     Any,
 }
 
-/// Corrupts `disk` as the input decides. Stale contents come from `history`.
+/// Stale contents come from `history`.
 pub(crate) fn corrupt(disk: &MemoryDisk, history: &History, input: &mut Input<'_>) -> Corruption {
     let mut done = Corruption::None;
     while !input.is_empty() {
@@ -238,14 +228,12 @@ pub(crate) fn corrupt(disk: &MemoryDisk, history: &History, input: &mut Input<'_
     done
 }
 
-/// Writes `bytes` as far as there is room.
 fn put(contents: &mut [u8], at: usize, bytes: &[u8]) {
     let Some(room) = contents.get_mut(at..) else { return };
     let count = room.len().min(bytes.len());
     room[..count].copy_from_slice(&bytes[..count]);
 }
 
-/// The whole content of a file.
 pub(crate) fn contents(disk: &MemoryDisk, name: &str) -> Vec<u8> {
     let file = disk.open(name).expect("the file is there");
     let length = usize::try_from(file.length().expect("memory works")).expect("files are small");
@@ -254,7 +242,6 @@ pub(crate) fn contents(disk: &MemoryDisk, name: &str) -> Vec<u8> {
     contents
 }
 
-/// Replaces the content of a file.
 pub(crate) fn replace(disk: &MemoryDisk, name: &str, contents: &[u8]) {
     if disk.open(name).is_ok() {
         disk.remove(name).expect("the file is there");
@@ -263,7 +250,6 @@ pub(crate) fn replace(disk: &MemoryDisk, name: &str, contents: &[u8]) {
     file.write_at(0, &[contents]).expect("memory takes everything");
 }
 
-/// Everything in a folder.
 pub(crate) fn folder(disk: &MemoryDisk) -> Vec<(String, Vec<u8>)> {
     let names = disk.list().expect("memory works").into_iter();
     names.map(|name| (name.clone(), contents(disk, &name))).collect()

@@ -29,7 +29,6 @@ pub fn check(data: &[u8]) {
     }
 }
 
-/// The encoding of a message.
 pub(crate) fn whole(message: &PeerMessage) -> Bytes {
     let size = wire::measure(message).expect("the message is sound");
     let encoded = wire::encode(GROUP, message).expect("the message is sound");
@@ -147,7 +146,6 @@ fn seal_proposals(fixed: &mut [u8], payloads: &[u8]) {
     }
 }
 
-/// The next message that an input describes.
 pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
     let raft = |message| PeerMessage::Raft(message);
     match input.byte() % 18 {

@@ -17,7 +17,6 @@ use crate::entry::GROUP;
 use crate::peer_message::{message, seal};
 use crate::{Input, sentence};
 
-/// The most bytes that wait on a connection.
 const QUEUE_BYTES_MAX: usize = 4 << 10;
 
 /// Reads the input as records, as what an acceptor and a dialer receive in pieces, or as messages
@@ -55,12 +54,10 @@ fn identity(member: u64) -> Identity {
     }
 }
 
-/// Corrects the length and the checksum of a record.
 fn seal_record(bytes: &mut [u8]) {
     seal_record_as(jangada_net::handshake::MAGIC, bytes);
 }
 
-/// Like [`seal_record`], with another magic number.
 fn seal_record_as(magic: [u8; 8], bytes: &mut [u8]) {
     let length = bytes.len().min(RECORD_BYTES_MAX);
     if length < 14 {
@@ -205,7 +202,6 @@ fn proofs(data: &[u8]) {
     }
 }
 
-/// What a stranger replies to a dialer.
 fn dialled(data: &[u8]) {
     let mut sealed = data.to_vec();
     sealed.resize(sealed.len().max(jangada_net::handshake::REPLY_BYTES), 0);
@@ -243,7 +239,6 @@ fn dialled(data: &[u8]) {
     }
 }
 
-/// Both ends of a connection after the handshake.
 fn connection(class: ConnectionClass) -> (Outgoing, Incoming) {
     let mut outgoing = Outgoing::dial(
         identity(1),
@@ -267,7 +262,6 @@ fn connection(class: ConnectionClass) -> (Outgoing, Incoming) {
     (outgoing, incoming)
 }
 
-/// Takes at most `count` of the waiting bytes.
 fn take(outgoing: &mut Outgoing, count: usize) -> Vec<u8> {
     let mut slices = [IoSlice::new(&[]); 3];
     let filled = outgoing.queue().fill(&mut slices);

@@ -1,6 +1,5 @@
-//! What the log and the engine contain: entries, commands of the store, the store's rows, and the
-//! node's metadata. Commands are also applied. They come from peers, and none of them may make a
-//! member stop or diverge.
+//! Entries, commands, rows and metadata. Commands are also applied: they come from peers, and none
+//! may make a member stop or diverge.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada::{AppliedState, Index, MemberMetadata, PeerIncarnations, Quarantine};
@@ -40,8 +39,7 @@ fn command(data: &[u8]) {
     sentence(&error.expect_err("an unknown version is rejected"));
 }
 
-/// Applies the commands in the input to two state machines, one by one and together. Both must
-/// return the same results and end in the same state.
+/// Applying commands one by one and together must give the same results and state.
 fn commands(data: &[u8]) {
     let mut input = Input::new(data);
     let open = || WriteHandle::open(None, Options::default()).expect("memory opens");
@@ -118,7 +116,6 @@ fn notes(data: &[u8]) {
     }
 }
 
-/// A command of each kind.
 fn examples() -> Vec<Command> {
     let key = Bytes::from_static(b"key");
     let put = PutRequest {

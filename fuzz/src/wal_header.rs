@@ -6,10 +6,7 @@ use jangada_wal::fuzz::{check_batch_header, check_segment_header, header_bytes, 
 
 use crate::entry::{configurations, entry};
 
-/// Reads the input as either header, as it is and with a correct length and checksum.
-///
-/// # Panics
-/// If a check fails.
+/// Reads the input as either header, also with a corrected length and checksum.
 pub(crate) fn check(data: &[u8]) {
     let _ = check_segment_header(data);
     let _ = check_batch_header(data);
@@ -49,7 +46,6 @@ fn fit(bytes: &mut [u8]) -> bool {
     true
 }
 
-/// Headers with and without entries, metadata and outgoing voters.
 #[must_use]
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();

@@ -116,7 +116,6 @@ fn progress(disk: MemoryDisk, history: &History, applied: Index, corruption: Cor
     assert!(!wal.is_recovering());
 }
 
-/// Checks every finding of a dump.
 fn dump(disk: &MemoryDisk, history: &History) {
     let mut seen = Totals::default();
     let totals = inspect(disk, &mut |finding| {

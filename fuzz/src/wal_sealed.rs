@@ -1,7 +1,5 @@
-//! The headers of segments and batches, and logs whose headers were changed and have correct
-//! checksums. No disk does that, but a file of unknown origin can contain it. Opening and dumping
-//! never panics. A rejected log is not changed, and one that opens opens again with the same
-//! content.
+//! Changed headers with correct checksums, as in a file of unknown origin. Opening and dumping
+//! never panic. A rejected log is unchanged, and an accepted log opens again with the same content.
 
 use jangada_raft::Index;
 use jangada_wal::inspect::inspect;

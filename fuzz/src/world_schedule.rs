@@ -1,15 +1,13 @@
-//! Schedules of a whole cluster: the input is the seed of a simulated run. Each of its bytes
-//! decides one delay, one fault or one request in a cluster with its log, network and clients.
+//! Schedules of a whole cluster: the input is the seed of a simulated run.
 
 use jangada_sim::application::tally::TallyApplication;
 use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::{Choices, FaultRates, WorldOptions, run};
 
-/// How long a run has faults, in simulated microseconds.
+/// How long a run has faults.
 const DURATION_US: u64 = 1_500_000;
 
-/// How many clients there are.
 const CLIENTS: u64 = 4;
 
 /// Runs the tally in a world with every fault, each as often as the input says, until it settles.

@@ -1,11 +1,11 @@
-//! Runs every check on the initial inputs of its corpus, on short and empty inputs, on changes of
-//! them, and on each input that ever failed. So the targets keep working without a fuzzer.
+//! Keeps the targets working without a fuzzer: runs every check on its seeds, on short and changed
+//! inputs, and on each input that ever failed.
 
 use std::path::Path;
 
 use jangada_fuzz::{TARGETS, Target};
 
-/// How many changed inputs each target gets: as many as take a second or two.
+/// As many changed inputs as take a second or two.
 fn changes(target: &Target) -> usize {
     match target.name {
         "world_schedule" => 0,

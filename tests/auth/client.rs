@@ -91,7 +91,6 @@ impl Request {
     }
 }
 
-/// A client of one member.
 #[derive(Clone)]
 pub(crate) struct Asker {
     channel: Channel,
@@ -103,7 +102,7 @@ impl Asker {
         Asker { channel: endpoint.connect_lazy() }
     }
 
-    /// A token for a user whose password is the user's name.
+    /// The password is the user's name.
     pub(crate) async fn login(&mut self, user: &str) -> Result<String, Status> {
         self.try_password(user, user).await
     }
@@ -119,7 +118,7 @@ impl Asker {
         Ok(answer.into_inner().token)
     }
 
-    /// Sends a request. Returns the part of the response that two clusters must have in common.
+    /// Returns the part of the response that two clusters must have in common.
     pub(crate) async fn ask(
         &mut self,
         request: &Request,

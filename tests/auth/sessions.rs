@@ -62,7 +62,6 @@ const SESSION: &[&str] = &[
     "auth|disable",
 ];
 
-/// What a command printed, in a comparable form.
 #[derive(PartialEq, Debug)]
 struct Printed {
     success: bool,
@@ -117,7 +116,6 @@ fn jangada() -> Command {
     Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
 }
 
-/// Runs a `jangada` command, and compares what it prints.
 #[track_caller]
 fn told(cluster: &Cluster, line: &str, expected: &str) {
     let words: Vec<&str> = line.split('|').collect();

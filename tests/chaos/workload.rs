@@ -29,22 +29,18 @@ use crate::support::until;
 /// Pairs of keys. Transactions use both keys of a pair. The search examines each pair separately.
 const PAIRS: u32 = 8;
 
-/// Clients for each member.
 const CLIENTS_PER_MEMBER: u32 = 3;
 
-/// How long a client waits for a response before the outcome is unknown. Longer than any failover,
-/// and shorter than a member's pause.
+/// The client timeout: longer than any failover, and shorter than a member's pause.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The pause after a response which says that the member cannot serve.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The state that the clients share.
 struct Shared {
     started: Instant,
     history: Mutex<History>,
     stopped: std::sync::atomic::AtomicBool,
-    /// The members that roaming clients may use.
     urls: Mutex<Vec<String>>,
 }
 
@@ -54,26 +50,22 @@ impl Shared {
     }
 }
 
-/// A running workload.
 pub(crate) struct Workload {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<()>>,
 }
 
 impl Workload {
-    /// Starts clients on every member of a cluster whose store is empty. Each stays with its
-    /// member.
+    /// The store must be empty. Each client stays with its member.
     pub(crate) fn start(cluster: &Cluster, seed: u64) -> Workload {
         Workload::begin(cluster, seed, Habit::Stays)
     }
 
-    /// Like [`Workload::start`], but a client without a response changes to another member, and
-    /// clients leave the members that [`Workload::ask`] no longer names.
+    /// Clients leave members that do not respond, or that [`Workload::ask`] no longer names.
     pub(crate) fn roaming(cluster: &Cluster, seed: u64) -> Workload {
         Workload::begin(cluster, seed, Habit::Roams)
     }
 
-    /// Sets the members that clients may use from now on.
     pub(crate) fn ask(&self, cluster: &Cluster, members: &[usize]) {
         let url = |member: &usize| cluster.members[*member].client_url.clone();
         *self.shared.urls.lock().expect("no client panics while it chooses") =
@@ -156,7 +148,6 @@ impl Workload {
     }
 }
 
-/// The longest time between two acknowledged writes, for information.
 fn longest_gap(history: &History) -> Duration {
     let changes = history.operations.iter().filter(|operation| operation.changed_at().is_some());
     let mut acknowledged: Vec<u64> = changes.map(|operation| operation.returned).collect();
@@ -165,7 +156,6 @@ fn longest_gap(history: &History) -> Duration {
     Duration::from_nanos(gaps.max().unwrap_or(0))
 }
 
-/// The operations that a fault names, to explain a failure.
 fn explain(history: &History, fault: &linearizability::Fault) -> String {
     let text = format!("{fault:?}");
     let named = text.split(|letter: char| !letter.is_ascii_digit());
@@ -214,18 +204,15 @@ fn found(kv: &KeyValue) -> Found {
     }
 }
 
-/// What a client does when its member does not respond.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Habit {
     Stays,
     Roams,
 }
 
-/// One client: one operation after the other.
 struct Worker {
     shared: Arc<Shared>,
     client: Client,
-    /// The member that the client uses.
     url: String,
     habit: Habit,
     number: u32,
@@ -265,7 +252,6 @@ impl Worker {
         self.shared.urls.lock().expect("no client panics while it holds this").clone()
     }
 
-    /// Changes to another member, if there is one.
     fn roam(&mut self) {
         let others: Vec<String> = self.urls().into_iter().filter(|url| *url != self.url).collect();
         if let Some(url) = self.rng.choice(&others) {
@@ -308,7 +294,6 @@ impl Worker {
         (pair as usize, action)
     }
 
-    /// Remembers what was read, and what the client itself has written, for the next compare.
     fn learn(&mut self, pair: usize, action: &Action, outcome: &Outcome) {
         let side = |key: &Bytes| usize::from(key.ends_with(b"1"));
         match (action, outcome) {

@@ -9,7 +9,6 @@ use tonic::Status;
 use crate::generator::Request;
 use crate::support::client::Client;
 
-/// A response without the parts that differ between clusters.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum ComparableResponse {
     Range(RangeResponse),
@@ -24,7 +23,6 @@ pub(crate) enum ComparableResponse {
 }
 
 impl ComparableResponse {
-    /// The store's revision in the header of the response.
     pub(crate) fn revision(&self) -> Option<i64> {
         let header = match self {
             ComparableResponse::Range(answer) => &answer.header,
@@ -37,13 +35,11 @@ impl ComparableResponse {
         header.as_ref().map(|header| header.revision)
     }
 
-    /// Whether it is an error with this text.
     pub(crate) fn is_refused_with(&self, text: &str) -> bool {
         matches!(self, ComparableResponse::Refused(_, found) if found == text)
     }
 }
 
-/// Sends a request, and removes IDs and terms from the response.
 pub(crate) async fn ask(client: &mut Client, request: &Request) -> ComparableResponse {
     let answer = match request.clone() {
         Request::Range(request) => client.range(request).await.map(|mut answer| {

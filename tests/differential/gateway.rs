@@ -1,9 +1,5 @@
-//! The same requests as JSON over the gateway, which must return the same JSON.
-//!
-//! Requests take turns in the forms that a gateway accepts: fields under either of their names,
-//! numbers as numbers or as strings, members of enumerations by name or by number. Responses are
-//! compared as JSON values. If they differ, they are converted to messages, for the table of known
-//! differences.
+//! The same requests as JSON over the gateway, in each form that it accepts. Responses that differ
+//! are converted to messages for the table of known differences.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -18,7 +14,6 @@ use crate::generator::{Generator, Request};
 use crate::support::http::{Answered, Http};
 use crate::{shorten, table};
 
-/// How many requests each reference and Jangada receive.
 const REQUESTS: usize = 3_000;
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
@@ -26,7 +21,6 @@ static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
         .expect("the committed descriptors are complete")
 });
 
-/// The path of a request, and its JSON in one of eight forms.
 fn written(request: &Request, form: usize) -> (&'static str, Vec<u8>) {
     let (path, name, bytes) = match request {
         Request::Range(request) => ("/v3/kv/range", "RangeRequest", request.encode_to_vec()),
@@ -53,7 +47,6 @@ fn written(request: &Request, form: usize) -> (&'static str, Vec<u8>) {
     (path, json)
 }
 
-/// The message that the JSON of a response stands for.
 fn read<M: Message + Default>(name: &str, value: &Value) -> M {
     let kind = DESCRIPTORS.get_message_by_name(&format!("etcdserverpb.{name}"));
     let message = DynamicMessage::deserialize(kind.expect("it is described"), value);
@@ -61,8 +54,7 @@ fn read<M: Message + Default>(name: &str, value: &Value) -> M {
     message.transcode_to().expect("both are made of the same description")
 }
 
-/// A response: its status, its JSON without what differs between clusters, and the message it
-/// stands for.
+/// Returns the status, the comparable JSON, and its message.
 fn heard(request: &Request, answered: &Answered) -> (u16, Value, ComparableResponse) {
     let mut value = answered.json();
     strip(&mut value);
@@ -98,7 +90,6 @@ fn strip(value: &mut Value) {
     }
 }
 
-/// Sends the requests to both, and reports which known differences occurred.
 pub(crate) async fn compare(seed: u64, version: &str, theirs: &mut Http, ours: &mut Http) {
     let mut generator = Generator::new(seed);
     let mut met: BTreeMap<&str, usize> = BTreeMap::new();

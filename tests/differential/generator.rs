@@ -1,7 +1,5 @@
-//! Random KV requests from the grammar of the API, valid and invalid ones.
-//!
-//! One seed decides everything, together with the revisions in the responses: the generator must
-//! know which revisions are old, current or in the future to request each kind.
+//! Random KV requests, valid and invalid. The seed and the revisions in the responses decide
+//! everything.
 
 use bytes::Bytes;
 use fastrand::Rng;
@@ -11,8 +9,8 @@ use jangada_server::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// Few keys, so that requests affect each other. Some are prefixes of others, some have the bytes
-/// at both ends of the alphabet, and one is not text.
+/// Few keys, so that requests affect each other. They include prefixes, extreme bytes and invalid
+/// text.
 const KEYS: [&[u8]; 12] = [
     b"a",
     b"aa",
@@ -28,7 +26,6 @@ const KEYS: [&[u8]; 12] = [
     b"\xc3(",
 ];
 
-/// One KV request.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Request {
     Range(RangeRequest),
@@ -38,15 +35,12 @@ pub(crate) enum Request {
     Compact(CompactionRequest),
 }
 
-/// How many operations a transaction may have: etcd's default of `--max-txn-ops`.
+/// etcd's default of `--max-txn-ops`.
 const TXN_OPS_MAX: usize = 128;
 
-/// Generates requests.
 pub(crate) struct Generator {
     rng: Rng,
-    /// The store's revision in the last response.
     pub(crate) revision: i64,
-    /// The last revision that was compacted.
     pub(crate) compacted: i64,
     serial: u64,
 }
@@ -56,7 +50,6 @@ impl Generator {
         Generator { rng: Rng::with_seed(seed), revision: 1, compacted: 0, serial: 0 }
     }
 
-    /// The next request.
     pub(crate) fn next(&mut self) -> Request {
         match self.rng.u32(0..1000) {
             0..330 => Request::Put(self.put()),
@@ -91,7 +84,6 @@ impl Generator {
         }
     }
 
-    /// One key, everything from the key on, a prefix, an interval, an empty interval.
     fn range_end(&mut self, key: &Bytes) -> Bytes {
         match self.rng.u32(0..10) {
             0..4 => Bytes::new(),
@@ -108,7 +100,6 @@ impl Generator {
         }
     }
 
-    /// The present, the past, the compacted past, the future, and numbers that are not revisions.
     fn revision(&mut self) -> i64 {
         match self.rng.u32(0..16) {
             0..6 => 0,
@@ -126,7 +117,7 @@ impl Generator {
         if self.one_in(6) { self.revision() } else { 0 }
     }
 
-    /// A number of an enum with `count` members; sometimes one that does not exist.
+    /// Sometimes outside the enum's `count` members.
     fn choice(&mut self, count: i32) -> i32 {
         if self.one_in(40) {
             return [count, -1, 77, i32::MAX][self.rng.usize(0..4)];
@@ -163,8 +154,7 @@ impl Generator {
         }
     }
 
-    /// A sort that the API does not have. In a transaction, etcd's versions would treat it
-    /// differently, and their stores would diverge. So it is only sent by itself.
+    /// Never sent in a transaction, where it would make the stores of etcd's versions diverge.
     fn unknown_sort(&mut self) -> RangeRequest {
         let unknown = [3, 5, -1, i32::MAX][self.rng.usize(0..4)];
         let range = self.range();
@@ -298,10 +288,9 @@ impl Generator {
     }
 }
 
-/// A put that keeps a value or a lease must find its key. etcd checks this before the transaction
-/// begins. If the transaction itself then deletes the key first, etcd's process ends. Its rule
-/// against writing a key twice prevents this, except for deletions without an end, which it
-/// overlooks. Such transactions keep the deletion and lose the flags.
+/// Removes flags that would crash etcd. A put that keeps a value or a lease must find its key,
+/// which etcd checks only before the transaction. Its rule against writing a key twice overlooks
+/// deletions without an end, which can remove the key first.
 fn sparing(mut txn: TxnRequest) -> TxnRequest {
     fn deletes_without_end(txn: &TxnRequest) -> bool {
         txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {

@@ -15,10 +15,8 @@ fn hashed(answer: Result<HashKvResponse, Status>) -> Hashed {
     Ok((revision, answer.compact_revision, answer.hash))
 }
 
-/// Compares the hashes of the whole store and of its state some revisions ago, and the errors for
-/// revisions that are compacted or do not exist yet. Nothing is written in the meantime. For a
-/// revision that was compacted recently, etcd 3.4 and 3.5.1 return an error and later versions a
-/// hash, so the test does not request those.
+/// Skips recently compacted revisions, for which etcd 3.4 and 3.5.1 return an error and later
+/// versions a hash.
 pub(crate) async fn compare(compacted: i64, newest: i64, theirs: &mut Client, ours: &mut Client) {
     let mut revisions = vec![0, newest + 1000];
     revisions.extend((1 < compacted).then_some(1));

@@ -1,6 +1,5 @@
-//! Requests about members, leaders and alarms, for which a real etcd and Jangada must return the
-//! same: errors with code and text, and responses except for IDs and addresses. The known
-//! differences are in `table.rs`.
+//! Compares responses about members, leaders and alarms with etcd's. The known differences are in
+//! `table.rs`.
 
 use std::fmt::Write as _;
 
@@ -11,11 +10,9 @@ use tonic::Status;
 use crate::support::cluster::Cluster;
 use crate::support::until;
 
-/// An ID that no member has.
 const NO_MEMBER: u64 = 4711;
 
-/// Sends everything in the list to a cluster with a single member, one request after the other.
-/// Each line is a request and its response.
+/// Needs a single-member cluster. Each line is a request and its response.
 pub(crate) async fn transcript(cluster: &Cluster) -> String {
     let mut recorder = Recorder::of(cluster).await;
     for bad in [&[][..], &["127.0.0.1:1"], &["http://127.0.0.1"], &["x"], &["ftp://a:1"]] {
@@ -115,9 +112,8 @@ impl<'c> Recorder<'c> {
         Recorder { cluster, own, own_url, transcript: String::new() }
     }
 
-    /// Records the response to a membership change. etcd's consensus module drops a change that
-    /// comes before the last one is applied, even if that was rejected. So an entry is put in
-    /// between.
+    /// Adds an entry between membership changes. etcd drops a change that comes before the last one
+    /// is applied, even if that was rejected.
     async fn note_change(&mut self, question: &str, answer: &str) {
         self.note(question, answer);
         let put = self.cluster.client(0).put_key("between two changes", "").await;
@@ -203,7 +199,6 @@ fn refusal_or<T>(answer: Result<T, Status>, shown: impl FnOnce(T) -> String) -> 
     }
 }
 
-/// A member without its ID and its client URLs.
 fn shown(member: &Member) -> String {
     let Member { name, peer_ur_ls, is_learner, .. } = member;
     format!("{name:?} at {peer_ur_ls:?}, learner {is_learner}")

@@ -1,8 +1,5 @@
-//! The same random requests while space is short: to clusters with a NOSPACE alarm, and to clusters
-//! whose quota is used up from the beginning.
-//!
-//! Whole responses to requests of all kinds are compared. Reads and transactions with every option,
-//! deletions and compactions succeed. Writes and leases do not.
+//! The same random requests under a NOSPACE alarm, and with a quota that is used up from the
+//! beginning.
 
 use fastrand::Rng;
 use jangada_server::proto::etcdserverpb as pb;
@@ -20,22 +17,18 @@ use super::{shorten, table};
 /// Requests before the alarm, while it is raised, and after it.
 const PHASES: [usize; 3] = [300, 500, 200];
 
-/// Requests to clusters that never had space.
 const WITHOUT_SPACE: usize = 250;
 
-/// The error of a rejected write.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// The member that is reported to be out of space. It does not exist, so it cannot clear the alarm.
+/// This member does not exist, so it cannot clear its alarm.
 const MEMBER: u64 = 7;
 
-/// One cluster, with its clients.
 struct Side {
     kv: Client,
     leases: LeaseClient<Channel>,
 }
 
-/// A request about leases.
 #[derive(Clone, Copy, Debug)]
 enum Lease {
     Grant(i64),
@@ -111,8 +104,7 @@ fn refused(status: &Status) -> String {
     format!("refused: {:?} {}", status.code(), status.message())
 }
 
-/// Whether a request writes inside a nested transaction. etcd does not count that as a write and
-/// accepts it without space. The two stores would then differ.
+/// etcd accepts a write in a nested transaction without space, so the stores would differ.
 fn hides_a_put(request: &Request) -> bool {
     fn hides(txn: &pb::TxnRequest, depth: usize) -> bool {
         txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
@@ -132,22 +124,19 @@ fn looks_at_the_quota_first(etcd: &ComparableResponse, ours: &ComparableResponse
     bad && etcd.is_refused_with(NO_SPACE)
 }
 
-/// etcd 3.5.1 accepts no transaction once the quota is used up, not even one that adds nothing.
-/// There is nothing to delete then, so the two stores stay equal.
+/// etcd 3.5.1 rejects every transaction once the quota is used up. There is nothing to delete then,
+/// so the stores stay equal.
 fn refuses_every_transaction(version: &str, request: &Request, etcd: &ComparableResponse) -> bool {
     version == "3.5.1" && matches!(request, Request::Txn(_)) && etcd.is_refused_with(NO_SPACE)
 }
 
-/// Both clusters, and what was seen.
 struct Compared<'a> {
     version: &'a str,
     theirs: Side,
     ours: Side,
     generator: Generator,
     rng: Rng,
-    /// Writes that were rejected because there was no space.
     without_space: usize,
-    /// Responses to requests that need no space.
     answered: usize,
 }
 
@@ -213,7 +202,6 @@ fn compared<'a>(seed: u64, version: &'a str, theirs: &Cluster, ours: &Cluster) -
     Compared { version, theirs, ours, generator, rng, without_space: 0, answered: 0 }
 }
 
-/// Raises the alarm in between.
 pub(crate) async fn compare_under_alarm(
     seed: u64,
     version: &str,
@@ -240,7 +228,6 @@ pub(crate) async fn compare_under_alarm(
     assert_eq!(both.without_space, 0, "there is space again");
 }
 
-/// Sends requests to clusters whose quota is used up from the beginning.
 pub(crate) async fn compare_without_space(
     seed: u64,
     version: &str,

@@ -9,13 +9,9 @@ use jangada_server::proto::mvccpb::KeyValue;
 use crate::answers::ComparableResponse;
 use crate::generator::Request;
 
-/// A known difference.
 pub(crate) struct Difference {
-    /// Its name, for messages.
     pub(crate) name: &'static str,
-    /// Its reason.
     pub(crate) reason: &'static str,
-    /// Whether it explains that `etcd` of this version and Jangada returned these responses.
     pub(crate) explains: fn(
         version: &str,
         request: &Request,
@@ -24,7 +20,6 @@ pub(crate) struct Difference {
     ) -> bool,
 }
 
-/// All known differences.
 pub(crate) const DIFFERENCES: [Difference; 2] = [UNKNOWN_SORT, TIES];
 
 const UNKNOWN_SORT: Difference = Difference {
@@ -121,7 +116,7 @@ fn is_txn_equal_but_for_ties(request: &TxnRequest, etcd: &TxnResponse, ours: &Tx
     })
 }
 
-/// Whether the request would end the process of an etcd of this version, and so must not be sent.
+/// Whether the request would crash this version of etcd.
 pub(crate) fn is_deadly(version: &str, request: &Request) -> bool {
     let unknown_target =
         matches!(request, Request::Range(range) if !(0..5).contains(&range.sort_target));
@@ -151,7 +146,6 @@ const KNOWN_OF_MEMBERS: [(&str, &str); 3] = [
     ("alarm Deactivate 7 None: [NONE of 7]", "alarm Deactivate 7 None: []"),
 ];
 
-/// etcd's responses about members, with the known differences replaced by Jangada's text.
 pub(crate) fn known_of_members(transcript: &str) -> String {
     let known = KNOWN_OF_MEMBERS.iter();
     known.fold(transcript.to_owned(), |text, (theirs, ours)| text.replace(theirs, ours))

@@ -1,21 +1,16 @@
-//! The same writes to a real etcd and to Jangada, with watchers of all kinds that start at any
-//! revision: all of them must receive the same events.
+//! Watchers on a real etcd and on Jangada must receive the same reports and events.
 //!
-//! For each watcher, two things are compared. The first is what the server reports about it:
-//! created, rejected with a reason, or ended. The second is its events: type, key, value, lease,
-//! revisions, versions and previous value. How a server divides events into responses does not
-//! matter. But the events of one revision come together, and those of a lease that ends are in the
-//! order of its keys.
+//! How events are divided into responses does not matter. But those of one revision come together,
+//! and those of an ending lease are in key order.
 //!
 //! Four differences are known:
 //! - When a compaction ends a watcher, our header contains the newest revision, and etcd's contains
 //!   none.
-//! - A watcher that a compaction has ended is gone from our stream. In etcd, the client must cancel
-//!   it, too.
-//! - etcd serves watchers that start in the past every 100 ms, and reports progress before it has
-//!   done so ([`Side::settle`] waits for that).
-//! - If a compaction comes before that, etcd ends such a watcher, even if there was nothing to
-//!   send. Ours has already received everything by then.
+//! - Such a watcher is gone from our stream. In etcd, the client must cancel it, too.
+//! - etcd serves watchers that start in the past every 100 ms, and reports progress before that
+//!   ([`Side::settle`] waits for it).
+//! - If a compaction comes first, etcd ends such a watcher, even if there was nothing to send. Ours
+//!   has already received everything.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -37,13 +32,11 @@ use crate::support::client::Client;
 use crate::support::cluster::{Cluster, get_http};
 use crate::support::until;
 
-/// How many writes each reference and Jangada receive.
 const WRITES: usize = 600;
 
-/// The most watchers at a time.
 const WATCHERS_MAX: usize = 24;
 
-/// The IDs of leases: few, so that requests affect each other.
+/// Few IDs, so that requests affect each other.
 const LEASES: std::ops::Range<i64> = 1..5;
 
 /// The lease that expires by itself.
@@ -52,11 +45,9 @@ const LEFT: i64 = 9;
 /// A watcher that is created and cancelled at once.
 const FENCE: i64 = 98;
 
-/// How long to wait before the next progress request to etcd, which does not respond while a
-/// watcher lags.
+/// etcd ignores progress requests while a watcher lags.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
-/// One server, and a stream of watchers on it.
 pub(crate) struct Side {
     client: Client,
     leases: LeaseClient<Channel>,
@@ -71,7 +62,6 @@ pub(crate) struct Side {
     progress: i64,
 }
 
-/// A stream of requests.
 struct Requests(mpsc::UnboundedReceiver<pb::WatchRequest>);
 
 impl tonic::codegen::tokio_stream::Stream for Requests {
@@ -122,7 +112,6 @@ impl Side {
         self.requests.send(request).expect("the stream is open");
     }
 
-    /// Takes the next response.
     async fn take(&mut self) {
         let response = self.responses.message().await.expect("the stream goes on");
         let response = response.expect("the stream does not end");
@@ -175,7 +164,6 @@ impl Side {
         .await;
     }
 
-    /// Whether the server has ended a watcher without a request.
     fn is_ended(&self, id: i64) -> bool {
         let of_it = format!("{id}: ");
         let last = self.said.iter().rfind(|said| said.starts_with(&of_it));
@@ -189,7 +177,6 @@ impl Side {
         assert!(said.starts_with(&format!("{watch_id}: created false canceled true")), "{said}");
     }
 
-    /// Takes everything that was sent so far.
     async fn fence(&mut self) {
         let request = pb::WatchCreateRequest {
             key: Bytes::from_static(b"nothing"),
@@ -243,7 +230,6 @@ impl Side {
     }
 }
 
-/// A request about leases.
 #[derive(Debug)]
 enum LeaseRequest {
     Grant { id: i64, ttl: i64 },
@@ -266,7 +252,6 @@ fn shown(event: &Event) -> String {
     format!("{:?} {after}{}", event.r#type(), before.unwrap_or_default())
 }
 
-/// Generates the requests to both.
 struct Generator {
     rng: Rng,
     revision: i64,
@@ -279,7 +264,6 @@ struct Generator {
     ended_unseen: usize,
     /// Watchers that both have ended because of a compaction, and that had to be cancelled in etcd.
     ended: usize,
-    /// The last id that the client has chosen.
     chosen: i64,
 }
 
@@ -324,7 +308,6 @@ impl Generator {
         pb::TxnRequest { success, ..pb::TxnRequest::default() }
     }
 
-    /// A watcher, perhaps with the ID of another one.
     fn watch(&mut self) -> pb::WatchCreateRequest {
         let watch_id = match self.rng.u8(0..8) {
             0 if !self.watching.is_empty() => self.watching[self.rng.usize(0..self.watching.len())],
@@ -364,7 +347,6 @@ impl Generator {
     }
 }
 
-/// Sends the same requests to both, and compares what they report.
 pub(crate) async fn compare(seed: u64, version: &str, theirs: &mut Side, ours: &mut Side) {
     let rng = Rng::with_seed(seed);
     let (watching, fresh) = Default::default();
@@ -426,7 +408,6 @@ pub(crate) async fn compare(seed: u64, version: &str, theirs: &mut Side, ours: &
     assert!(0 < ended, "seed {seed} begins no watcher below a compaction");
 }
 
-/// Creates a watcher on both.
 async fn create(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
     let request = generator.watch();
     let start = request.start_revision;
@@ -453,7 +434,7 @@ async fn create(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
     }
 }
 
-/// Compacts both. Half of the time, it does not wait for etcd to serve every watcher first.
+/// Half of the time, does not wait for etcd to serve every watcher first.
 async fn compact(generator: &mut Generator, theirs: &mut Side, ours: &mut Side, at: &str) {
     if generator.rng.bool() {
         theirs.settle().await;
@@ -532,7 +513,6 @@ async fn leave(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
     }
 }
 
-/// Waits until all watchers of both have received everything, and compares that.
 async fn sync(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
     // Every watcher starts within this many more writes.
     for _ in 0..4 {

@@ -22,8 +22,7 @@ fn etcdctl_measures_what_data_takes_by_the_metrics() {
     });
 }
 
-/// This takes a minute on any cluster. The speed of the machine does not matter here, so the result
-/// may be FAIL. But there must be a result for each check, and an error is none.
+/// Speed does not matter here, so a check may report FAIL, but not an error.
 #[test]
 fn etcdctl_measures_puts_for_a_minute() {
     let etcdctls = third_party::etcdctls();

@@ -25,7 +25,6 @@ const WATCHES: &[&str] = &[
     "w/b|--rev=9",
 ];
 
-/// Writes keys before the watchers start.
 async fn write(cluster: &Cluster) {
     let mut client = cluster.client(0);
     for (key, value) in [("w/a", "1"), ("w/b", "1"), ("w/a", "2"), ("other", "1"), ("w/c", "1")] {
@@ -81,7 +80,6 @@ fn has_ended(form: &str, process: &Process) -> bool {
     ends.iter().any(|end| log.contains(end))
 }
 
-/// Watches both clusters in every form.
 pub(crate) async fn watch(program: &Etcd, theirs: &Cluster, ours: &Cluster) {
     tokio::join!(write(theirs), write(ours));
     // etcdctl 3.4 cannot request progress.

@@ -1,4 +1,4 @@
-//! Third-party clients from PyPI, unchanged, and one that needs only Python's standard library.
+//! Unchanged clients from PyPI, and a client that needs only Python's standard library.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,7 +10,6 @@ use crate::support::cluster::Cluster;
 use crate::support::process::Process;
 use crate::support::{run, third_party};
 
-/// A Python that can import `module`.
 fn python(module: &str) -> Option<PathBuf> {
     let ours = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/foreign/bin/python");
     let named = std::env::var_os("JANGADA_PYTHON").map(PathBuf::from);
@@ -20,13 +19,11 @@ fn python(module: &str) -> Option<PathBuf> {
     })
 }
 
-/// A script of `tests/third_party`.
 fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("third_party").join(name)
 }
 
-/// Runs a script of `tests/third_party` against the second of three members. It receives the host
-/// and the port, and prints `passed` if everything went well.
+/// The script receives a member's host and port, and prints `passed` on success.
 fn drive(module: &str, name: &str) {
     let Some(python) = python(module) else {
         return third_party::skip(&format!("Python with the module {module}"));

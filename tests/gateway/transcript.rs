@@ -1,11 +1,10 @@
-//! The same requests to a real etcd's gateway and to ours, one after the other, and the responses.
+//! Compares the responses of a real etcd's gateway with ours.
 
 use serde_json::Value;
 
 use crate::support::cluster::Member;
 use crate::support::http::{Answered, Http};
 
-/// A known difference in the response to a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Known {
     Equal,
@@ -22,10 +21,9 @@ use Known::{ComparableResponse, Equal, Newer, Text};
 const AS_3_6: &str =
     "as etcd's gateway does since 3.6, whose library reads JSON as protobuf has it";
 
-/// Requests without a stream, in an order in which they make sense. `a` is `YQ==`, `b` is `Yg==`. A
-/// word that begins with `@` stands for a value that differs between the two sides. Something is
-/// put between two membership changes: etcd's consensus module drops a change that comes before the
-/// last one is applied, even if that was rejected.
+/// `a` is `YQ==`, `b` is `Yg==`. A word with `@` stands for a value that differs between the sides.
+/// A put separates membership changes: etcd drops a change that comes before the last one is
+/// applied, even if that was rejected.
 const STEPS: &[(&str, &str, Known)] = &[
     ("kv/put", r#"{"key":"YQ==","value":"MQ=="}"#, Equal),
     ("kv/range", r#"{"key":"YQ=="}"#, Equal),
@@ -174,7 +172,6 @@ const OTHERS: &[(&str, &str, (&str, &str), Known)] = &[
 /// A status, a type, and each line of the body.
 type Heard = (u16, String, Vec<Value>);
 
-/// A response without what differs between clusters.
 fn heard(answered: &Answered) -> Heard {
     let text = String::from_utf8_lossy(&answered.body);
     let value = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| Value::from(line));
@@ -183,7 +180,6 @@ fn heard(answered: &Answered) -> Heard {
     (answered.status, answered.kind().to_owned(), lines)
 }
 
-/// One of the two servers.
 struct Side {
     http: Http,
     /// The values that only this side has, after the names that stand for them.
@@ -272,7 +268,6 @@ fn compare(what: &str, version: &str, known: Known, etcd: &Answered, ours: &Answ
     assert_eq!(ours, etcd, "{what}, compared with etcd {version}");
 }
 
-/// Sends the same requests to both, which must return the same responses.
 pub(crate) async fn compare_all(version: &str, etcd: &Member, ours: &Member) {
     let (mut theirs, mut ours) = (Side::of(etcd).await, Side::of(ours).await);
     for (path, body, known) in STEPS {

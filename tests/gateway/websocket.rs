@@ -9,17 +9,12 @@ use tokio_tungstenite::{WebSocketStream, client_async};
 
 use crate::transcript::strip;
 
-/// An open websocket.
 pub(crate) struct Socket {
     stream: WebSocketStream<TcpStream>,
-    /// The sub-protocol that the server chose.
     pub(crate) protocol: Option<String>,
 }
 
-/// Opens a websocket at a path of the member at `url`.
-///
-/// # Errors
-/// The status and the message with which the member rejects it.
+/// A rejection returns its status and message.
 pub(crate) async fn open(
     url: &str,
     path: &str,
@@ -95,7 +90,6 @@ const CALLS: &[(&str, &[&str], usize)] = &[
     ("/v3/lease/keepalive", &[r#"{"ID":"998"}"#, r#"{"ID":"999"}"#], 2),
 ];
 
-/// Sends the same to both, which must return the same.
 pub(crate) async fn compare(version: &str, etcd: &str, ours: &str) {
     for (path, requests, count) in CALLS {
         println!("websocket {path} {requests:?}");

@@ -15,10 +15,8 @@ use super::support::cluster::{Cluster, Plan, Program};
 use super::support::{run, third_party};
 use super::{LIMIT, leases, renew};
 
-/// How many requests each reference and Jangada receive.
 const REQUESTS: usize = 1_500;
 
-/// One request.
 #[derive(Clone, Debug)]
 enum Request {
     Grant { id: i64, ttl: i64 },
@@ -66,7 +64,6 @@ fn next(rng: &mut Rng) -> Request {
     }
 }
 
-/// The clients of one side.
 struct Clients {
     leases: LeaseClient<Channel>,
     kv: Client,

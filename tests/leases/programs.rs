@@ -70,7 +70,6 @@ fn etcdctl_makes_renews_shows_and_ends_leases() {
     });
 }
 
-/// A program that runs until it is interrupted.
 struct Running {
     child: Child,
     lines: std::io::Lines<BufReader<ChildStdout>>,
@@ -134,7 +133,6 @@ fn jangada_makes_renews_shows_and_ends_leases() {
     });
 }
 
-/// How many keys wait under a name.
 fn waiting(cluster: &Cluster, name: &str) -> usize {
     let prefix = format!("{name}/");
     let keys = ran(jangada(cluster, &["get", &prefix, "--prefix", "--keys-only"]));

@@ -13,10 +13,8 @@ use crate::support::until;
 use crate::support::users::{disable, enable, login, read_with, users};
 use crate::{Operator, Role, SMALL, Standing, TOKEN_SECONDS, patiently};
 
-/// The most members of a cluster.
 const MEMBERS_MAX: usize = 5;
 
-/// What a member reports that runs on a copy of its data.
 const COPIED: &str = "runs on a cloned or an older copy of its data directory";
 
 /// Flags that an operator tries. A restart without one of them resets it.
@@ -50,7 +48,7 @@ enum Action {
     RenewTokens,
 }
 
-/// Actions that combine well with others occur more than once, so that they are chosen more often.
+/// Actions that combine well are repeated, so that they are chosen more often.
 const ACTIONS: [Action; 26] = {
     use Action as A;
     [
@@ -84,8 +82,8 @@ const ACTIONS: [Action; 26] = {
 };
 
 impl Operator {
-    /// Whether an action makes sense. A copy of a disk may run only while the others are a quorum
-    /// that knows the member (`docs/operations.md`).
+    /// A copy of a disk may run only while the others are a quorum that knows the member
+    /// (`docs/operations.md`).
     fn may(&self, action: Action) -> bool {
         let count = self.members.len();
         let learns = self.members.values().any(|standing| standing.role == Role::Learner);
@@ -109,8 +107,7 @@ impl Operator {
         }
     }
 
-    /// Whether the serving members are a quorum even with one more voter. Otherwise, the server
-    /// refuses to add a member.
+    /// The server adds a voter only if the serving members remain a quorum.
     fn can_grow(&self) -> bool {
         let voters = self.members.values().filter(|it| it.role != Role::Learner).count();
         self.members.len() < MEMBERS_MAX && voters + 1 < 2 * self.serving().len()
@@ -174,7 +171,6 @@ impl Operator {
         }
     }
 
-    /// The members for which this is true, in random order.
     fn all(&mut self, is: impl Fn(&Standing) -> bool) -> Vec<usize> {
         let members = self.members.iter().filter(|(_, standing)| is(standing));
         let mut members: Vec<usize> = members.map(|(member, _)| *member).collect();
@@ -186,7 +182,6 @@ impl Operator {
         self.all(is)[0]
     }
 
-    /// A member that serves, other than `but`.
     fn other_than(&mut self, but: usize) -> usize {
         let others: Vec<usize> = self.serving().into_iter().filter(|it| *it != but).collect();
         self.rng.choice(others).expect("the cluster serves")
@@ -198,7 +193,6 @@ impl Operator {
         self.members.get_mut(&member).expect("it is a member").runs = false;
     }
 
-    /// Ends a member with SIGKILL or SIGTERM, unless it has ended.
     async fn end(&mut self, member: usize) {
         if !self.members[&member].runs {
             return;
@@ -217,13 +211,11 @@ impl Operator {
         self.members.get_mut(&member).expect("it is a member").runs = false;
     }
 
-    /// Starts a member that is down, with its data.
     pub(crate) fn start(&mut self, member: usize) {
         let everyone = self.everyone();
         self.start_among(member, &everyone);
     }
 
-    /// Starts a member with this `--initial-cluster` and some random flags.
     fn start_among(&mut self, member: usize, initial: &str) {
         if member == SMALL {
             // A start needs a little space.
@@ -236,7 +228,6 @@ impl Operator {
         self.members.get_mut(&member).expect("it is a member").runs = true;
     }
 
-    /// `--initial-cluster` with the present address of each member.
     fn everyone(&self) -> String {
         let member = |member: &usize| {
             let member = &self.cluster.members[*member];
@@ -245,7 +236,6 @@ impl Operator {
         self.members.keys().map(member).collect::<Vec<_>>().join(",")
     }
 
-    /// Removes a member's data.
     fn empty(&mut self, member: usize) {
         let data = &self.cluster.members[member].data;
         if data.exists() {
@@ -259,7 +249,6 @@ impl Operator {
         self.start(member);
     }
 
-    /// Gives members new addresses, and informs the clients.
     async fn relocate(&mut self, members: &[usize]) {
         for member in members {
             self.end(*member).await;
@@ -349,7 +338,6 @@ impl Operator {
         self.join(member, role).await;
     }
 
-    /// Starts a server that the cluster does not know; it ends and says so.
     async fn refused_start(&mut self, member: usize) {
         let place = &self.cluster.members[member];
         let everyone = format!("{},{}={}", self.everyone(), place.name, place.peer_url);
@@ -359,7 +347,6 @@ impl Operator {
         assert_eq!(ended.code(), Some(1), "{}", self.cluster.process(member).tail());
     }
 
-    /// Adds a server to the members, and starts it with whatever data it has.
     async fn join(&mut self, member: usize, role: Role) {
         self.tell(format_args!("add member {member}, {role:?}"));
         let asked = self.other_than(member);
@@ -402,8 +389,7 @@ impl Operator {
         self.members.get_mut(&learner).expect("it is a member").role = Role::Awaited;
     }
 
-    /// Requests the removal of a member once, perhaps of one that has just restarted. The server
-    /// may refuse.
+    /// The server may refuse the single request, and the member may have just restarted.
     async fn remove(&mut self) {
         let member = self.any(|_| true);
         let asked = self.other_than(member);
@@ -435,7 +421,6 @@ impl Operator {
         );
     }
 
-    /// Removes a member, with as many attempts as necessary.
     async fn dismiss(&mut self, member: usize) {
         self.tell(format_args!("remove member {member}"));
         let (id, asked) = (self.members[&member].id, self.other_than(member));
@@ -508,7 +493,6 @@ impl Operator {
         }
     }
 
-    /// Saves a snapshot, and creates all members again from it.
     async fn restore(&mut self) {
         let quiet = self.clients.quiet().await;
         let saved = self.rng.choice(self.serving()).expect("the cluster serves");

@@ -27,25 +27,21 @@ use tonic::{Code, Status};
 
 use crate::support::client::Client;
 
-/// Writers that use any member.
 const ROAMING: u32 = 3;
 
-/// How long a writer waits for a response. Then the write is in doubt, and the next one begins.
+/// After this time a write is in doubt, and the next one begins.
 const IN_DOUBT: Duration = Duration::from_secs(5);
 
-/// A serializable read hangs if there is no response after this time: twice the server's own limit,
-/// and less than the client's.
+/// For serializable reads: twice the server's own limit, and less than the client's.
 const HANGS: Duration = Duration::from_secs(14);
 
-/// The pause between two requests of a client, because the machine has other things to do.
+/// Leaves the host time for other work.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What the clients know about a member.
 struct Known {
     url: String,
     /// When the client sent the last write that the member has acknowledged.
     acknowledged: Option<Instant>,
-    /// The highest revision that the member has returned.
     revision: i64,
     /// How often its data were replaced, after which it may return lower revisions.
     data: u32,
@@ -65,8 +61,7 @@ impl Shared {
         self.members.lock().expect("no client panics while it holds this")
     }
 
-    /// Records a revision that a member has returned. Returns whether it belongs to the present
-    /// data.
+    /// Returns whether the revision belongs to the member's present data.
     fn has_shown(&self, member: usize, data: u32, revision: i64) -> bool {
         let mut members = self.members();
         let known = members.get_mut(&member).filter(|known| known.data == data);
@@ -78,7 +73,7 @@ impl Shared {
     }
 }
 
-/// The clients of a cluster. They end when this is dropped.
+/// The clients end when this is dropped.
 pub(crate) struct Clients {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
@@ -123,7 +118,6 @@ impl Clients {
         self.tasks.spawn(read(self.shared.clone(), member));
     }
 
-    /// The member has left the cluster.
     pub(crate) fn forget(&mut self, member: usize) {
         self.shared.members().remove(&member);
     }
@@ -135,7 +129,6 @@ impl Clients {
         }
     }
 
-    /// Whether a member has acknowledged a write that a client sent after `since`.
     pub(crate) fn has_served(&self, member: usize, since: Instant) -> bool {
         let members = self.shared.members();
         members.get(&member).is_some_and(|it| it.acknowledged.is_some_and(|asked| since <= asked))
@@ -146,7 +139,6 @@ impl Clients {
         self.shared.writing.clone().write_owned().await
     }
 
-    /// The first response that was wrong.
     pub(crate) fn fault(&self) -> Option<String> {
         self.shared.fault.lock().expect("no client panics while it holds this").clone()
     }
@@ -161,7 +153,6 @@ struct Writer {
     client: Option<(String, Client)>,
     /// The last acknowledged number; `None` before the key exists.
     acknowledged: Option<u64>,
-    /// The last number that was sent.
     last: u64,
 }
 
@@ -291,7 +282,6 @@ fn judge_refusal(shared: &Shared, member: usize, status: &Status) {
     }
 }
 
-/// Reads what one member itself has, and requests its status.
 async fn read(shared: Arc<Shared>, member: usize) {
     let mut connected: Option<(String, Client)> = None;
     for turn in 0_u64.. {

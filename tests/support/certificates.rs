@@ -9,15 +9,12 @@ use rcgen::{
     RevokedCertParams, SerialNumber,
 };
 
-/// An authority, with its files in a folder.
 pub(crate) struct Authority {
     folder: PathBuf,
     issuer: Issuer<'static, KeyPair>,
-    /// Its certificate.
     pub(crate) file: PathBuf,
 }
 
-/// A certificate and its key.
 #[derive(Clone)]
 pub(crate) struct Issued {
     pub(crate) certificate: PathBuf,
@@ -37,7 +34,6 @@ impl Issued {
 }
 
 impl Authority {
-    /// An authority whose files begin with `name`.
     pub(crate) fn new(folder: &Path, name: &str) -> Authority {
         let mut params = CertificateParams::new(Vec::new()).expect("no names are good names");
         params.distinguished_name.push(DnType::CommonName, name);
@@ -50,7 +46,6 @@ impl Authority {
         Authority { folder: folder.to_owned(), issuer: Issuer::new(params, key), file }
     }
 
-    /// A certificate with this common name, for these hosts.
     pub(crate) fn issue(&self, common_name: &str, hosts: &[&str]) -> Issued {
         let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
         let mut params = CertificateParams::new(hosts).expect("the hosts are well formed");
@@ -68,7 +63,6 @@ impl Authority {
         issued
     }
 
-    /// Writes the list of these certificates, which are revoked.
     pub(crate) fn revoke(&self, revoked: &[&Issued], file: &Path) {
         let now = SystemTime::now();
         let entry = |issued: &&Issued| RevokedCertParams {

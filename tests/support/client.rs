@@ -21,7 +21,7 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(15);
 /// Responses with a whole store are larger than the default of 4 MiB.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// A client of one member. It connects again by itself when the member comes back.
+/// Reconnects when its member comes back.
 #[derive(Clone)]
 pub(crate) struct Client {
     kv: KvClient<Channel>,
@@ -30,7 +30,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// A client of the member at `url`; connects with the first request.
+    /// Connects with the first request.
     pub(crate) fn new(url: &str) -> Client {
         let channel = Endpoint::from_shared(url.to_owned())
             .expect("a URL that this test made")
@@ -117,7 +117,6 @@ impl Client {
         Ok(self.maintenance.hash_kv(HashKvRequest { revision }).await?.into_inner())
     }
 
-    /// Puts one key.
     pub(crate) async fn put_key(&mut self, key: &str, value: &str) -> Result<i64, Status> {
         let request = PutRequest {
             key: key.to_owned().into(),
@@ -128,7 +127,6 @@ impl Client {
         Ok(header.expect("every answer has a header").revision)
     }
 
-    /// Reads one key's value.
     pub(crate) async fn get_key(&mut self, key: &str) -> Result<Option<String>, Status> {
         let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
         let kvs = self.range(request).await?.kvs;

@@ -19,14 +19,11 @@ use super::until;
 /// Longer than any single response takes. Afterwards, the request is repeated.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
-/// What the members run.
 #[derive(Clone, Debug)]
 pub(crate) enum Program {
-    /// The binary under test.
     Jangada,
     /// An earlier build of Jangada.
     Earlier(PathBuf),
-    /// A real etcd.
     Etcd(Etcd),
 }
 
@@ -43,7 +40,6 @@ impl Program {
         }
     }
 
-    /// For messages.
     pub(crate) fn name(&self) -> String {
         match self {
             Program::Jangada => "jangada".to_owned(),
@@ -53,7 +49,6 @@ impl Program {
     }
 }
 
-/// The parameters of a cluster.
 pub(crate) struct Plan {
     program: Program,
     members: usize,
@@ -63,7 +58,6 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    /// A cluster of `members`, each with a data directory in one temporary folder.
     pub(crate) fn new(program: Program, members: usize) -> Plan {
         let token = format!("token-{}", fastrand::u64(..));
         Plan { program, members, flags: Vec::new(), folders: vec![None; members], token }
@@ -74,19 +68,16 @@ impl Plan {
         Plan::new(Program::Jangada, members).flag("reported-version", &etcd.version)
     }
 
-    /// Adds a flag for every member.
     pub(crate) fn flag(mut self, flag: &str, value: impl ToString) -> Plan {
         self.flags.push(format!("--{flag}={}", value.to_string()));
         self
     }
 
-    /// Gives one member a data directory elsewhere.
     pub(crate) fn folder(mut self, member: usize, folder: &Path) -> Plan {
         self.folders[member] = Some(folder.to_owned());
         self
     }
 
-    /// Prepares the cluster without starting a member.
     pub(crate) fn prepare(self) -> Cluster {
         let home = TempDir::new().expect("a temporary folder can be made");
         let members = self
@@ -111,7 +102,6 @@ impl Plan {
         Cluster { program: self.program, flags: self.flags, token: self.token, members, home }
     }
 
-    /// Starts all members and waits until each of them serves.
     pub(crate) async fn start(self) -> Cluster {
         let mut cluster = self.prepare();
         cluster.start_all().await;
@@ -119,7 +109,6 @@ impl Plan {
     }
 }
 
-/// One member: where it is, and its process if it runs.
 pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) data: PathBuf,
@@ -131,7 +120,7 @@ pub(crate) struct Member {
     process: Option<Process>,
 }
 
-/// A cluster. Members are identified by position, from 0.
+/// Members are identified by position, from 0.
 pub(crate) struct Cluster {
     pub(crate) program: Program,
     flags: Vec<String>,
@@ -141,24 +130,20 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Three members of the binary under test.
     pub(crate) async fn three() -> Cluster {
         Plan::new(Program::Jangada, 3).start().await
     }
 
-    /// The folder that holds logs and data directories.
     pub(crate) fn home(&self) -> &Path {
         self.home.path()
     }
 
-    /// All client URLs, joined by commas.
     pub(crate) fn endpoints(&self) -> String {
         let urls: Vec<&str> =
             self.members.iter().map(|member| member.client_url.as_str()).collect();
         urls.join(",")
     }
 
-    /// The command line that starts a member.
     pub(crate) fn command(&self, member: usize) -> Command {
         let first = self.members.iter().filter(|member| member.joins.is_none());
         let initial: Vec<String> =
@@ -221,8 +206,7 @@ impl Cluster {
         self.members[member].joins = Some(initial.to_owned());
     }
 
-    /// Adds a prepared server to the cluster through a running member, with retries, and starts it.
-    /// Returns its ID.
+    /// Adds a prepared server through `asked`, and starts it. Returns its ID.
     pub(crate) async fn join(&mut self, member: usize, asked: usize, is_learner: bool) -> u64 {
         let urls = [self.members[member].peer_url.clone()];
         let added =
@@ -244,18 +228,15 @@ impl Cluster {
         id
     }
 
-    /// The ID of a running member.
     pub(crate) async fn id(&self, member: usize) -> u64 {
         let status = until(async || self.client(member).status().await.ok()).await;
         status.header.expect("every answer has a header").member_id
     }
 
-    /// Starts a member that does not run.
     pub(crate) fn start(&mut self, member: usize) {
         self.start_with(member, &[]);
     }
 
-    /// The same, with additional flags.
     pub(crate) fn start_with(&mut self, member: usize, flags: &[&str]) {
         assert!(!self.is_running(member), "a member runs once");
         let mut command = self.command(member);
@@ -264,7 +245,6 @@ impl Cluster {
         member.process = Some(Process::start(&member.name, command, &member.log));
     }
 
-    /// Starts all members and waits until each of them serves.
     pub(crate) async fn start_all(&mut self) {
         for member in 0..self.members.len() {
             self.start(member);
@@ -274,12 +254,10 @@ impl Cluster {
         }
     }
 
-    /// Whether the member's process is running.
     pub(crate) fn is_running(&self, member: usize) -> bool {
         self.members[member].process.as_ref().is_some_and(|process| process.status().is_none())
     }
 
-    /// The member's process.
     pub(crate) fn process(&mut self, member: usize) -> &mut Process {
         self.members[member].process.as_mut().expect("the member was started")
     }
@@ -302,24 +280,21 @@ impl Cluster {
         .await;
     }
 
-    /// Sends SIGKILL, and waits until the process is gone.
     pub(crate) async fn kill(&mut self, member: usize) {
         self.process(member).kill().await;
     }
 
-    /// Sends SIGTERM, and waits for the end.
     pub(crate) async fn terminate(&mut self, member: usize) -> ExitStatus {
         let process = self.process(member);
         process.signal(Signal::TERM);
         process.ended().await
     }
 
-    /// A client of one member.
     pub(crate) fn client(&self, member: usize) -> Client {
         Client::new(&self.members[member].client_url)
     }
 
-    /// The position of the leader, as soon as a running member knows one that runs.
+    /// Waits until a running member knows a running leader. Returns the leader's position.
     pub(crate) async fn leader(&self) -> usize {
         until(|| async {
             for member in (0..self.members.len()).filter(|member| self.is_running(*member)) {
@@ -337,7 +312,7 @@ impl Cluster {
     }
 }
 
-/// A GET request over HTTP/1.1. Returns the whole response as text, or `None` if there is none.
+/// Returns the whole response, or `None` if there is none.
 pub(crate) async fn get_http(address: &str, path: &str) -> Option<String> {
     let ask = async {
         let mut stream = TcpStream::connect(address).await.ok()?;

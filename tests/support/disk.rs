@@ -5,7 +5,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A small file system; unmounted when dropped.
+/// Unmounted when dropped.
 pub(crate) struct SmallDisk {
     folder: PathBuf,
 }
@@ -32,7 +32,6 @@ impl SmallDisk {
         self.folder.join("ballast")
     }
 
-    /// Fills it to the last byte.
     pub(crate) fn fill(&self) {
         let mut file = File::create(self.ballast()).expect("a file can be made");
         let piece = [0; 64 << 10];
@@ -40,7 +39,6 @@ impl SmallDisk {
         while file.write_all(&piece).is_ok() {}
     }
 
-    /// Frees what [`SmallDisk::fill`] took.
     pub(crate) fn free(&self) {
         fs::remove_file(self.ballast()).expect("the disk was filled");
     }

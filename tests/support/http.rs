@@ -9,13 +9,11 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-/// A connection.
 pub(crate) struct Http {
     sender: SendRequest<Full<Bytes>>,
     authority: String,
 }
 
-/// A complete response.
 #[derive(Debug)]
 pub(crate) struct Answered {
     pub(crate) status: u16,
@@ -30,14 +28,12 @@ impl Answered {
         kind.unwrap_or_default().split(';').next().unwrap_or_default()
     }
 
-    /// The body as one value of JSON.
     pub(crate) fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
 impl Http {
-    /// Connects to the member at `url`.
     pub(crate) async fn connect(url: &str) -> Http {
         let (_, authority) = url.split_once("://").expect("it is a URL");
         let stream = TcpStream::connect(authority).await.expect("the member listens");
@@ -47,10 +43,7 @@ impl Http {
         Http { sender, authority: authority.to_owned() }
     }
 
-    /// Sends a request, and returns once the header of the response has arrived.
-    ///
-    /// # Errors
-    /// The connection broke.
+    /// Returns once the response's header has arrived.
     pub(crate) async fn begin(
         &mut self,
         method: &str,
@@ -70,7 +63,6 @@ impl Http {
         self.sender.send_request(request).await
     }
 
-    /// Sends a request, and reads the whole response.
     pub(crate) async fn ask(
         &mut self,
         method: &str,
@@ -84,7 +76,6 @@ impl Http {
         Answered { status: head.status.as_u16(), headers: head.headers, body }
     }
 
-    /// A POST of JSON.
     pub(crate) async fn post(&mut self, path: &str, body: impl Into<Bytes>) -> Answered {
         self.ask("POST", path, &[], body).await
     }

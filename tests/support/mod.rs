@@ -1,8 +1,7 @@
-//! What the tests with real processes share: starting clusters, sending requests, finding
-//! third-party programs.
+//! Helpers for tests with real processes.
 //!
-//! Every process ends with the test that started it. Every test has a time limit, after which it
-//! fails instead of hanging. No test asserts how fast anything is.
+//! Every process ends with its test, and every test has a time limit. No test asserts how fast
+//! anything is.
 
 #![allow(dead_code, reason = "every test uses another part of this")]
 
@@ -21,7 +20,7 @@ pub(crate) mod users;
 use std::future::Future;
 use std::time::Duration;
 
-/// Runs a test on one thread, and fails it if it hangs. The limit is far above what the test needs.
+/// Runs a test on one thread. `limit` only guards against hangs.
 pub(crate) fn run<F: Future>(limit: Duration, test: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -35,8 +34,7 @@ pub(crate) fn run<F: Future>(limit: Duration, test: F) -> F::Output {
     })
 }
 
-/// Calls `ask` again and again, with growing pauses, until it returns something. The caller's
-/// [`run`] limits the time.
+/// Retries with growing pauses. The caller's [`run`] limits the time.
 pub(crate) async fn until<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let mut pause = Duration::from_millis(2);
     loop {

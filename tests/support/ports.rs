@@ -6,14 +6,14 @@ use std::sync::Mutex;
 
 use socket2::{Domain, Socket, Type};
 
-/// Below the range from which the kernel takes the local ports of outgoing connections, so that the
-/// port of a killed member is still free when it restarts.
+/// Below the kernel's ephemeral ports, so that a killed member's port is still free when it
+/// restarts.
 const LOWEST: u16 = 12_000;
 const HIGHEST: u16 = 31_000;
 
 static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// A port on which no process listens. It is returned only once.
+/// Each port is returned only once.
 pub(crate) fn free_port() -> u16 {
     let mut taken = TAKEN.lock().expect("no test panics while it holds this");
     loop {
@@ -25,9 +25,8 @@ pub(crate) fn free_port() -> u16 {
     }
 }
 
-/// Whether no process listens on this port. The socket is bound and never listens. At this moment,
-/// another test may be starting a process, which has a copy of the socket until it runs its own
-/// program. A copy that listened would keep the port from its member.
+/// The socket never listens. A process that another test is starting may briefly hold a copy, and a
+/// listening copy would keep the port from its member.
 pub(crate) fn is_free(port: u16) -> bool {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     let bind = |socket: Socket| {

@@ -8,10 +8,9 @@ use std::thread::JoinHandle;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::watch;
 
-/// How much of a log is shown when a test fails.
 const SHOWN_LINES: usize = 60;
 
-/// A running or ended child. Dropping it kills it.
+/// Killed when dropped.
 pub(crate) struct Process {
     name: String,
     pid: Pid,
@@ -21,7 +20,6 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts `command` and appends both of its outputs to `log`.
     pub(crate) fn start(name: &str, mut command: Command, log: &Path) -> Process {
         let file =
             File::options().create(true).append(true).open(log).expect("a log can be opened");
@@ -38,17 +36,14 @@ impl Process {
         Process { name: name.to_owned(), pid, log: log.to_owned(), exit, waiter: Some(waiter) }
     }
 
-    /// The process id.
     pub(crate) fn pid(&self) -> Pid {
         self.pid
     }
 
-    /// How it ended, if it has.
     pub(crate) fn status(&self) -> Option<ExitStatus> {
         *self.exit.borrow()
     }
 
-    /// Sends a signal, unless it has ended.
     pub(crate) fn signal(&self, signal: Signal) {
         if self.status().is_none() {
             // It may end at this very moment. Then there is nothing to signal.
@@ -56,19 +51,16 @@ impl Process {
         }
     }
 
-    /// Waits for its end.
     pub(crate) async fn ended(&mut self) -> ExitStatus {
         let status = self.exit.wait_for(Option::is_some).await.expect("the waiter sends once");
         status.expect("waited for")
     }
 
-    /// Kills it (SIGKILL) and waits until it is gone.
     pub(crate) async fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.ended().await;
     }
 
-    /// Everything that it has written.
     pub(crate) fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
@@ -89,7 +81,6 @@ impl Process {
         .await;
     }
 
-    /// The end of the log, for the message of a failure.
     pub(crate) fn tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// What a client sends first (RFC 9113, section 3.4).
+/// RFC 9113, section 3.4.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 pub(crate) const DATA: u8 = 0;
@@ -23,10 +23,8 @@ pub(crate) const END_HEADERS: u8 = 4;
 /// The largest frame that a peer accepts, unless it has announced another limit.
 pub(crate) const FRAME_BYTES_MAX: usize = 16 << 10;
 
-/// How long anything may take before the test fails.
 const HANG: Duration = Duration::from_secs(60);
 
-/// A frame.
 #[derive(Debug)]
 pub(crate) struct Frame {
     pub(crate) kind: u8,
@@ -35,7 +33,6 @@ pub(crate) struct Frame {
     pub(crate) payload: Vec<u8>,
 }
 
-/// The bytes of a frame.
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).expect("a frame is small").to_be_bytes();
     let mut bytes = length[1..].to_vec();
@@ -65,7 +62,6 @@ fn header(block: &mut Vec<u8>, name: &str, value: &[u8]) {
     }
 }
 
-/// The header fields of a gRPC call, with more of them.
 pub(crate) fn head(path: &str, more: &[(&str, &[u8])]) -> Vec<u8> {
     let mut block = Vec::new();
     let usual = [
@@ -93,7 +89,6 @@ pub(crate) fn message(claimed: u32, bytes: &[u8]) -> Vec<u8> {
     message
 }
 
-/// A connection.
 pub(crate) struct Raw {
     pub(crate) stream: TcpStream,
 }
@@ -112,20 +107,19 @@ impl Raw {
         raw
     }
 
-    /// Sends bytes. Returns whether the server still reads them.
+    /// Returns whether the server still reads.
     pub(crate) async fn send(&mut self, bytes: &[u8]) -> bool {
         let sent = tokio::time::timeout(HANG, self.stream.write_all(bytes)).await;
         sent.expect("the server reads or closes").is_ok()
     }
 
-    /// A call with one complete message.
     pub(crate) async fn call(&mut self, stream: u32, path: &str, message: &[u8]) -> bool {
         let head = frame(HEADERS, END_HEADERS, stream, &head(path, &[]));
         let data = frame(DATA, END_STREAM, stream, message);
         self.send(&[head, data].concat()).await
     }
 
-    /// The next frame; `None` when the server has closed the connection.
+    /// `None` when the server has closed the connection.
     pub(crate) async fn next(&mut self) -> Option<Frame> {
         let read = async {
             let mut head = [0; 9];
@@ -139,7 +133,6 @@ impl Raw {
         tokio::time::timeout(HANG, read).await.expect("the server says something or closes")
     }
 
-    /// Reads until a matching frame arrives, or the server has closed the connection.
     pub(crate) async fn until(&mut self, found: impl Fn(&Frame) -> bool) -> Option<Frame> {
         loop {
             let frame = self.next().await?;

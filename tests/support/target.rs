@@ -10,7 +10,6 @@ use super::http::Http;
 /// overhead.
 pub(crate) const GROWTH_BYTES_MAX: u64 = 256 << 20;
 
-/// The first member of a cluster.
 pub(crate) struct Target {
     pub(crate) cluster: Cluster,
     /// The address that is attacked, as `host:port`.
@@ -28,7 +27,6 @@ impl Target {
         Target::over(plan.start().await).await
     }
 
-    /// The first member of a running cluster.
     pub(crate) async fn over(cluster: Cluster) -> Target {
         let address = cluster.members[0].client_url.trim_start_matches("http://").to_owned();
         let mut client = cluster.client(0);
@@ -46,7 +44,7 @@ impl Target {
         Endpoint::from_shared(url).expect("a URL that this test made").connect_lazy()
     }
 
-    /// The memory of the member; `None` if the system does not report it.
+    /// `None` if the system does not report it.
     pub(crate) fn resident_bytes(&mut self) -> Option<u64> {
         let pid = self.cluster.process(0).pid().as_raw_nonzero();
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -55,7 +53,6 @@ impl Target {
         Some(kilobytes << 10)
     }
 
-    /// Checks that it takes less than `bytes_max` more than before.
     pub(crate) fn assert_small(&mut self, before: Option<u64>, bytes_max: u64, after: &str) {
         if let Some((before, now)) = before.zip(self.resident_bytes()) {
             let grown = now.saturating_sub(before);

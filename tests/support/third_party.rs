@@ -4,12 +4,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-/// An etcd or etcdctl that was found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Etcd {
-    /// Where it is.
     pub(crate) path: PathBuf,
-    /// Its version, such as `3.4.23`.
+    /// For example `3.4.23`.
     pub(crate) version: String,
 }
 
@@ -37,8 +35,7 @@ pub(crate) fn etcds() -> Vec<Etcd> {
     found
 }
 
-/// Runs a comparison with each of [`etcds`], or reports that it is skipped. It ends within `limit`
-/// or panics.
+/// Reports a skipped test if there is no etcd. Panics after `limit`.
 pub(crate) fn compare_with_etcds(limit: Duration, compare: impl AsyncFn(&Etcd)) {
     let etcds = etcds();
     if etcds.is_empty() {

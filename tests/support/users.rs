@@ -13,12 +13,10 @@ fn channel(cluster: &Cluster, member: usize) -> Channel {
     Endpoint::from_shared(url).expect("a URL of this test").connect_lazy()
 }
 
-/// A client of the Auth service.
 pub(crate) fn users(cluster: &Cluster, member: usize) -> AuthClient<Channel> {
     AuthClient::new(channel(cluster, member))
 }
 
-/// Adds root, unless it exists, and enables authentication.
 pub(crate) async fn enable(users: &mut AuthClient<Channel>) {
     let (name, password) = ("root".to_owned(), "x".to_owned());
     let role = pb::AuthRoleAddRequest { name: name.clone() };
@@ -31,20 +29,17 @@ pub(crate) async fn enable(users: &mut AuthClient<Channel>) {
     users.auth_enable(pb::AuthEnableRequest {}).await.expect("it is served");
 }
 
-/// Disables authentication.
 pub(crate) async fn disable(cluster: &Cluster, member: usize, token: &str) -> Result<(), Status> {
     let request = with_token(pb::AuthDisableRequest {}, token);
     users(cluster, member).auth_disable(request).await.map(drop)
 }
 
-/// A new token of root.
 pub(crate) async fn login(cluster: &Cluster, member: usize) -> String {
     let root = || pb::AuthenticateRequest { name: "root".to_owned(), password: "x".to_owned() };
     let answer = until(async || users(cluster, member).authenticate(root()).await.ok()).await;
     answer.into_inner().token
 }
 
-/// Reads the key `k` with a user's token.
 pub(crate) async fn read_with(
     cluster: &Cluster,
     member: usize,

@@ -37,7 +37,6 @@ const COMMANDS: &[(&str, &str)] = &[
     ("user|delete|root", "User root deleted"),
 ];
 
-/// A member that requires certificates from its clients.
 fn secured(members: &mut Members, ours: &Authority) -> Access {
     members.pair(0, "", &ours.issue("server", &["127.0.0.1"]));
     members.flag(0, "trusted-ca-file", &ours.file);

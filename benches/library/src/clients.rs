@@ -58,7 +58,7 @@ pub async fn drive<C: Cluster>(cluster: C, proposers: usize, time: Duration) -> 
     ]
 }
 
-/// One client. Returns how many of its puts completed during the measurement.
+/// Returns how many of the client's puts completed during the measurement.
 async fn put_on<C: Cluster>(cluster: Arc<C>, client: usize, phase: Arc<AtomicU8>) -> u64 {
     let mut counted = 0;
     for number in 0.. {

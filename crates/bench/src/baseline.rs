@@ -1,4 +1,4 @@
-//! Baselines: what the machine itself can do, and so the best that any server on it can reach.
+//! Baselines: the best that any server can reach on this host.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -11,13 +11,11 @@ use serde::Serialize;
 use crate::error::BenchError;
 use crate::latency::{Latency, Recorder};
 
-/// The size of one write of the disk's baseline.
 const BLOCK_BYTES: usize = 4096;
 /// The file is overwritten again and again, so that no write makes it grow.
 const FILE_BYTES: usize = 4 << 20;
 /// Enough for a p99; about 60 ms on a fast disk.
 const WRITES: usize = 500;
-/// The size of a ping.
 const PING_BYTES: usize = 64;
 /// Enough for a p99; about 40 ms.
 const PINGS: usize = 3000;
@@ -85,7 +83,7 @@ fn ping_pong() -> io::Result<Latency> {
         recorder.record(begin.elapsed());
     }
     drop(client);
-    // The echo thread ends when its client has gone. Its result does not matter.
+    // The echo thread ends when its client has gone.
     let _ = echo.join();
     Ok(recorder.latency())
 }

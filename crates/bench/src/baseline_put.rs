@@ -1,11 +1,9 @@
 //! The baseline of a put: only the work that no put can avoid. An empty gRPC call reaches the first
-//! of three minimal processes, which informs the other two over loopback. Each of the three writes
-//! a record to its own file and syncs it. The call completes once the first and one other have done
-//! so.
+//! of three minimal processes, which informs the other two over loopback. The call completes once
+//! the first and one other have synced a record to their own files.
 //!
-//! The processes run this program again, with [`follow`] and [`lead`]. They do not batch, order,
-//! apply or keep anything. Each syncs on the thread that serves, so that no hand-off adds to the
-//! latency.
+//! The processes run [`follow`] and [`lead`], without batching. Each syncs on the thread that
+//! serves, so that no hand-off adds to the latency.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -37,11 +35,9 @@ use crate::latency::{Latency, Recorder};
 use crate::operation;
 use crate::runtime;
 
-/// The size of a record in a log: a put of 256 bytes with its key and headers.
 const RECORD_BYTES: usize = 512;
 /// The file is overwritten again and again, so that no write makes it grow.
 const FILE_BYTES: usize = 4 << 20;
-/// Calls before the measurement.
 const WARM_UP: usize = 200;
 /// How long a process may take to report its address.
 const READY: Duration = Duration::from_secs(10);
@@ -187,7 +183,6 @@ fn read_answer() -> Bytes {
     framed.into()
 }
 
-/// A file that is overwritten again and again.
 struct Log {
     file: File,
     next: usize,
@@ -230,7 +225,6 @@ pub fn follow(file: &Path) -> io::Result<()> {
     }
 }
 
-/// The leader's own log, and its followers.
 struct Leader {
     log: Log,
     followers: Vec<tokio::net::TcpStream>,
@@ -309,7 +303,6 @@ async fn serve(leader: Rc<Mutex<Leader>>, mut client: tokio::net::TcpStream) -> 
 }
 
 impl Leader {
-    /// Makes a majority write and sync a record.
     async fn put(&mut self) -> io::Result<()> {
         let Leader { log, followers, owed } = self;
         for (follower, owed) in followers.iter_mut().zip(owed.iter_mut()) {

@@ -1,8 +1,7 @@
-//! One HTTP/2 connection to one endpoint, with as little overhead as a client can have.
+//! One HTTP/2 connection that the caller uses directly, and replaces if it is lost.
 //!
-//! A tonic channel puts a queue, a worker task and a reconnecting layer between the caller and the
-//! connection, and each costs a wake-up per request. Here, the caller uses the connection directly,
-//! and opens a new one if it is lost.
+//! A tonic channel would add a queue, a worker task and a reconnecting layer, and each costs a
+//! wake-up per request.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -19,11 +18,10 @@ use tokio::net::TcpStream;
 use tonic::body::Body;
 use tower::Service;
 
-/// How long a TCP connection may take to open; etcdctl's dial timeout.
+/// etcdctl's dial timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Large enough that no response of a benchmark waits for flow control.
 const WINDOW_BYTES: u32 = 8 << 20;
-/// The largest response.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 /// How to reach the members, and the credentials of the requests.
@@ -43,7 +41,6 @@ impl std::fmt::Debug for Access {
     }
 }
 
-/// A connection. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Connection {
     sender: http2::SendRequest<Body>,
@@ -51,7 +48,6 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Whether the connection is lost.
     pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
@@ -77,10 +73,6 @@ impl Service<Request<Body>> for Connection {
 }
 
 /// `host:port` of an endpoint, which may be written as a URL.
-///
-/// # Errors
-///
-/// A sentence: the port is missing, or the scheme is unknown.
 pub(crate) fn authority(endpoint: &str) -> Result<&str, String> {
     let schemes = ["http://", "https://"];
     let rest = schemes.iter().find_map(|scheme| endpoint.strip_prefix(scheme));
@@ -95,11 +87,6 @@ pub(crate) fn authority(endpoint: &str) -> Result<&str, String> {
     }
 }
 
-/// The URI of an endpoint: scheme and authority.
-///
-/// # Errors
-///
-/// A sentence on what is wrong with the endpoint.
 pub(crate) fn origin(endpoint: &str) -> Result<Uri, String> {
     let authority = authority(endpoint)?;
     let scheme = if is_secured(endpoint) { "https" } else { "http" };
@@ -108,16 +95,10 @@ pub(crate) fn origin(endpoint: &str) -> Result<Uri, String> {
         .map_err(|error| format!("'{endpoint}' is not an endpoint: {error}"))
 }
 
-/// Whether an endpoint uses TLS.
 pub(crate) fn is_secured(endpoint: &str) -> bool {
     endpoint.starts_with("https://")
 }
 
-/// Opens a connection and returns a client of the KV service on it.
-///
-/// # Errors
-///
-/// A sentence on what went wrong.
 pub(crate) async fn connect(
     endpoint: &str,
     access: &Access,
@@ -128,21 +109,11 @@ pub(crate) async fn connect(
     Ok((connection, client))
 }
 
-/// Opens a connection, in plain text or secured.
-///
-/// # Errors
-///
-/// A sentence on what went wrong.
 pub(crate) async fn open(endpoint: &str, access: &Access) -> Result<Connection, String> {
     let opening = async { begin(dial(endpoint, access).await?).await };
     Ok(Connection { sender: in_time(opening).await?, token: access.token.clone() })
 }
 
-/// Limits how long a connection may take to open.
-///
-/// # Errors
-///
-/// A sentence: it took too long, or what went wrong.
 pub(crate) async fn in_time<T>(
     opening: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {
@@ -151,19 +122,12 @@ pub(crate) async fn in_time<T>(
         .map_err(|_| format!("no connection within {CONNECT_TIMEOUT:?}"))?
 }
 
-/// The byte stream of a connection, in plain text or secured.
 pub(crate) trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
 
-/// Either kind of transport.
 pub(crate) type Socket = Box<dyn Transport>;
 
-/// Opens a transport to an endpoint.
-///
-/// # Errors
-///
-/// A sentence on what went wrong.
 pub(crate) async fn dial(endpoint: &str, access: &Access) -> Result<Socket, String> {
     let authority = authority(endpoint)?;
     if is_secured(endpoint) && access.dialer.is_none() {

@@ -1,8 +1,6 @@
-//! Measures very many idle connections: what each of them costs the servers, and how they affect a
-//! client that writes.
+//! Measures what many idle connections cost the servers, and how they affect a client that writes.
 //!
-//! Every connection has made one request. It can also have a stream with a watcher, as with most
-//! clients.
+//! Every connection has made one request, and can also have a watch stream.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +18,6 @@ use crate::runtime;
 use crate::watch;
 use crate::writers::{Writers, Written};
 
-/// How many connections are opened at the same time.
 const OPENING_MAX: usize = 64;
 
 /// The parameters of a run.
@@ -61,8 +58,7 @@ pub struct Report {
     pub bytes_per_connection: Option<f64>,
     /// The servers' memory at the end, in bytes.
     pub resident_bytes: Option<u64>,
-    /// The CPU time of the servers per second while they served nothing but these connections, in
-    /// milliseconds.
+    /// The servers' CPU time while they served only these connections, in milliseconds per second.
     pub idle_cpu_ms_per_second: Option<f64>,
     /// The latency of writes before.
     pub latency_before: Latency,
@@ -86,7 +82,6 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     runtime::block_on(drive(options))
 }
 
-/// A connection, and the stream on it.
 type Held = (Connection, Option<Incoming>);
 
 async fn drive(options: &Options) -> Result<Report, BenchError> {
@@ -133,7 +128,7 @@ async fn written(options: &Options) -> Result<Written, BenchError> {
     Ok(writers.stop().await)
 }
 
-/// Opens all connections, some at a time. Returns the open ones, and the number of failures.
+/// Returns the open connections and the number of failures.
 async fn open(options: &Options) -> (Vec<Held>, usize) {
     let (mut held, mut refused) = (Vec::with_capacity(options.count), 0);
     let mut opening = JoinSet::new();

@@ -1,8 +1,5 @@
-//! Kills a leader and measures the time without an acknowledged write.
-//!
-//! Several writers put a new key each time, with a short deadline, and use all endpoints in turn.
-//! The leader is killed with SIGKILL while they write, and is not started again. At the end, every
-//! acknowledged write must be there, with its value.
+//! Kills a leader with SIGKILL and measures the time without an acknowledged write. At the end,
+//! every acknowledged write must be there, with its value.
 //!
 //! Invariants:
 //! 1. No key is written twice, so that each acknowledged write can be identified.
@@ -23,15 +20,12 @@ use crate::error::BenchError;
 use crate::process;
 use crate::runtime;
 
-/// After a failed connection, a writer waits this long before it tries the next member.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
 /// Keys that one request reads back.
 const PAGE: i64 = 1000;
 /// Attempts to read one page back, over all endpoints in turn.
 const READ_ATTEMPTS: usize = 50;
-/// The pause between two attempts to read.
 const READ_PAUSE: Duration = Duration::from_millis(100);
-/// How long one read may take.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The parameters of a run.
@@ -70,8 +64,7 @@ pub struct Report {
     pub gap_ms: f64,
     /// From the kill to the first acknowledgement of a write that began after it, in milliseconds.
     pub first_write_ms: f64,
-    /// The longest time without an acknowledged write before the kill, in milliseconds, for
-    /// comparison with the gap.
+    /// The longest time without an acknowledged write before the kill, in milliseconds.
     pub gap_before_ms: f64,
     /// Writes acknowledged before the kill.
     pub acknowledged_before: u64,
@@ -130,14 +123,13 @@ async fn drive(options: &Options, tell: impl Fn(&str)) -> Result<Report, BenchEr
     Ok(run.report(options, killed_at, lost))
 }
 
-/// An acknowledged write.
 struct Acknowledged {
     key: Bytes,
     begun: Instant,
     answered: Instant,
 }
 
-/// The state that all writers share. They run on one thread, so nothing is locked.
+/// All writers run on one thread, so nothing is locked.
 struct Run {
     prefix: String,
     value: Bytes,
@@ -161,7 +153,6 @@ impl Run {
         }
     }
 
-    /// Waits for the acknowledgement of a write that began after the kill.
     async fn first_after(&self, killed_at: Instant) {
         loop {
             let news = self.news.notified();
@@ -183,7 +174,6 @@ impl Run {
         *self.errors.borrow_mut().entry(kind).or_default() += 1;
     }
 
-    /// Acknowledged writes that were not found with their value.
     fn missing(&self, found: &BTreeMap<Bytes, Bytes>) -> Vec<String> {
         let acknowledged = self.acknowledged.borrow();
         let lost = acknowledged.iter().filter(|write| found.get(&write.key) != Some(&self.value));
@@ -234,7 +224,6 @@ fn gaps(times: &[Instant], killed_at: Instant) -> (Duration, Duration) {
     (before, after)
 }
 
-/// Writes one key after another, each with a deadline. Uses the next member after a failure.
 async fn writer(run: Rc<Run>, options: Options, number: usize) {
     let mut member = number % options.endpoints.len();
     let mut client = None;
@@ -277,7 +266,6 @@ async fn writer(run: Rc<Run>, options: Options, number: usize) {
     }
 }
 
-/// Reads all keys of the run linearizably, page by page.
 async fn read_back(options: &Options, prefix: &str) -> Result<BTreeMap<Bytes, Bytes>, BenchError> {
     let mut found = BTreeMap::new();
     let range_end = Bytes::from(format!("{}0", prefix.trim_end_matches('/')));

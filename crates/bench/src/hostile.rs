@@ -1,9 +1,6 @@
-//! Measures how hostile connections affect a client that writes.
+//! Measures how hostile connections without credentials affect a client that writes.
 //!
-//! Connections without credentials do what costs a server most. They post large JSON, begin
-//! requests that never end, flood the server with useless frames, reconnect again and again, and
-//! watch from old revisions. They run on their own thread, so that they do not slow down the
-//! writers in this process.
+//! They run on their own thread, so that they do not slow down the writers in this process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +25,6 @@ use crate::writers::{Writers, Written};
 const STUCK: Duration = Duration::from_secs(1);
 /// The pause after a failed connection, because the server may have reached its limit.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
-/// The pause of a client that reconnects again and again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(5);
 /// Streams or frames that are sent at a time.
 const AT_ONCE: usize = 100;
@@ -36,7 +32,6 @@ const AT_ONCE: usize = 100;
 const OPERATIONS: usize = 16_000;
 /// The history that watches read: more than a member keeps in memory (16 MiB).
 const HISTORY_BYTES: usize = 48 << 20;
-/// Bytes of a value in that history.
 const HISTORY_VALUE_BYTES: usize = 256;
 /// Puts of one transaction: etcd's default limit.
 const HISTORY_PUTS: usize = 128;
@@ -71,7 +66,7 @@ pub struct Options {
     pub access: Access,
     /// What the hostile connections do; they take these in turn.
     pub attacks: Vec<Attack>,
-    /// The numbers of hostile connections. Each of them is measured.
+    /// The numbers of hostile connections to measure.
     pub connections: Vec<usize>,
     /// Clients that write.
     pub writers: usize,
@@ -172,7 +167,6 @@ async fn write(options: &Options) -> Result<Written, BenchError> {
     Ok(writers.stop().await)
 }
 
-/// Keeps this many connections busy until the measurement is over.
 async fn attack(options: &Options, connections: usize, revision: i64, is_over: &Arc<AtomicBool>) {
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..connections {
@@ -202,7 +196,7 @@ async fn attack(options: &Options, connections: usize, revision: i64, is_over: &
     }
 }
 
-/// Sends bytes. Returns whether the server still reads.
+/// Returns whether the server still reads.
 async fn send(socket: &mut Socket, bytes: &[u8]) -> bool {
     matches!(tokio::time::timeout(STUCK, socket.write_all(bytes)).await, Ok(Ok(())))
 }
@@ -239,7 +233,6 @@ fn call(path: &str) -> Vec<u8> {
     block
 }
 
-/// Opens an HTTP/2 connection.
 async fn begin(socket: &mut Socket) -> bool {
     let mut hello = PREFACE.to_vec();
     frames::write_settings(&mut hello, &[]);

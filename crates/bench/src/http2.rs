@@ -1,11 +1,7 @@
-//! An HTTP/2 client for unary gRPC calls. It takes almost no resources, because it shares the
-//! machine with the servers that it measures.
+//! An HTTP/2 client for unary gRPC calls (RFC 9113, RFC 7541). It is minimal, because it shares the
+//! host with the servers that it measures.
 //!
-//! One task drives a connection. All calls that are made while it works go out in one write, and
-//! the responses of one read are delivered together. Frames are written and read in place. The
-//! header fields of a request take a few bytes (see `headers.rs`).
-//!
-//! Sources: RFC 9113 (HTTP/2), RFC 7541 (header compression), gRPC over HTTP/2.
+//! One task drives a connection. All calls that are made while it works go out in one write.
 //!
 //! Invariants:
 //! 1. There are never more open streams than the server allows.
@@ -31,9 +27,7 @@ use tonic::Status;
 use self::headers::{Answers, Requests, Said};
 use crate::connection::{self, Access, Socket};
 
-/// The largest response.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
-/// Bytes read at a time.
 const READ_BYTES: usize = 64 << 10;
 /// After this many bytes, the server is allowed to send as many again.
 const WINDOW_STEP: u32 = WINDOW_MAX / 2;
@@ -62,11 +56,9 @@ impl Drop for Handle {
 struct Shared {
     requests: Requests,
     answers: Answers,
-    /// The bytes to send.
     out: Vec<u8>,
     driver: Option<Waker>,
     calls: HashMap<u32, Call>,
-    /// The ID of the next stream.
     next: u32,
     streams_max: u32,
     /// Calls that wait until they may open a stream.
@@ -76,20 +68,17 @@ struct Shared {
     window_of_stream: i64,
     /// Messages that did not fit into the windows, in order.
     unsent: VecDeque<Unsent>,
-    /// The bytes received since the last window update.
     received: u32,
     settled: bool,
     closed: Option<String>,
 }
 
-/// A call in progress.
 struct Call {
     body: Vec<u8>,
     outcome: Option<Result<(), Status>>,
     waker: Option<Waker>,
 }
 
-/// The rest of a message that is being sent.
 struct Unsent {
     stream: u32,
     window: i64,
@@ -97,11 +86,7 @@ struct Unsent {
 }
 
 impl Channel {
-    /// Opens a connection and waits for the server's settings.
-    ///
-    /// # Errors
-    ///
-    /// A sentence on what went wrong.
+    /// Waits for the server's settings.
     pub(crate) async fn open(endpoint: &str, access: &Access) -> Result<Channel, String> {
         let opening = async {
             let socket = connection::dial(endpoint, access).await?;
@@ -110,16 +95,10 @@ impl Channel {
         connection::in_time(opening).await
     }
 
-    /// Whether the connection accepts no more calls.
     pub(crate) fn is_closed(&self) -> bool {
         self.shared.borrow().closed.is_some()
     }
 
-    /// Makes a call and returns the message of the response.
-    ///
-    /// # Errors
-    ///
-    /// The status of the call, or one that reports a lost connection.
     pub(crate) async fn call(
         &self,
         path: &'static str,
@@ -179,7 +158,6 @@ impl Drop for StreamGuard {
     }
 }
 
-/// The message in the body of a response.
 fn message_of(mut body: Vec<u8>) -> Result<Vec<u8>, Status> {
     let length = body.get(1..PREFIX_BYTES).and_then(frames::number);
     if body.first() == Some(&0) && length == Some((body.len() - PREFIX_BYTES) as u32) {
@@ -220,7 +198,7 @@ impl Shared {
         }
     }
 
-    /// Opens a stream for a call and sends as much as the windows allow. Returns the stream's ID.
+    /// Returns the new stream's ID.
     fn poll_begin(
         &mut self,
         path: &'static str,
@@ -254,8 +232,8 @@ impl Shared {
         Poll::Ready(Ok(stream))
     }
 
-    /// Sends messages as far as the windows allow. A message that has filled the window of its
-    /// stream delays later ones, but not for long: servers extend the windows as they read.
+    /// A message that has filled its stream's window delays later ones, but not for long: servers
+    /// extend the windows as they read.
     fn send(&mut self) {
         while let Some(unsent) = self.unsent.front_mut() {
             let length = unsent.message.len();
@@ -288,7 +266,6 @@ impl Shared {
         }
     }
 
-    /// Handles a frame.
     fn take(&mut self, header: FrameHeader, payload: &[u8]) -> Result<(), String> {
         match header.kind {
             kind::DATA => {
@@ -402,7 +379,6 @@ impl Call {
     }
 }
 
-/// Opens the connection, waits for the server's settings, and starts the task that drives it.
 async fn begin(
     socket: Socket,
     endpoint: &str,
@@ -433,7 +409,6 @@ async fn begin(
     Ok(Channel { _handle: Rc::new(Handle(Rc::clone(&shared))), shared })
 }
 
-/// Reads and writes the frames of a connection.
 struct Driver {
     socket: Socket,
     shared: Rc<RefCell<Shared>>,
@@ -503,7 +478,6 @@ impl Driver {
         }
     }
 
-    /// Handles received bytes.
     fn take(&mut self, bytes: &[u8]) -> Result<(), String> {
         let mut joined = std::mem::take(&mut self.input);
         let mut read = if joined.is_empty() {

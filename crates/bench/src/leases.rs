@@ -1,5 +1,5 @@
-//! Measures very many leases that expire together, with a key each, while clients write: how long
-//! it takes until all are gone, and how this affects the writers.
+//! Measures how long many leases, with a key each, take to expire together, and how this affects
+//! clients that write.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -18,13 +18,9 @@ use crate::process;
 use crate::runtime;
 use crate::writers::Writers;
 
-/// The prefix of the keys that have a lease.
 const PREFIX: &str = "leased/";
-/// One past all keys with this prefix.
 const PREFIX_END: &str = "leased0";
-/// Clients that grant leases.
 const GRANTERS: usize = 128;
-/// Connections that they share.
 const CONNECTIONS: usize = 16;
 /// The interval at which the remaining keys are counted.
 const LOOK: Duration = Duration::from_millis(100);

@@ -29,17 +29,14 @@ use crate::runtime;
 
 /// How often progress is reported and a stall is looked for.
 const TICK: Duration = Duration::from_millis(200);
-/// A client whose connection broke waits this long before it opens another, so that it does not
-/// call a dead server in a busy loop.
+/// Keeps a client from calling a dead server in a busy loop.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 /// The text of etcd's error `ErrTooManyRequests`.
 const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
-/// How long a client waits after a request was rejected as busy. By then, the server has worked
-/// through a part of its queue.
+/// Lets a busy server work through a part of its queue.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// The highest allowed rate, in requests per second: far above what one thread can send.
+/// In requests per second; far above what one thread can send.
 const RATE_MAX: f64 = 1e7;
-/// The number of kinds of errors that are counted separately.
 const ERROR_KINDS_MAX: usize = 32;
 
 /// What happens to a request that a server rejects as busy.
@@ -91,8 +88,7 @@ pub struct Options {
     pub stall: Duration,
     /// The servers' processes, to report the resources that they use.
     pub pids: Vec<u32>,
-    /// A folder on the disk that the servers write to, to report how much the whole machine has
-    /// written to that disk.
+    /// A folder on the servers' disk, to report how much the whole host has written to that disk.
     pub disk: Option<PathBuf>,
     /// The seed for keys and values.
     pub seed: u64,
@@ -154,7 +150,6 @@ pub struct ServerReport {
 }
 
 impl ServerReport {
-    /// The usage between two measurements, in which this many requests completed.
     pub(crate) fn between(before: Usage, after: Usage, requests: u64) -> ServerReport {
         let requests = requests.max(1) as f64;
         ServerReport {
@@ -261,7 +256,6 @@ async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report,
     })
 }
 
-/// The error if something that the requests need could not be created.
 fn unprepared(options: &Options, status: &Status) -> BenchError {
     BenchError::Unreachable {
         endpoint: options.endpoints[0].clone(),
@@ -269,7 +263,6 @@ fn unprepared(options: &Options, status: &Status) -> BenchError {
     }
 }
 
-/// Waits until all clients are done, reports their progress, and gives up on a stall.
 async fn wait(
     options: &Options,
     run: &Run,
@@ -306,7 +299,7 @@ async fn wait(
     progress(Progress { done: run.answered.get() + errors, errors, elapsed: begin.elapsed() });
 }
 
-/// The state that all clients share. They run on one thread, so nothing is locked.
+/// All clients run on one thread, so nothing is locked.
 struct Run {
     operation: Operation,
     begun: Cell<u64>,
@@ -357,8 +350,8 @@ impl Run {
         }
     }
 
-    /// The number of the next request, and the time from which its latency counts, if another one
-    /// may begin; counts it. With a given rate, waits until the request is due.
+    /// Waits until the next request is due. Returns its number and the time from which its latency
+    /// counts; `None` if no more may begin.
     async fn begin(&self) -> Option<(u64, Instant)> {
         if let Some(schedule) = &self.schedule
             && !schedule.wait().await
@@ -412,7 +405,7 @@ struct Link {
 }
 
 impl Link {
-    /// Opens a connection to the endpoint with this number or, if that fails, to one of the next.
+    /// Falls back to the next endpoints.
     async fn open(
         endpoints: &[String],
         access: &Access,
@@ -432,7 +425,7 @@ impl Link {
         self.current.borrow().clone()
     }
 
-    /// Opens the connection again if it is lost. One of its clients does this for all.
+    /// One of the connection's clients does this for all.
     async fn reopen(&self) {
         let _guard = self.reopening.lock().await;
         if !self.current.borrow().is_closed() {

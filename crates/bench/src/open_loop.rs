@@ -1,8 +1,7 @@
-//! Starts requests when they are due, regardless of the requests before them.
+//! Starts requests at a fixed rate, and counts the delay of a late request.
 //!
-//! A client that waits for a response before its next request sends fewer requests while a server
-//! is slow. Its results then lack the time that other clients would have waited ("coordinated
-//! omission"). Here, requests are due at a fixed rate, and the delay of a late request counts.
+//! A client that waits for each response sends fewer requests while a server is slow. Its results
+//! then lack the time that other clients would have waited ("coordinated omission").
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +17,6 @@ const STEP: Duration = Duration::from_micros(200);
 /// How long the thread may take to stop.
 const STOP_WITHIN: Duration = Duration::from_millis(100);
 
-/// Starts requests at a fixed rate.
 pub(crate) struct OpenLoop {
     begin: Instant,
     per_second: f64,
@@ -28,7 +26,6 @@ pub(crate) struct OpenLoop {
 }
 
 impl OpenLoop {
-    /// Starts this many requests per second from now on, on its own thread.
     pub(crate) fn start(per_second: f64) -> OpenLoop {
         let begin = Instant::now();
         let (due, stop) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicBool::new(false)));
@@ -47,17 +44,15 @@ impl OpenLoop {
         OpenLoop { begin, per_second, due, stop, thread: Some(thread) }
     }
 
-    /// Waits until another request is due. Returns `false` if there are no more.
+    /// Returns `false` if there are no more requests.
     pub(crate) async fn wait(&self) -> bool {
         self.due.acquire().await.map(|permit| permit.forget()).is_ok()
     }
 
-    /// Starts no more requests.
     pub(crate) fn end(&self) {
         self.due.close();
     }
 
-    /// When the request with this number is due.
     pub(crate) fn due(&self, number: u64) -> Instant {
         self.begin + Duration::from_secs_f64(number as f64 / self.per_second)
     }

@@ -64,7 +64,6 @@ impl Operation {
         }
     }
 
-    /// Makes one request, with the key or the lease of this number.
     pub(crate) async fn request(
         self,
         channel: &Channel,
@@ -118,15 +117,13 @@ impl Operation {
 pub enum KeyOrder {
     /// Random keys, all of them equally likely.
     Random,
-    /// Random keys, the n-th with a probability proportional to 1/n (Zipf's law with exponent one),
-    /// so that few keys are used often.
+    /// Random keys, the n-th with a probability proportional to 1/n (Zipf's law).
     Skewed,
     /// All keys in order. After the last comes the first again.
     Sequential,
 }
 
 impl KeyOrder {
-    /// The number of the key that a request uses, out of this many keys.
     pub(crate) fn pick(self, number: u64, key_space: u64, random: &mut fastrand::Rng) -> u64 {
         match self {
             KeyOrder::Random => random.u64(..key_space),
@@ -140,7 +137,7 @@ impl KeyOrder {
     }
 }
 
-/// The key with this number. It always has 16 bytes.
+/// A key always has 16 bytes.
 pub(crate) fn key(number: u64) -> Bytes {
     Bytes::from(format!("bench/{number:010}"))
 }

@@ -77,7 +77,6 @@ fn cpu_of(stat: &str) -> Option<Duration> {
     Some(Duration::from_nanos((user + system) * 1_000_000_000 / ticks_per_second))
 }
 
-/// The number after a label.
 fn labelled(text: &str, label: &str) -> Option<u64> {
     let line = text.lines().find(|line| line.starts_with(label))?;
     line[label.len()..].split_ascii_whitespace().next()?.parse().ok()

@@ -25,21 +25,11 @@ pub(crate) fn ids(count: u64) -> Range<u64> {
     first..first + count
 }
 
-/// Grants these leases concurrently.
-///
-/// # Errors
-///
-/// The first rejection.
 pub(crate) async fn grant(channel: &Channel, ids: Range<u64>) -> Result<(), Status> {
     let request = |id| LeaseGrantRequest { id, ttl: TTL_SECONDS };
     each(channel, GRANT, ids, request).await
 }
 
-/// Revokes these leases.
-///
-/// # Errors
-///
-/// The first rejection.
 pub(crate) async fn revoke(channel: &Channel, ids: Range<u64>) -> Result<(), Status> {
     each(channel, REVOKE, ids, |id| LeaseRevokeRequest { id }).await
 }
@@ -61,11 +51,6 @@ async fn each<M: Message + 'static>(
     Ok(())
 }
 
-/// Renews a lease.
-///
-/// # Errors
-///
-/// The server's error, or the lease has expired.
 pub(crate) async fn renew(channel: &Channel, id: u64) -> Result<(), Status> {
     let answer = channel.call(KEEP_ALIVE, LeaseKeepAliveRequest { id: id as i64 }).await?;
     let answer = LeaseKeepAliveResponse::decode(&answer[..])

@@ -2,7 +2,6 @@
 
 use tokio::task::LocalSet;
 
-/// Runs a future, and the tasks that it spawns locally, on its own runtime with one thread.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

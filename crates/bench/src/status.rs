@@ -8,7 +8,6 @@ use jangada_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::connection::{self, Access};
 use crate::error::BenchError;
 
-/// How long a member may take to report its status.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a member reports about itself.

@@ -1,8 +1,4 @@
-//! Measures watchers while clients write: how many events reach them, and how this affects the
-//! writers and the servers.
-//!
-//! All watchers watch everything that is written, so each write causes one event for each of them.
-//! Some streams can be stalled: they are opened and never read.
+//! Measures watchers while clients write. Each write causes one event for every watcher.
 //!
 //! Invariants:
 //! 1. The run ends when every watcher that reads has seen every write, or when no more events
@@ -35,11 +31,8 @@ use crate::load::ServerReport;
 use crate::process;
 use crate::runtime;
 
-/// The prefix of the written keys.
 const PREFIX: &str = "watched/";
-/// One past all keys with this prefix.
 const PREFIX_END: &str = "watched0";
-/// The length of a message's prefix.
 const HEAD_BYTES: usize = 5;
 /// The fields of a response that are evaluated.
 const CREATED_TAG: u8 = 3 << 3;
@@ -125,7 +118,7 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     runtime::block_on(drive(options))
 }
 
-/// The state that all tasks share. They run on one thread, so nothing is locked.
+/// All tasks run on one thread, so nothing is locked.
 struct Run {
     created: Cell<usize>,
     events: Cell<u64>,
@@ -247,7 +240,6 @@ impl http_body::Body for Requests {
     }
 }
 
-/// Opens a stream with this many watchers of everything that is written.
 async fn open_all(
     connection: &Connection,
     endpoint: &str,
@@ -256,7 +248,6 @@ async fn open_all(
     open_stream(connection, endpoint, watchers, PREFIX.as_bytes(), PREFIX_END.as_bytes()).await
 }
 
-/// Opens a stream with this many watchers of a range.
 pub(crate) async fn open_stream(
     connection: &Connection,
     endpoint: &str,
@@ -296,7 +287,6 @@ pub(crate) async fn open_stream(
     }
 }
 
-/// Reads a stream and counts its events.
 async fn read(run: Rc<Run>, mut body: Incoming) {
     let mut gathered = BytesMut::new();
     while let Some(entry) = body.frame().await {
@@ -350,7 +340,6 @@ fn count(gathered: &mut BytesMut) -> Option<(usize, u64)> {
     Some((created, events))
 }
 
-/// Writes until the run ends.
 async fn write(
     run: Rc<Run>,
     options: Options,

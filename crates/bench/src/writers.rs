@@ -12,10 +12,8 @@ use crate::connection::{self, Access};
 use crate::error::BenchError;
 use crate::latency::{Latency, Recorder};
 
-/// How many different keys they write.
 const KEY_SPACE: u64 = 1000;
 
-/// Writers on the thread that drives the benchmark.
 pub(crate) struct Writers {
     run: Rc<Run>,
     tasks: JoinSet<()>,
@@ -27,18 +25,12 @@ struct Run {
     failed: Cell<u64>,
 }
 
-/// The result of the writers.
 pub(crate) struct Written {
     pub(crate) latency: Latency,
     pub(crate) failed: u64,
 }
 
 impl Writers {
-    /// Starts this many writers, each on its own connection with one request in flight.
-    ///
-    /// # Errors
-    ///
-    /// An endpoint does not respond.
     pub(crate) async fn start(
         endpoints: &[String],
         access: &Access,

@@ -21,7 +21,6 @@ pub(crate) const LEAF: u16 = 0x02;
 pub(crate) const META: u16 = 0x04;
 pub(crate) const FREELIST: u16 = 0x10;
 
-/// The flag of a leaf element that is a bucket.
 pub(crate) const IS_BUCKET: u32 = 0x01;
 
 pub(crate) const MAGIC: u32 = 0xED0C_DAED;
@@ -30,10 +29,8 @@ pub(crate) const VERSION: u32 = 2;
 /// Length of a meta page's content, after its header.
 pub(crate) const META_BYTES: usize = 64;
 
-/// Offset of the checksum in the content.
 const META_SUM_AT: usize = 56;
 
-/// The content of a meta page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Meta {
     pub(crate) page_bytes: u32,
@@ -60,7 +57,7 @@ impl Meta {
         bytes
     }
 
-    /// Decodes a meta page; `None` if its checksum is wrong or its version unknown.
+    /// `None` if the checksum is wrong or the version unknown.
     pub(crate) fn decode(bytes: &[u8; META_BYTES]) -> Option<Meta> {
         let sound = u32_at(bytes, 0) == MAGIC
             && u32_at(bytes, 4) == VERSION
@@ -75,7 +72,6 @@ impl Meta {
     }
 }
 
-/// Encodes a page's header.
 pub(crate) fn page_header(id: u64, flags: u16, count: u16, overflow: u32) -> [u8; 16] {
     let mut bytes = [0; PAGE_HEADER_BYTES];
     bytes[0..8].copy_from_slice(&id.to_le_bytes());

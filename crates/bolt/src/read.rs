@@ -1,7 +1,4 @@
-//! Reads an untrusted file.
-//!
-//! Responsible for detecting corrupted pages: every number is checked against the file before it is
-//! used, and reading always terminates. Not responsible for the meaning of entries.
+//! Reads an untrusted file. Every number is checked against the file before it is used.
 //!
 //! Invariants:
 //! 1. The reader neither reads nor allocates more bytes than the file has.
@@ -20,7 +17,7 @@ use crate::format::{
 /// The valid page sizes: those of operating systems.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=1 << 16;
 
-/// The maximum depth of a tree. A deeper one, with two entries per page, would not fit on any disk.
+/// A deeper tree, with two entries per page, would not fit on any disk.
 const DEPTH_MAX: usize = 48;
 
 /// Random access to a file's content.
@@ -337,7 +334,6 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
     }
 }
 
-/// The elements of a page.
 fn elements(page: &[u8]) -> Result<impl Iterator<Item = &[u8]>, &'static str> {
     let bytes = usize::from(u16_at(page, 10)) * ELEMENT_BYTES;
     let all = page.get(PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + bytes);

@@ -1,12 +1,9 @@
 //! Writes a file sequentially.
 //!
-//! Responsible for the B+ trees. Entries arrive in order, so each page is written once, when it is
-//! full. Its first key then goes to the page above, which is treated in the same way. Memory holds
-//! one page per level, or more where an entry is longer than a page.
-//!
-//! The first pages contain the root and the number of pages, which are known only at the end. So
-//! the content is processed twice: [`plan`] counts, and [`write()`] writes. Both must receive the
-//! same content.
+//! Entries arrive in order, so each page of a B+ tree is written once, when it is full, and memory
+//! holds about one page per level. The first pages contain the root and the number of pages, which
+//! are known only at the end. So the same content is processed twice: [`plan`] counts, and
+//! [`write()`] writes.
 //!
 //! Invariants:
 //! 1. Buckets are in ascending order by name, and the entries of a bucket by key.
@@ -153,7 +150,6 @@ impl<E> Content<'_, E> {
     }
 }
 
-/// Numbers pages and writes them.
 struct Pages<'o, E> {
     out: &'o mut dyn FnMut(&[u8]) -> Result<(), E>,
     next: u64,
@@ -257,7 +253,6 @@ impl Tree {
     }
 }
 
-/// An incomplete page.
 #[derive(Default)]
 struct OpenPage {
     /// The offset of each element's key in `data`, and the element's words. The position is missing
@@ -272,8 +267,7 @@ impl OpenPage {
         PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
     }
 
-    /// Whether an element with this many bytes of key and value fits. One that is longer than a
-    /// page gets a page of its own.
+    /// An element that is longer than a page gets a page of its own.
     fn has_room_for(&self, bytes: usize) -> bool {
         self.elements.is_empty() || self.bytes() + ELEMENT_BYTES + bytes <= PAGE_BYTES
     }
@@ -287,18 +281,15 @@ impl OpenPage {
         self.data.extend_from_slice(value);
     }
 
-    /// As [`OpenPage::has_room_for`], for a branch page. Without the child left to the next page,
-    /// it must have at least two.
+    /// A branch page must keep two children after it has left one to the next page.
     fn has_room_for_child(&self, key: &[u8]) -> bool {
         self.elements.len() < 3 || self.has_room_for(key.len())
     }
 
-    /// Adds a child page with its first key.
     fn add_child(&mut self, key: &[u8], id: u64) {
         self.add(key, &[], [0, length_of(key.len()), id as u32, (id >> 32) as u32]);
     }
 
-    /// Removes the last child and returns it with its first key.
     fn take_child(&mut self) -> (Vec<u8>, u64) {
         let (at, [_, _, low, high]) = self.elements.pop().expect("a branch names pages");
         (self.data.split_off(at), u64::from(high) << 32 | u64::from(low))

@@ -32,7 +32,7 @@ use tonic::{Code, Request, Status};
 use crate::arguments;
 use crate::failure::Failure;
 
-/// Timeout for opening a connection; etcdctl's dial timeout.
+/// etcdctl's dial timeout.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pings end a watch on a frozen member. Twice the least interval that servers accept by default.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ const REFUSALS: &[&str] = &[
 /// A connection to a member that adds the user's token to every request.
 pub(crate) type Channel = InterceptedService<transport::Channel, Token>;
 
-/// The token; `None` for a command without a user.
+/// `None` for a command without a user.
 #[derive(Clone, Default)]
 pub(crate) struct Token(Option<AsciiMetadataValue>);
 
@@ -60,7 +60,6 @@ impl Interceptor for Token {
     }
 }
 
-/// A command's access to the cluster.
 pub(crate) struct Client {
     /// User name and password.
     user: Option<(String, String)>,
@@ -78,7 +77,7 @@ pub(crate) struct Client {
 enum Attempt {
     /// The connection could not be opened: nothing was sent.
     NotSent(String),
-    /// There was no response, or one that leaves the outcome in doubt.
+    /// There was no response, or the response leaves the outcome in doubt.
     Open(String),
     /// The cluster has rejected the request.
     Refused(Status),
@@ -94,7 +93,7 @@ impl Attempt {
 }
 
 impl Client {
-    /// Creates a client. The command's time limit starts now.
+    /// The command's time limit starts now.
     pub(crate) fn new(options: &arguments::Client) -> Client {
         Client {
             user: options.login.user(),
@@ -119,7 +118,6 @@ impl Client {
         self
     }
 
-    /// Runs a command on a single-threaded runtime.
     pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -242,8 +240,7 @@ impl Client {
         within(left, call(channel)).await
     }
 
-    /// Adds the user's token to the connection's requests. Logs in once, so only one member
-    /// receives the password.
+    /// Logs in once, so only one member receives the password.
     pub(crate) async fn log_in(&self, channel: transport::Channel) -> Result<Channel, Status> {
         let token = match (&self.user, self.token.get()) {
             (None, _) => Token::default(),
@@ -359,9 +356,8 @@ fn classify(status: Status) -> Attempt {
     Attempt::Open(broke.unwrap_or_else(|| status.message().to_owned()))
 }
 
-/// Sends a status request, which every member answers, leader or not. It detects a broken
-/// connection, for example because of different TLS settings, before a write that must not be
-/// repeated.
+/// Detects a broken connection, such as one with the wrong TLS settings, before a write that must
+/// not be repeated. Every member answers a status request.
 async fn greet(channel: Channel) -> Result<(), Status> {
     match MaintenanceClient::new(channel).status(StatusRequest {}).await {
         Err(status) if matches!(classify(status.clone()), Attempt::Open(_)) => Err(status),
@@ -422,7 +418,6 @@ pub(crate) fn authority_of(endpoint: &str) -> &str {
     endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest).trim_end_matches('/')
 }
 
-/// The last error in the chain of sources, which is the most specific.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {

@@ -26,12 +26,8 @@ struct Registration {
 }
 
 enum Progress {
-    /// The value of `--initial-cluster`.
     Complete(String),
-    Waiting {
-        found: usize,
-        size: usize,
-    },
+    Waiting { found: usize, size: usize },
 }
 
 /// Registers this member and waits for the others. Returns the value of `--initial-cluster`.

@@ -23,7 +23,6 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// The process's exit status.
     pub(crate) fn exit_status(&self) -> u8 {
         match self {
             Failure::Unread => 0,

@@ -1,10 +1,8 @@
 //! Enables huge pages for a member's memory.
 //!
-//! Keys and values are spread over the whole memory. With pages of 4 KiB, nearly every access to a
-//! key misses the TLB, which takes longer than the read itself: a fifth to a third of a request
-//! (`docs/performance.md`). glibc's allocator uses huge pages only if an environment variable
-//! requests them before the program starts. So the program executes itself once more, in the same
-//! process.
+//! With pages of 4 KiB, nearly every access to a key misses the TLB, which costs a fifth to a third
+//! of a request (`docs/performance.md`). glibc's allocator uses huge pages only if an environment
+//! variable requests them before the program starts. So the program executes itself once more.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::process::CommandExt;

@@ -19,14 +19,12 @@ macro_rules! tell {
 /// columns.
 const COLUMNS: u16 = 80;
 
-/// Prints JSON on one line.
 pub(crate) fn print_json(value: &Value) -> io::Result<()> {
     let mut out = io::stdout().lock();
     serde_json::to_writer(&mut out, value)?;
     out.write_all(b"\n")
 }
 
-/// Prints a table. Cells are wrapped to fit into the terminal's width.
 pub(crate) fn print_table(heading: &[&str], rows: &[Vec<String>]) -> io::Result<()> {
     let mut table = Table::new();
     table.load_style(presets::ASCII_FULL_CONDENSED);
@@ -39,13 +37,12 @@ pub(crate) fn print_table(heading: &[&str], rows: &[Vec<String>]) -> io::Result<
     writeln!(io::stdout().lock(), "{table}")
 }
 
-/// The width of the terminal.
 fn columns() -> u16 {
     let size = rustix::termios::tcgetwinsize(io::stdout());
     size.map(|size| size.ws_col).ok().filter(|columns| 0 < *columns).unwrap_or(COLUMNS)
 }
 
-/// A response header as JSON in etcdctl's format. As in Go, zeros are omitted.
+/// As in etcdctl, zeros are omitted.
 pub(crate) fn header_json(header: Option<ResponseHeader>) -> Value {
     let header = header.unwrap_or_default();
     let fields = [
@@ -58,7 +55,7 @@ pub(crate) fn header_json(header: Option<ResponseHeader>) -> Value {
     Value::Object(set.map(|(name, value)| (name.to_owned(), value)).collect())
 }
 
-/// A key-value pair as JSON in etcdctl's format. As in Go, zeros and empty values are omitted.
+/// As in etcdctl, zeros and empty values are omitted.
 pub(crate) fn key_value_json(kv: &KeyValue) -> Value {
     let mut map = Map::new();
     map.insert("key".to_owned(), json!(base64(&kv.key)));
@@ -74,11 +71,9 @@ pub(crate) fn key_value_json(kv: &KeyValue) -> Value {
     Value::Object(map)
 }
 
-/// The heading of the table of keys.
 pub(crate) const KEY_HEADING: &[&str] =
     &["key", "value", "created", "modified", "version", "lease"];
 
-/// A row of the table of keys, with other bytes than text escaped.
 pub(crate) fn key_row(kv: &KeyValue) -> Vec<String> {
     vec![
         kv.key.escape_ascii().to_string(),
@@ -90,7 +85,6 @@ pub(crate) fn key_row(kv: &KeyValue) -> Vec<String> {
     ]
 }
 
-/// Formats a number of bytes in a readable unit.
 pub(crate) fn bytes_text(bytes: u64) -> String {
     const UNITS: [&str; 4] = ["kB", "MB", "GB", "TB"];
     let mut value = bytes as f64;
@@ -105,7 +99,7 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
     if unit == "B" { format!("{bytes} B") } else { format!("{value:.1} {unit}") }
 }
 
-/// Encodes as standard base64 with padding, which JSON output uses for bytes.
+/// Standard base64 with padding.
 pub(crate) fn base64(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);

@@ -13,7 +13,6 @@ use crate::{discovery_service, huge_pages};
 /// Set by `jangada dev`: the ID of the parent process, which this member must not outlive.
 pub(crate) const PARENT_VARIABLE: &str = "JANGADA_DEV_PARENT";
 
-/// Runs a member, or prints the output of a flag such as `--version`.
 pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
     stop_with_parent()?;
     // Executes the program again, so it must come before anything is consumed, such as data from a

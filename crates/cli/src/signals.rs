@@ -6,33 +6,28 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::Failure;
 
-/// The signals that a waiting command handles.
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
     child: Signal,
 }
 
-/// Why [`Signals::next`] returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Wake {
     /// Ctrl-C, which a terminal also sends to child processes.
     Interrupt,
     /// SIGTERM, from `kill` or a service manager.
     Terminate,
-    /// A child process has exited.
     Child,
 }
 
 impl Wake {
-    /// Whether this process has to stop.
     pub(crate) fn is_end(self) -> bool {
         self != Wake::Child
     }
 }
 
 impl Signals {
-    /// Handles the signals from now on.
     pub(crate) fn open() -> Result<Signals, Failure> {
         let open = |kind| {
             signal(kind).map_err(|error| Failure::Failed(format!("no signals here: {error}")))
@@ -44,7 +39,6 @@ impl Signals {
         })
     }
 
-    /// The next signal.
     pub(crate) async fn next(&mut self) -> Wake {
         tokio::select! {
             _ = self.interrupt.recv() => Wake::Interrupt,
@@ -53,7 +47,7 @@ impl Signals {
         }
     }
 
-    /// The next signal; `None` after the timeout.
+    /// `None` after the timeout.
     pub(crate) async fn within(&mut self, time: Duration) -> Option<Wake> {
         tokio::time::timeout(time, self.next()).await.ok()
     }

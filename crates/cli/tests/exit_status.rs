@@ -14,7 +14,6 @@ fn jangada(words: &[&str]) -> Output {
     command.args(words).output().expect("the binary runs")
 }
 
-/// Asserts that the command fails with this status, prints this error, and prints no result.
 fn fails(words: &[&str], status: i32, sentence: &str) {
     let output = jangada(words);
     let said = String::from_utf8_lossy(&output.stderr);

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use jangada_raft::{Configuration, NodeId};
 
-/// The most members in one list of a configuration. Raft clusters have only a handful. The limit
-/// bounds the memory for a corrupt count, and keeps a segment header within a few sectors.
+/// The most members in one list. The limit bounds the memory for a corrupt count, and keeps a
+/// segment header within a few sectors.
 pub const CONFIGURATION_MEMBERS_MAX: usize = 256;
 
 /// The newest version of the encoding. Each configuration has a single encoding. Without target and
@@ -193,7 +193,6 @@ fn put_count(bytes: &mut Vec<u8>, count: usize, count_max: usize) {
     bytes.extend_from_slice(&count.to_le_bytes());
 }
 
-/// The remaining bytes.
 struct Rest<'a> {
     bytes: &'a [u8],
     length: usize,
@@ -237,7 +236,6 @@ impl<'a> Rest<'a> {
     }
 }
 
-/// Whether the list is sorted and without duplicates.
 fn is_sorted(list: &[NodeId]) -> bool {
     list.windows(2).all(|pair| pair[0] < pair[1])
 }

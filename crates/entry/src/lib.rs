@@ -1,9 +1,7 @@
-//! The codec of log entries.
+//! The codec of log entries. `docs/log-format.md` describes the layout.
 //!
-//! An [`Entry`] consists of a fixed-size header and an opaque payload. Memory, disk, network and
-//! state machine all use the same bytes. They are encoded once, when the command is proposed, and
-//! shared by reference counting. [`Entry::decode`] checks them whenever they come from a disk or a
-//! peer. `docs/log-format.md` describes the layout.
+//! Memory, disk, network and state machine all use the same bytes, which are encoded once, when the
+//! command is proposed. [`Entry::decode`] checks them whenever they come from a disk or a peer.
 
 mod configuration;
 
@@ -187,7 +185,6 @@ impl Header {
         Ok(Header::read(bytes, kind))
     }
 
-    /// Reads the fields of a verified header.
     fn read(bytes: &[u8], kind: EntryType) -> Header {
         Header {
             length: u32_at(bytes, 0),
@@ -358,7 +355,7 @@ impl Entry {
 }
 
 impl std::fmt::Debug for Entry {
-    /// Log ID and size, but never the payload: it may contain secrets.
+    /// Omits the payload, which may contain secrets.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let LogId { index, term } = self.log_id();
         write!(f, "Entry({index} of term {term}, {} bytes)", self.bytes.len())

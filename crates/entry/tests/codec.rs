@@ -73,8 +73,7 @@ fn an_unknown_entry_type_differs_from_corruption() {
     assert_eq!(Header::decode(&header), Err(EntryError::Kind(9)));
 }
 
-/// Found by writing a fuzz target: the reserved byte was not checked, so entries of a newer format
-/// could pass as known ones.
+/// Otherwise entries of a newer format could pass as known ones.
 #[test]
 fn a_reserved_byte_that_is_set_differs_from_corruption() {
     let mut header = sample().header().encode();

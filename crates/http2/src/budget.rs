@@ -34,19 +34,16 @@ const SPARE_STEPS_MAX: usize = 4;
 /// within milliseconds.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The interval at which a large message checks for free memory: short compared with the time that
-/// the message takes to arrive.
+/// Short compared with the time that a large message takes to arrive.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// Bytes per semaphore permit.
 const UNIT_BYTES: usize = 1 << 10;
 
-/// The memory budget of one client, as part of the budget of all clients. Connections with the same
-/// budget also share their thread's time (`pace.rs`). Clones share the same state.
+/// One client's part of the memory budget, shared by clones. Connections with the same budget also
+/// share their thread's time (`pace.rs`).
 #[derive(Clone, Debug)]
 pub struct Budget {
     client: Arc<Semaphore>,
-    /// The client's limit.
     client_bytes: usize,
     all: Arc<Semaphore>,
     pub(crate) fairness: Fairness,
@@ -128,7 +125,6 @@ impl Taken {
     }
 }
 
-/// The memory that one connection has.
 pub(crate) struct Room {
     budget: Budget,
     taken: Option<Taken>,
@@ -148,12 +144,10 @@ impl Room {
         OWN_BYTES + self.taken.as_ref().map_or(0, Taken::bytes)
     }
 
-    /// Whether the connection has room for `bytes` without taking more.
     pub(crate) fn has(&self, bytes: usize) -> bool {
         bytes <= OWN_BYTES || bytes <= self.bytes()
     }
 
-    /// How much to take for a total of `bytes`.
     fn missing(&self, bytes: usize) -> usize {
         (bytes - self.bytes()).next_multiple_of(STEP_BYTES)
     }
@@ -181,7 +175,6 @@ impl Room {
         Poll::Ready(())
     }
 
-    /// Ready once there is room for a large body.
     pub(crate) fn poll_large(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<()> {
         while !self.has(bytes) {
             if let Some(taken) = self.budget.try_take(self.missing(bytes)) {

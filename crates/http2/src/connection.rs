@@ -1,8 +1,4 @@
-//! The server side of one HTTP/2 connection, without I/O (RFC 9113).
-//!
-//! Responsible for frames, streams, flow control in both directions, and protocol errors. It turns
-//! received bytes into requests, and responses into bytes to send. Not responsible for the
-//! responses' content, for timeouts, or for when to read and write (`server.rs`).
+//! The server side of one HTTP/2 connection, without I/O or timeouts (RFC 9113).
 //!
 //! Invariants:
 //! 1. The number of open streams never exceeds the advertised maximum, and the buffered part of a
@@ -39,8 +35,8 @@ const RESET_STREAMS_MAX: usize = 64;
 /// rejected with `REFUSED_STREAM`, which lets clients retry them.
 const WAITING_MAX: usize = 1 << 14;
 
-/// Memory for a call and its stream with gRPC's usual headers, in bytes: the most that any method
-/// takes while it waits for its message.
+/// The most memory that a call and its stream take, with gRPC's usual headers, while the call waits
+/// for its message.
 const STREAM_BYTES: usize = 6 << 10;
 
 /// The largest usual header list, measured as in RFC 9113, section 6.5.2, in bytes.
@@ -68,7 +64,6 @@ pub(crate) struct ConnectionError {
     pub(crate) problem: &'static str,
 }
 
-/// Result of processing a frame.
 type Taken = Result<(), ConnectionError>;
 
 const fn fault(code: ErrorCode, problem: &'static str) -> Taken {
@@ -81,14 +76,12 @@ impl From<DecoderError> for ConnectionError {
     }
 }
 
-/// A received request.
 pub(crate) struct Request {
     pub(crate) stream: u32,
     pub(crate) head: Arc<Parts>,
     pub(crate) body: Incoming,
 }
 
-/// The protocol state of one connection.
 pub(crate) struct Connection {
     limits: Limits,
     ready: Arc<ReadyQueue>,
@@ -99,12 +92,10 @@ pub(crate) struct Connection {
     /// The header of a `HEADERS` frame that continues in `CONTINUATION` frames, and the block so
     /// far.
     fragments: Option<(FrameHeader, Vec<u8>)>,
-    /// Encoded frames to send.
     pub(crate) out: Vec<u8>,
     streams: Streams,
     /// Streams whose requests no call has taken yet, in order.
     begun: VecDeque<u32>,
-    /// See [`RESET_STREAMS_MAX`].
     reset_streams: VecDeque<u32>,
     /// The highest stream ID that the client has opened.
     last: u32,
@@ -136,9 +127,8 @@ pub(crate) struct Connection {
     pub(crate) answered: bool,
     /// Pings of the client that the enforcement policy has not checked yet.
     pub(crate) pings: u32,
-    /// Received frames that cause no work, less those that the responses allow. While it is served,
-    /// a client may reset streams, ping and open windows: [`IDLE_FRAMES_PER_ANSWER`] frames for
-    /// each frame that it receives.
+    /// Received frames that cause no work, less [`IDLE_FRAMES_PER_ANSWER`] for each frame of a
+    /// response.
     pub(crate) idle_frames: u32,
     /// After the final `GOAWAY`: the highest stream ID that is still served.
     ends_behind: Option<u32>,
@@ -163,14 +153,12 @@ struct Stream {
     /// How much the window was extended, in bytes. The next bytes read do not open the window until
     /// they have made up for it.
     lent: u32,
-    /// See [`Connection::costs`].
     cost: usize,
     /// How much of the announced `content-length` has not arrived yet.
     missing: Option<u64>,
     receiving: Receiving,
 }
 
-/// The receiving half of a stream.
 enum Receiving {
     /// No call has taken the request yet. Holds the headers, the body so far, and whether that is
     /// complete.
@@ -179,8 +167,7 @@ enum Receiving {
     Ended,
 }
 
-/// Hashes a stream ID. It needs no protection from collisions, because a client chooses only its
-/// own IDs.
+/// Needs no protection from collisions, because a client chooses only its own stream IDs.
 #[derive(Default)]
 struct Number(u64);
 
@@ -244,7 +231,6 @@ impl Connection {
         }
     }
 
-    /// Whether a request waits for its call.
     pub(crate) fn has_requests(&self) -> bool {
         !self.begun.is_empty()
     }
@@ -263,7 +249,6 @@ impl Connection {
         self.costs + self.unread + self.promised + self.input.len() + fragments
     }
 
-    /// Processes received bytes.
     pub(crate) fn receive(&mut self, bytes: &[u8]) -> Taken {
         self.resizes = 0;
         let mut joined = std::mem::take(&mut self.input);
@@ -313,8 +298,7 @@ impl Connection {
         }
     }
 
-    /// A call has read `bytes` of a stream's body: opens the stream's window by as much, less what
-    /// it was extended by.
+    /// Opens the stream's window by `bytes`, less what it was extended by.
     pub(crate) fn was_read_of(&mut self, number: u32, bytes: u32) {
         if let Some(stream) = self.streams.get_mut(&number)
             && !stream.is_ended()
@@ -325,7 +309,6 @@ impl Connection {
         }
     }
 
-    /// Calls have read `bytes` of all bodies together.
     pub(crate) fn was_read(&mut self, bytes: usize) {
         self.unread -= bytes;
     }
@@ -345,8 +328,7 @@ impl Connection {
         }
     }
 
-    /// Extends a stream's window to the `missing` bytes that its reader waits for. The caller has
-    /// made sure that there is memory for them.
+    /// Extends a stream's window to `missing` bytes. The caller must have memory for them.
     pub(crate) fn lend(&mut self, number: u32, missing: usize) {
         self.asking.pop_front();
         let stream = self.streams.get_mut(&number).expect("it was found before");
@@ -357,8 +339,7 @@ impl Connection {
         stream.open(&mut self.out, number, more);
     }
 
-    /// Counts received bytes of all bodies, and opens the connection's window when half of it is
-    /// used.
+    /// Opens the connection's window when half of it is used.
     fn was_received(&mut self, bytes: u32) {
         self.received += bytes;
         if self.limits.connection_window_bytes / 2 <= self.received {
@@ -368,7 +349,6 @@ impl Connection {
         }
     }
 
-    /// Processes a frame; joins a header block that is split over several frames.
     fn take(&mut self, mut header: FrameHeader, payload: &[u8]) -> Taken {
         let asks_for_work = match header.kind {
             kind::HEADERS => true,
@@ -458,7 +438,7 @@ impl Connection {
         }
     }
 
-    /// Whether the stream is idle: the client has not opened it yet.
+    /// Whether the client has not opened the stream yet.
     fn is_idle(&self, number: u32) -> bool {
         self.last < number || number.is_multiple_of(2)
     }
@@ -671,7 +651,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Resets a stream and drops its call.
     pub(crate) fn reset(&mut self, number: u32, code: ErrorCode) {
         self.remove(number);
         self.reset_stream(number, code);
@@ -701,7 +680,6 @@ impl Connection {
         self.costs -= stream.cost;
     }
 
-    /// Ends a stream whose response is complete.
     fn finish(&mut self, number: u32) {
         let Some(stream) = self.streams.remove(&number) else { return };
         let is_ended = stream.is_ended();
@@ -713,7 +691,6 @@ impl Connection {
         self.reset_stream(number, ErrorCode::NoError);
     }
 
-    /// Sends the headers of a response, and ends the stream if `end` is set.
     pub(crate) fn send_head(
         &mut self,
         number: u32,
@@ -728,7 +705,6 @@ impl Connection {
         }
     }
 
-    /// A frame of a response allows the client some idle frames.
     fn was_of_use(&mut self) {
         self.idle_frames = self.idle_frames.saturating_sub(IDLE_FRAMES_PER_ANSWER);
     }
@@ -740,7 +716,6 @@ impl Connection {
         write_block(&mut self.out, number, flags, &block);
     }
 
-    /// Sends the trailers of a response and ends the stream.
     pub(crate) fn send_trailers(&mut self, number: u32, headers: &HeaderMap) {
         let mut block = Vec::new();
         self.encoder.trailers(headers, &mut block);
@@ -749,14 +724,12 @@ impl Connection {
         self.finish(number);
     }
 
-    /// Sends the headers of a gRPC response that has a message.
     pub(crate) fn send_call_head(&mut self, number: u32) {
         let at = begin_block(&mut self.out, number, 0);
         self.encoder.call_head(&mut self.out);
         end_block(&mut self.out, at);
     }
 
-    /// Sends the trailers of a successful gRPC call and ends the stream.
     pub(crate) fn send_call_end(&mut self, number: u32) {
         self.was_of_use();
         let at = begin_block(&mut self.out, number, flag::END_STREAM);
@@ -787,8 +760,8 @@ impl Connection {
         is_held
     }
 
-    /// The slot of the next response that waits for the connection's window, if that is open. Wakes
-    /// one response at a time, so that a small `WINDOW_UPDATE` does not wake all of them.
+    /// The slot of the next response that waits for the connection's window, if that is open. A
+    /// small `WINDOW_UPDATE` must not wake all of them.
     pub(crate) fn next_waiting(&mut self) -> Option<usize> {
         if self.window <= 0 {
             return None;
@@ -803,7 +776,6 @@ impl Connection {
         }
     }
 
-    /// Ends a response without trailers.
     pub(crate) fn send_end(&mut self, number: u32) {
         frames::write(&mut self.out, kind::DATA, flag::END_STREAM, number, &[]);
         self.finish(number);
@@ -828,7 +800,6 @@ impl Connection {
         self.write_goaway(self.last, error.code, error.problem);
     }
 
-    /// Pings the client.
     pub(crate) fn ping(&mut self) {
         self.answered = false;
         frames::write(&mut self.out, kind::PING, 0, 0, b"are you?");
@@ -851,8 +822,7 @@ impl Connection {
 }
 
 impl Stream {
-    /// Processes a part of the request's body. Returns whether it is kept for a reader. An error
-    /// resets the stream.
+    /// Returns whether the content is kept for a reader. An error resets the stream.
     fn take(&mut self, content: &[u8], all: bool) -> Result<bool, ErrorCode> {
         if self.is_ended() {
             return Err(ErrorCode::StreamClosed);
@@ -890,7 +860,6 @@ impl Stream {
         }
     }
 
-    /// Opens the stream's window by `more` bytes.
     fn open(&mut self, out: &mut Vec<u8>, number: u32, more: u32) {
         if 0 < more {
             self.granted += i64::from(more);
@@ -917,7 +886,6 @@ impl Stream {
     }
 }
 
-/// Writes a header block, split into as many frames as necessary.
 fn write_block(out: &mut Vec<u8>, number: u32, flags: u8, block: &[u8]) {
     let (mut kind, mut flags, mut rest) = (kind::HEADERS, flags, block);
     while PAYLOAD_MAX < rest.len() {

@@ -1,4 +1,4 @@
-//! HTTP/2 frames (RFC 9113, sections 4 and 6), encoding and decoding for both sides.
+//! HTTP/2 frames (RFC 9113, sections 4 and 6).
 
 /// The client's connection preface (section 3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

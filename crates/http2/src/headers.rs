@@ -1,7 +1,4 @@
-//! Request headers, response headers and trailers.
-//!
-//! Responsible for validating a request's header fields (RFC 9113, section 8.3). Header blocks that
-//! a client repeats byte by byte are decoded once.
+//! Headers and trailers, and the validation of a request's fields (RFC 9113, section 8.3).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,11 +12,9 @@ use crate::hpack::{
     Decoder, DecoderError, Field, Name, STATIC_ENTRIES, TABLE_BYTES, write_integer, write_string,
 };
 
-/// The most header blocks in the cache.
 const REMEMBERED_MAX: usize = 32;
 
-/// The longest header block in the cache, in bytes. Each byte is one field, and clients send about
-/// ten.
+/// Each byte of a cached block is one field, and clients send about ten.
 const REMEMBERED_BYTES: usize = 32;
 
 /// Connection-specific fields, which are malformed in HTTP/2 (section 8.2.2).
@@ -31,18 +26,14 @@ const FOREIGN: [HeaderName; 5] = [
     header::UPGRADE,
 ];
 
-/// Result of decoding a header block.
 #[derive(Clone, Debug)]
 pub(crate) enum DecodedRequest {
     /// A request's headers, its `content-length`, and the header list's size in bytes.
     Request(Arc<Parts>, Option<u64>, usize),
-    /// A malformed request.
     Malformed,
-    /// The header list exceeds the limit.
     TooLarge,
 }
 
-/// Decodes the header blocks of one connection.
 #[derive(Debug)]
 pub(crate) struct RequestDecoder {
     decoder: Decoder,
@@ -57,7 +48,6 @@ impl RequestDecoder {
         RequestDecoder { decoder: Decoder::default(), bytes_max, remembered: HashMap::new() }
     }
 
-    /// Decodes the headers of a request.
     pub(crate) fn read(&mut self, block: &[u8]) -> Result<DecodedRequest, DecoderError> {
         // Each byte is an indexed field (RFC 7541, section 6.1), which does not change the table.
         let indexed = block.iter().all(|byte| (0x80..0xff).contains(byte));
@@ -95,7 +85,6 @@ impl RequestDecoder {
     }
 }
 
-/// A request's headers during decoding.
 #[derive(Default)]
 struct RequestBuilder {
     method: Option<HeaderValue>,
@@ -174,7 +163,6 @@ const COMMON: [(&str, &str); 3] =
 const STATUS_OK: u8 = 0x88;
 const STATUS: usize = 8;
 
-/// Encodes the header blocks of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseEncoder {
     /// The index of each field of [`COMMON`] in the client's table.
@@ -186,7 +174,6 @@ pub(crate) struct ResponseEncoder {
 }
 
 impl ResponseEncoder {
-    /// The client limits its table to `table_bytes`.
     pub(crate) fn resize(&mut self, table_bytes: u32) {
         // The next block must acknowledge a table smaller than the initial one (RFC 9113, section
         // 4.3.1).
@@ -200,7 +187,6 @@ impl ResponseEncoder {
         self.without |= without;
     }
 
-    /// Encodes the headers of a response.
     pub(crate) fn head(&mut self, status: StatusCode, headers: &HeaderMap, out: &mut Vec<u8>) {
         self.begin(out);
         if status == StatusCode::OK {
@@ -212,20 +198,17 @@ impl ResponseEncoder {
         self.fields(headers, out);
     }
 
-    /// Encodes the trailers of a response.
     pub(crate) fn trailers(&mut self, headers: &HeaderMap, out: &mut Vec<u8>) {
         self.begin(out);
         self.fields(headers, out);
     }
 
-    /// Encodes the headers of a gRPC response.
     pub(crate) fn call_head(&mut self, out: &mut Vec<u8>) {
         self.begin(out);
         out.push(STATUS_OK);
         self.common(0, out);
     }
 
-    /// Encodes the trailers of a successful gRPC call.
     pub(crate) fn call_end(&mut self, out: &mut Vec<u8>) {
         self.begin(out);
         self.common(1, out);
@@ -280,7 +263,6 @@ fn literal(bits: u8, name: &[u8], value: &[u8], out: &mut Vec<u8>) {
 mod tests {
     use super::*;
 
-    /// A block of literal fields.
     fn block(fields: &[(&str, &str)]) -> Vec<u8> {
         let mut block = Vec::new();
         for (name, value) in fields {

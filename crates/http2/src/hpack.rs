@@ -1,7 +1,6 @@
 //! Header compression (HPACK, RFC 7541).
 //!
-//! Responsible for the static and the dynamic table, and for strings. The table holds fields as
-//! parsed HTTP types, so that a repeated field costs only a reference.
+//! The table holds parsed HTTP types, so that a repeated field costs only a reference.
 //!
 //! Invariants:
 //! 1. The dynamic table never exceeds its maximum size, measured as in section 4.1.
@@ -44,7 +43,6 @@ pub struct Field {
     pub name: Name,
     /// Its value.
     pub value: HeaderValue,
-    /// Its size in the table.
     bytes: usize,
 }
 

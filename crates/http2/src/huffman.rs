@@ -1,8 +1,7 @@
 //! HPACK's Huffman code (RFC 7541, section 5.2 and appendix B).
 //!
-//! The code is canonical, so the lengths of its codes define it: symbols of one length have
-//! consecutive codes, and longer codes follow shorter ones. The decoder reads four bits at a time.
-//! Its states are the inner nodes of the code tree.
+//! The code is canonical, so the lengths of its codes define it. The decoder reads four bits at a
+//! time. Its states are the inner nodes of the code tree.
 
 /// The end-of-string symbol, which must not appear in a string (section 5.2).
 const END: usize = 256;
@@ -39,7 +38,6 @@ struct Step {
     ended: bool,
 }
 
-/// The transitions of each state, by input.
 static STEPS: [[Step; 16]; NODES] = steps(&tree());
 
 /// The states in which a string may end: after a symbol, or after up to seven bits of padding,
@@ -121,7 +119,7 @@ const fn may_end(tree: &[[u16; 2]; NODES]) -> [bool; NODES] {
     may
 }
 
-/// Decodes `coded` and appends the result; `None` if it is malformed.
+/// `None` if `coded` is malformed.
 pub(crate) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let mut state = 0;
     for byte in coded {

@@ -1,7 +1,7 @@
 //! The body of a request.
 //!
-//! Most bodies arrive together with the request's headers. Any other is buffered here until it is
-//! read, so that the reader gets one piece, however small the frames were.
+//! A body that arrives after its headers is buffered, so that the reader gets one piece, however
+//! small the frames were.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -68,7 +68,6 @@ impl Incoming {
         Incoming(Parts::Whole(body))
     }
 
-    /// A body that begins with `first`, and the channel for the rest.
     pub(crate) fn coming(
         stream: u32,
         first: &[u8],
@@ -110,7 +109,7 @@ impl BodyChannel {
         self.state.lock().expect("nothing panics under the lock")
     }
 
-    /// Adds a part of the body. Returns whether it is kept for a reader.
+    /// Returns whether the part is kept for a reader.
     pub(crate) fn push(&self, part: &[u8]) -> bool {
         let mut state = self.lock();
         if state.abandoned {
@@ -128,12 +127,10 @@ impl BodyChannel {
         true
     }
 
-    /// Whether the body is complete.
     pub(crate) fn is_ended(&self) -> bool {
         self.lock().end.is_some()
     }
 
-    /// Ends the body.
     pub(crate) fn end(&self, end: Result<(), RequestAborted>) {
         let mut state = self.lock();
         if state.end.is_none() {

@@ -1,8 +1,8 @@
-//! HTTP/2 for a server with many small calls, and the parts that a client needs too.
+//! HTTP/2 (RFC 9113, RFC 7541) for a server with many small calls, and the parts that a client
+//! needs too.
 //!
-//! Responsible for one connection (RFC 9113) and for header compression (RFC 7541). **Not**
-//! responsible for accepting connections, for TLS, or for the content of responses.
-//! `docs/adr/004-http2.md` explains why Jangada has its own implementation.
+//! The caller accepts connections and handles TLS. `docs/adr/004-http2.md` explains why Jangada has
+//! its own implementation.
 
 mod budget;
 mod connection;

@@ -1,8 +1,5 @@
-//! Fair scheduling of the connections that share a thread.
-//!
-//! Responsible for how often and how long a busy connection runs, and for reading slowly from
-//! clients that send many idle frames: frames that cause no work. Not responsible for memory
-//! (`budget.rs`).
+//! Fair scheduling of the connections that share a thread. Clients that send many idle frames,
+//! which cause no work, are read slowly.
 //!
 //! Invariants:
 //! 1. Of the connections that have used up their time slice and have more to do, one runs in each
@@ -26,7 +23,6 @@ use crate::connection::IDLE_FRAMES_PER_ANSWER;
 /// for a handful of slices.
 const RUN_MAX: Duration = Duration::from_micros(100);
 
-/// The largest read, in bytes, for connections that have been read from before.
 pub(crate) const READ_BYTES_MAX: usize = 64 << 10;
 
 /// The size of the first read, and of reads after too many idle frames, in bytes. It costs less to
@@ -64,7 +60,6 @@ impl Fairness {
         Fairness { all: Arc::clone(&self.all), ..Fairness::new() }
     }
 
-    /// Waits for the permits to continue.
     async fn acquire(self) -> Permits {
         let acquire = async |semaphore| {
             let permit = Semaphore::acquire_owned(semaphore).await;
@@ -90,12 +85,10 @@ struct Permits {
     _all: OwnedSemaphorePermit,
 }
 
-/// The scheduling state of one connection.
 pub(crate) struct Pace {
     fairness: Fairness,
     /// Whether the connection has used up its slice and has more to do.
     goes_on: bool,
-    /// When the slice began.
     began: Instant,
     /// When the slice is used up.
     until: Instant,
@@ -142,7 +135,6 @@ impl Pace {
         Poll::Ready(())
     }
 
-    /// Whether the slice is used up. The rest of the work waits for the next one.
     pub(crate) fn is_run_over(&self) -> bool {
         self.until <= Instant::now()
     }
@@ -191,7 +183,6 @@ impl Pace {
         std::mem::take(&mut self.paused)
     }
 
-    /// Doubles the size of the next read.
     pub(crate) fn was_read(&mut self) {
         self.read_bytes = (2 * self.read_bytes).min(READ_BYTES_MAX);
     }

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Wake, Waker};
 
-/// Events for one connection, until it processes them.
 #[derive(Debug)]
 pub(crate) struct ReadyQueue {
     /// Reading this much of all bodies together wakes the connection, in bytes.
@@ -35,7 +34,6 @@ impl ReadyQueue {
         self.inner.lock().expect("nothing panics under the lock")
     }
 
-    /// Sets the connection's waker.
     pub(crate) fn register(&self, waker: &Waker) {
         let mut inner = self.lock();
         if inner.connection.as_ref().is_none_or(|known| !known.will_wake(waker)) {
@@ -56,8 +54,8 @@ impl ReadyQueue {
         std::mem::take(&mut inner.read_together)
     }
 
-    /// Reports that `bytes` of a body were read. `due` is what the stream's window may open by. All
-    /// reads count for the connection's memory, since a client may send many bodies at once.
+    /// `due` is what the stream's window may open by. All reads count for the connection's memory,
+    /// since a client may send many bodies at once.
     pub(crate) fn read(&self, stream: u32, due: Option<u32>, bytes: u32) {
         self.notice(|inner| {
             inner.read.extend(due.map(|due| (stream, due)));
@@ -66,7 +64,6 @@ impl ReadyQueue {
         });
     }
 
-    /// Appends the streams whose readers need more than their windows to `asking`.
     pub(crate) fn take_asking(&self, asking: &mut VecDeque<u32>) {
         asking.extend(self.lock().asking.drain(..));
     }
@@ -94,8 +91,7 @@ impl ReadyQueue {
     }
 }
 
-/// Wakes a call by its slot. If another call has the slot by now, it is polled without need, which
-/// does no harm.
+/// If another call has the slot by now, it is polled without need, which does no harm.
 #[derive(Debug)]
 pub(crate) struct CallWaker {
     place: usize,

@@ -1,7 +1,6 @@
-//! Drives one connection: its socket, its calls and its timers.
+//! Drives one connection in one task: its socket, its calls and its timers.
 //!
-//! One task does all of it. It starts all requests of one read together, and sends all available
-//! responses with one write. A waiting call is woken by its slot and needs no task of its own.
+//! All requests of one read start together, and all available responses go out with one write.
 //!
 //! Invariants:
 //! 1. The server does not read from a client that does not read its responses. It starts no call
@@ -36,22 +35,19 @@ use crate::limits::Limits;
 use crate::pace::{Pace, READ_BYTES_MAX};
 use crate::ready_queue::{CallWaker, ReadyQueue};
 
-/// Iterations of reading, processing and writing before a connection yields to others on its
-/// thread.
+/// Iterations before a connection yields to others on its thread.
 const TURNS_MAX: usize = 8;
 
-/// The most calls started in one iteration. A single read can contain a thousand.
+/// A single read can contain a thousand calls.
 const CALLS_PER_TURN: usize = 64;
 
-/// A connection may always have this many calls in progress, whatever memory is free, so that its
-/// requests make progress one after the other.
+/// Calls that a connection may have whatever memory is free, so that it always makes progress.
 const OWN_CALLS: usize = 16;
 
 /// How long a client may take to read the final `GOAWAY`.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads of bodies are reported to the connection in steps of this size, in bytes: the step in
-/// which it takes memory from its budget.
+/// Reads of bodies are reported in the steps in which the connection takes memory from its budget.
 const READ_BYTES_NOTED: u32 = 64 << 10;
 
 /// The most idle frames within [`IDLE_FRAMES_INTERVAL`], beyond those that responses allow (RFC
@@ -59,7 +55,6 @@ const READ_BYTES_NOTED: u32 = 64 << 10;
 /// thousands. At this rate, idle frames take less than 1 % of a processor.
 const IDLE_FRAMES_MAX: u32 = 20_000;
 
-/// See [`IDLE_FRAMES_MAX`].
 const IDLE_FRAMES_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The largest send buffer that an idle thread keeps, in bytes.
@@ -164,7 +159,6 @@ struct Server<'a, IO, S, F, B> {
     idle_since: Instant,
 }
 
-/// Progress of the connection's shutdown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
     NotYet,
@@ -176,7 +170,6 @@ enum End {
     Broken,
 }
 
-/// The slot of a call.
 struct CallSlot<F, B> {
     stream: u32,
     state: State<F, B>,
@@ -196,13 +189,11 @@ enum State<F, B> {
     Sending(Bytes, Rest<B>),
 }
 
-/// What follows the current part of a response.
 enum Rest<B> {
     EndOfCall,
     Body(B),
 }
 
-/// Detects a client that no longer responds.
 struct KeepAlive {
     timer: Pin<Box<Sleep>>,
     interval: std::time::Duration,
@@ -218,7 +209,6 @@ impl KeepAlive {
         KeepAlive { timer, interval, timeout, heard: false, ping_sent: false }
     }
 
-    /// Something was received from the client.
     fn hear(&mut self, context: &Context<'_>) {
         self.heard = true;
         if self.ping_sent {
@@ -254,7 +244,7 @@ struct EnforcementPolicy {
 }
 
 impl EnforcementPolicy {
-    /// Counts further pings. Returns whether the client has exceeded the limit.
+    /// Returns whether the client has exceeded the limit.
     fn is_lost(&mut self, pings: u32) -> bool {
         let now = Instant::now();
         let is_early = self.last.replace(now).is_some_and(|last| now < last + self.interval_min);
@@ -310,7 +300,6 @@ where
         }
     }
 
-    /// Ready when the connection has ended.
     fn poll(
         &mut self,
         context: &mut Context<'_>,
@@ -442,15 +431,13 @@ where
         self.end = End::Broken;
     }
 
-    /// Frees the slots of calls whose streams were reset.
     fn clear_gone(&mut self) {
         while let Some(place) = self.connection.gone.pop() {
             self.release(place);
         }
     }
 
-    /// Drops all calls. There may be tens of thousands, so it yields to other connections in
-    /// between.
+    /// Yields in between, because there may be tens of thousands of calls to drop.
     async fn close(&mut self) {
         self.pace.end_run(false);
         while CALLS_PER_TURN < self.slots.len().max(self.connection.streams_open()) {
@@ -548,7 +535,6 @@ where
         }
     }
 
-    /// Processes the reads of request bodies.
     fn note_read(&mut self) {
         let read_together = self.notices.take_read(&mut self.read);
         self.connection.was_read(read_together as usize);
@@ -557,8 +543,7 @@ where
         }
     }
 
-    /// Continues the calls that are ready, until the time slice ends. Returns whether there were
-    /// any.
+    /// Returns whether any calls were ready.
     fn go_on(&mut self) -> bool {
         self.note_read();
         let mut went_on = false;
@@ -594,7 +579,6 @@ where
         went_on
     }
 
-    /// Runs a call until it waits or ends.
     fn drive(&mut self, place: usize) {
         self.enforcement.early = 0;
         while let Some(slot) = self.slots.get_mut(place) {
@@ -688,7 +672,7 @@ where
         }
     }
 
-    /// Writes the send buffer to the socket. Ready once it is empty.
+    /// Ready once the send buffer is empty.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let out = &mut self.connection.out;
         while self.written < out.len() {

@@ -1,12 +1,8 @@
-//! Measures what applying commands and reading cost, with a plain map as the baseline.
+//! Measures what applying commands, reading and restarting cost, in memory and with a storage
+//! engine. A plain map is the baseline.
 //!
-//! `cargo run --release -p jangada-kv --example apply [keys] [overwrites]` puts that many keys with
-//! values of 256 bytes in random order and overwrites each of them as often as given. It then reads
-//! ranges, restarts, and prints rates and memory. The store runs in memory first, then with a
-//! storage engine on a file in the temporary directory.
-//!
-//! With the words `restart FILE` after the numbers, it measures only restarts. It creates the file
-//! if it does not exist, and keeps it.
+//! Run `cargo run --release -p jangada-kv --example apply [keys] [overwrites]`. With `restart FILE`
+//! after the numbers, it measures only restarts, on a file that it creates if necessary and keeps.
 
 // A measurement needs a clock; the state machine has none.
 #![allow(clippy::disallowed_methods)]
@@ -23,9 +19,7 @@ use jangada_kv::{
 const VALUE_BYTES: usize = 256;
 /// Commands per batch, as on a busy node.
 const BATCH: usize = 256;
-/// Keys per page of a listing.
 const PAGE: i64 = 1000;
-/// The median is taken over this many restarts.
 const RESTARTS: usize = 5;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -90,7 +84,6 @@ fn run_restart(
     restart(path)
 }
 
-/// Restarts a few times and reports the median, next to a plain read of the file.
 fn restart(path: &std::path::Path) -> Result<(), Box<dyn std::error::Error>> {
     let (mut reads, mut restarts) = (Vec::new(), Vec::new());
     let (mut bytes, mut found, mut grown) = (0, 0, 0);
@@ -219,7 +212,6 @@ fn measure(
     Ok(())
 }
 
-/// Puts all keys once, and again for each overwrite.
 fn load(
     machine: &mut WriteHandle,
     index: &mut u64,
@@ -242,7 +234,6 @@ fn load(
     Ok(())
 }
 
-/// Lists everything in pages, from the last key of one page to the next.
 fn list(
     name: &str,
     what: &str,
@@ -321,7 +312,6 @@ fn report(name: &str, what: &str, count: usize, start: Watch) {
     println!("{name}: {rate:.0} {what}/s, {micros:.3} us of processor each");
 }
 
-/// Measures the elapsed time and the CPU time of this thread.
 #[derive(Clone, Copy)]
 struct Watch {
     wall: Instant,

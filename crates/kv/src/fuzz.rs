@@ -1,5 +1,4 @@
-//! Entry points for fuzzing: code that has no public interface, and what must hold for it. Only
-//! built for the package `jangada-fuzz`, not part of the crate's interface.
+//! Entry points for `jangada-fuzz` into private code. They are not part of the crate's interface.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,4 +1,4 @@
-//! The encoding of commands: what is encoded can be decoded, and invalid bytes are rejected.
+//! The encoding of commands.
 
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{

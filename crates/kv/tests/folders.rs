@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-/// All files in a folder and in those within it.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).expect("the folder can be read") {

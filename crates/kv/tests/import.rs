@@ -1,4 +1,4 @@
-//! Filling a new engine with etcd's rows: what is accepted, and what is rejected.
+//! Filling a new engine with etcd's rows.
 
 use bytes::Bytes;
 use jangada_kv::{Import, ImportError, ImportMetadata, Options, RangeRequest, WriteHandle};

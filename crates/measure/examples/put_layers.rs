@@ -32,7 +32,6 @@ struct Call {
 }
 
 impl Call {
-    /// Reads a line, if it describes a complete call.
     fn read(line: &str) -> Option<Call> {
         let (start, rest) = line.trim_start().split_once(" (")?;
         let (took, rest) = rest.split_once("ms): ")?;

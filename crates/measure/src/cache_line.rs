@@ -5,14 +5,12 @@ use std::time::{Duration, Instant};
 
 /// Round trips in one sample: some microseconds, much shorter than a thread's time slice.
 const ROUND_TRIPS: u32 = 50;
-/// The median is taken over this many samples: enough to ignore those in which a thread lost its
-/// core.
+/// Enough for the median to ignore samples in which a thread lost its core.
 const SAMPLES: usize = 201;
 /// The longest time for all samples, because a busy machine takes the cores away.
 const TIME_MAX: Duration = Duration::from_millis(50);
 /// How often a thread reads the value before it yields the core: much longer than a round trip.
 const LOOKS_MAX: u32 = 500;
-/// The number that ends the measurement.
 const END: u64 = u64::MAX;
 
 /// How long a cache line takes from one thread to another and back; `None` on a machine with one
@@ -41,7 +39,6 @@ pub fn round_trip() -> Option<Duration> {
     samples.get(samples.len() / 2).map(|sample| *sample / ROUND_TRIPS)
 }
 
-/// The asking side.
 fn samples(turn: &AtomicU64) -> Vec<Duration> {
     let mut samples = Vec::with_capacity(SAMPLES);
     let mut number = 0;
@@ -61,7 +58,6 @@ fn samples(turn: &AtomicU64) -> Vec<Duration> {
     samples
 }
 
-/// Waits until the value is this number, or the end.
 fn wait_for(turn: &AtomicU64, number: u64) -> u64 {
     let mut looks = 0;
     loop {

@@ -1,13 +1,9 @@
-//! Comparative measurements: alternating runs, medians with their spread, one report.
+//! Comparative measurements for this project's benchmarks.
 //!
-//! This is what the benchmarks of this project have in common. The subjects of a scenario take
-//! turns, round after round, so that a machine that is busy for a while affects all of them. Every
-//! result is a median over the rounds, with the minimum and the maximum. Each round also measures
-//! the round trip of a cache line between two cores ([`cache_line`]). On shared machines, it
-//! changes from minute to minute, and with it the price of passing work between threads.
-//!
-//! `benches/` in this crate measures the parts of the project. The package `benches/library` at the
-//! root compares the library with others.
+//! The subjects of a scenario take turns, so that a temporarily busy host affects all of them.
+//! Every result is a median over the rounds, with the minimum and the maximum. Each round also
+//! measures the round trip of a cache line between two cores ([`cache_line`]), because on shared
+//! hosts the cost of passing work between threads changes from minute to minute.
 
 mod arguments;
 pub mod cache_line;

@@ -59,7 +59,6 @@ impl Report {
         serde_json::to_string_pretty(self).expect("names and numbers")
     }
 
-    /// The names of all values with their units, in the order in which they first appear.
     fn columns(&self) -> Vec<(&str, &str)> {
         let mut columns = Vec::new();
         for metric in self.measured.iter().flat_map(|measured| &measured.metrics) {

@@ -20,7 +20,7 @@ pub struct Metric {
 }
 
 impl Metric {
-    /// A figure.
+    /// A measurement.
     #[must_use]
     pub fn new(name: &'static str, unit: &'static str, value: f64) -> Metric {
         Metric { name, unit, value }
@@ -150,7 +150,6 @@ impl Suite {
     }
 }
 
-/// Combines the runs of one subject. `first` are the runs of the subject that it is compared with.
 fn measured(runs: &[Vec<Metric>], first: &[Vec<Metric>]) -> Vec<MeasuredMetric> {
     let Some(one) = runs.first() else { return Vec::new() };
     let all = one.iter().enumerate().map(|(at, metric)| {

@@ -27,7 +27,6 @@ const WORLD_US: u64 = 10_000_000;
 /// How many states the model checker visits within each of its bounds.
 const STATES_MAX: u64 = 200_000;
 
-/// A check that may find known bugs.
 pub(crate) enum Finder {
     /// Tries one seed. Returns the message of the check if it fails.
     Seeds(fn(u64) -> Option<String>),
@@ -97,7 +96,6 @@ fn recycled_segments(states: &mut u64) -> Option<String> {
     seen(|| leftovers::behind_the_end(states))
 }
 
-/// Chosen histories of one member.
 fn member_histories(states: &mut u64) -> Option<String> {
     *states = 9;
     seen(|| {
@@ -123,7 +121,6 @@ fn snapshot_transfers(states: &mut u64) -> Option<String> {
     })
 }
 
-/// Chosen histories of the store: its engine, leases and users.
 fn store_histories(states: &mut u64) -> Option<String> {
     *states = 9;
     seen(|| {
@@ -164,7 +161,6 @@ fn request_world(seed: u64) -> Option<String> {
     run.err().map(|failure| brief(&failure.reason))
 }
 
-/// The cluster that a seed's schedule runs on.
 fn cluster(seed: u64) -> Configuration {
     let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
     match seed % 8 {
@@ -267,7 +263,6 @@ fn plan(members: u64, seed: u64) -> Plan {
     }
 }
 
-/// One seed of a world.
 fn world(scenario: &dyn Scenario, members: u64, seed: u64) -> Option<String> {
     scenario.run(&plan(members, seed)).err().map(|failure| brief(&failure.reason))
 }

@@ -23,7 +23,6 @@ pub(crate) struct Copy {
     sources: PathBuf,
 }
 
-/// What Cargo reports about a program that it has built.
 #[derive(Deserialize)]
 struct Artifact {
     target: Target,
@@ -76,8 +75,8 @@ impl Copy {
         Ok(command)
     }
 
-    /// Builds the finders and the tests that the commands run, all at once, and with them the
-    /// binary. Tests of a single package are built when they run.
+    /// Builds the finders, the tests and the binary at once. Tests of a single package are built
+    /// when they run.
     pub(crate) fn build(&self, mutants: &[&Mutant]) -> Result<Finders, String> {
         let mut tests = BTreeSet::from(["finders"]);
         for find in mutants.iter().filter_map(|mutant| mutant.find.as_deref()) {

@@ -15,7 +15,6 @@ use crate::mutant::Mutant;
 /// How long each finder first looks for a bug, in seconds.
 const SECONDS_MAX: u64 = 10;
 
-/// The time within which a bug must be found, in seconds.
 const FOUND_SECONDS_MAX: u64 = 60;
 
 /// How long each finder runs without an active bug, in seconds. It must not find anything.
@@ -28,7 +27,7 @@ const STARTS: [u64; 3] = [0, 100_000, 200_000];
 const HUNTERS: usize = 2;
 
 /// A finder has a limit of CPU time. On a busy machine, it may take longer by this factor and by
-/// this many seconds, before it counts as one that never ends.
+/// this many seconds, before it counts as hung.
 const GRACE_FACTOR: u64 = 20;
 const GRACE_SECONDS: u64 = 60;
 
@@ -38,19 +37,16 @@ pub(crate) struct Finders {
     names: Vec<String>,
 }
 
-/// The result of a finder.
 pub(crate) struct Outcome {
     /// How many seeds or states it tried.
     pub(crate) tried: u64,
     /// `seeds` or `states`.
     pub(crate) unit: String,
-    /// The CPU time that it took, in microseconds.
     pub(crate) micros: u64,
     /// The message of the check; empty if it has found nothing.
     pub(crate) saw: String,
 }
 
-/// The search for one mutant.
 pub(crate) struct Hunt<'a> {
     pub(crate) mutant: &'a Mutant,
     /// The finder or command that found it, with its outcome from each start.
@@ -59,7 +55,6 @@ pub(crate) struct Hunt<'a> {
     pub(crate) not: Vec<&'a str>,
 }
 
-/// Looks for mutants and prints each result.
 pub(crate) fn hunt_all<'a>(
     mutants: &[&'a Mutant],
     finders: &Finders,
@@ -105,7 +100,6 @@ impl Finders {
         Ok(Finders { program, names })
     }
 
-    /// Rejects mutants that name an unknown finder.
     pub(crate) fn check_names(&self, mutants: &[Mutant]) -> Result<(), String> {
         for Mutant { name, finders, .. } in mutants {
             if let Some(unknown) = finders.iter().find(|finder| !self.names.contains(finder)) {
@@ -131,8 +125,7 @@ impl Finders {
         is_sound
     }
 
-    /// Looks for a mutant with one finder after the other until one finds it, first for a short
-    /// time and then for a long one.
+    /// Tries the finders in turn, first for a short time and then for a long one.
     fn hunt<'a>(&self, mutant: &'a Mutant, quick: bool) -> Hunt<'a> {
         let mut not = Vec::new();
         let times = [SECONDS_MAX, FOUND_SECONDS_MAX].into_iter();
@@ -155,7 +148,6 @@ impl Finders {
         Hunt { mutant, found: None, not }
     }
 
-    /// Looks for a mutant with one finder.
     fn look(&self, mutant: &Mutant, finder: &str, start: u64, seconds: u64) -> Outcome {
         let mut outcome = self.run(Some(mutant), finder, start, seconds);
         // A seed that fails without the bug, too, does not count.
@@ -173,8 +165,7 @@ impl Finders {
         outcome
     }
 
-    /// Makes a finder try seeds from `start` on, until it finds something or its time is over, but
-    /// at least one.
+    /// Tries at least one seed, even if the time is over.
     fn run(&self, mutant: Option<&Mutant>, finder: &str, start: u64, seconds: u64) -> Outcome {
         let mut child = Command::new(&self.program)
             .args([finder, &start.to_string(), &seconds.to_string()])
@@ -240,7 +231,6 @@ impl Hunt<'_> {
         })
     }
 
-    /// The median of a number over the starts.
     pub(crate) fn median(&self, number: impl Fn(&Outcome) -> u64) -> u64 {
         let Some((_, outcomes)) = &self.found else { return 0 };
         let mut numbers: Vec<u64> = outcomes.iter().map(number).collect();

@@ -41,10 +41,8 @@ type Body<'a> = (&'a Path, usize, usize);
 /// The replacement of a part of a file.
 type Change<'a> = (Range<usize>, &'a str);
 
-/// Inserts the mutants into the sources. Each is inactive until it is selected by name.
-///
-/// # Errors
-/// Names every text that does not fit the sources.
+/// Each mutant is inactive until it is selected by name. The error names every text that does not
+/// fit the sources.
 pub(crate) fn insert(mutants: &[Mutant], sources: &mut Sources) -> Result<(), String> {
     let mut bodies: BTreeMap<Body<'_>, BTreeMap<&str, Vec<Change<'_>>>> = BTreeMap::new();
     let mut misfits = String::new();
@@ -125,8 +123,8 @@ fn occurrences(text: &str, wanted: &str) -> Vec<Range<usize>> {
     starts.filter_map(|from| Some(from..end_of(from)?)).collect()
 }
 
-/// The bodies of the functions, between their braces. This relies on the format of the sources: a
-/// function ends with a brace that is indented like its first line.
+/// Relies on the format of the sources: a function ends with a brace that is indented like its
+/// first line.
 fn bodies(text: &str) -> Vec<Range<usize>> {
     let mut bodies = Vec::new();
     let mut at = 0;
@@ -149,14 +147,12 @@ fn bodies(text: &str) -> Vec<Range<usize>> {
     bodies
 }
 
-/// Whether a function begins in this line.
 fn is_function(line: &str) -> bool {
     let Some((before, _)) = line.trim_start().split_once("fn ") else { return false };
     let is_qualified = ["pub", "async ", "const "].iter().any(|word| before.starts_with(word));
     before.is_empty() || is_qualified && before.ends_with(' ')
 }
 
-/// A part of the text with its changes.
 fn changed(text: &str, part: Range<usize>, mut changes: Vec<Change<'_>>) -> String {
     changes.sort_by_key(|(range, _)| range.start);
     let mut result = String::new();
@@ -170,7 +166,6 @@ fn changed(text: &str, part: Range<usize>, mut changes: Vec<Change<'_>>) -> Stri
     result
 }
 
-/// The root file of the crate that a source file belongs to.
 fn crate_root(file: &Path, sources: &Sources) -> Option<PathBuf> {
     let folder = file.ancestors().find(|folder| folder.ends_with("src"))?;
     let roots = ["lib.rs", "main.rs"].map(|name| folder.join(name));

@@ -36,7 +36,6 @@ use serde::Deserialize;
 
 use crate::sources::Sources;
 
-/// A known bug.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Mutant {
@@ -67,7 +66,6 @@ pub(crate) struct Edit {
     pub(crate) after: String,
 }
 
-/// A file of mutants.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Mutants {
@@ -77,7 +75,6 @@ struct Mutants {
 }
 
 impl Mutant {
-    /// All mutants of the workspace.
     pub(crate) fn all(sources: &Sources) -> Result<Vec<Mutant>, String> {
         let mut all = Vec::new();
         let files = sources.0.keys().filter(|path| path.ends_with("mutants.yaml"));
@@ -101,7 +98,6 @@ impl Mutant {
         Ok(all)
     }
 
-    /// Whether `--quick` looks for it.
     pub(crate) fn is_quick(&self) -> bool {
         self.find.is_none() && !self.slow
     }

@@ -6,7 +6,6 @@ use crate::root;
 /// How many characters of a check's message the table shows.
 const SAW_MAX: usize = 90;
 
-/// Writes the page.
 pub(crate) fn write(hunts: &[Hunt<'_>]) -> Result<(), String> {
     let path = root().join("docs/mutants.md");
     std::fs::write(&path, page(hunts)).map_err(|error| format!("{}: {error}", path.display()))

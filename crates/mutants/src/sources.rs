@@ -27,7 +27,6 @@ impl Sources {
         Ok(Sources(files))
     }
 
-    /// The text of an existing file.
     pub(crate) fn text(&self, path: &Path) -> String {
         String::from_utf8_lossy(&self.0[path]).into_owned()
     }
@@ -44,8 +43,7 @@ impl Sources {
         self.0.insert(manifest.to_owned(), text.into_bytes());
     }
 
-    /// Writes a copy. Files that have not changed since the last one keep their time, so that they
-    /// are not built again.
+    /// Unchanged files keep their time, so that they are not built again.
     pub(crate) fn write(&self, to: &Path) -> Result<(), String> {
         if to.exists() {
             for old in Sources::read(to)?.0.keys().filter(|old| !self.0.contains_key(*old)) {

@@ -1,8 +1,7 @@
-//! Requests of operators that members forward to the leader, and the responses: membership changes
-//! and leadership transfers.
+//! Operators' requests that members forward to the leader: membership changes and leadership
+//! transfers.
 //!
-//! A request is sent to one leader, once. If the response is lost with the connection, the outcome
-//! is in doubt, and the client receives that error.
+//! A request is sent to one leader, once. If the response is lost, the outcome is in doubt.
 
 use jangada_entry::encode_configuration;
 use jangada_raft::{Configuration, Index, MemberChange, NodeId};
@@ -17,7 +16,7 @@ pub enum AdminRequest {
         /// The configuration on which the request is based.
         tag: ConfigurationTag,
     },
-    /// Requests a leadership transfer to this voter, or to the one that holds most of the log.
+    /// Requests a leadership transfer to this voter, or to the voter that holds most of the log.
     TransferLeadership(Option<NodeId>),
 }
 

@@ -1,13 +1,8 @@
-//! The handshake: identities, connection class and version of a connection.
+//! The handshake, without I/O: identities, connection class and version.
 //!
-//! The dialer sends a [`Hello`]. The acceptor checks it ([`check_hello`]) and sends a [`Reply`]: a
-//! welcome, or a rejection with a code and a reason. The dialer checks the welcome
-//! ([`check_welcome`]). Both sides can thus log the reason. An acceptor may also send a rejection
-//! later, as the last bytes on a connection, when it received an invalid message.
-//!
-//! If both sides have keys, each proves its own before the reply (`proof.rs`).
-//!
-//! This module neither waits nor sends: it turns bytes into decisions.
+//! The dialer sends a [`Hello`]. The acceptor sends a [`Reply`]: a welcome, or a rejection whose
+//! reason both sides can log. It may also send a rejection later, as its last bytes, after an
+//! invalid message. If both sides have keys, each proves its own before the reply (`proof.rs`).
 //!
 //! Invariants:
 //! 1. The first fields of hello and reply keep their positions in all later versions. Any two
@@ -110,7 +105,7 @@ pub enum Known {
     Guest(Option<u64>),
     /// It was removed.
     Removed,
-    /// Its data directory is a clone, or an older image, of the one that another process uses.
+    /// Its data directory is a clone, or an older image, of another process's.
     ClonedDirectory {
         /// The address from which this process dials.
         here: SocketAddr,
@@ -123,8 +118,8 @@ pub enum Known {
     Member(Option<u64>),
 }
 
-/// The acceptor's decision: whether the dialer that sent `hello` is accepted at `identity`. `known`
-/// returns what the acceptor knows about the dialer. A key in the hello was proven before.
+/// Decides whether to accept a dialer. `known` returns what the acceptor knows about it. A key in
+/// the hello was proven before.
 ///
 /// # Errors
 /// The reason for the rejection.

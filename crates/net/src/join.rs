@@ -1,9 +1,8 @@
-//! The member list request. A new server knows only its own addresses and those of some members. It
-//! asks a member on the peer port, before any handshake, and learns its cluster, its member ID and
-//! its peers.
+//! The member list request, by which a new server learns its cluster, its member ID and its peers.
+//! The server must have been added to the cluster first.
 //!
-//! The member list contains no secrets, and any client may request it. Add the new server to the
-//! cluster first.
+//! It asks on the peer port, before any handshake. The list contains no secrets, and any client may
+//! request it.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IoSlice, Read, Write};
@@ -19,10 +18,8 @@ use crate::handshake::{
 };
 use crate::security::{Secured, Security, host_of, is_secured, not_secured, socket_to};
 
-/// The first bytes of a member list request.
 const MAGIC: [u8; 8] = *b"jangada?";
 
-/// The first bytes of a member list response.
 const RESPONSE_MAGIC: [u8; 8] = *b"jangada!";
 
 /// The size of a request without addresses: magic, length, checksum.
@@ -38,7 +35,6 @@ const RESPONSE_BYTES: usize = 8 + 4 + 8 + 2 + 9 + 2;
 /// unknown address. An earlier client would not understand a response with keys.
 const WITH_KEYS: &str = "with-keys";
 
-/// How long one member may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause before all addresses are tried again.
@@ -125,12 +121,10 @@ pub(crate) fn is_begun(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
 
-/// Whether a request with these addresses asks for the members' keys.
 pub(crate) fn wants_keys(addresses: &[String]) -> bool {
     addresses.iter().any(|address| address == WITH_KEYS)
 }
 
-/// Encodes a request for the member with the addresses `own`.
 pub(crate) fn encode(own: &[String]) -> Bytes {
     let addresses = put_addresses(&[&[WITH_KEYS.to_owned()], own].concat());
     let mut out = start_with(MAGIC, REQUEST_BYTES + addresses.len());
@@ -138,7 +132,7 @@ pub(crate) fn encode(own: &[String]) -> Bytes {
     finish(out)
 }
 
-/// Decodes the addresses of a request. `None` when more bytes are needed.
+/// `None` when more bytes are needed.
 pub(crate) fn decode(bytes: &mut BytesMut) -> Result<Option<Vec<String>>, RecordError> {
     let Some(record) = split_record_of(MAGIC, bytes, REQUEST_BYTES)? else { return Ok(None) };
     addresses_in(&record).map(Some).ok_or(RecordError::Addresses)
@@ -287,12 +281,10 @@ fn request(
     converse(&mut *open(address, security, timeout)?, own)
 }
 
-/// A connection, in plain text or secured.
 trait Conversation: Read + Write {}
 
 impl<T: Read + Write> Conversation for T {}
 
-/// Connects, and does the TLS handshake if required.
 fn open(
     address: &str,
     security: Option<&dyn Security>,
@@ -329,7 +321,6 @@ fn open(
     }
 }
 
-/// Sends the request and reads the response.
 fn converse(stream: &mut dyn Conversation, own: &[String]) -> std::io::Result<MemberList> {
     stream.write_all(&encode(own))?;
     stream.flush()?;
@@ -347,7 +338,6 @@ fn converse(stream: &mut dyn Conversation, own: &[String]) -> std::io::Result<Me
     }
 }
 
-/// A secured connection on a blocking socket.
 struct Blocking {
     stream: TcpStream,
     secured: Box<dyn Secured>,

@@ -1,23 +1,17 @@
-//! The transport between members: framed messages over TCP.
+//! The transport between members: framed messages over TCP (`docs/wire-format.md`).
 //!
-//! Each member dials each of its peers once per [`ConnectionClass`]. It sends on the connections
-//! that it dialled, and receives on those that its peers dialled. Each connection thus has one
-//! writer and one reader. When it breaks, only one direction of one class is affected.
+//! Each member dials each peer once per [`ConnectionClass`], and sends only on the connections that
+//! it dialled. A broken connection thus affects one direction of one class. Messages on one
+//! connection arrive in order. They may be lost with it, and are never repeated.
 //!
 //! The parts, from pure to impure:
 //!
-//! - [`PeerMessage`]: the messages, and the connection class of each.
-//! - [`wire`]: the codec of those messages. Entries are sent as the log's own bytes.
-//! - [`handshake`]: identities, versions, and rejections with a reason.
-//! - [`session`]: one connection as a sans-I/O component, which simulations use directly.
+//! - [`PeerMessage`]: the messages.
+//! - [`wire`]: their codec.
+//! - [`handshake`]: identities, versions and rejections.
+//! - [`session`]: one connection as a sans-I/O component.
 //! - [`Security`]: the interface for TLS.
-//! - [`transport`]: sockets, tasks, reconnection, and the detection that a peer is down.
-//!
-//! `docs/wire-format.md` describes the bytes.
-//!
-//! The consensus module and the node decide which message to send when. The transport measures no
-//! round-trip times, and never repeats a message. A message may be lost with its connection.
-//! Messages on one connection arrive in the order in which they were sent.
+//! - [`transport`]: sockets, tasks, reconnection and failure detection.
 
 mod admin;
 pub mod handshake;

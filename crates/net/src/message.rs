@@ -1,5 +1,4 @@
-//! The messages between members: those of the consensus module, with their entries, and the
-//! requests that members forward to the leader for their clients.
+//! The messages between members.
 
 use bytes::Bytes;
 use jangada_entry::{Entry, EntryType, ProposalId};
@@ -8,8 +7,7 @@ use jangada_raft::{AppendRequest, Index, LogId, Message, Term};
 use crate::admin::{AdminRequest, AdminResponse};
 use crate::snapshot::SnapshotMessage;
 
-/// The class of a connection. Each class has its own TCP connection, so that messages of one class
-/// do not wait for those of another.
+/// Each class has its own TCP connection, so that its messages do not wait for those of another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum ConnectionClass {

@@ -1,10 +1,8 @@
-//! The interface between the transport and the code that secures connections.
-//!
-//! The transport passes sockets and bytes. An implementation of [`Security`] does the TLS
-//! handshake, encrypts, and verifies certificates. Without one, every connection is in plain text.
+//! The interface between the transport and TLS. Without a [`Security`], every connection is in
+//! plain text.
 //!
 //! The dialling side is not a future, because [`crate::Transport::flush`] writes to it and must not
-//! wait. It is a state machine for bytes, as in TLS libraries.
+//! wait.
 
 use std::future::Future;
 use std::io::{self, IoSlice, Read, Write};
@@ -100,7 +98,6 @@ pub struct PeerListener {
 }
 
 impl PeerListener {
-    /// Converts the socket for the runtime.
     pub(crate) fn into_async(self) -> io::Result<(TcpListener, bool)> {
         self.socket.set_nonblocking(true)?;
         Ok((TcpListener::from_std(self.socket)?, self.secured))
@@ -127,7 +124,6 @@ pub fn host_of(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// The error for dialling an `https://` address without TLS.
 pub(crate) fn not_secured(address: &str) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidInput,

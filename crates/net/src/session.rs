@@ -1,8 +1,5 @@
-//! One connection between two members as a sans-I/O component, which turns bytes into messages and
-//! messages into bytes. The transport drives it with a socket, the simulator with its own network.
-//!
-//! - [`Outgoing`] is the dialer's end. It sends the hello first, and messages after the welcome.
-//! - [`Incoming`] is the acceptor's end. It checks the hello, and then receives messages.
+//! One connection as a sans-I/O component, for the transport and the simulator. [`Outgoing`] is the
+//! dialer's end, and [`Incoming`] the acceptor's.
 //!
 //! Invariants:
 //! 1. Messages are sent in the order in which they were pushed. If the connection breaks, it loses
@@ -59,7 +56,6 @@ pub struct Outgoing {
     proof: Option<DialerProof>,
 }
 
-/// The dialer's state for proving its identity, and for checking the acceptor's proof.
 #[derive(Debug)]
 struct DialerProof {
     own: Arc<PeerKey>,
@@ -102,9 +98,8 @@ impl Outgoing {
         }
     }
 
-    /// The same connection, with proofs of identity. This member proves that it holds `own` if the
-    /// acceptor asks, and the acceptor must prove that it holds `wanted`, if given. Call this
-    /// before anything is sent.
+    /// Makes this member prove `own` if the acceptor asks, and the acceptor prove `wanted`, if
+    /// given. Call this before anything is sent.
     #[must_use]
     pub fn proving(mut self, own: Arc<PeerKey>, wanted: Option<PublicKey>) -> Outgoing {
         self.hello.offer = Some(own.offer());
@@ -212,7 +207,7 @@ impl Outgoing {
 /// The acceptor's decision about a hello.
 #[derive(Debug)]
 pub enum HandshakeOutcome {
-    /// The dialer can prove its identity. Send this, read on, and check_hello again.
+    /// The dialer can prove its identity. Send this, read on, and call `check_hello` again.
     Challenge {
         /// The bytes of the challenge.
         challenge: Bytes,
@@ -267,17 +262,14 @@ impl Incoming {
         Incoming { identity, group, buffer, peer_identity: None, key: None, unproven: None }
     }
 
-    /// The same connection, with proofs of identity. This member proves that it holds `own`, and
-    /// the dialer must prove its own key, if it has one.
+    /// Makes this member prove `own`, and the dialer prove its key, if it has one.
     #[must_use]
     pub fn proving(self, own: Arc<PeerKey>) -> Incoming {
         Incoming { key: Some(own), ..self }
     }
 
-    /// The receive buffer: append received bytes, then step.
-    ///
-    /// Its capacity grows with the received bytes and not with the announced length. Announcing a
-    /// large message thus costs no memory.
+    /// The receive buffer: append received bytes, then step. It grows only with received bytes, so
+    /// announcing a large message costs no memory.
     pub fn buffer(&mut self) -> &mut BytesMut {
         if self.peer_identity.is_none() {
             self.buffer.reserve(crate::handshake::RECORD_BYTES_MAX);

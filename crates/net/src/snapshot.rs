@@ -110,7 +110,6 @@ pub enum SnapshotRefusal {
 }
 
 impl SnapshotMessage {
-    /// The payload that follows the fixed part.
     pub(crate) fn payload(&self) -> Option<&Bytes> {
         match self {
             SnapshotMessage::Chunk(chunk) => Some(&chunk.bytes),

@@ -1,10 +1,7 @@
 //! Sockets, tasks and reconnection, around the sans-I/O [`crate::session`].
 //!
-//! Everything runs on a current-thread runtime, within a `LocalSet`. For each peer and connection
-//! class, a task dials, watches and redials the connection. Each accepted connection has a task
-//! that reads it. Sending needs no task: [`Transport::send`] queues, and [`Transport::flush`]
-//! writes within the caller's iteration. Only bytes that the socket does not accept are left to the
-//! connection's task.
+//! Each connection has a task in one `LocalSet`. [`Transport::flush`] writes within the caller's
+//! iteration, and leaves to that task only the bytes that the socket does not accept.
 //!
 //! Invariants:
 //! 1. Events reach the handler in the order in which they happened. They are never delivered from
@@ -114,9 +111,9 @@ pub struct Proof {
     pub is_demanded: bool,
 }
 
-/// The transport of one member. Clones are handles to the same transport. It stops when the last
-/// handle is dropped, or with [`Transport::stop`]. An event handler that owns a handle keeps the
-/// transport alive until it is stopped.
+/// A shared handle to one member's transport, which stops with the last handle or with
+/// [`Transport::stop`]. An event handler that owns a handle keeps the transport alive until it is
+/// stopped.
 #[derive(Clone)]
 pub struct Transport {
     handle: Rc<Handle>,
@@ -174,8 +171,7 @@ impl Transport {
         Ok(Transport { handle: Rc::new(Handle { shared }) })
     }
 
-    /// Queues a message for `to`, on the connection of its class. The next [`Transport::flush`]
-    /// sends it, together with all other queued messages.
+    /// Queues a message for the next [`Transport::flush`].
     ///
     /// # Errors
     /// The message was not queued. A queued message may still be lost with its connection.
@@ -203,10 +199,9 @@ impl Transport {
         self.handle.shared.changed_keys()
     }
 
-    /// Replaces the list of peers, and rejects the members in `removed` from now on. New peers are
-    /// dialled. A peer with new addresses is dialled there the next time. Peers that are no longer
-    /// listed are dropped. A peer without addresses keeps its old ones. An entry for this member
-    /// itself is ignored.
+    /// Replaces the list of peers, and rejects the members in `removed` from now on. New addresses
+    /// apply from the next dial on, and a peer without addresses keeps its old ones. An entry for
+    /// this member itself is ignored.
     pub fn set_peers(&self, peers: Vec<Peer>, removed: Vec<NodeId>) {
         self.handle.shared.set_peers(peers, removed);
     }

@@ -1,11 +1,7 @@
-//! The codec of messages between members.
+//! The codec of messages between members (`docs/wire-format.md`).
 //!
 //! A message has a header, a fixed part and payloads. The header's checksum covers header and fixed
-//! part. Payloads have their own checksums: an entry in its header, a forwarded proposal in the
-//! fixed part. Nothing is thus checked twice, and entries are sent and received without a copy. All
-//! numbers are little-endian. `docs/wire-format.md` describes the layout.
-//!
-//! Connections and identities are in [`crate::handshake`], buffers in [`crate::session`].
+//! part, and payloads have their own. Nothing is thus checked twice, and entries are never copied.
 //!
 //! Invariants:
 //! 1. Every encoded message decodes to itself.
@@ -78,7 +74,6 @@ const RUN_BYTES: usize = 16;
 /// The bytes of one forwarded proposal in the fixed part.
 const PROPOSAL_BYTES: usize = 32;
 
-/// The type numbers of messages.
 mod kind {
     pub(super) const PRE_VOTE_REQUEST: u8 = 1;
     pub(super) const PRE_VOTE_RESPONSE: u8 = 2;

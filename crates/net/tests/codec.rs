@@ -317,7 +317,6 @@ fn entries_are_sent_from_the_memory_they_are_in() {
     }
 }
 
-/// Every invalid message, with the expected error.
 #[test]
 fn every_fault_has_its_name() {
     let beat = whole(GROUP, &heartbeat(1));

@@ -29,8 +29,7 @@ fn address(host: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, host], 2380))
 }
 
-/// Member 1 dials member 2, with the given changes. Returns both codes: the acceptor's from its
-/// decision, and the dialer's from the encoded reply.
+/// Member 1 dials member 2. Returns the acceptor's code and the dialer's.
 fn outcome(
     change_dialer: impl Fn(&mut Identity),
     change_hello: impl Fn(&mut Hello),
@@ -294,7 +293,6 @@ proptest! {
         }
     }
 
-    /// The records may arrive in pieces of any size.
     #[test]
     fn a_handshake_survives_any_cutting(piece in 1..90_usize) {
         let mut outgoing = Outgoing::dial(identity(1), NodeId(2), None, ConnectionClass::Control, 1, 1 << 20, &Advertised::default());

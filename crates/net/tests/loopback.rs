@@ -661,7 +661,6 @@ async fn dial(address: std::net::SocketAddr, class: ConnectionClass) -> (TcpStre
     }
 }
 
-/// Writes the whole queue of a session.
 async fn write(stream: &mut TcpStream, session: &mut Outgoing) {
     while !session.queue().is_empty() {
         let mut slices = [std::io::IoSlice::new(&[]); 8];

@@ -1,5 +1,4 @@
-//! Requests of operators as futures: membership changes and leadership transfers. Also a watch on
-//! the membership.
+//! Membership changes and leadership transfers as futures, and a watch on the membership.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,19 +14,16 @@ use crate::handle::{Handle, block_on, lock};
 use crate::machine::StateMachine;
 use crate::member::{ChangeError, Event, LeaderCallError, StopReason, TransferError};
 
-/// Holds a response until its future takes it.
 struct ResponseSlot<T> {
     answer: Option<T>,
     waker: Option<Waker>,
 }
 
-/// Resolves a [`ResponseFuture`].
 pub(crate) struct Responder<T> {
     slot: Arc<Mutex<ResponseSlot<T>>>,
 }
 
 impl<T> Responder<T> {
-    /// Stores the response, and wakes the task that waits for it.
     pub(crate) fn answer(self, answer: T) {
         let mut slot = lock(&self.slot);
         slot.answer = Some(answer);
@@ -96,8 +92,8 @@ impl PendingRequest {
 }
 
 impl<M: StateMachine> Handle<M> {
-    /// Changes the membership to the complete one that `change` lists. Any member accepts the
-    /// request, and the leader carries it out.
+    /// Changes the membership to the complete membership that `change` lists. Any member accepts
+    /// the request, and the leader carries it out.
     ///
     /// The future resolves once the change is committed and applied on this member, with the
     /// configuration that is then in force. New voters that must catch up first

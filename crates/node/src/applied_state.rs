@@ -1,11 +1,8 @@
-//! The node's own state, which it stores with the state machine and in its log.
+//! The node's own state.
 //!
-//! [`AppliedState`] goes into the state machine's transaction with every applied batch, as an
-//! opaque record. It comes back at the start and with snapshots. It holds the log ID and the
-//! cluster time of the last applied entry, the running hash, the members, the removed members, and
-//! the cluster version.
-//!
-//! [`PeerIncarnations`] belongs to this member alone and stays in its log (`metadata.rs`).
+//! [`AppliedState`] goes into the state machine's transaction with every batch, as an opaque
+//! record, and comes back at the start and with snapshots. [`PeerIncarnations`] belongs to this
+//! member alone and stays in its log (`metadata.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,9 +21,8 @@ const RECORD_VERSION: u16 = 2;
 /// The length of an applied state of version 1, without the version itself.
 const RECORD_BYTES: usize = 32;
 
-/// Limits the removed members that are remembered; the oldest are forgotten. The handshake no
-/// longer rejects a member that was away for more removals than that, but the member still has no
-/// vote. The list is stored with every batch, so it is kept small.
+/// Limits the removed members that are remembered, since the list is stored with every batch. The
+/// oldest are forgotten: the handshake no longer rejects them, but they still have no vote.
 pub const REMOVED_MAX: usize = 128;
 
 /// What the node remembers of all applied entries.
@@ -251,8 +247,7 @@ fn word(body: &[u8], at: usize) -> u64 {
 }
 
 /// Maps each peer's member ID to the incarnation ID it first reported. A server that lost its disk
-/// returns under the same member ID with another incarnation ID. Its earlier votes and
-/// acknowledgements are lost, so it must not count as the member that gave them.
+/// reports another one and must not count, since it has forgotten its votes and acknowledgements.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PeerIncarnations {
     met: BTreeMap<NodeId, u64>,
@@ -390,8 +385,8 @@ mod tests {
         assert_eq!(PeerIncarnations::decode(&[1, 0, 5]), Err(MetadataError::Length(3)));
     }
 
-    /// Found by the simulator (store world, seed 10): a learner that was also in the target was
-    /// listed as removed twice, and the member could not start again.
+    /// A learner that is also in the target must not be listed as removed twice, or the member
+    /// cannot restart (store world, seed 10).
     #[test]
     fn a_member_of_two_lists_is_removed_once() {
         let before = Configuration {
@@ -404,7 +399,7 @@ mod tests {
         assert_eq!(Membership::decode(&after.bytes), Ok(after));
     }
 
-    /// Found when the fuzz target was written: the second incarnation of a peer replaced the first.
+    /// The second incarnation of a peer must not replace the first.
     #[test]
     fn a_peer_that_occurs_twice_is_rejected() {
         let mut met = PeerIncarnations::default();
@@ -429,7 +424,6 @@ mod tests {
         assert_ne!(base, run(&[(1, 5), (2, 6), (2, 7)]));
         assert_ne!(base, run(&[(1, 5), (1, 6), (2, 8)]));
         assert_ne!(base, run(&[(1, 0), (1, 6), (2, 7)]));
-        // Found with a test's state machine that changed this bit alone: the hash stayed the same.
         assert_ne!(base, run(&[(1, 5), (1, 6), (2, 6)]), "the lowest bit counts");
     }
 }

@@ -22,7 +22,6 @@ impl Clock {
         Now { monotonic_us: micros(monotonic), wall_ms: micros(wall) / 1000 }
     }
 
-    /// The instant that corresponds to a time of this clock.
     pub(crate) fn instant(&self, monotonic_us: u64) -> Instant {
         self.origin + Duration::from_micros(monotonic_us)
     }

@@ -1,8 +1,4 @@
-//! Drives a member on behalf of any runtime: passes it events, steps it, and carries out its
-//! effects.
-//!
-//! A runtime owns the threads, the clock, the sockets and the files, and gives them to the driver
-//! as an [`Io`].
+//! Drives a member for any runtime, which provides the [`Io`].
 
 use std::collections::BTreeMap;
 use std::task::Waker;
@@ -20,7 +16,6 @@ use crate::metadata::Quarantine;
 use crate::pending_requests::PendingRequests;
 use crate::saved::UnsavedState;
 
-/// The I/O of a runtime.
 pub(crate) trait Io {
     /// Persists a batch; [`Event::LogWritten`] follows.
     fn write(&mut self, batch: LogBatch);
@@ -53,7 +48,6 @@ pub(crate) trait Io {
     fn hashes_differ(&mut self, index: Index, hashes: BTreeMap<NodeId, u64>);
 }
 
-/// A member with its clients.
 pub(crate) struct Driver<M: StateMachine> {
     member: Member<M>,
     pending: PendingRequests<M>,
@@ -83,7 +77,6 @@ impl<M: StateMachine> Driver<M> {
         !self.events.is_empty()
     }
 
-    /// How many events wait for the next iteration.
     pub(crate) fn events(&self) -> usize {
         self.events.len()
     }
@@ -102,8 +95,7 @@ impl<M: StateMachine> Driver<M> {
         self.stop_reason
     }
 
-    /// Runs one iteration: steps the member, carries out its effects, and responds to clients.
-    /// Returns whether a client received a response.
+    /// Runs one iteration. Returns whether a client received a response.
     pub(crate) fn step(&mut self, now: Now, io: &mut impl Io) -> bool {
         self.member.take(now, &mut self.events, &mut self.effects);
         let mut answered = self.carry_out(io);
@@ -115,7 +107,7 @@ impl<M: StateMachine> Driver<M> {
         answered
     }
 
-    /// Carries out the member's effects. Returns whether one of them responds to a client.
+    /// Returns whether an effect responds to a client.
     fn carry_out(&mut self, io: &mut impl Io) -> bool {
         let mut answered = false;
         for effect in self.effects.drain(..) {

@@ -1,8 +1,5 @@
 //! The newest entries of the log, in memory.
 //!
-//! Responsible for holding each entry at least until this member has persisted it. Not responsible
-//! for older entries, which are read back from the log.
-//!
 //! Invariants:
 //! 1. The entries are contiguous, and terms never fall along them.
 //! 2. An entry that is not durable yet is never dropped.
@@ -12,17 +9,14 @@ use std::collections::VecDeque;
 use jangada_entry::Entry;
 use jangada_raft::{Index, LogId};
 
-/// The newest entries of the log.
 #[derive(Debug)]
 pub(crate) struct EntryCache {
-    /// The log ID before the first entry held.
     before: LogId,
     entries: VecDeque<Entry>,
     bytes: u64,
 }
 
 impl EntryCache {
-    /// An empty cache for a log whose last entry is `last`.
     pub(crate) fn new(last: LogId) -> EntryCache {
         EntryCache { before: last, entries: VecDeque::new(), bytes: 0 }
     }
@@ -41,7 +35,6 @@ impl EntryCache {
         self.bytes
     }
 
-    /// Whether the entry at `index` is held.
     pub(crate) fn holds(&self, index: Index) -> bool {
         self.before.index < index && index <= self.last().index
     }
@@ -67,8 +60,7 @@ impl EntryCache {
         self.entries.push_back(entry);
     }
 
-    /// The entries from `from` to `last`, as many as fit into `bytes_max`, but at least one. The
-    /// cache must hold `from`.
+    /// Returns at least one entry. The cache must hold `from`.
     pub(crate) fn read(&self, from: Index, last: Index, bytes_max: u64) -> Vec<Entry> {
         assert!(self.holds(from) && last <= self.last().index, "the range is held");
         let skip = usize::try_from(from.0 - self.before.index.0 - 1).expect("held in memory");

@@ -1,9 +1,7 @@
 //! Client handles: proposals and linearizable reads as futures.
 //!
-//! Responsible for passing client requests to the member's event loop in batches, and for waking
-//! waiting clients. A proposal costs one slot in a ring, and a read shares its batch. Neither needs
-//! a channel or an allocation of its own. Not responsible for the loop itself: see
-//! [`crate::driver`].
+//! Requests reach the member's event loop in batches. A proposal costs one slot in a ring, and a
+//! read shares its batch. Neither needs a channel or an allocation of its own.
 //!
 //! Invariants:
 //! 1. The sequence numbers of proposals rise by one and are never reused while the process runs.
@@ -30,8 +28,7 @@ use crate::member::{
     StopReason, TransferError,
 };
 
-/// Limits the proposals in flight from one member's clients. This is far more than a server has
-/// connections, and keeps the ring in the tens of megabytes.
+/// Far more than a server has connections, yet the ring stays in the tens of megabytes.
 const PROPOSALS_MAX: usize = 1 << 20;
 
 /// Limits the bytes of proposals that the loop has not taken yet. The loop takes them every few
@@ -88,7 +85,6 @@ pub(crate) trait CallerRuns: Send + Sync {
     fn run(&self) -> bool;
 }
 
-/// The state that the handles and the loop share.
 pub(crate) struct Shared<M: StateMachine> {
     boot_id: u64,
     group: u64,
@@ -112,13 +108,11 @@ struct Inner<M: StateMachine> {
     /// Requests of operators and of the application in flight.
     requests: BTreeMap<RequestId, PendingRequest>,
     request_id_last: u64,
-    /// Leader calls for this member's application.
     call_queue: LeaderCallQueue,
     /// The tasks that wait for a membership change, by watch number.
     watches: BTreeMap<u64, Option<Waker>>,
     watch_last: u64,
     status: Status,
-    /// Why the member has stopped by itself.
     stop_reason: Option<StopReason>,
     stops_when_left: bool,
     stopping: bool,
@@ -335,7 +329,6 @@ impl<M: StateMachine> Handle<M> {
         look(&lock(&self.shared.inner).status)
     }
 
-    /// Passes a request of an operator or of the application to the member.
     pub(crate) fn ask(&self, request: PendingRequest, event: impl FnOnce(RequestId) -> Event) {
         let mut inner = lock(&self.shared.inner);
         if inner.stopped {
@@ -431,7 +424,6 @@ fn wake_loop<M: StateMachine>(mut inner: MutexGuard<'_, Inner<M>>) {
 
 // ---- used by the loop ----
 
-/// What the loop found in its inbox.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Inbox {
     Empty,
@@ -469,7 +461,6 @@ impl<M: StateMachine> Shared<M> {
         !waits_for_nothing || !proposals.slots.is_empty()
     }
 
-    /// Passes an event to the loop from outside.
     pub(crate) fn push(&self, event: Event) {
         let mut inner = lock(&self.inner);
         inner.events.push(event);
@@ -620,7 +611,6 @@ pub(crate) struct Answers<R> {
     wakers: Vec<Waker>,
 }
 
-/// The response to a request of an operator or of the application.
 pub(crate) enum Answered {
     Change(Result<Configuration, ChangeError>),
     Transfer(Result<NodeId, TransferError>),
@@ -805,7 +795,6 @@ impl<M: StateMachine, T> Future for Read<M, T> {
     }
 }
 
-/// Wakes a blocked thread.
 pub(crate) struct Unpark(pub(crate) std::thread::Thread);
 
 impl Wake for Unpark {
@@ -814,7 +803,6 @@ impl Wake for Unpark {
     }
 }
 
-/// Runs a future on the calling thread.
 pub(crate) fn block_on<F: Future + Unpin>(mut future: F) -> F::Output {
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     let mut context = Context::from_waker(&waker);

@@ -12,11 +12,10 @@ use crate::handle::Handle;
 use crate::machine::StateMachine;
 use crate::member::{Event, LeaderCall, LeaderCallError, LeaderCaller, SpaceReport};
 
-/// Limits the calls that wait for this member's application: as many as a few members send between
-/// two looks at the queue. Further calls are rejected as busy.
+/// As many calls as a few members send between two looks at the queue. Further calls are rejected
+/// as busy.
 const WAITING_CALLS_MAX: usize = 4096;
 
-/// The calls that wait for the application.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderCallQueue {
     /// Whether the application accepts calls.

@@ -1,16 +1,11 @@
 //! The in-process runtime: all members of a cluster on one thread or task, connected through
-//! memory.
+//! memory. It suits embedding, tests and benchmarks.
 //!
-//! For embedding within one process, for tests, and for measuring the library without disk and
-//! network. The members are the same sans-I/O components that the networked runtime drives.
+//! Waking the loop and being woken by it takes longer than members in memory need for a command. A
+//! client that is alone therefore runs them itself within [`Handle::propose`]. With several
+//! clients, the loop runs them, since batches cost less.
 //!
-//! Between its iterations, the loop lends the members to clients. Waking the loop and being woken
-//! by it takes longer than members in memory need for a command. A client that is alone therefore
-//! runs them itself within [`Handle::propose`], and has its result when the call returns. If
-//! several clients are active, the loop runs the members, since batches cost less.
-//!
-//! Logs are purged up to what all members have applied. No member restarts or joins later, so no
-//! member needs older entries.
+//! Logs are purged up to what all members have applied, because no member restarts or joins later.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -202,9 +197,8 @@ impl<M: StateMachine> LocalMembers<M> {
         let lender = &hold.0;
         let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            // Clients with new results run first, and so do clients that are about to send
-            // requests. The members then process all of these requests together. A client that is
-            // alone does not have to wait.
+            // Clients run first, so that the members process their next requests together. A client
+            // that is alone does not have to wait.
             let mut yields = true;
             let mut pause = pin!(tokio::task::yield_now());
             let stops = poll_fn(|context| {
@@ -260,7 +254,6 @@ impl<M: StateMachine> Lender<M> {
         Hold(lender)
     }
 
-    /// Takes the cluster for the loop.
     fn take(&self) -> MutexGuard<'_, Cluster<M>> {
         self.is_wanted.store(true, Ordering::Relaxed);
         let cluster = lock(&self.cluster);
@@ -293,7 +286,6 @@ impl<M: StateMachine> LocalNode<M> {
         self.driver.has_events() || self.next_us <= now.monotonic_us
     }
 
-    /// Runs one iteration of the member if it has work. Appends its messages to `sent`.
     fn step(&mut self, now: Now, sent: &mut Vec<Letter>) -> Round {
         if !self.is_due(now) {
             return Round::Idle;
@@ -307,8 +299,7 @@ impl<M: StateMachine> LocalNode<M> {
         if answered { Round::Answered } else { Round::Went }
     }
 
-    /// Continues each piece of snapshot work that is due. Work that must wait is queued again,
-    /// since all members share this thread.
+    /// Snapshot work that must wait is queued again, since all members share this thread.
     fn work(&mut self, now_us: u64) {
         for _ in 0..self.works.len() {
             let (at, mut work) = self.works.pop_front().expect("as many as there were");
@@ -336,7 +327,6 @@ impl<M: StateMachine> LocalNode<M> {
 /// An event for another member.
 type Letter = (NodeId, Event);
 
-/// Carries out the effects of one member's iteration.
 struct Memory<'a> {
     id: NodeId,
     log: &'a mut MemoryLog,
@@ -422,10 +412,8 @@ const PURGE_ENTRIES: u64 = 4096;
 /// A log of this size is purged even if it holds fewer entries.
 const PURGE_BYTES: u64 = 16 << 20;
 
-/// The result of a round.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Round {
-    /// No member had work.
     Idle,
     /// At least one member had work.
     Went,
@@ -433,7 +421,6 @@ enum Round {
     Answered,
 }
 
-/// All members, with the memory that joins them.
 struct Cluster<M: StateMachine> {
     nodes: Vec<LocalNode<M>>,
     clock: Clock,
@@ -514,9 +501,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Runs the members as a client that is alone needs them: the leader, a follower, and the
-    /// leader again. A follower that the majority does not need collects several commands and
-    /// processes them in one iteration.
+    /// Runs the members for a client that is alone: the leader, a follower, and the leader again. A
+    /// follower that the majority does not need processes its commands in batches.
     fn serve(&mut self) {
         let now = self.clock.now();
         for _ in 0..ROUNDS_MAX {
@@ -600,7 +586,6 @@ impl<M: StateMachine> Cluster<M> {
         })
     }
 
-    /// When the next member must run if no event comes before (microseconds).
     fn next_us(&self) -> u64 {
         let next = |node: &LocalNode<M>| if node.driver.has_events() { 0 } else { node.next_us };
         self.nodes.iter().map(next).min().unwrap_or(u64::MAX)

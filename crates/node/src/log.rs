@@ -1,7 +1,6 @@
-//! The log as the member sees it: it persists entries and reads them back.
+//! The log as the member sees it.
 //!
-//! [`jangada_wal::Wal`] survives a crash. [`MemoryLog`] is for members that end with their process:
-//! tests, benchmarks, and groups whose state can be rebuilt.
+//! [`jangada_wal::Wal`] survives a crash. [`MemoryLog`] is for members that end with their process.
 
 use std::borrow::Borrow;
 use std::collections::VecDeque;
@@ -134,8 +133,7 @@ fn one_batch(entries: &[Entry]) -> usize {
     fits.count()
 }
 
-/// Limits the bytes of entries in one batch of the log: a quarter of what a batch can hold. That
-/// leaves room for its headers, and exceeds the largest entry.
+/// Leaves room for the batch's headers, and exceeds the largest entry.
 const BATCH_ENTRY_BYTES_MAX: u64 = BATCH_BYTES_MAX / 4;
 
 /// A log in memory, which ends with its process.
@@ -153,7 +151,6 @@ impl MemoryLog {
         self.bytes
     }
 
-    /// The number of its entries.
     pub(crate) fn entries(&self) -> usize {
         self.entries.len()
     }
@@ -163,7 +160,7 @@ impl MemoryLog {
         self.begins
     }
 
-    /// Purges all entries up to `index`, and returns the log ID of the last one.
+    /// Returns the log ID of the last purged entry.
     pub(crate) fn purge_through(&mut self, index: Index) -> LogId {
         if self.begins.index < index {
             let place = self.place(index.next());

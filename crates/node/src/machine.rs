@@ -40,7 +40,8 @@ pub trait StateMachine: Send + 'static {
     /// [`Handle::supports_version`](crate::Handle::supports_version). Earlier proposals are
     /// rejected. The cluster version is this library's own
     /// ([`FEATURE_LEVEL`](crate::FEATURE_LEVEL)) and does not cover your encodings. Upgrade all
-    /// members to a program that reads a new encoding before any member runs one that writes it.
+    /// members to a program that reads a new encoding before any member runs a program that writes
+    /// it.
     #[must_use]
     fn required_cluster_version(_version: u16) -> u16
     where
@@ -122,7 +123,7 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Replaces the whole state with one that [`StateMachine::save`] has written, on this or
+    /// Replaces the whole state with a state that [`StateMachine::save`] has written, on this or
     /// another member, for [`SnapshotSupport::Whole`]. The node calls it at the start, and on a
     /// follower that has received a snapshot. That follower neither applies entries nor responds
     /// until this returns.

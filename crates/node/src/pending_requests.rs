@@ -1,9 +1,5 @@
-//! The event loop's side of the client handles.
-//!
-//! Responsible for passing client requests from the [`Handle`]s to the loop, and the member's
-//! responses to the clients. Every runtime of this crate has one next to its member. A runtime of
-//! yours that steps a [`Member`](crate::Member) itself creates its own. Not responsible for the
-//! member.
+//! The event loop's side of the client [`Handle`]s. A custom runtime that steps a
+//! [`Member`](crate::Member) creates its own.
 
 use std::sync::Arc;
 use std::task::Waker;

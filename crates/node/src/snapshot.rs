@@ -1,9 +1,6 @@
-//! Snapshots of a state machine (§7): a consistent view of its state, which is read in chunks while
-//! applying continues, and a stage that receives another member's snapshot.
-//!
-//! Both are objects apart from the state machine. A runtime can work on them on another thread, and
-//! the simulator in small steps. Not responsible for how chunks travel, nor for when a snapshot is
-//! created or sent: the member decides that.
+//! Snapshots of a state machine (§7): a view that is read in chunks while applying continues, and a
+//! stage that receives them. Both are separate from the state machine, so that another thread can
+//! work on them.
 //!
 //! Invariants of all implementations:
 //! 1. A view shows one applied index, whatever is applied while it is read.
@@ -17,10 +14,9 @@ use jangada_raft::Index;
 /// Which snapshots a state machine supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotSupport {
-    /// None. The log on disk is never purged, since the state machine can only be rebuilt from it.
-    /// This suits state machines that are rebuilt at each start. The node warns about one that
-    /// persists its state ([`crate::StartupWarning`]): if its log ever loses its first entries, by
-    /// corruption or because only the state was backed up, no new member can catch up.
+    /// The log on disk is never purged. This suits state machines that are rebuilt at each start. A
+    /// persistent one causes a [`crate::StartupWarning`]: if its log ever loses its first entries,
+    /// no new member can catch up.
     None,
     /// The state machine persists nothing, and its whole state can be written as bytes: by
     /// [`crate::StateMachine::save`], or by [`crate::StateMachine::view`] for a large one, and back
@@ -33,8 +29,7 @@ pub enum SnapshotSupport {
     Streamed,
 }
 
-/// A view of the whole state of a state machine. It writes the state as bytes once, perhaps on
-/// another thread while the state machine continues to apply entries. See
+/// Writes the whole state as bytes, perhaps on another thread while applying continues. See
 /// [`crate::StateMachine::view`].
 pub type StateView = Box<dyn FnOnce(&mut Vec<u8>) + Send>;
 

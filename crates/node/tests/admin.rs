@@ -1,4 +1,4 @@
-//! Operators' requests to a single member, which the test drives.
+//! Operators' requests to a single member.
 
 #[path = "histories/operators.rs"]
 mod operators;

@@ -18,7 +18,6 @@ fn alive(peer: NodeId, round: u64) -> Event {
     )
 }
 
-/// The newest read round that the leader has opened.
 fn round(harness: &Harness) -> u64 {
     let round = |(_, message): &(NodeId, PeerMessage)| match message {
         PeerMessage::Raft(Message::Heartbeat(heartbeat)) => Some(heartbeat.round.0),
@@ -63,7 +62,6 @@ fn cluster_time_never_goes_back_and_commands_proceed_despite_wall_clock_jumps() 
     assert!(time_ms - first_ms < 8_000, "{} ms", time_ms - first_ms);
 }
 
-/// The bytes of the entries that were sent to a peer.
 fn sent_bytes(harness: &Harness, to: NodeId) -> u64 {
     let bytes = |message: &PeerMessage| match message {
         PeerMessage::Append { entries, .. } => {

@@ -1,5 +1,4 @@
-//! When followers learn the commit index: with the next entries if these come soon, and at once if
-//! a client waits for it on a follower.
+//! When followers learn the commit index.
 
 #[allow(dead_code, reason = "each test binary uses a part of it")]
 mod single_member;
@@ -10,7 +9,7 @@ use jangada::entry::{EntryType, ProposalId};
 use jangada::net::{PeerMessage, Proposal};
 use single_member::{Harness, TWO, matched, propose};
 
-/// Microseconds between two requests of a client that makes one after the other.
+/// The gap between a client's consecutive requests.
 const SOON_US: u64 = 500;
 
 /// The entries and the commit index of each append that was sent since it was last asked.

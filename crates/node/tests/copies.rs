@@ -16,8 +16,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The image is either that of a stopped member, which its peers recognise by the number of starts,
-/// or that of a running one, which the leader recognises by what the member has acknowledged.
+/// Peers recognise the image of a stopped member by the number of starts. The leader recognises
+/// that of a running one by what it has acknowledged.
 #[test]
 fn a_member_on_an_older_image_of_its_disk_ends_at_each_start() {
     for is_running in [false, true] {

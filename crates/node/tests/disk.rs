@@ -1,4 +1,4 @@
-//! A stalled or full disk under a single member, which the test drives.
+//! A stalled or full disk under a single member.
 
 #[allow(dead_code, reason = "each test binary uses a part of it")]
 mod single_member;
@@ -17,8 +17,7 @@ fn options() -> Options {
     Options::default()
 }
 
-/// Lets time pass in the steps that the member asks for. Both peers send what a leader needs to
-/// keep its role.
+/// Lets time pass while both peers keep the leader in its role.
 fn pass(harness: &mut Harness, us: u64) {
     let until_us = harness.now_us + us;
     while harness.now_us < until_us {
@@ -72,7 +71,6 @@ fn a_leader_with_a_stalled_disk_transfers_leadership_then_steps_down() {
     assert_eq!(role(&harness), RoleKind::Follower);
     assert!(harness.sent.is_empty(), "{:?}", harness.sent);
     assert!(11 * timeout_us < harness.member.status().log_stalled_us);
-    // The write completes, and the member takes part again.
     let written = harness.write();
     harness.disk = Disk::Prompt;
     harness.step(written);
@@ -81,8 +79,7 @@ fn a_leader_with_a_stalled_disk_transfers_leadership_then_steps_down() {
     assert_eq!(role(&harness), RoleKind::PreCandidate);
 }
 
-/// The other voters have not persisted the write either: their disks may be as slow, and another
-/// leader no better.
+/// The other voters' disks may be as slow, and another leader no better.
 #[test]
 fn a_leader_waits_longer_for_its_disk_unless_other_voters_were_faster() {
     let mut harness = Harness::leader();
@@ -158,7 +155,6 @@ fn a_member_whose_disk_is_stuck_does_not_take_over() {
     assert_eq!(role(&harness), RoleKind::Follower);
 }
 
-/// What the application reports when no quorum has space, or when one has again.
 fn no_quorum(quorum_is_full: bool) -> Event {
     Event::SpaceReported(SpaceReport { machine_is_full: false, quorum_is_full })
 }
@@ -234,7 +230,6 @@ fn a_leader_short_of_space_takes_what_frees_some_and_nothing_else() {
     });
     assert!(observed, "{:?}", harness.sent);
     assert_eq!(harness.member.status().last, last.next().next());
-    // It accepts commands again once there is space.
     harness.step([Event::LogHasSpace, no_quorum(false), propose(4)]);
     assert!(!refused(&harness, 4));
     assert_eq!(harness.member.status().last, last.next().next().next());

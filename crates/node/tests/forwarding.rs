@@ -1,4 +1,4 @@
-//! Member invariant 3, as other members see it: a forwarded proposal is never applied twice.
+//! Member invariant 3: a forwarded proposal is never applied twice.
 
 #[allow(dead_code, reason = "each test binary uses a part of it")]
 mod single_member;
@@ -7,7 +7,6 @@ use jangada::net::PeerMessage;
 use jangada::{Event, NodeId, ProposeError};
 use single_member::{Harness, Observed, THREE, TWO, heartbeat, propose};
 
-/// How often a proposal was sent to a peer.
 fn forwarded(harness: &Harness, to: NodeId, sequence: u64) -> usize {
     let holds = |message: &&PeerMessage| match message {
         PeerMessage::Forward(proposals) => {

@@ -1,5 +1,4 @@
-//! The running hash: a single member whose peers report right or wrong hashes, and a cluster in
-//! which one state machine miscounts.
+//! The running hash, on a single member and in a cluster.
 
 #[allow(dead_code, reason = "each test binary uses a part of it")]
 mod single_member;
@@ -245,7 +244,6 @@ fn a_quarantined_follower_neither_serves_nor_votes_nor_campaigns() {
     assert_eq!(harness.member.id(), SELF);
 }
 
-/// By how much a state machine miscounts.
 const LIE: u64 = 1 << 40;
 
 /// Adds up the lengths of the commands. One member miscounts after a while.
@@ -268,7 +266,6 @@ impl StateMachine for Sum {
     }
 }
 
-/// As `Sum`, with a state that can be written as bytes.
 struct SavedSum(Sum);
 
 impl StateMachine for SavedSum {
@@ -293,7 +290,7 @@ impl StateMachine for SavedSum {
     }
 }
 
-/// Runs in real time. Any member may lead, including the one that miscounts.
+/// Runs in real time. The miscounting member may be the leader.
 #[test]
 fn a_wrong_state_is_replaced_by_a_snapshot_and_the_member_serves_again() {
     let lies_from = |id: NodeId| if id.0 == 2 { 20 } else { 0 };
@@ -327,7 +324,7 @@ fn a_wrong_state_is_replaced_by_a_snapshot_and_the_member_serves_again() {
     assert!(counted < replied && replied < LIE, "{replied}");
 }
 
-/// Runs in real time. The member that miscounts is found, whether it leads or not.
+/// Runs in real time. The miscounting member may be the leader.
 #[test]
 fn a_member_with_a_wrong_state_is_detected_and_quarantined() {
     let liar = 1;

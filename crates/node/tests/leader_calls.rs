@@ -1,5 +1,4 @@
-//! Leader calls, and proposals for a single term: on a single member, which the test drives, and in
-//! an in-process cluster.
+//! Leader calls, and proposals for a single term.
 
 #[allow(dead_code, reason = "each test binary uses a part of it")]
 mod single_member;

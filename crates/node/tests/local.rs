@@ -273,7 +273,6 @@ fn no_entries_are_applied_during_a_write_stall() {
     assert_eq!(proposed.wait(), Ok(2));
 }
 
-/// Panics at the first command.
 struct Broken;
 
 impl StateMachine for Broken {

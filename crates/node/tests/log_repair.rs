@@ -16,7 +16,6 @@ fn cluster() -> Cluster<Whole> {
     cluster
 }
 
-/// All positions of these bytes in the log's files.
 fn places(disk: &MemoryDisk, wanted: &[u8]) -> Vec<(String, u64)> {
     let mut found = Vec::new();
     for name in disk.list().expect("in memory") {

@@ -1,5 +1,4 @@
-//! Membership changes, leadership transfers and the cluster version, on real files and loopback
-//! sockets, through the public API only.
+//! Membership changes, leadership transfers and the cluster version, on real files and sockets.
 
 mod journals;
 
@@ -13,10 +12,9 @@ use jangada::{
 };
 use journals::{Journal, config, journal, places, propose, start, start_all};
 
-/// Far beyond what any step takes: it ends one that hangs, and measures nothing.
+/// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);
 
-/// Starts a new member with the member list that the cluster returned.
 fn join(member_list: &MemberList, directory: &Path) -> Node<Journal> {
     let id = member_list.member.expect("the new member was added");
     let log = config(id, &[], directory).log_directory;
@@ -32,7 +30,6 @@ fn change(voters: &[(NodeId, String)]) -> MemberChange {
     }
 }
 
-/// Waits until `node` has applied these voters.
 fn until_voters(node: &Node<Journal>, voters: &[u64]) {
     let wanted: Vec<NodeId> = voters.iter().copied().map(NodeId).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
@@ -79,7 +76,6 @@ fn a_cluster_grows_by_one_member_and_loses_another() {
     let asked = fourth.handle().change_members(change(&others)).wait().expect("it is done");
     assert!(!asked.voters.contains(&old) && !asked.is_joint());
     propose(&fourth, b"with three");
-    // The removed member stops by itself, and reports why.
     let mut nodes: Vec<_> = members.iter().map(|(id, _)| *id).zip(nodes).collect();
     let at = nodes.iter().position(|(id, _)| *id == old).expect("it is one of the three");
     let (_, removed) = nodes.remove(at);
@@ -197,7 +193,6 @@ fn the_version_rises_once_every_member_has_shown_what_it_speaks() {
     }
 }
 
-/// A member that lost its disk comes back under its old ID. It reports the remedy, and stops.
 #[test]
 fn a_member_that_lost_its_data_directory_stops_and_says_what_to_do() {
     let directory = tempfile::tempdir().expect("a folder");

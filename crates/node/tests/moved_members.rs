@@ -1,5 +1,5 @@
 //! Members whose flags name other addresses than the log find one another, and the log is
-//! corrected. Real files and loopback sockets, through the public API only.
+//! corrected.
 
 mod journals;
 
@@ -17,7 +17,6 @@ fn configuration(node: &Node<Journal>) -> Configuration {
     node.handle().membership().configuration().clone()
 }
 
-/// Waits until every member has these addresses in its member list.
 fn listed(nodes: &[Node<Journal>], members: &Places) {
     let wanted: BTreeMap<NodeId, Vec<String>> =
         members.iter().map(|(id, address)| (*id, vec![address.clone()])).collect();

@@ -1,5 +1,4 @@
-//! Three networked members in one process, on real files and loopback sockets, through the public
-//! API only.
+//! Three networked members in one process, on real files and sockets.
 
 mod journals;
 

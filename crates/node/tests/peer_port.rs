@@ -18,14 +18,13 @@ use jangada::{Config, FEATURE_LEVEL, Node, NodeId};
 use journals::{Journal, config, journal, places, propose, start_all};
 use tokio::sync::Notify;
 
-/// Far beyond what any step takes: it ends one that hangs, and measures nothing.
+/// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);
 
 /// The identity that an attacker claims.
 struct Pose {
     member: NodeId,
     proof: Option<Proof>,
-    /// The reason for its rejection.
     refusal: &'static str,
 }
 
@@ -103,8 +102,8 @@ fn attack(config: TransportConfig, refusal: &str) {
     outcome.expect("it is refused");
 }
 
-/// Members run without proof while they go back to an earlier version, which has no keys. A member
-/// that has lost its key in the meantime shows whether the others still demand it.
+/// Members run without proof during a downgrade. A member that has lost its key shows whether the
+/// others still demand it.
 #[test]
 fn members_that_run_without_proof_forget_the_keys_of_their_peers() {
     let directory = tempfile::tempdir().expect("a folder");

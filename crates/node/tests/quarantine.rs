@@ -51,8 +51,7 @@ fn quarantine_survives_a_restart_until_a_snapshot_replaces_the_state() {
     cluster.settle();
 }
 
-/// The member crashes at every point between the detection and the end. Either it has not persisted
-/// the quarantine, and is detected again, or it stays quarantined.
+/// After each crash, the member either stays quarantined or is detected again.
 #[test]
 fn a_quarantined_state_is_replaced_despite_crashes_at_any_time() {
     for effects in 0..60 {

@@ -1,5 +1,4 @@
-//! Sessions through the public API: the wrapped state machine by itself, and clients of an
-//! in-process cluster.
+//! Sessions: the wrapped state machine alone, and clients of an in-process cluster.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -17,8 +16,7 @@ use jangada::{
 #[derive(Debug, Default)]
 struct Counter {
     count: u64,
-    /// What a durable state machine would have stored with the last batch: its own state, and the
-    /// record.
+    /// The count and the record, as stored with the last batch.
     disk: Arc<Mutex<Option<(u64, Bytes)>>>,
 }
 
@@ -198,7 +196,6 @@ fn stored_session_replies_are_bounded() {
     assert!(1 < applied.sessions.open_sessions());
 }
 
-/// Replies with the bytes of the command.
 struct Echo(u64);
 
 impl StateMachine for Echo {
@@ -494,7 +491,6 @@ fn a_snapshot_without_sessions_is_refused() {
     assert!(matches!(stage.step(), Err(SnapshotError::Invalid(_))));
 }
 
-/// Persists nothing, and is saved as a whole.
 #[derive(Default)]
 struct Saved(u64);
 

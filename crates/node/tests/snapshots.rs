@@ -1,5 +1,4 @@
-//! Snapshots end to end (section 7): from a leader's state machine to a follower's, despite crashes
-//! and broken connections.
+//! Snapshots end to end (§7), despite crashes and broken connections.
 
 mod cluster;
 mod transfers;

@@ -1,8 +1,7 @@
-//! Maps equivalent states to each other, for model checkers. Drivers never use this.
+//! Maps equivalent states to each other, for model checkers only.
 //!
-//! One function renames members, the other renumbers writes. The module only compares member IDs
-//! and write numbers with one another. Two members that differ by a renaming, or by a shift of
-//! their write numbers, therefore behave alike, apart from the same difference.
+//! The module only compares member IDs and write numbers with one another, so members that differ
+//! by a renaming or by a shift of write numbers behave alike.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +12,6 @@ use crate::transfer::Transfer;
 
 impl Raft {
     /// This member after renaming every member with `name`.
-    ///
-    /// A model checker counts states that differ by a permutation of the members as one.
     #[must_use]
     pub fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Raft {
         let SoftState { role, term, leader } = self.announced;
@@ -31,8 +28,6 @@ impl Raft {
 
     /// Renumbers the writes so that the newest durable one becomes number 0. Returns the shift. The
     /// driver must apply it to everything that waits for a write; completions use the new numbers.
-    ///
-    /// A model checker thus treats states that differ only by the number of past writes as one.
     pub fn renumber_writes(&mut self) -> u64 {
         self.stable.renumber()
     }

@@ -64,7 +64,6 @@ use crate::quorum::VoteResult;
 use crate::raft::Raft;
 use crate::role::{Attempt, Campaign, FastElection, Leader, Role, Stickiness};
 
-/// Why a member campaigns.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CampaignType {
     /// A quorum granted its pre-votes.
@@ -87,7 +86,6 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
-    /// The short timer of a fast election has fired.
     pub(crate) fn fast_election_timeout(&mut self, out: &mut Vec<Output>) {
         let Some(election) =
             self.fast_election().filter(|election| election.attempt == Attempt::Scheduled)
@@ -267,7 +265,6 @@ impl Raft {
         self.finish_pre_campaign(out);
     }
 
-    /// Counts a vote.
     pub(crate) fn count_vote(&mut self, from: NodeId, out: &mut Vec<Output>) {
         let Role::Candidate(campaign) = &mut self.role else {
             unreachable!("only a candidate counts votes");
@@ -321,7 +318,6 @@ impl Raft {
         self.reset_timer(Timer::QuorumCheck, out);
     }
 
-    /// The fast election in progress, if any.
     pub(crate) fn fast_election(&self) -> Option<FastElection> {
         match &self.role {
             Role::Follower(follower) => follower.fast_election,

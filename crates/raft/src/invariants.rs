@@ -280,9 +280,9 @@ fn state_machine_safety(members: &[&Raft]) -> bool {
 /// Entries that a leader has committed in its own term are durable on a quorum. The quorum belongs
 /// to the configuration in force at the entry, or to a later one in the same log.
 ///
-/// A missing member counts as one that holds nothing, so the check needs all members. A recovering
-/// member may have lost the entry after acknowledging it. It still counts, because it grants no
-/// vote before it holds the entry again.
+/// A missing member counts as holding nothing, so the check needs all members. A recovering member
+/// may have lost the entry after acknowledging it. It still counts, because it grants no vote
+/// before it holds the entry again.
 fn commits_are_safe(members: &[&Raft]) -> bool {
     members.iter().filter(|member| member.role() == RoleKind::Leader).all(|leader| {
         let commit = LogId {

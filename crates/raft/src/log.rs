@@ -26,7 +26,6 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// The log with the given log IDs.
     pub(crate) fn new(range: &LogIdRange) -> Log {
         let mut log = Log { start: range.prev, term_starts: Vec::new(), last: range.prev.index };
         log.append(range);

@@ -1,10 +1,9 @@
 //! Coverage marks: names for the branches that a test is meant to reach.
 //!
-//! A test whose case never occurs passes without proving anything. Therefore the code has
-//! `mark!(stale_rejection_ignored)` where it decides a case. The scenario scripts print the marks
-//! that each command reached, and the randomised tests require that every mark was reached.
+//! A test whose case never occurs proves nothing. The scenario scripts print the marks that each
+//! command reached, and the randomised tests require that every mark was reached.
 //!
-//! Marks exist only in builds with debug assertions. They are not part of a member's state.
+//! Marks exist only in builds with debug assertions, and are not part of a member's state.
 
 #[cfg(debug_assertions)]
 thread_local! {
@@ -23,7 +22,6 @@ pub fn take() -> Vec<&'static str> {
     Vec::new()
 }
 
-/// Records that the mark `name` was reached; used by `mark!`.
 #[inline]
 pub(crate) fn reach(name: &'static str) {
     #[cfg(debug_assertions)]

@@ -77,10 +77,6 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// The configurations with which a member starts.
-    ///
-    /// # Panics
-    /// If the indexes do not rise.
     pub(crate) fn new(base: Configuration, logged: Vec<(Index, Configuration)>) -> Membership {
         let rises = logged.windows(2).all(|pair| pair[0].0 < pair[1].0);
         assert!(rises, "membership invariant 1: configurations lie in the log in order");
@@ -104,7 +100,6 @@ impl Membership {
         later.checked_sub(1).map_or(&self.base, |at| &self.logged[at].1)
     }
 
-    /// The configurations of the log's entries, by index.
     pub(crate) fn logged(&self) -> &[(Index, Configuration)] {
         &self.logged
     }
@@ -135,7 +130,6 @@ impl Membership {
         !dropped.is_empty() || before != (self.current_index(), self.logged.len())
     }
 
-    /// Appends a configuration at the end of the log.
     fn push(&mut self, index: Index, configuration: Configuration) {
         let newest = self.current_index();
         assert!(newest.is_none_or(|newest| newest < index), "membership invariant 1");
@@ -176,7 +170,6 @@ impl Membership {
             .all(|(one, next)| one.voters.is_empty() || joint::follows(one, next))
     }
 
-    /// The same configurations, each changed by `renamed`.
     pub(crate) fn map(&self, renamed: impl Fn(&Configuration) -> Configuration) -> Membership {
         let logged = self.logged.iter().map(|(index, it)| (*index, renamed(it))).collect();
         Membership { base: renamed(&self.base), logged }
@@ -241,7 +234,6 @@ impl Raft {
         self.configuration().is_voter(self.id) || self.committed_configuration().is_voter(self.id)
     }
 
-    /// A client requests another membership.
     pub(crate) fn change_members(&mut self, wanted: &MemberChange, out: &mut Vec<Output>) {
         match self.plan_change(wanted) {
             Ok(Some(configuration)) => self.append_configuration(configuration, out),
@@ -275,7 +267,6 @@ impl Raft {
         Ok(next)
     }
 
-    /// Whether the configuration in force is known to be committed.
     pub(crate) fn is_configuration_committed(&self) -> bool {
         self.membership.current_index().is_none_or(|index| index <= self.commit_index)
     }
@@ -313,8 +304,8 @@ impl Raft {
     /// A learner has caught up if it holds, before the next quorum check, all entries that the
     /// leader had at the last one. A round of replication then takes less than an election timeout,
     /// and the cluster would not wait longer than that for the missing entries (thesis §4.2.1). All
-    /// learners must catch up in the same interval and respond in it. One that caught up earlier
-    /// and died would be a missing voter.
+    /// learners must catch up in the same interval and respond in it. A learner that caught up
+    /// earlier and died would be a missing voter.
     fn enter_joint_when_caught_up(&mut self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         let current = self.membership.current();

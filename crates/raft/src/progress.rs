@@ -92,7 +92,6 @@ pub(crate) enum State {
 /// Whether a probe is in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Pause {
-    /// A probe may be sent.
     Ready,
     /// A probe is in flight, or would be useless before the peer's next heartbeat response.
     Waiting,
@@ -101,13 +100,11 @@ pub(crate) enum Pause {
 /// Whether a replicating peer receives an empty append even if there is nothing new.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum EmptyAppend {
-    /// No.
     Idle,
-    /// Yes: it responded to a heartbeat without having acknowledged all entries.
+    /// The peer responded to a heartbeat without having acknowledged all entries.
     Due,
 }
 
-/// Whether a peer has responded since the last quorum check.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum RecentActive {
     Yes,
@@ -130,11 +127,8 @@ struct Inflight {
 /// The entries that a peer may be sent: those after `prev`, up to the log's end, or none at all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Offer {
-    /// The entry before the first offered one.
     pub(crate) prev: Index,
-    /// The last offered entry.
     pub(crate) last: Index,
-    /// The most bytes.
     pub(crate) bytes_max: u64,
 }
 
@@ -172,12 +166,10 @@ impl Progress {
         self.match_index
     }
 
-    /// The highest commit index that the peer knows from a sent message.
     pub(crate) fn commit_told(&self) -> Index {
         self.commit_sent
     }
 
-    /// The peer's recovery, while it is recovering.
     pub(crate) fn recovery(&self) -> Option<Recovery> {
         self.recovery
     }
@@ -214,7 +206,6 @@ impl Progress {
         self.state
     }
 
-    /// Whether a snapshot for the peer is in progress.
     pub(crate) fn is_in_snapshot(&self) -> bool {
         self.state == State::Snapshot
     }
@@ -242,7 +233,6 @@ impl Progress {
         self.recent_active = RecentActive::No;
     }
 
-    /// Records that the peer confirmed a read round.
     pub(crate) fn confirm(&mut self, round: ReadRound) {
         self.round = self.round.max(round);
     }
@@ -272,12 +262,10 @@ impl Progress {
         }
     }
 
-    /// Records the commit index in a send credit.
     pub(crate) fn granted(&mut self, commit: Index) {
         self.commit_granted = commit;
     }
 
-    /// Records that entries up to `last` were sent.
     pub(crate) fn sent(&mut self, last: Index, bytes: u64) {
         self.commit_sent = self.commit_sent.max(self.commit_granted.min(last));
         match self.state {
@@ -371,7 +359,6 @@ impl Progress {
         }
     }
 
-    /// A snapshot for the peer is in progress from now on.
     pub(crate) fn become_snapshot(&mut self) {
         assert!(self.state != State::Snapshot, "one snapshot at a time");
         self.state = State::Snapshot;

@@ -76,7 +76,6 @@ impl Configuration {
     }
 }
 
-/// The smallest number of voters that is more than half of `count`.
 fn majority(count: usize) -> usize {
     count / 2 + 1
 }

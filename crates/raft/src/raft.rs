@@ -42,7 +42,6 @@ pub struct Raft {
     pub(crate) reset_timers: ResetTimers,
 }
 
-/// A set of timers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct ResetTimers(u8);
 
@@ -318,8 +317,8 @@ impl Raft {
         self.stable.holding()
     }
 
-    /// Requests a timer, at most once between two flushes. A busy follower hears from its leader
-    /// many times per iteration, and resetting a timer to the same moment again changes nothing.
+    /// Requests a timer at most once between two flushes. A busy follower receives many messages
+    /// per iteration, and a second reset would change nothing.
     pub(crate) fn reset_timer(&mut self, timer: Timer, out: &mut Vec<Output>) {
         if self.reset_timers.insert(timer) {
             out.push(Output::ResetTimer(timer));
@@ -343,7 +342,6 @@ impl ResetTimers {
         start
     }
 
-    /// Removes all timers.
     pub(crate) fn clear(&mut self) {
         self.0 = 0;
     }

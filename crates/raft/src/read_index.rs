@@ -37,7 +37,6 @@ use crate::role::{Leader, Role};
 /// until it is confirmed.
 pub const OPEN_ROUNDS_MAX: usize = 8;
 
-/// A leader's read rounds.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Reads {
     /// The newest round that was opened.
@@ -79,12 +78,10 @@ impl Reads {
         self.open.push_back((self.newest, index));
     }
 
-    /// The newest round that was opened.
     pub(crate) fn newest(&self) -> ReadRound {
         self.newest
     }
 
-    /// How many rounds are open.
     pub(crate) fn open_rounds(&self) -> usize {
         self.open.len()
     }
@@ -112,7 +109,6 @@ impl Reads {
 }
 
 impl Raft {
-    /// A client requests a linearizable read.
     pub(crate) fn read(&mut self, out: &mut Vec<Output>) {
         let leader = self.leader();
         out.push(match &mut self.role {

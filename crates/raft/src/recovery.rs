@@ -62,7 +62,6 @@ use crate::role::{PendingAck, Role};
 /// A peer's recovery, from its leader's point of view.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Recovery {
-    /// Identifies the recovery.
     pub(crate) nonce: RecoveryNonce,
     /// The leader's last entry when it learned of the recovery.
     pub(crate) last: Index,

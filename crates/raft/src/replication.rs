@@ -128,7 +128,6 @@ impl Raft {
         }
     }
 
-    /// The driver has sent entries up to `last`.
     pub(crate) fn sent(&mut self, peer: NodeId, last: Index, bytes: u64) {
         let end = self.log.last_index();
         let Role::Leader(leader) = &mut self.role else { return };

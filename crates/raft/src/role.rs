@@ -22,7 +22,6 @@ use crate::read_index::Reads;
 use crate::transfer::Transfer;
 use crate::uncommitted::Uncommitted;
 
-/// The current role and its state.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Role {
     Follower(Follower),
@@ -62,12 +61,10 @@ pub(crate) enum Stickiness {
     Free,
 }
 
-/// Whether an acknowledgement to the leader is pending.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum PendingAck {
     /// A request was verified but not acknowledged.
     Due,
-    /// No acknowledgement is pending.
     Sent,
 }
 
@@ -97,7 +94,6 @@ pub(crate) struct FastElection {
     pub(crate) attempt: Attempt,
 }
 
-/// The state of a fast election.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Attempt {
     /// `FastElectionTimeout` was requested.
@@ -121,7 +117,6 @@ pub(crate) struct Leader {
     pub(crate) round: Index,
     /// Set during a leadership transfer.
     pub(crate) transfer: Option<Transfer>,
-    /// Queued reads, and the rounds that confirm them.
     pub(crate) reads: Reads,
     /// The bytes proposed in this term and not committed.
     pub(crate) uncommitted: Uncommitted,

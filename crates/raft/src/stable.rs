@@ -112,17 +112,14 @@ impl Stable {
         self.durable_index = index;
     }
 
-    /// The last entry of the current log that is durable, together with all earlier ones.
     pub(crate) fn durable_index(&self) -> Index {
         self.durable_index
     }
 
-    /// The term and vote in the newest write.
     pub(crate) fn hard_state(&self) -> HardState {
         self.hard_state
     }
 
-    /// The last requested write.
     pub(crate) fn newest(&self) -> WriteNumber {
         self.newest
     }
@@ -132,7 +129,6 @@ impl Stable {
         self.holding
     }
 
-    /// Whether the term and vote of the newest write are durable.
     pub(crate) fn is_hard_state_durable(&self) -> bool {
         self.holding <= self.durable
     }

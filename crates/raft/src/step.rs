@@ -103,8 +103,8 @@ impl Raft {
             Message::PreVoteResponse(PreVoteResponse { term, granted: true }) => {
                 return self.count_pre_vote(from, *term, out);
             }
-            // A follower that hears from its leader does not even adopt the term. Otherwise a
-            // partitioned or removed member would depose the leader (thesis §4.2.3).
+            // A follower with a live leader does not even adopt the term. Otherwise a partitioned
+            // or removed member would depose the leader (thesis §4.2.3).
             Message::VoteRequest(request)
                 if self.term() < request.term && !request.transfer && self.withholds_votes() =>
             {

@@ -66,8 +66,7 @@ fn messages(term: Term) -> Vec<Message> {
 const ROLES: [RoleKind; 4] =
     [RoleKind::Follower, RoleKind::PreCandidate, RoleKind::Candidate, RoleKind::Leader];
 
-/// The forbidden pairs: messages of another leader of the same term to a leader. Every other pair
-/// is handled by an arm of its own.
+/// Only messages of another leader of the same term to a leader are forbidden.
 #[test]
 fn exactly_the_forbidden_pairs_break_election_safety() {
     for role in ROLES {
@@ -90,8 +89,7 @@ fn exactly_the_forbidden_pairs_break_election_safety() {
     }
 }
 
-/// Figure 2, all servers: in any role, a message with a higher term makes a follower. Exceptions
-/// are pre-votes, whose term has not started yet.
+/// Figure 2, all servers. Pre-votes are the exception, since their term has not started yet.
 #[test]
 fn a_higher_term_makes_a_follower_of_every_role() {
     for role in ROLES {
@@ -148,7 +146,6 @@ fn a_term_beyond_all_elections_changes_nothing() {
     }
 }
 
-/// Timers that a role does not use do nothing.
 #[test]
 fn a_timer_of_another_role_changes_nothing() {
     use RoleKind::{Candidate, Follower, Leader, PreCandidate};

@@ -31,12 +31,10 @@ use crate::contract::{
 use crate::raft::Raft;
 use crate::role::{Leader, Role, Stickiness};
 
-/// A leadership transfer in progress.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Transfer {
     /// The next leader.
     pub(crate) to: NodeId,
-    /// Whether the target is still to be asked, once it has the whole log.
     pub(crate) timeout_now: TimeoutNowState,
 }
 
@@ -57,7 +55,6 @@ impl Raft {
         leader.transfer.map(|transfer| transfer.to)
     }
 
-    /// Leadership is to be transferred.
     pub(crate) fn transfer_leadership(&mut self, to: Option<NodeId>, out: &mut Vec<Output>) {
         let believed = self.leader();
         let Role::Leader(leader) = &self.role else {
@@ -195,8 +192,8 @@ impl Raft {
         to != self.id && self.configuration().voters.contains(&to)
     }
 
-    /// The other voter that holds most of the log. Among equals, one that has responded since the
-    /// last quorum check.
+    /// The other voter that holds most of the log. A tie goes to a voter that has responded since
+    /// the last quorum check.
     fn best_successor(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         let others = self.configuration().voters.iter().filter(|id| **id != self.id);

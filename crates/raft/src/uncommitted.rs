@@ -23,7 +23,6 @@ struct UncommittedBatch {
     bytes: u64,
 }
 
-/// The uncommitted proposals of the current leader.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Uncommitted {
     batches: VecDeque<UncommittedBatch>,
@@ -31,8 +30,8 @@ pub(crate) struct Uncommitted {
 }
 
 impl Uncommitted {
-    /// Whether `bytes` more may be proposed. The first proposal is always accepted: otherwise one
-    /// that is larger than the limit could never pass.
+    /// Whether `bytes` more may be proposed. The first proposal is always accepted: otherwise a
+    /// proposal larger than the limit could never pass.
     pub(crate) fn has_room_for(&self, bytes: u64, bytes_max: u64) -> bool {
         self.total == 0 || self.total.saturating_add(bytes) <= bytes_max
     }
@@ -51,7 +50,6 @@ impl Uncommitted {
         self.batches.push_back(UncommittedBatch { last, bytes });
     }
 
-    /// Removes committed proposals.
     pub(crate) fn commit(&mut self, commit: Index) {
         while let Some(oldest) = self.batches.front().filter(|oldest| oldest.last <= commit) {
             self.total -= oldest.bytes;

@@ -1,6 +1,5 @@
-//! The paper, rule by rule: one test for each rule of figure 2 and each property of figure 3, named
-//! after it. Where the module deviates from the paper, the test says so (see also
-//! `docs/divergence.md`).
+//! One test for each rule of figure 2 and each property of figure 3. Tests note where the module
+//! deviates from the paper (see also `docs/divergence.md`).
 
 mod harness;
 

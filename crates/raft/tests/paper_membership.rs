@@ -1,5 +1,5 @@
-//! The paper's section 6 and the thesis' chapters 3.10, 4 and 6.4, as far as they concern
-//! membership. Each rule has a test, named after it. `tests/scripts` has the traces.
+//! One test for each membership rule of §6 and thesis §3.10, §4 and §6.4. `tests/scripts` has the
+//! traces.
 
 mod harness;
 
@@ -52,7 +52,6 @@ fn outputs(cluster: &Cluster, of: u64) -> Vec<&Output> {
     outputs.collect()
 }
 
-/// Drops all messages between these members and the others.
 fn isolate(cluster: &mut Cluster, members: &[u64]) {
     let all: Vec<NodeId> = cluster.members.keys().copied().collect();
     let links = all.iter().flat_map(|from| all.iter().map(move |to| (*from, *to)));

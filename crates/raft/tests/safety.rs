@@ -39,7 +39,6 @@ fn run_schedules(seeds: u64, demanded: &[&str], run: &dyn Fn(Random) -> Facts) {
     assert!(!is_whole || 0 < elections && 0 < committed && 0 < reads, "the schedules do something");
 }
 
-/// The seeds in the environment variable `SEEDS`, if it is set.
 fn range_of_seeds() -> Option<std::ops::Range<u64>> {
     let seeds = std::env::var("SEEDS").ok()?;
     let (first, end) = seeds.split_once("..").expect("SEEDS is written 0..1000");
@@ -129,7 +128,6 @@ fn a_membership_that_changes_is_safe_and_recovers() {
     });
 }
 
-/// A cluster of one that grows, and shrinks again.
 #[test]
 fn a_single_member_that_is_joined_is_safe_and_recovers() {
     run_schedules(500, &CHANGES_DEMANDED[..3], &|random| {

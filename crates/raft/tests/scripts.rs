@@ -125,7 +125,7 @@ struct Script {
 }
 
 impl Script {
-    /// Runs the commands of a script. Returns the script with the actual output.
+    /// Returns the script with the actual output.
     fn run(script: &str) -> String {
         let _ = marks::take();
         let mut run = Script { cluster: Cluster::new(0), text: String::new() };
@@ -163,7 +163,7 @@ impl Script {
         self.report();
     }
 
-    /// Runs one command. Returns the members to flush.
+    /// Returns the members to flush.
     fn execute(&mut self, words: &[&str]) -> Vec<NodeId> {
         let cluster = &mut self.cluster;
         match *words {

@@ -1,15 +1,10 @@
-//! Admission control: limits how much of the member one client can use at a time.
-//!
-//! Responsible for the limits per client: CPU-intensive work, long reads, snapshots, memory for
-//! incomplete requests, and work that blocks other clients. A client is an IP address, because a
-//! program without credentials can open any number of connections. Not responsible for running the
-//! work ([`crate::MemberApi::compute`]), nor for what a connection does while its memory budget is
-//! exhausted (`jangada_http2`).
+//! Admission control: limits each client's CPU-intensive work, long reads, snapshots, memory for
+//! incomplete requests, and work that blocks others. A client is an IP address, because a program
+//! without credentials can open any number of connections.
 //!
 //! Invariants:
-//! 1. Each connection and each address runs at most one piece of CPU-intensive work at a time. A
-//!    client with many requests delays another client by a single piece of work per competing
-//!    client.
+//! 1. Each connection and each address runs at most one piece of CPU-intensive work at a time, so a
+//!    request waits for one piece per competing client.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -25,39 +20,37 @@ use crate::backlog::Unread;
 use crate::member_api::Pause;
 use crate::settings::{MESSAGE_OVERHEAD_BYTES, Settings};
 
-/// How much of a message a client may send before the server checks its credentials and reserves
-/// memory for the rest, in bytes. Nearly all messages are smaller.
+/// How much of a message is read before credentials are checked and memory is reserved. Nearly all
+/// messages are smaller.
 pub(crate) const UNCHECKED_BYTES_MAX: usize = 32 << 10;
 
 /// How long a message may take from its first byte to its last: enough for the largest one at half
 /// a megabit per second. etcd's clients time out after some seconds.
 pub(crate) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Memory for one client's incomplete or unanswered requests, in bytes: 60 concurrent uploads of
-/// the largest size. Further uploads wait.
+/// Memory for one client's unanswered requests: 60 uploads of the largest size. Further uploads
+/// wait.
 const CLIENT_BYTES_MAX: usize = 128 << 20;
 
 /// Every client's budget holds this many of the largest requests, even if `--max-request-bytes` is
 /// raised.
 const LARGEST_REQUESTS: usize = 8;
 
-/// How many clients can use their whole budget at the same time, so that one client alone cannot
-/// slow down the large requests of others. The total is a small part of the memory of a host that
-/// serves so many clients.
+/// Several clients can use their whole budget, so that one alone cannot slow down the others. The
+/// total is small for a host that serves so many.
 const CLIENTS_AT_ONCE: usize = 4;
 
-/// The most concurrent long reads: each takes a thread, and memory for its response.
+/// Each takes a thread, and memory for its response.
 const LONG_READS_MAX: usize = 4;
 
-/// The most concurrent snapshots: each takes a thread and keeps the storage engine from reusing
-/// pages.
+/// Each takes a thread and keeps the storage engine from reusing pages.
 const SNAPSHOTS_MAX: usize = 2;
 
-/// After blocking other clients for some time, a client waits this many times as long before it may
-/// block them again. So most calls never wait for such work.
+/// A client that blocked others waits this many times as long before it may do so again, so most
+/// calls never wait.
 const WAITING_PART: u32 = 10;
 
-/// Admission control of one member. Clones share the same state.
+/// Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
     member: Arc<Member>,
@@ -131,7 +124,6 @@ async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 }
 
 impl Admission {
-    /// Admits CPU-intensive work on at most `threads` threads.
     pub(crate) fn new(settings: &Settings, threads: usize) -> Admission {
         let permits = Arc::new(Semaphore::new(threads));
         let largest = settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES);
@@ -181,8 +173,7 @@ impl Clients {
 }
 
 impl Share {
-    /// Waits for permission to run CPU-intensive work (invariant 1). Permits are granted in the
-    /// order of the calls.
+    /// Permits for CPU-intensive work are granted in the order of the calls (invariant 1).
     pub(crate) async fn permit(&self) -> Permit {
         let own = acquire(&self.permit).await;
         let of_client = acquire(&self.client.permit).await;
@@ -190,12 +181,10 @@ impl Share {
         Permit { _permits: [own, of_client, of_member] }
     }
 
-    /// Waits for permission to read many keys at once.
     pub(crate) async fn long_read(&self) -> LargeResponsePermit {
         self.large_response(|permits| &permits.long_reads).await
     }
 
-    /// Waits for permission to send a snapshot.
     pub(crate) async fn snapshot(&self) -> LargeResponsePermit {
         self.large_response(|permits| &permits.snapshots).await
     }
@@ -222,12 +211,10 @@ impl Share {
         *next = Some(Instant::now() + WAITING_PART * takes);
     }
 
-    /// Responses that the client has not read yet.
     pub(crate) fn unread(&self) -> &Arc<Unread> {
         &self.client.unread
     }
 
-    /// The memory budget for the client's incomplete requests.
     pub(crate) fn budget(&self) -> &Budget {
         &self.client.budget
     }

@@ -1,7 +1,5 @@
-//! The API as one service, which every connection shares.
-//!
-//! Responsible for dispatching requests to gRPC or HTTP by version and content type, and for the
-//! state that both need. Not responsible for connections.
+//! The service that all connections share. It dispatches requests to gRPC or HTTP by version and
+//! content type.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -40,12 +38,10 @@ struct Inner<B> {
     http: axum::Router,
     /// Whether the service accepts gRPC calls.
     calls: bool,
-    /// Limits the number of open connections.
     slots: Arc<ConnectionSlots>,
     admission: Admission,
 }
 
-/// The peer of a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) transport: Transport,
@@ -55,12 +51,10 @@ pub(crate) struct Client {
     pub(crate) remote: Option<SocketAddr>,
 }
 
-/// The most connections to the metrics addresses. They have slots of their own, so that API clients
-/// cannot lock out a metrics scraper ([`ConnectionSlots`]).
+/// The metrics addresses have slots of their own, so that API clients cannot lock out a scraper.
 const METRICS_CONNECTIONS_MAX: usize = 32;
 
-/// How many threads run CPU-intensive work for clients: half the processors, which leaves the other
-/// half to the member.
+/// Leaves half the processors to the member.
 fn client_threads() -> usize {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     (processors / 2).max(1)
@@ -118,7 +112,6 @@ impl<B: MemberApi> ApiService<B> {
         self.share().budget()
     }
 
-    /// Limits the number of open connections, over all listeners together.
     pub(crate) fn slots(&self) -> &Arc<ConnectionSlots> {
         &self.inner.slots
     }
@@ -135,8 +128,7 @@ impl<B: MemberApi> ApiService<B> {
         &self.inner.context.settings
     }
 
-    /// Handles one unary gRPC call without a connection: everything between the decoded request
-    /// frame and the encoded response. Needs no runtime, since it awaits nothing but the member.
+    /// Handles one unary gRPC call without a connection or a runtime.
     ///
     /// # Errors
     /// The status that the client would get.
@@ -166,9 +158,8 @@ impl<B: MemberApi> ApiService<B> {
         grpc::answer_message(&self.inner.context, method, credentials, message).await
     }
 
-    /// Handles one streaming gRPC call without a connection: a watch, or lease keep-alives.
-    /// Requests and responses are gRPC frames; the status comes last. Needs no runtime, since it
-    /// awaits nothing but the member.
+    /// Handles a watch or lease keep-alives without a connection or a runtime. Requests and
+    /// responses are gRPC frames; the status comes last.
     ///
     /// # Errors
     /// The status that the client would get before any response.
@@ -187,7 +178,6 @@ impl<B: MemberApi> ApiService<B> {
         grpc::answer_stream(&self.inner.context, method, metadata, requests).await
     }
 
-    /// Handles any request over HTTP/2.
     pub(crate) async fn answer(
         &self,
         head: &Parts,
@@ -201,8 +191,7 @@ impl<B: MemberApi> ApiService<B> {
             return grpc::answer(&self.inner.context, head.uri.path(), credentials, body).await;
         }
         let request = Request::from_parts(head.clone(), axum::body::Body::new(body));
-        // Rare, and larger than the rest. Boxed, so that the future of every other call stays
-        // small.
+        // Boxed, so that this rare case does not enlarge every call's future.
         ServerResponse::Http(Box::pin(self.answer_http(request, client)).await)
     }
 

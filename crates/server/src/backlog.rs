@@ -1,11 +1,7 @@
 //! Backpressure for responses that clients do not read.
 //!
-//! A client may request much and read nothing, so its responses stay in memory. A connection with a
-//! large backlog therefore delays further reads until the client has read some of it. Other
-//! connections are not affected.
-//!
-//! Responsible for counting large responses from their creation until their last byte is sent, and
-//! for delaying further reads. Not responsible for HTTP/2 flow control.
+//! Large responses count until their last byte is sent. A connection with a large backlog delays
+//! its further reads.
 //!
 //! Invariants:
 //! 1. A client without a backlog can always read. So can a connection without one, until all
@@ -21,20 +17,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-/// The backlog of one connection above which further reads wait, in bytes: enough to serve a client
-/// that keeps reading without a pause.
+/// Enough to serve a client that keeps reading without a pause.
 pub(crate) const CONNECTION_BYTES_MAX: usize = 32 << 20;
 
-/// The backlog of all connections together above which connections with a backlog wait, in bytes: a
-/// small part of the memory of a host that can build the largest responses.
+/// Above this, all connections with a backlog wait. It is small for a host that can build the
+/// largest responses.
 pub(crate) const TOTAL_BYTES_MAX: usize = 512 << 20;
 
-/// The most backlog of one client's connections together, in bytes: half the total, since a client
-/// can open any number of connections and request the whole store on each.
+/// A client can open any number of connections and request the whole store on each.
 pub(crate) const CLIENT_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;
 
-/// Smaller responses are not counted, in bytes: a thousand of them take no more than one large
-/// response.
+/// Smaller responses are not counted: a thousand take no more than a large one.
 pub(crate) const COUNTED_BYTES: usize = 32 << 10;
 
 /// The responses of one connection, one client or all of them.
@@ -91,7 +84,6 @@ impl Own {
     }
 }
 
-/// Permission to build a multi-part response.
 pub(crate) struct BuildPermit<'a> {
     backlog: &'a Backlog,
     /// Bytes that existed before the wait, part of [`Responses::begun`].
@@ -134,7 +126,6 @@ impl Drop for Counted {
 }
 
 impl Backlog {
-    /// The backlog of another connection, from `client`.
     pub(crate) fn of_another(&self, client: &Arc<Unread>) -> Backlog {
         let (client, total) = (Arc::clone(client), Arc::clone(&self.own.total));
         let own = Own { client, total, ..Own::default() };
@@ -180,7 +171,6 @@ impl Backlog {
         }
     }
 
-    /// Counts an HTTP response until it is sent.
     pub(crate) fn count_text(&self, text: Bytes) -> Bytes {
         if text.len() < COUNTED_BYTES { text } else { self.counted(text) }
     }

@@ -1,21 +1,15 @@
-//! Client connections.
+//! Client connections: accepting, TLS, HTTP/1.1 and HTTP/2 on one port, and graceful shutdown.
 //!
-//! Responsible for accepting connections, TLS, detecting HTTP/1.1 and HTTP/2 on one port,
-//! flow-control limits, and graceful shutdown: it completes requests in flight and ends streams.
-//! Not responsible for what a request does.
-//!
-//! One runtime accepts a connection, and the member's runtime serves its requests, so that small
-//! calls need no hand-off between threads. An unauthenticated connection costs the member nothing
-//! until its client has begun to speak HTTP (`docs/adr/007-threads.md`).
+//! One runtime accepts a connection, so it costs the member nothing until its client speaks HTTP.
+//! The member's runtime then serves it, so that small calls stay on one thread
+//! (`docs/adr/007-threads.md`).
 //!
 //! Invariants:
-//! 1. The number of open connections, over all API addresses together, never exceeds the configured
-//!    maximum. Further connections wait in the kernel's accept queue. One client cannot take all
-//!    slots.
+//! 1. Open connections, over all API addresses, never exceed the configured maximum. Further ones
+//!    wait in the kernel's accept queue. One client cannot take all slots.
 //! 2. A failed accept never stops the accept loop.
-//! 3. A stalled TLS handshake delays no other client. Each handshake has its own task and a
-//!    timeout, and its cryptography runs on other threads. At the maximum number of handshakes, a
-//!    new one replaces the oldest.
+//! 3. A stalled TLS handshake delays no other client: each has its own task and a timeout, and its
+//!    cryptography runs on other threads. At the limit, a new handshake replaces the oldest.
 //! 4. A connection whose client does not begin to speak HTTP is closed after a timeout
 //!    (`protocol.rs`).
 
@@ -51,25 +45,22 @@ use crate::metered::{Meter, Metered};
 use crate::protocol::{self, Protocol};
 use crate::settings::Settings;
 
-/// The flow-control window of one stream: HTTP/2's default, which a client may use before it has
-/// read the server's settings. Nearly all requests fit. For a larger one, the server extends the
-/// window to the size of the message once the memory budget allows it.
+/// HTTP/2's default, which a client may use before it has read the server's settings. The window
+/// grows for a larger message once the memory budget allows it.
 const STREAM_WINDOW_BYTES: u32 = 65_535;
 
-/// The flow-control window of one connection, shared by the uploads of all its streams: the
-/// bandwidth-delay product of a fast link around the globe.
+/// The bandwidth-delay product of a fast link around the globe.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// The largest header list, in bytes: enough for a long authentication token.
+/// Enough for a long authentication token.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 
 /// Encoded responses that a connection may buffer beyond the kernel's socket buffer, in bytes.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 
-/// The read buffer of an HTTP/1.1 connection, in bytes: the same limit for headers as over HTTP/2.
+/// The read buffer, which limits headers as over HTTP/2.
 const HTTP1_BYTES_MAX: usize = HEADER_BYTES_MAX as usize;
 
-/// How long a client may take to send the headers of an HTTP/1.1 request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Idle time before the first TCP keepalive probe, and the interval between probes: Go's default.
@@ -78,12 +69,10 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 /// How long to wait after accept failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a TLS handshake may take: several round trips around the globe between two loaded
-/// hosts.
+/// Several round trips around the globe between two loaded hosts.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most concurrent TLS handshakes. Each takes some tens of KiB. Fewer clients start at once,
-/// and a client whose handshake is aborted retries.
+/// Each takes some tens of KiB. Fewer clients start at once, and an aborted client retries.
 const HANDSHAKES_MAX: usize = 1024;
 
 /// The first byte of every TLS handshake, and of no HTTP request.
@@ -129,7 +118,6 @@ impl ClientListener {
     }
 }
 
-/// State that the connections of one listener share.
 #[derive(Clone)]
 struct Shared {
     limits: Limits,
@@ -245,7 +233,7 @@ pub(crate) async fn serve_secured<B: MemberApi>(
 #[derive(Clone, Default)]
 struct Handshake(Arc<AtomicBool>);
 
-/// Makes room for another handshake: aborts the oldest one at the limit (invariant 3).
+/// Aborts the oldest handshake at the limit (invariant 3).
 fn make_way(handshakes: &mut VecDeque<(Handshake, AbortHandle)>) {
     if handshakes.len() < HANDSHAKES_MAX {
         return;
@@ -258,8 +246,8 @@ fn make_way(handshakes: &mut VecDeque<(Handshake, AbortHandle)>) {
     }
 }
 
-/// Logs rejected connections at a limited rate. Writing a log line costs more than rejecting a
-/// connection, and a flood must not fill the disk with logs.
+/// Limits the rate of log lines: one costs more than the rejection, and a flood must not fill the
+/// disk.
 #[derive(Default)]
 struct Rejections(Mutex<(Option<Instant>, usize)>);
 
@@ -285,8 +273,7 @@ impl Rejections {
     }
 }
 
-/// Performs the TLS handshake, or detects plain text where both are allowed. Returns `None` if the
-/// connection was rejected.
+/// Returns `None` if the connection was rejected.
 async fn secure(
     stream: TcpStream,
     remote: SocketAddr,
@@ -345,7 +332,7 @@ fn note_end(error: &io::Error) {
     tracing::debug!(%error, "a client's connection ended");
 }
 
-/// Serves one connection's requests until it ends, or until its protocol is upgraded.
+/// Also returns when the protocol is upgraded.
 async fn serve_connection<B: MemberApi>(
     service: ApiService<B>,
     mut stream: Stream<Socket>,
@@ -417,8 +404,7 @@ async fn serve_http1<B: MemberApi>(
     ended.map_err(io::Error::other)
 }
 
-/// Accepts the next connection and waits for its slot. The slot is `None` if the connection must be
-/// rejected (invariant 1).
+/// The slot is `None` if the connection must be rejected (invariant 1).
 async fn accept(
     listener: &ClientListener,
     slots: &Arc<ConnectionSlots>,
@@ -428,8 +414,7 @@ async fn accept(
     Ok((stream, remote, slot))
 }
 
-/// Sets `TCP_NODELAY`, since small responses must leave at once, and keepalive, to detect vanished
-/// clients. The connection also works without either.
+/// Small responses must leave at once, and keepalive detects vanished clients. Both are optional.
 pub fn tune_socket(stream: &TcpStream) {
     let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
     if let Err(error) = stream.set_nodelay(true) {

@@ -1,8 +1,7 @@
-//! Connection slots: limits the number of open connections, and decides which one to close when all
-//! slots are taken.
+//! Limits the number of open connections.
 //!
-//! Any program can open connections and hold them for hours. While slots are free, a client may
-//! have any number. Once none is free, clients with many connections lose some to clients with few.
+//! Any program can hold connections for hours. Once no slot is free, clients with many connections
+//! lose some to clients with few.
 //!
 //! Invariants:
 //! 1. The number of open connections never exceeds the number of slots.
@@ -22,7 +21,6 @@ const KEPT_PART: usize = 8;
 /// Each client may keep this many connections, however few slots there are: enough for one program.
 const KEPT_MIN: usize = 4;
 
-/// The slots of one or more listeners.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlots {
     max: usize,
@@ -34,14 +32,12 @@ pub(crate) struct ConnectionSlots {
 struct State {
     /// Open connections, including those that were asked to close and have not yet.
     open: usize,
-    /// The number of the newest connection.
     last: u64,
     /// Connections that were not asked to close, by client and number.
     by_client: HashMap<IpAddr, BTreeMap<u64, Arc<Notify>>>,
 }
 
-/// The slot of one connection, released when all clones are dropped. An upgraded connection keeps
-/// its slot.
+/// Released when all clones are dropped. An upgraded connection keeps its slot.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionSlot(Arc<Held>);
 
@@ -55,7 +51,6 @@ struct Held {
     watching: OnceLock<AbortHandle>,
 }
 
-/// Why no slot is free.
 #[derive(Debug)]
 enum Full {
     /// One will be free soon.
@@ -125,8 +120,7 @@ impl State {
 }
 
 impl ConnectionSlot {
-    /// Runs work of the connection. Returns `None` if the connection has to close before the work
-    /// is done.
+    /// Returns `None` if the connection has to close first.
     pub(crate) async fn hold<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;

@@ -27,7 +27,7 @@ pub(crate) enum Transport {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Remote(pub(crate) SocketAddr);
 
-/// The state that request handlers share. Clones share the same state.
+/// The state that request handlers share.
 #[derive(Clone, Debug)]
 pub(crate) struct Context<B> {
     pub(crate) api: B,
@@ -36,9 +36,7 @@ pub(crate) struct Context<B> {
     pub(crate) guard: Arc<Guard>,
     /// Ends streams and waiting calls when the member stops serving.
     pub(crate) shutdown: ShutdownSignal,
-    /// Responses that the connection has not sent yet.
     pub(crate) backlog: Backlog,
-    /// The connection's admission limits.
     pub(crate) share: Share,
 }
 
@@ -49,13 +47,11 @@ pub(crate) struct OfConnection {
     pub(crate) share: Share,
 }
 
-/// Work on messages up to this size, in bytes of JSON, runs inline. It takes about 50 µs;
-/// offloading it to another thread costs a tenth of that.
+/// This much JSON takes about 50 µs inline; offloading costs a tenth of that.
 pub(crate) const INLINE_BYTES_MAX: usize = 4 << 10;
 
 impl<B: MemberApi> Context<B> {
-    /// Runs a long read on another thread, so that it blocks neither the member's event loop nor
-    /// other requests.
+    /// Runs a long read on another thread, so that it does not block the event loop.
     pub(crate) async fn read_offloaded<R: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
@@ -71,8 +67,7 @@ impl<B: MemberApi> Context<B> {
         self.api.compute(read).await
     }
 
-    /// Processes a request or response message of `bytes` bytes. Small messages are processed
-    /// inline. Large ones wait for the client's admission permit and run on another thread.
+    /// Small messages are processed inline, large ones on another thread under an admission permit.
     pub(crate) async fn work_on<R: Send + 'static>(
         &self,
         bytes: usize,
@@ -84,8 +79,7 @@ impl<B: MemberApi> Context<B> {
         self.work_offloaded(work).await
     }
 
-    /// Runs about a millisecond of work or more on another thread, once the client's admission
-    /// permit is granted.
+    /// For work of about a millisecond or more. Waits for an admission permit.
     pub(crate) async fn work_offloaded<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,

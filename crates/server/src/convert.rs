@@ -1,8 +1,7 @@
-//! Converts protobuf messages into requests of the store, and the store's responses into messages.
+//! Converts between protobuf messages and the store's requests and responses.
 //!
-//! Responsible for errors that only the wire format allows: an unset operation, or a number that is
-//! no enumeration value. It also calls the store's own checks where etcd's order of checks demands
-//! it. So a request with two errors gets the same error as from etcd.
+//! Checks, including the store's own, run in etcd's order, so that a request with two errors fails
+//! as it does in etcd.
 
 use bytes::Bytes;
 use jangada_kv as kv;
@@ -12,10 +11,6 @@ use crate::errors::ApiError;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb;
 
-/// Converts a range request.
-///
-/// # Errors
-/// The key is empty, or the sort order or target does not exist.
 pub(crate) fn range(request: pb::RangeRequest) -> Result<kv::RangeRequest, ApiError> {
     let sort_order = pb::range_request::SortOrder::try_from(request.sort_order);
     let sort_target = pb::range_request::SortTarget::try_from(request.sort_target);
@@ -51,10 +46,6 @@ pub(crate) fn range(request: pb::RangeRequest) -> Result<kv::RangeRequest, ApiEr
     Ok(kv::RangeRequest { sort_order, sort_target, ..range })
 }
 
-/// Converts a put request.
-///
-/// # Errors
-/// Those of [`kv::check_put`].
 pub(crate) fn put(request: pb::PutRequest) -> Result<kv::PutRequest, ApiError> {
     let put = kv::PutRequest {
         key: request.key,
@@ -68,10 +59,6 @@ pub(crate) fn put(request: pb::PutRequest) -> Result<kv::PutRequest, ApiError> {
     Ok(put)
 }
 
-/// Converts a delete request.
-///
-/// # Errors
-/// Those of [`kv::check_delete`].
 pub(crate) fn delete(request: pb::DeleteRangeRequest) -> Result<kv::DeleteRangeRequest, ApiError> {
     let delete = kv::DeleteRangeRequest {
         key: request.key,
@@ -82,15 +69,11 @@ pub(crate) fn delete(request: pb::DeleteRangeRequest) -> Result<kv::DeleteRangeR
     Ok(delete)
 }
 
-/// Transactions above this size, in bytes, have their operations counted before they are decoded.
-/// An operation can take two bytes encoded and a hundred times as much decoded.
+/// Larger transactions have their operations counted first, since decoding can expand a two-byte
+/// operation a hundredfold.
 const TXN_UNSEEN_BYTES_MAX: usize = 64 << 10;
 
-/// Rejects an encoded transaction with more than `max_ops` operations on one level. The decoder
-/// finds all other errors.
-///
-/// # Errors
-/// [`ApiError::TooManyOps`].
+/// Rejects more than `max_ops` operations on one level. The decoder finds all other errors.
 pub(crate) fn check_encoded_txn(message: &[u8], max_ops: usize) -> Result<(), ApiError> {
     if TXN_UNSEEN_BYTES_MAX < message.len() && has_more_ops(message, max_ops, TXN_DEPTH_MAX) {
         return Err(ApiError::TooManyOps);
@@ -137,18 +120,13 @@ fn parts(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-/// Converts a transaction of at most `max_ops` operations.
-///
-/// # Errors
-/// There are too many operations, an operation is unset or invalid, or [`kv::check_txn`] fails.
 pub(crate) fn txn(request: pb::TxnRequest, max_ops: usize) -> Result<kv::TxnRequest, ApiError> {
     let txn = txn_level(request, max_ops)?;
     kv::check_txn(&txn, max_ops)?;
     Ok(txn)
 }
 
-/// Converts one level of a transaction. The decoder bounds the depth: it rejects messages nested
-/// more than a hundred deep.
+/// The decoder bounds the recursion at a hundred nested messages.
 fn txn_level(request: pb::TxnRequest, max_ops: usize) -> Result<kv::TxnRequest, ApiError> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(max_ops) = max_ops.checked_sub(ops) else {
@@ -179,12 +157,10 @@ fn operation(op: pb::RequestOp, max_ops: usize) -> Result<kv::RequestOp, ApiErro
     })
 }
 
-/// Converts a comparison. One that is always true or always false still names its keys, because the
-/// user needs permission to read them.
+/// A constant comparison still names its keys, because the user needs permission to read them.
 ///
-/// An operand of another type than the target counts as zero or empty. Like etcd, this accepts
-/// numbers that are no enumeration values. An unknown relation is always true (for values, only if
-/// the key exists), and an unknown target equals its operand.
+/// An operand of the wrong type counts as zero or empty. As in etcd, an unknown relation is always
+/// true (for values, only if the key exists), and an unknown target equals its operand.
 fn compare(compare: pb::Compare) -> kv::Compare {
     use pb::compare::{CompareResult as Result, CompareTarget as Target, TargetUnion as Operand};
     let result = match Result::try_from(compare.result) {
@@ -236,8 +212,8 @@ fn always_of(key: Bytes, range_end: Bytes) -> kv::Compare {
     kv::Compare { result, target, key, range_end }
 }
 
-/// Whether every read of a read-only transaction is serializable, so that this member can serve it
-/// without a read index. A transaction with comparisons alone does not ask for that.
+/// Whether every read is serializable, so that no read index is needed. False for comparisons
+/// alone.
 pub(crate) fn is_serializable(txn: &pb::TxnRequest) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure).peekable();
     operations.peek().is_some()
@@ -288,9 +264,8 @@ pub(crate) fn delete_response(
     }
 }
 
-/// Converts the result of a transaction. As in etcd, the header of a nested response has only a
-/// revision: the store's when that operation ran, so the transaction's own from its first change
-/// on. A nested transaction has no header.
+/// As in etcd, the header of a nested response has only the store's revision when that operation
+/// ran. A nested transaction has no header.
 pub(crate) fn txn_response(
     response: kv::TxnResponse,
     header: pb::ResponseHeader,
@@ -330,7 +305,6 @@ fn txn_response_at(
     pb::TxnResponse { header: Some(header), succeeded: response.succeeded, responses }
 }
 
-/// Whether a transaction changed the store.
 fn changes(response: &kv::TxnResponse) -> bool {
     response.responses.iter().any(|response| match response {
         kv::ResponseOp::Txn(txn) => changes(txn),
@@ -338,8 +312,7 @@ fn changes(response: &kv::TxnResponse) -> bool {
     })
 }
 
-/// Whether this operation itself changed the store. Operations of a nested transaction count
-/// separately.
+/// Operations of a nested transaction count separately.
 fn is_change(response: &kv::ResponseOp) -> bool {
     match response {
         kv::ResponseOp::Put(_) => true,

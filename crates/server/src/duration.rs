@@ -3,8 +3,6 @@
 use std::time::Duration;
 
 /// As Go's `time.ParseDuration`, without negative durations.
-///
-/// A sum of decimal numbers with units from nanoseconds to hours; `0` needs no unit.
 pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);
@@ -37,7 +35,7 @@ fn unit_nanoseconds(unit: &str) -> Option<u128> {
     })
 }
 
-/// A decimal number times a unit; fractions of a nanosecond are dropped.
+/// Drops fractions of a nanosecond.
 fn decimal_times(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() {

@@ -1,12 +1,9 @@
-//! The table of error texts and codes.
-//!
-//! Responsible for the errors that clients receive. Clients match on the text, some on the code, so
-//! both equal etcd's. Not responsible for deciding that a request fails.
+//! The errors that clients receive. Clients match on the text or the code, so both equal etcd's.
 //!
 //! Invariants:
 //! 1. The position of a row in the table is the error's discriminant.
-//! 2. The code is the one on the wire. For three errors it differs from the one that etcd's client
-//!    library shows: etcd sends these texts without a code of their own, as `Unknown`.
+//! 2. The code is the one on the wire. etcd sends three errors as `Unknown`, although its client
+//!    library shows other codes.
 
 use jangada_kv::KvError;
 use tonic::{Code, Status};
@@ -172,7 +169,6 @@ pub enum ApiError {
     DeadlineExceeded,
 }
 
-/// A row of the table: the error, its code on the wire and its text.
 type Row = (ApiError, Code, &'static str);
 
 /// The texts and codes, as of etcd 3.6.

@@ -1,5 +1,4 @@
-//! Entry points for fuzzing: internal functions and their invariants. Not part of the crate's
-//! interface; only built for the package `jangada-fuzz`.
+//! Entry points for `jangada-fuzz`. They are not part of the crate's interface.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -16,7 +15,6 @@ use crate::convert;
 use crate::grpc::framing;
 use crate::proto::etcdserverpb as pb;
 
-/// A body that arrives in the given pieces.
 struct Pieces(VecDeque<Bytes>);
 
 impl http_body::Body for Pieces {

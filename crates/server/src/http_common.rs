@@ -2,7 +2,6 @@
 
 use http::{HeaderValue, Request, Response, StatusCode, header};
 
-/// The response of a handler.
 pub(crate) type HttpResponse = Response<axum::body::Body>;
 
 /// The origin that may read the response, if any.
@@ -26,7 +25,6 @@ pub(crate) fn with_type(content_type: &'static str, body: String) -> HttpRespons
     response
 }
 
-/// A response with a line of text.
 pub(crate) fn text(status: StatusCode, line: &str) -> HttpResponse {
     let mut response = with_type("text/plain; charset=utf-8", format!("{line}\n"));
     *response.status_mut() = status;

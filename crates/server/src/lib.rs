@@ -1,17 +1,11 @@
 //! The etcd v3 API over a replicated key-value store.
 //!
-//! Responsible for the wire protocol: accepting connections, dispatching gRPC and HTTP requests,
-//! validating them, turning them into commands and reads, and responding as etcd does. **Not**
-//! responsible for replication (the node) or for the effect of a command (`jangada_kv`).
+//! This crate turns gRPC and HTTP requests into commands and reads. The node replicates commands,
+//! and `jangada_kv` applies them.
 //!
-//! A server starts in [`run`]. Its [`config::Config`] comes from flags, environment variables and
-//! files ([`config::Invocation`]). `run` opens the log, the store and the transport, in the order
-//! that `member/mod.rs` explains. Then `member/serve.rs` accepts clients and runs the member's
-//! event loop.
-//!
-//! A request takes this path: `connection.rs` reads it, [`ApiService`] dispatches it to gRPC or
-//! HTTP, and `grpc/mod.rs` finds the method's handler. The handler calls the member through the
-//! trait [`MemberApi`].
+//! A server starts in [`run`], with a [`config::Config`] from [`config::Invocation`];
+//! `member/mod.rs` explains the order. A request passes through `connection.rs`, [`ApiService`] and
+//! `grpc/mod.rs` to its handler, which calls the member through [`MemberApi`].
 
 mod admission;
 mod api_service;

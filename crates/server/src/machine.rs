@@ -1,8 +1,5 @@
-//! The key-value store as the node's state machine, for the server and the simulator.
-//!
-//! Responsible for translating between the node's interface and the store's. Not responsible for
-//! the storage engine's file or for the thread that persists it: that is up to the caller that
-//! opens the store.
+//! The key-value store as the node's state machine. The caller that opens the store provides the
+//! storage engine's file and thread.
 
 mod reports;
 mod snapshots;
@@ -74,7 +71,6 @@ impl KvMachine {
     }
 }
 
-/// Whether a transaction contains a put.
 fn puts(transaction: &TxnRequest) -> bool {
     transaction.success.iter().chain(&transaction.failure).any(|operation| match operation {
         RequestOp::Put(_) => true,
@@ -86,11 +82,7 @@ fn puts(transaction: &TxnRequest) -> bool {
 impl StateMachine for KvMachine {
     type Reply = Reply;
 
-    /// Applies commands.
-    ///
-    /// # Panics
-    /// If this version does not know a command: skipping it would make this member diverge from the
-    /// others.
+    /// Panics on an unknown command: skipping it would make this member diverge.
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Reply>>) {
         self.changes();
         let mut timing = self.metrics.as_ref().map(|metrics| Timing::begin(&metrics.slow));

@@ -1,17 +1,12 @@
 //! The interface between the API and the member that serves it.
 //!
-//! Responsible for declaring what the API needs: proposing commands, confirming linearizable reads,
-//! reading the store, and the member's status. [`MemberApi`] has two kinds of implementation: the
-//! member's, over the node, and in-memory ones for tests.
-//!
 //! Invariants an implementation keeps:
-//! 1. A proposal completes when *this member* has applied it. So a later read on this member sees
-//!    it (read your writes, §8).
+//! 1. A proposal completes when *this member* has applied it, so a later read here sees it (read
+//!    your writes, §8).
 //! 2. A linearizable read joins the next read-index round, never one already sent (§8, thesis
 //!    §6.4).
-//! 3. Every future completes within the request timeout, which is 5 s plus two election timeouts.
-//!    It fails with one of the timeout errors unless the cause is known. The API sets no timer of
-//!    its own for a request.
+//! 3. Every future completes within the request timeout, 5 s plus two election timeouts. It fails
+//!    with a timeout error unless the cause is known. The API sets no timer of its own.
 //! 4. Dropping a future stops the wait, not the command, which may still take effect.
 
 use std::future::Future;
@@ -125,8 +120,7 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
     /// This member's store, up to its applied index.
     fn store(&self) -> &ReadHandle;
 
-    /// Runs a long read of the store, such as a full scan, so that it blocks neither the member's
-    /// event loop nor requests. A runtime without threads runs it inline.
+    /// Runs a long read of the store on another thread, if the runtime has any.
     fn offload<R: Send + 'static>(
         &self,
         work: impl FnOnce(&ReadHandle) -> R + Send + 'static,
@@ -135,9 +129,8 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         async move { work(&store) }
     }
 
-    /// Runs CPU-intensive work that needs none of the member's state, such as a password hash, on
-    /// another thread. Callers limit how much runs at a time. A runtime without threads runs it
-    /// inline.
+    /// Runs CPU-intensive work that needs none of the member's state on another thread, if the
+    /// runtime has any. Callers limit its concurrency.
     fn compute<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
@@ -167,9 +160,8 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
     /// The member's current status.
     fn status(&self) -> Status;
 
-    /// The cluster's time in milliseconds since the Unix epoch, as this member knows it: the time
-    /// of the last applied entry, plus the time since then by its own clock. Members' clocks are
-    /// never compared with each other.
+    /// The cluster's time in milliseconds since the Unix epoch: that of the last applied entry,
+    /// advanced by this member's own clock.
     fn time_ms(&self) -> u64;
 
     /// Resolves once [`MemberApi::time_ms`] follows the leader's clock. After a restart, a member

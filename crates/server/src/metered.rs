@@ -1,7 +1,5 @@
-//! Bounds the memory of connections whose library buffers whole messages, as for WebSockets.
-//!
-//! Responsible for the memory of incomplete messages. Beyond what every connection may buffer, the
-//! client's budget must have room for the largest message before more is read.
+//! Bounds the memory of connections whose library buffers whole messages, as for WebSockets. Beyond
+//! a base allowance, reading waits until the client's budget has room for the largest message.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -15,8 +13,7 @@ use tokio::time::Sleep;
 
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 
-/// How much a connection reads before it yields to others on its thread, in bytes. Its reader would
-/// otherwise continue for as long as data arrives.
+/// A connection yields after this much, or it would read for as long as data arrives.
 const ITERATION_BYTES: usize = 64 << 10;
 
 /// Counts the bytes read of the incomplete message. Clones share the same state.
@@ -62,7 +59,6 @@ impl Meter {
         Metered { said, stream, meter: self.clone(), iteration_bytes: 0 }
     }
 
-    /// Starts to count. Messages have at most `message_bytes_max` bytes.
     pub(crate) fn begin(&self, message_bytes_max: usize) {
         self.lock().message_bytes_max = Some(message_bytes_max);
     }
@@ -78,7 +74,6 @@ impl Meter {
         self.0.lock().expect("nothing panics under the lock")
     }
 
-    /// Ready once more may be read.
     fn poll(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.lock();
         let State { budget, message_bytes_max: Some(most), read, taken, reservation, deadline } =

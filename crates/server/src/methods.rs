@@ -1,7 +1,5 @@
-//! The methods of the API, including those that are not supported.
-//!
-//! Responsible for their names and kinds, and for finding a method by its path. The position in
-//! [`METHODS`] serves as an index for metrics.
+//! The methods of the API, including unsupported ones. The position in [`METHODS`] indexes the
+//! metrics.
 
 /// How requests and responses flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

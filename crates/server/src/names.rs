@@ -1,15 +1,14 @@
-//! Adds members' names to their IDs in log lines: operators know members by name.
+//! Turns member IDs into `m1 (8211f1d0f64f3269)` in every log line, since operators know members by
+//! name.
 //!
-//! Responsible for turning an ID into `m1 (8211f1d0f64f3269)` in every log line ([`add_names`]),
-//! whichever crate writes it. The table is global to the process, as the log is. A name stays after
-//! its member is removed, because later log lines may still mention it.
+//! The table is global, as the log is. Removed members stay, because later lines may mention them.
 
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
 
 static NAMES: RwLock<BTreeMap<u64, String>> = RwLock::new(BTreeMap::new());
 
-/// Records the names of members. An empty name changes nothing: the member has not published one.
+/// Ignores an empty name, which is not published yet.
 pub(crate) fn learn<'a>(members: impl IntoIterator<Item = (u64, &'a str)>) {
     for (id, name) in members.into_iter().filter(|(_, name)| !name.is_empty()) {
         let known =
@@ -26,8 +25,7 @@ pub(crate) fn name_of(id: u64) -> String {
     names.get(&id).cloned().unwrap_or_else(|| format!("{id:x}"))
 }
 
-/// The text of a log line with names added to the IDs of known members. `None` if the line has no
-/// such ID, or already has names.
+/// `None` if the line has no known ID, or already has names.
 pub(crate) fn add_names(text: &str) -> Option<String> {
     // IDs are hashes: only one in a million has fewer digits, as most other numbers have.
     const DIGITS: std::ops::RangeInclusive<usize> = 12..=16;

@@ -1,11 +1,7 @@
 //! Detects a connection's protocol by its first bytes.
 //!
-//! An HTTP/2 client begins with a fixed preface of 24 bytes, an HTTP/1.1 client with the headers of
-//! its first request. A client that sends neither, or a byte now and then, must not hold a
-//! connection slot for long.
-//!
-//! Responsible for the timeout until the protocol is known. From then on, the protocol's own
-//! timeouts apply: for the headers of an HTTP/1.1 request, and for silent HTTP/2 clients.
+//! A timeout keeps a silent or slow client from holding a connection slot. Once the protocol is
+//! known, its own timeouts apply.
 
 use std::io;
 use std::time::Duration;
@@ -14,13 +10,12 @@ use bytes::{Buf, Bytes, BytesMut};
 use jangada_http2::frames::PREFACE;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// How long a client may take to begin: as long as for the headers of an HTTP/1.1 request.
+/// As long as for the headers of an HTTP/1.1 request.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Size of the first read, in bytes: the HTTP/2 preface, and the frames that clients send with it.
+/// Enough for the HTTP/2 preface and the frames sent with it.
 const FIRST_BYTES: usize = 256;
 
-/// The protocol of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Protocol {
     Http2,
@@ -28,11 +23,7 @@ pub(crate) enum Protocol {
     Http1,
 }
 
-/// Waits until the client's protocol is known. Also returns the bytes read so far: for HTTP/2 those
-/// after the preface, otherwise all.
-///
-/// # Errors
-/// The client closes the connection or exceeds the timeout.
+/// Also returns the bytes read so far, without an HTTP/2 preface.
 pub(crate) async fn detect(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(Protocol, Bytes)> {
     let mut said = BytesMut::new();
     let listening = async {

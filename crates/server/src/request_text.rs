@@ -1,13 +1,11 @@
-//! Requests in log lines: keys, ranges and sizes.
-//!
-//! Responsible for leaving out values, passwords and tokens. The format is etcd's, so that a search
-//! for `key:"..."` finds the same lines.
+//! Requests in log lines, without values, passwords or tokens. The format is etcd's, so that the
+//! same searches work.
 
 use std::fmt::Write;
 
 use jangada_kv::{Command, LeaseCommand, RequestOp, TxnRequest};
 
-/// The longest text, in bytes. A key may have a megabyte, and a transaction a hundred keys.
+/// A key may have a megabyte, and a transaction a hundred keys.
 const TEXT_BYTES_MAX: usize = 2048;
 
 /// A replicated command, without the user that proposed it.
@@ -44,21 +42,18 @@ pub(crate) fn of_command(command: &Command) -> String {
     shortened(text)
 }
 
-/// One operation, alone or in a transaction.
 pub(crate) fn of_operation(one: &RequestOp) -> String {
     let mut text = String::new();
     operation(&mut text, one);
     shortened(text)
 }
 
-/// A key, or a range of keys.
 pub(crate) fn of_keys(key: &[u8], range_end: &[u8]) -> String {
     let mut text = String::new();
     keys(&mut text, key, range_end);
     shortened(text)
 }
 
-/// The name of a user or role.
 pub(crate) fn of_name(field: &str, name: &str) -> String {
     shortened(format!("{field}:{name:?}"))
 }

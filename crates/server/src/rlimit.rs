@@ -2,8 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft limit of open files to the hard limit. Each client takes a file descriptor, and
-/// the soft limit is often 1024, for the sake of old programs.
+/// Each client takes a file descriptor, and the soft limit is often only 1024.
 pub fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {

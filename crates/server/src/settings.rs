@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use crate::jwt::Jwt;
 
-/// How much a message may exceed the request limit before the transport rejects it, in bytes. So a
-/// request slightly above the limit gets etcd's error about requests, not one about messages. The
-/// value is etcd's.
+/// How many bytes beyond the request limit the transport accepts, as in etcd. A slightly larger
+/// request thus gets the error about requests, not about messages.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The versions that the API reports.
@@ -106,7 +105,6 @@ impl Versions {
     }
 }
 
-/// `major.minor` of `major.minor.patch`.
 fn minor_of(version: &str) -> &str {
     version.rsplit_once('.').map_or(version, |(minor, _)| minor)
 }
@@ -149,8 +147,8 @@ const FILES_RESERVED: usize = 150;
 /// bytes. Nearly all use some KiB.
 const CONNECTION_BYTES_MAX: u64 = 128 << 10;
 
-/// The default for the most connections. They fit into the limit of open files less the reserved
-/// ones, and into half the memory whatever their clients send.
+/// Connections must fit into the unreserved open files, and into half the memory whatever their
+/// clients send.
 fn connections_max() -> usize {
     let files = crate::rlimit::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
     connections_within(files, crate::rlimit::memory_limit().unwrap_or(u64::MAX))
@@ -202,11 +200,9 @@ impl Default for AuthSettings {
 /// The default cost; etcd's.
 const BCRYPT_COST_DEFAULT: u32 = 10;
 
-/// The most concurrent hashes on any host: a flood of logins must leave processors to other
-/// requests.
+/// A flood of logins must leave processors to other requests.
 const HASHES_AT_ONCE_MAX: usize = 4;
 
-/// The most concurrent hashes on this host.
 fn hashes_at_once() -> usize {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     (processors / 2).clamp(1, HASHES_AT_ONCE_MAX)

@@ -1,11 +1,8 @@
-//! Signals that this member stops serving.
-//!
-//! Responsible for ending streams and waiting calls. A unary request in progress is not
-//! interrupted.
+//! Ends streams and waiting calls, but not unary requests, when this member stops serving.
 //!
 //! Invariants:
-//! 1. A stream or call that waits when serving ends wakes up and receives the reason. One that
-//!    starts later receives it at once.
+//! 1. A stream or call that waits when serving ends wakes up and receives the reason. A later call
+//!    receives it at once.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,7 +14,6 @@ use tokio::sync::futures::OwnedNotified;
 
 use crate::errors::ApiError;
 
-/// The server is shutting down.
 const STOPPED: u8 = 1;
 /// The member's state could be wrong, or no longer follows the log.
 const UNHEALTHY: u8 = 2;
@@ -34,7 +30,6 @@ struct Inner {
     changed: Arc<Notify>,
 }
 
-/// Waits for the end of serving.
 pub(crate) struct Ended {
     shutdown: ShutdownSignal,
     changed: Pin<Box<OwnedNotified>>,
@@ -68,7 +63,6 @@ impl ShutdownSignal {
         }
     }
 
-    /// Subscribes to the end of serving.
     pub(crate) fn watch(&self) -> Ended {
         let changed = Box::pin(Arc::clone(&self.inner.changed).notified_owned());
         Ended { shutdown: self.clone(), changed }
@@ -76,7 +70,6 @@ impl ShutdownSignal {
 }
 
 impl Ended {
-    /// Ready with the reason once serving has ended.
     pub(crate) fn poll(&mut self, task: &mut Context<'_>) -> Poll<ApiError> {
         loop {
             let waits = self.changed.as_mut().poll(task).is_pending();

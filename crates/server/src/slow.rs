@@ -1,8 +1,5 @@
-//! Log lines about slow requests.
-//!
-//! Responsible for the thresholds (`--warning-unary-request-duration`, `--warning-apply-duration`),
-//! for the lines, whose format is etcd's, and for their rate. The callers measure: the API times
-//! calls, the state machine commands.
+//! Rate-limited log lines about slow requests, in etcd's format
+//! (`--warning-unary-request-duration`, `--warning-apply-duration`).
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
@@ -11,12 +8,11 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::config::timestamp;
 use crate::prometheus::Counter;
 
-/// The largest burst of lines. When a disk stalls, thousands of requests are slow at once, and a
-/// line for each would delay the member further.
+/// When a disk stalls, thousands of requests are slow at once, and logging each would delay the
+/// member further.
 const LINES_AT_ONCE: u64 = 100;
 
-/// The sustained rate of lines. Any client can send slow requests, and must not fill the disk with
-/// log lines.
+/// A client must not be able to fill the disk by sending slow requests.
 const LINES_PER_SECOND: u64 = 10;
 
 /// Reports slow requests.
@@ -30,7 +26,6 @@ pub struct SlowRequests {
     pub applies: Counter,
 }
 
-/// A call that took too long.
 pub(crate) struct SlowCall<'a> {
     pub(crate) path: String,
     pub(crate) remote: Option<SocketAddr>,
@@ -118,8 +113,8 @@ struct Budget {
 }
 
 impl Budget {
-    /// Takes one line from the budget. Returns how many lines were dropped since the last one
-    /// admitted, or `None` if the budget is exhausted.
+    /// Returns how many lines were dropped since the last admitted one, or `None` if the budget is
+    /// exhausted.
     fn admit(&mut self, second: u64) -> Option<u64> {
         let passed = second.saturating_sub(self.second);
         self.lines = self.lines.saturating_sub(passed.saturating_mul(LINES_PER_SECOND));
@@ -133,7 +128,7 @@ impl Budget {
     }
 }
 
-/// The duration from which a sync counts as slow; etcd's value.
+/// etcd's value.
 pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// The slow syncs since the last check. The log's thread adds them, and the member's event loop

@@ -17,18 +17,16 @@ use jangada_wal::Disk;
 
 use crate::engine_file::EngineFile;
 
-/// The storage engine's file on the member's disk.
 pub(crate) const ENGINE_FILE: &str = "engine";
 
 /// Where a corrupted engine file is kept for later analysis.
 const SET_ASIDE: &str = "engine.damaged";
 
-/// The storage engine commits more often than by default, so that runs of a few seconds see many
-/// commits.
+/// Commits more often than by default, so that short runs see many commits.
 const COMMIT: Options =
     Options { commit_bytes: 64 << 10, commit_after_ms: 250, engine_lag_bytes_max: 64 << 20 };
 
-/// How long to wait for free space before reopening the storage engine's file, in microseconds.
+/// The wait for free space before the file is reopened.
 const FULL_RETRY_US: u64 = 200_000;
 
 /// The application that replicates the store.
@@ -58,7 +56,6 @@ pub fn encode(command: &Command) -> Bytes {
     buffer.freeze()
 }
 
-/// Describes a command in a few words.
 fn words(command: &Command) -> String {
     match command {
         Command::Put(put) => {

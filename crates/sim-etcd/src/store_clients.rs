@@ -1,8 +1,7 @@
-//! Clients of the store that bypass the API. They put, read, delete, compare and compact on all
-//! members, and record the history for the checkers.
+//! Clients that use the store directly on all members, and record the history for the checkers.
 //!
-//! A client never repeats a request whose outcome is in doubt. The request stays open in the
-//! history, and the client continues under another number.
+//! A request in doubt is never repeated: it stays open in the history, and the client continues
+//! under another number.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +25,7 @@ use jangada_sim::world::World;
 
 use crate::store::{StoreApplication, encode};
 
-/// Delay before a client tries another member, in microseconds.
+/// The delay before a client tries another member.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
 /// A compaction keeps at least this many revisions.
@@ -72,7 +71,6 @@ impl Default for StoreLoad {
     }
 }
 
-/// A request in flight.
 #[derive(Clone, Debug)]
 enum SentRequest {
     Write { place: u64, id: OperationId, member: NodeId },
@@ -217,7 +215,6 @@ fn read(reader: &ReadHandle, keys: &[Bytes]) -> Result<Outcome, KvError> {
     Ok(Outcome::Read { revision, found: answers.collect() })
 }
 
-/// The keys that exist at a revision.
 fn keys_at(reader: &ReadHandle, revision: i64) -> Result<BTreeMap<Bytes, KeyValue>, KvError> {
     let request = RangeRequest { revision, ..range_of_all() };
     let kvs = reader.range(&request).1?.kvs;
@@ -547,7 +544,6 @@ impl StoreClients {
         }
     }
 
-    /// The contents of a member's store.
     fn contents(reader: &ReadHandle) -> Result<Contents, KvError> {
         let (revision, response) = reader.range(&range_of_all());
         let keys = response?.kvs.iter().map(|kv| (kv.key.clone(), found(kv))).collect();

@@ -32,11 +32,10 @@ pub const SCENARIOS: [&dyn Scenario; 4] =
 pub const WORLDS: [&dyn Scenario; 5] =
     [&StoreScenario, &HistoryScenario, &TallyScenario, &CoreScenario, &OperatorScenario];
 
-/// How many times longer the operator's scenario runs than the others. Writes may fail for ten
-/// seconds before this violates the rule of service.
+/// This scenario runs longer, because the rule of service lets writes fail for ten seconds.
 const OPERATOR_TIMES: u64 = 6;
 
-/// Labels the decisions about the operator's actions, which are separate from those about failures.
+/// Keeps the operator's decisions separate from those about failures.
 const OPERATIONS_LABEL: u64 = 0x6f70_7320_7261_7465;
 
 /// The scenario with this name.

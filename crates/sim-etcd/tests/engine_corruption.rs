@@ -1,6 +1,5 @@
-//! Tests the storage engine's file with corruption that redb itself may not detect. The store must
-//! open with a state that it once committed, or report the corruption. It must never open with
-//! other data or panic.
+//! Tests corruption that redb itself may not detect. The store must open with a state that it once
+//! committed, or report the corruption. It must never panic.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,10 +15,9 @@ use jangada_wal::{Disk, File};
 
 const ENGINE: &str = "engine";
 
-/// The size of a page in the storage engine.
 const PAGE_BYTES: u64 = 4096;
 
-/// The contents of a store: the hash over all rows, and the number of keys.
+/// The hash over all rows, and the number of keys.
 type Contents = (u32, usize);
 
 fn put(index: u64) -> Entry {
@@ -32,7 +30,7 @@ fn put(index: u64) -> Entry {
     EntryBuilder::new(buffer, EntryType::Command, 1, 0, ProposalId::default()).stamp(log_id, 0)
 }
 
-/// Opens the store. Returns its applied index and its contents.
+/// Returns the applied index and the contents.
 fn open(disk: &SimDisk) -> Result<(u64, Contents), String> {
     let opened = StoreApplication.open(&disk.handle(), NodeId(1));
     let (machine, _worker) = opened.map_err(|error| error.to_string())?;
@@ -50,8 +48,7 @@ fn contents(machine: &<StoreApplication as Application>::StateMachine) -> Result
     Ok((hash.hash, keys))
 }
 
-/// A store with several commits. Returns the file after each commit, and the contents by applied
-/// index.
+/// Returns the file after each commit, and the contents by applied index.
 fn history() -> (Vec<Vec<u8>>, BTreeMap<u64, Contents>) {
     let disk = SimDisk::new();
     let (mut machine, mut worker) =
@@ -91,7 +88,6 @@ fn disk_with(bytes: &[u8]) -> SimDisk {
     disk
 }
 
-/// Counts the consequences of corruption.
 #[derive(Debug, Default)]
 struct Outcomes {
     same: u64,

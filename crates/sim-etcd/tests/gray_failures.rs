@@ -21,7 +21,6 @@ fn options(rates: FaultRates, change: impl FnOnce(&mut jangada::Options)) -> Wor
     options
 }
 
-/// Runs the counter with this many seeds.
 fn tally(seeds: u64, options: &WorldOptions) -> (OperatorActions, FaultCounts) {
     sum(seeds, |seed| {
         let mut clients = TallyClients::new(4);
@@ -31,13 +30,11 @@ fn tally(seeds: u64, options: &WorldOptions) -> (OperatorActions, FaultCounts) {
     })
 }
 
-/// Runs the store with this many seeds.
 fn store(seeds: u64, options: &WorldOptions) -> (OperatorActions, FaultCounts) {
     let load = StoreLoad { clients: 4, ..StoreLoad::default() };
     sum(seeds, |seed| store_under(&load, seed, options))
 }
 
-/// Runs the store with one seed.
 fn store_under(load: &StoreLoad, seed: u64, options: &WorldOptions) -> Report {
     let mut clients = StoreClients::new(load.clone());
     let (choices, options) = (Choices::of_seed(seed), options.clone());

@@ -1,4 +1,4 @@
-//! Replays runs that once failed from their regression files. Each must succeed now.
+//! Replays the regression files of runs that once failed.
 
 use std::path::Path;
 
@@ -6,7 +6,6 @@ use jangada_sim::run::explore::tell;
 use jangada_sim::run::regression::Regression;
 use jangada_sim_etcd::scenario;
 
-/// Replays a file. Returns why it fails.
 fn check(stem: &str, text: &str) -> Result<(), String> {
     let regression: Regression = text.parse()?;
     if regression.name != stem {

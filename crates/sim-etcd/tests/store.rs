@@ -66,8 +66,7 @@ fn histories_are_linearizable_with_random_faults() {
     }
 }
 
-/// A member with a corrupted log recovers all its data, locally or from its peers. The other
-/// members continue meanwhile, and no acknowledged write is lost.
+/// The other members continue meanwhile, and no acknowledged write is lost.
 #[test]
 fn corruption_is_repaired_and_every_member_recovers() {
     let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(60);

@@ -26,7 +26,6 @@ fn simulate(
     (result, workload)
 }
 
-/// The results that requests must have in at least one run.
 const OUTCOMES: [Outcome; 24] = [
     Outcome::Ok,
     Outcome::Refused(ApiError::EmptyKey),
@@ -54,7 +53,6 @@ const OUTCOMES: [Outcome; 24] = [
     Outcome::Unreachable,
 ];
 
-/// The events that watchers and lease clients must see in at least one run.
 const SEEN: [&str; 15] = [
     "leases granted",
     "leases revoked",

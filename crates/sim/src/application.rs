@@ -66,14 +66,11 @@ pub trait Application {
 /// The observations of a [`Witness`] that the world has not processed yet.
 pub(crate) type Seen = Arc<Mutex<Sight>>;
 
-/// Observations of a state machine, and the fault to inject into it.
 #[derive(Debug, Default)]
 pub(crate) struct Sight {
-    /// The commands it has applied.
     pub(crate) commands: Vec<AppliedCommand>,
     /// Whether to replace the next command that [`Application::mistaken`] can replace.
     pub(crate) errs: bool,
-    /// Whether a command was replaced.
     pub(crate) erred: bool,
 }
 
@@ -88,7 +85,6 @@ pub(crate) fn take(seen: &Seen) -> Sight {
     std::mem::replace(&mut sight, Sight { errs, ..Sight::default() })
 }
 
-/// Sets or clears the pending fault.
 pub(crate) fn let_err(seen: &Seen, errs: bool) {
     lock(seen).errs = errs;
 }
@@ -113,7 +109,7 @@ impl<M> Witness<M> {
         &self.machine
     }
 
-    /// The commands with one replaced; `None` if no fault is pending or none can be replaced.
+    /// `None` if no fault is pending or no command can be replaced.
     fn as_taken(&self, commands: &[Entry]) -> Option<Vec<Entry>> {
         let mut sight = lock(&self.seen);
         if !sight.errs {

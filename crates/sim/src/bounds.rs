@@ -1,7 +1,5 @@
-//! Checks the sizes of the members' queues, windows and buffers against their limits.
-//!
-//! Records the highest size of each. The limits are those of the production code
-//! ([`jangada::Member::bounds`], [`Application::bounds`](crate::Application::bounds)).
+//! Checks the members' queues, windows and buffers against their production limits, and records the
+//! highest size of each.
 
 use jangada::{Bound, Event, Overshoot};
 use jangada_entry::HEADER_BYTES;
@@ -9,8 +7,7 @@ use jangada_net::PeerMessage;
 
 use crate::invariants::Violation;
 
-/// Upper bound on the size of a configuration entry in a simulation. Clients do not propose these,
-/// so [`Bounds::arrives`] does not measure them.
+/// Bounds a configuration entry, which [`Bounds::arrives`] does not measure.
 const CONFIGURATION_BYTES: u64 = 2 << 10;
 
 /// The highest size that a queue reached.
@@ -28,7 +25,6 @@ pub struct Highest {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Bounds {
     highest: Vec<Highest>,
-    /// The size of the largest proposed entry.
     frame_bytes: u64,
     /// The most bytes of proposals that one member received in one step.
     step_bytes: u64,

@@ -1,11 +1,9 @@
 //! The source of every decision in a simulated run.
 //!
-//! A run takes all its decisions from here: delays, faults and requests.
-//!
-//! 1. The same seed gives the same decisions in the same order, on every machine and with every
-//!    version of every dependency. A recorded seed therefore keeps its meaning.
-//! 2. A seed is a byte string. The run uses its bytes first, so a fuzzer or shrinker that changes
-//!    one byte changes one decision. After the last byte a generator takes over.
+//! 1. The same seed gives the same decisions on every host and with every version of every
+//!    dependency, so a recorded seed keeps its meaning.
+//! 2. A run uses the seed's bytes first, so a fuzzer or shrinker that changes one byte changes one
+//!    decision. After the last byte a generator takes over.
 
 /// Rates are in parts per million.
 pub const MILLION: u32 = 1_000_000;
@@ -18,8 +16,7 @@ pub struct Choices {
     state: u64,
 }
 
-/// Mixes 64 bits so that every output bit depends on every input bit (the finaliser of Stafford's
-/// variant 13, as used by SplitMix64).
+/// Mixes 64 bits with the finaliser of SplitMix64 (Stafford's variant 13).
 #[must_use]
 pub fn mix(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -60,7 +57,7 @@ impl Choices {
         self.draw(8)
     }
 
-    /// A number below `bound`, which is at least 1.
+    /// A number below `bound`.
     ///
     /// # Panics
     /// If `bound` is 0.
@@ -104,7 +101,6 @@ impl Choices {
         &items[self.below(items.len() as u64) as usize]
     }
 
-    /// The next `width` bytes as a number.
     fn draw(&mut self, width: usize) -> u64 {
         if self.bytes.len() - self.used < width {
             self.used = self.bytes.len();

@@ -1,15 +1,12 @@
-//! Simulates the consensus module alone: thousands of simulated seconds per second.
+//! Simulates the consensus module alone, at thousands of simulated seconds per second, to find what
+//! only long runs reach.
 //!
-//! There are no log files, state machines or client APIs. Members are the production module with
-//! timers and a minimal disk, which completes writes late and loses them in crashes. The network
-//! loses, delays, duplicates and reorders messages. After each step the module checks its own
-//! invariants, and the [`specification`](crate::specification) must allow the step. This world
-//! finds what only long runs reach. The full world ([`World`](crate::World)) tests the real log,
-//! node and server.
+//! Members have timers, a minimal disk and an unreliable network. The
+//! [`specification`](crate::specification) must allow each step. [`World`](crate::World) tests the
+//! real log, node and server.
 //!
-//! The seed determines everything. [`run`] runs the cluster under load with faults, then without
-//! them. In this calm phase the members must elect a leader within [`LEADER_US`] and finish all
-//! work within [`FINISH_US`].
+//! [`run`] injects faults, then stops them. The members must then elect a leader within
+//! [`LEADER_US`] and finish all work within [`FINISH_US`].
 
 mod changes;
 mod chaos;
@@ -41,37 +38,32 @@ use snapshots::Transfer;
 
 pub use chaos::CORE_FAULTS;
 
-/// The minimum election timeout, in microseconds. The maximum is twice that.
+/// The minimum election timeout. The maximum is twice that.
 pub const ELECTION_US: u64 = 1_000_000;
 
 /// The heartbeat interval, in microseconds.
 pub const HEARTBEAT_US: u64 = 100_000;
 
-/// Once faults stop, all members must follow a leader within this time, in microseconds: ten
-/// election timeouts.
+/// Once faults stop, all members must follow a leader within this time.
 pub const LEADER_US: u64 = 10 * ELECTION_US;
 
-/// Once faults stop, all logs must be equal and committed within this time, in microseconds: the
-/// time for a leader, twice.
+/// Once faults stop, all logs must be equal and committed within this time.
 pub const FINISH_US: u64 = 2 * LEADER_US;
 
-/// Duration of a sync, in microseconds.
 const SYNC_US: (u64, u64) = (50, 500);
 
-/// Duration of a slow sync, in microseconds: up to two election timeouts.
+/// Up to two election timeouts.
 const SYNC_SLOW_US: (u64, u64) = (10_000, 2_000_000);
 
-/// Delay of a fast election, in microseconds.
+/// The delay of a fast election.
 const SOON_US: (u64, u64) = (1_000, 10_000);
 
-/// The size of every entry in bytes.
 const ENTRY_BYTES: u64 = 100;
 
-/// The interval between log purges, in microseconds.
+/// The interval between log purges.
 const PURGE_US: u64 = 2_000_000;
 
-/// The number of events between two checks of the module's cluster invariants. These compare whole
-/// logs, which costs more than a step.
+/// The cluster invariants compare whole logs, which costs more than a step.
 const CLUSTER_CHECK_EVENTS: u64 = 4_096;
 
 /// The settings of a simulation.
@@ -169,7 +161,6 @@ pub struct CoreWorld {
     scratch: Scratch,
 }
 
-/// Reused buffers.
 #[derive(Clone, Debug, Default)]
 struct Scratch {
     outputs: Vec<Output>,
@@ -304,7 +295,6 @@ impl CoreWorld {
         self.settles()
     }
 
-    /// Runs without faults until all work is finished.
     fn settles(&mut self) -> Result<(), Violation> {
         let begin_us = self.queue.now_us();
         let mut leader_us = None;
@@ -328,7 +318,6 @@ impl CoreWorld {
         })
     }
 
-    /// Stops faults and clients, and restarts every member that is down.
     fn calm(&mut self) {
         self.is_calm = true;
         self.injector.rest();
@@ -352,7 +341,6 @@ impl CoreWorld {
         nodes.all(|node| node.raft.as_ref().is_some_and(follows))
     }
 
-    /// Whether all members have finished all work.
     fn is_finished(&self) -> bool {
         let Some((leader, members)) = self.newest() else { return false };
         let end = leader.last_log_id();
@@ -476,8 +464,7 @@ impl CoreWorld {
         }
     }
 
-    /// Sends a client's request and schedules the next one. Clients ask the member that they take
-    /// for the leader. If it does not lead, it names the leader.
+    /// Sends a client's request to the presumed leader and schedules the next one.
     fn asks(&mut self, next: CoreEvent, per_second: u64, input: Input) -> Result<(), Violation> {
         if self.is_calm || per_second == 0 {
             return Ok(());
@@ -496,7 +483,6 @@ impl CoreWorld {
         self.takes(member, input)
     }
 
-    /// Delivers an input to a member, flushes it, and processes all outputs.
     fn takes(&mut self, id: NodeId, input: Input) -> Result<(), Violation> {
         if self.raft(id).is_none() {
             self.scratch.released.clear();
@@ -525,7 +511,6 @@ impl CoreWorld {
         Ok(())
     }
 
-    /// Runs one step, checks it, and processes its outputs.
     fn steps(&mut self, id: NodeId, input: Input) -> Result<Flushed, Violation> {
         let mut scratch = std::mem::take(&mut self.scratch);
         let Scratch { outputs, facts, credits, released } = &mut scratch;
@@ -555,7 +540,7 @@ impl CoreWorld {
         Ok(flushed)
     }
 
-    /// Sends the entries that a credit allows. Returns whether there may be more to send.
+    /// Returns whether there may be more to send.
     fn honours(&mut self, id: NodeId, credit: &SendCredit) -> bool {
         let entries = (credit.bytes_max / ENTRY_BYTES).max(1).min(credit.range.len());
         let last = Index(credit.range.prev.index.0 + entries);
@@ -715,7 +700,6 @@ impl CoreWorld {
     }
 }
 
-/// Whether a flush has sent everything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Flushed {
     All,

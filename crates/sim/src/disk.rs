@@ -69,7 +69,6 @@ pub enum Moment {
     Resized,
 }
 
-/// Every moment.
 pub(crate) const MOMENTS: [Moment; 5] = [
     Moment::Renamed,
     Moment::FolderSynced,
@@ -104,10 +103,8 @@ struct State {
     capacity: Option<u64>,
 }
 
-/// A future write of the storage engine that goes to a wrong place.
 #[derive(Clone, Copy, Debug)]
 struct Misdirection {
-    /// The number of the write.
     at: u64,
     /// Where the data lands, in millionths of the file; nowhere if `None`.
     lands: Option<u64>,
@@ -133,7 +130,7 @@ pub struct SimDisk {
 pub struct DiskHandle {
     state: Arc<Mutex<State>>,
     life: u64,
-    /// Whether the simulator reads through this handle. Its reads never fail and consume no fault.
+    /// Whether this is the simulator's handle, whose reads never fail and consume no fault.
     observes: bool,
 }
 
@@ -147,7 +144,6 @@ pub struct SimFile {
     observes: bool,
 }
 
-/// The outcome of an operation.
 enum Fate {
     Done,
     /// The process crashes during it, after this many millionths of it.
@@ -181,7 +177,6 @@ impl State {
         Ok(())
     }
 
-    /// Counts an operation that changes the disk.
     fn begin(&mut self, life: u64) -> io::Result<Fate> {
         self.check_alive(life)?;
         self.counts.operations += 1;
@@ -195,7 +190,6 @@ impl State {
         Ok(Fate::DiesAt(mix(self.counts.operations ^ self.counts.bytes << 20) % 1_000_001))
     }
 
-    /// Schedules a crash if one is planned for this moment.
     fn comes(&mut self, moment: Moment) {
         if let Some((_, number)) = self.die_after.take_if(|(wanted, _)| *wanted == moment) {
             self.die_at = Some((self.counts.operations + 1 + number, Fault::CrashAtWorst));
@@ -283,7 +277,7 @@ impl SimDisk {
         DiskHandle { state: Arc::clone(&self.state), life: lock(&self.state).life, observes: false }
     }
 
-    /// The same for the simulator itself. Faults do not affect it.
+    /// A handle that faults do not affect.
     pub(crate) fn observer(&self) -> DiskHandle {
         DiskHandle { observes: true, ..self.handle() }
     }
@@ -325,7 +319,6 @@ impl SimDisk {
         lock(&self.state).failed.take_if(|fault| *fault == Fault::ReadFailed);
     }
 
-    /// Takes the faults since the last call.
     pub(crate) fn take_struck(&self) -> Vec<Fault> {
         std::mem::take(&mut lock(&self.state).struck)
     }
@@ -439,7 +432,6 @@ impl SimDisk {
         state.misdirected = Some(Misdirection { at: state.counts.writes + number, lands });
     }
 
-    /// Takes the corrupted places since the last call.
     pub(crate) fn take_corrupted(&self) -> Vec<CorruptedRange> {
         std::mem::take(&mut lock(&self.state).corrupted)
     }
@@ -481,10 +473,7 @@ impl SimDisk {
         })
     }
 
-    /// The bytes that were written to a place of a file, including unreadable ones.
-    ///
-    /// # Errors
-    /// If the file does not exist or is too short.
+    /// Includes unreadable bytes.
     pub(crate) fn content(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
         let held =
             self.with_contents(name, |contents| contents.held(offset as usize, bytes as usize))?;
@@ -497,8 +486,8 @@ impl SimDisk {
         Ok(act(&mut lock(file)))
     }
 
-    /// A second disk with the contents that a power failure would leave now in the worst case:
-    /// every sector, length and name as it last became durable.
+    /// A second disk with every sector, length and name as it last became durable: the worst case
+    /// of a power failure now.
     #[must_use]
     pub fn durable_copy(&self) -> SimDisk {
         let state = lock(&self.state);
@@ -602,15 +591,13 @@ impl Disk for DiskHandle {
     }
 }
 
-/// Whether a file belongs to the log: a segment or a spare one.
+/// Spare segments count, too.
 pub(crate) fn is_of_log(name: &str) -> bool {
     name.starts_with("segment-") || name.starts_with("spare-")
 }
 
-/// Small files that a member keeps next to its log.
 const MEMBER_FILES: [&str; 3] = ["boots", "overruled-addresses", "unconfirmed-addresses"];
 
-/// Whether a file belongs to the state machine.
 pub(crate) fn is_of_engine(name: &str) -> bool {
     !is_of_log(name) && !MEMBER_FILES.iter().any(|file| name.starts_with(file))
 }
@@ -639,7 +626,6 @@ impl State {
 }
 
 impl SimFile {
-    /// Writes at `offset`, and extends the file if necessary.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = lock(&self.state);
         let fate = state.begin(self.life)?;
@@ -744,7 +730,6 @@ impl State {
         Ok(())
     }
 
-    /// How many bytes fit into the file from `offset` on before the disk is full.
     fn room_for(&self, offset: usize, file: &Shared) -> usize {
         let Some(capacity) = self.capacity else {
             return usize::MAX;

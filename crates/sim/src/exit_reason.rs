@@ -7,14 +7,12 @@ use jangada::ForceError;
 use jangada_raft::NodeId;
 use jangada_wal::{OpenError, WalError};
 
-/// Why a process exits.
 #[derive(Debug)]
 pub(crate) enum ExitReason {
     Io(io::Error),
     Open(OpenError),
     Wal(WalError),
     Start(String),
-    /// The member was removed from its cluster.
     Removed(NodeId),
     /// The program is too old for the cluster version.
     TooOld,

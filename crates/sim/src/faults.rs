@@ -55,9 +55,8 @@ pub enum Fault {
     SyncHung,
     /// A member's monotonic clock runs faster or slower than the others'.
     ClockDrifted,
-    /// A process crashes at an especially dangerous moment. It is during or right after a renaming,
-    /// as when the log starts or purges a segment, or a sync of the directory, the log or the
-    /// storage engine.
+    /// A process crashes during or right after a renaming, or a sync of the directory, the log or
+    /// the storage engine.
     CrashAtWorst,
     /// A power failure takes back a file's new name that was not synced.
     NameLost,
@@ -168,7 +167,7 @@ pub const OPERATIONS: [Fault; 9] = [
     Fault::BackupRestored,
 ];
 
-/// Pairs of a fault and another one that it depends on. Choosing the first enables the second.
+/// Choosing the first fault of a pair enables the second.
 const NEEDS: [(Fault, Fault); 4] = [
     (Fault::NameLost, Fault::PowerLost),
     (Fault::NameLost, Fault::CrashAtWorst),
@@ -448,7 +447,6 @@ impl FaultCounts {
 }
 
 impl std::fmt::Display for FaultCounts {
-    /// Lists the faults that happened, with their counts.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut first = true;
         for fault in FAULTS {

@@ -1,8 +1,6 @@
-//! The operations of a store's clients and their results, as the checkers need them.
+//! The operations of a store's clients and their results, for [`crate::linearizability`].
 //!
-//! It defines operations, outcomes and changes, and records them. [`crate::linearizability`] checks
-//! them. Simulated clients can record a history, and so can clients of real processes. All clients
-//! share one monotonic clock with any unit.
+//! Clients may be simulated or real. They share one monotonic clock with any unit.
 //!
 //! Invariants:
 //! 1. An operation returns after it was invoked.
@@ -136,8 +134,7 @@ pub struct Operation {
     pub client: u32,
     /// When the client sent the request.
     pub invoked: u64,
-    /// When the client received the response. It is [`u64::MAX`] if the outcome is in doubt,
-    /// because the operation may still happen at any later time.
+    /// When the client received the response; [`u64::MAX`] if the outcome is in doubt.
     pub returned: u64,
     /// The request.
     pub action: Action,

@@ -1,8 +1,5 @@
 //! The safety invariants that must hold at every step, across all members: figure 3 of the paper,
 //! and the durability that figure 2 demands before a message is sent.
-//!
-//! The world reports its observations here. Each invariant is one short method, and a violation
-//! names it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,8 +72,7 @@ impl Names {
         self.terms.get((index.0 as usize).checked_sub(1)?).copied()
     }
 
-    /// Replaces the entries after an index. Returns the first index whose entry was replaced or
-    /// removed.
+    /// Returns the first index whose entry was replaced or removed.
     fn splice(&mut self, after: Index, terms: &[Term]) -> Option<Index> {
         let after = (after.0 as usize).min(self.terms.len());
         let behind = &self.terms[after..];
@@ -103,9 +99,8 @@ pub struct Written {
 }
 
 impl Written {
-    /// Applies the batch to the terms of a log. Returns the first index whose entry was replaced or
-    /// removed. Entries that a snapshot covers stay, because the state machine holds what was
-    /// committed there.
+    /// Returns the first index whose entry was replaced or removed. Entries that a snapshot covers
+    /// stay, because the state machine holds them.
     fn splice_into(&self, names: &mut Names, committed: &[Term]) -> Option<Index> {
         let of_snapshot = self.reset.and_then(|last| {
             let covered = (last.0 as usize).min(committed.len());
@@ -145,15 +140,13 @@ impl From<&LogBatch> for Written {
     }
 }
 
-/// The observations of one member.
 #[derive(Clone, Debug, Default)]
 struct Known {
     durable: Durable,
-    /// The log according to the durable batches.
     names: Names,
     /// The batch that is being written, and may or may not be durable.
     in_flight: Option<Written>,
-    /// Whether the member's disk is corrupted and may have lost durable data.
+    /// Whether corruption may have destroyed durable data.
     corrupted: bool,
     /// The values of the current process.
     term: Term,
@@ -165,12 +158,11 @@ struct Known {
 #[derive(Clone, Debug, Default)]
 pub struct Invariants {
     leaders: BTreeMap<Term, NodeId>,
-    /// The candidates for which a member voted: one, or several if the member has copies.
+    /// A member with copies may vote for several candidates.
     votes: BTreeMap<(NodeId, Term), BTreeSet<NodeId>>,
     /// The terms of the committed entries, from index 1.
     committed: Vec<Term>,
-    /// The commands by index. `None` if no member has applied one there yet, or if the entry is no
-    /// command.
+    /// `None` if the entry is not applied yet or is no command.
     commands: Vec<Option<AppliedCommand>>,
     commands_seen: usize,
     /// Indexes whose recorded digest comes from a diverged state machine, until another one applies
@@ -180,9 +172,7 @@ pub struct Invariants {
     refused: BTreeSet<(u64, u64)>,
     /// The index and the cluster time of the last command.
     time_last: (Index, u64),
-    /// The running hashes, by applied index.
     hashes: Vec<Option<u64>>,
-    /// The highest index of an acknowledged command.
     acknowledged: Index,
     members: BTreeMap<NodeId, Known>,
     /// The hosts that run a clone of a member, with that member.
@@ -193,12 +183,11 @@ pub struct Invariants {
     forgotten: BTreeSet<(NodeId, Term)>,
     /// The first term whose leader had no quorum without such a member.
     led_by_copies: Option<Term>,
-    /// The configurations that determine a quorum: the newest one known to be committed, and the
-    /// later ones in the logs of leaders. Empty if unknown. The quorum checks are then skipped.
+    /// The newest configuration known to be committed, and the later ones in the logs of leaders.
+    /// If empty, the quorum checks are skipped.
     configurations: Vec<(LogId, Configuration)>,
 }
 
-/// The slot of an index. Extends the list if necessary.
 fn place_for<T>(list: &mut Vec<Option<T>>, index: Index) -> &mut Option<T> {
     let place = index.0 as usize;
     if list.len() <= place {
@@ -221,9 +210,8 @@ impl Invariants {
         Invariants { configurations: vec![(LogId::default(), first)], ..Invariants::default() }
     }
 
-    /// Whether a configuration is known to be committed; `None` if that is open. Returns false if
-    /// it can never be committed, because another term is committed at its index, or a later term
-    /// has committed entries. A deposed leader may still use such a configuration.
+    /// `None` if undecided. False if another term is committed at the index, or a later term has
+    /// committed entries. A deposed leader may still use such a configuration.
     fn is_committed(&self, log_id: LogId) -> Option<bool> {
         let Some(place) = log_id.index.0.checked_sub(1) else { return Some(true) };
         match self.committed.get(place as usize) {
@@ -232,8 +220,6 @@ impl Invariants {
         }
     }
 
-    /// The configurations that a leader may use for its quorum: the newest committed one, and later
-    /// ones.
     fn in_force(&self) -> impl Iterator<Item = &Configuration> {
         let log_ids = self.configurations.iter().map(|(at, _)| *at);
         let committed = log_ids.filter(|at| self.is_committed(*at) == Some(true));
@@ -251,7 +237,6 @@ impl Invariants {
         self.in_force().any(|configuration| configuration.members().any(|id| id == member))
     }
 
-    /// Whether these members form a quorum of each configuration that may be in force.
     pub(crate) fn have_quorum(&self, holds: impl Fn(NodeId) -> bool) -> bool {
         let mut known = self.in_force().peekable();
         known.peek().is_some() && known.all(|configuration| configuration.is_quorum(&holds))
@@ -320,22 +305,20 @@ impl Invariants {
         self.still_held(lost)
     }
 
-    /// Records that a member's disk has lost durable data. The invariants then treat the member as
-    /// a holder of all its entries. The [`Ledger`](crate::disk::ledger::Ledger) knows the
-    /// corruption and checks its consequences.
+    /// Records that a member's disk has lost durable data. The member still counts as a holder of
+    /// its entries, and the [`Ledger`](crate::disk::ledger::Ledger) checks the consequences.
     pub fn corrupted(&mut self, member: NodeId) {
         self.members.entry(member).or_default().corrupted = true;
     }
 
-    /// Records that a member's disk was restored from an older image.
     pub(crate) fn rolled_back(&mut self, member: NodeId) {
         self.copied(member);
         let led = self.leaders.iter().filter(|(_, leader)| **leader == member);
         self.forgotten.extend(led.map(|(term, _)| (member, *term)));
     }
 
-    /// Records that a member's disk was restored from an older image, or that another host runs on
-    /// a copy of it. The member's earlier promises may no longer hold.
+    /// Records that a member's disk was rolled back or cloned, so its earlier promises may no
+    /// longer hold.
     pub(crate) fn copied(&mut self, member: NodeId) {
         self.copied.insert(member);
         self.corrupted(member);
@@ -348,7 +331,6 @@ impl Invariants {
         self.led_by_copies
     }
 
-    /// Records whether a new leader needed the vote of a copied member.
     fn elects(&mut self, leader: NodeId, term: Term) {
         if self.forgotten.contains(&(leader, term)) {
             self.led_by_copies.get_or_insert(term);
@@ -367,8 +349,7 @@ impl Invariants {
         }
     }
 
-    /// The invariants of a new cluster whose members start from a backup. Their first entry
-    /// represents it.
+    /// The first entry represents the backup.
     pub(crate) fn restored(members: &[NodeId], configuration: Configuration) -> Invariants {
         let first = LogId { index: Index(1), term: Term(1) };
         let hard_state = HardState { term: first.term, vote: None };
@@ -385,8 +366,7 @@ impl Invariants {
         }
     }
 
-    /// Records that all other members are lost permanently, and that this one continues as the only
-    /// voter. Returns the last committed entry that it holds.
+    /// Makes the survivor the only voter. Returns the last committed entry that it holds.
     pub(crate) fn go_on_with(&mut self, survivor: NodeId) -> Index {
         let known = self.members.remove(&survivor).unwrap_or_default();
         let pairs = known.names.terms.iter().zip(&self.committed);
@@ -413,14 +393,12 @@ impl Invariants {
         last
     }
 
-    /// Records that a host runs on a copy of a member's disk.
     pub(crate) fn clones(&mut self, machine: NodeId, member: NodeId) {
         self.clones.insert(machine, member);
         self.corrupted(machine);
     }
 
-    /// Checks the state that a member's disk would have after a power failure now, if that lost all
-    /// unsynced data.
+    /// Checks the state that a member's disk would have if it lost all unsynced data now.
     ///
     /// # Errors
     /// If durable data is missing or differs.

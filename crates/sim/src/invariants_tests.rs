@@ -1,4 +1,4 @@
-//! Tests for each invariant that correct behaviour satisfies it and that a violation is detected.
+//! Tests that each invariant accepts correct behaviour and detects a violation.
 
 use jangada_raft::{AppendResponse, TermStart, VoteRequest, VoteResponse};
 
@@ -94,7 +94,6 @@ fn terms_and_indexes_never_decrease() {
     assert_eq!(beyond, "only what is in the log is committed");
 }
 
-/// A batch that appends entries of one term after `after`, up to `last`.
 fn batch(term: u64, vote: Option<NodeId>, after: u64, last: LogId) -> Written {
     let durable = Durable { hard_state: HardState { term: Term(term), vote }, last };
     let terms = vec![last.term; (last.index.0 - after) as usize];

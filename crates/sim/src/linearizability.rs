@@ -1,18 +1,11 @@
-//! Checks whether a history is linearizable, that is, whether a store that executes one operation
-//! at a time could have produced it.
+//! Checks whether a history is linearizable. [`check`] requires two independent methods to succeed:
 //!
-//! Two independent methods check the history, and the first one also runs online, during a
-//! simulation ([`online`]):
-//!
-//! * [`by_revision`] uses the revisions in the store's responses. They give the total order of the
-//!   writes, which only has to be replayed and compared with real time. Its time is linear in the
-//!   history, except for sorting.
-//! * [`search`] uses only the values, and searches for any order that explains them (Wing and Gong,
-//!   with the memoisation and just-in-time linearization of Lowe). Its worst case is exponential,
-//!   so it has a step limit.
-//!
-//! The first method finds more: it also checks revisions, versions and serializable reads. The
-//! second does not trust the store's revisions. [`check`] requires both to succeed.
+//! * [`by_revision`] replays the writes in the order of their revisions and compares that with real
+//! time. It also checks versions and serializable reads, and takes linear time except for sorting.
+//! [`online`] runs it during a simulation.
+//! * [`search`] does not trust revisions, and searches for any order that explains the values (Wing
+//! and Gong, with Lowe's memoisation and just-in-time linearization). Its worst case is
+//! exponential, so it has a step limit.
 
 pub mod by_revision;
 pub mod online;

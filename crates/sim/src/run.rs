@@ -1,5 +1,4 @@
-//! Runs one seed: the world with its clients, the calm phase at the end, and the report. The
-//! submodules contain plans, sweeps over many seeds, and the analysis of failed runs.
+//! Runs one seed: the world with its clients, the calm phase at the end, and the report.
 
 pub mod explore;
 pub mod plan;
@@ -22,9 +21,8 @@ use crate::world::operator::OperatorActions;
 use crate::world::panics::caught;
 use crate::world::{World, WorldOptions};
 
-/// The time limit for all members to settle once faults stop, in microseconds. It covers the
-/// restart of all members, ten election timeouts for a leader, and as much again to replay the logs
-/// and finish pending work.
+/// Covers the restart of all members, ten election timeouts for a leader, and as much again to
+/// replay the logs and finish pending work.
 const SETTLE_US: u64 = 30_000_000;
 
 /// The result of a run without a violation.

@@ -1,19 +1,15 @@
-//! An executable specification of Raft, as short as possible. It follows figures 2 and 3 of the
-//! paper and the formal specification in the thesis (thesis §8.1, appendix B).
+//! An executable specification of Raft. It follows figures 2 and 3 of the paper and the formal
+//! specification in the thesis (thesis §8.1, appendix B).
 //!
-//! It decides which actions of a member are legal, given the cluster's history. It does not decide
-//! when to act: timers, windows, retries, pre-votes and hints do not affect safety and map to
-//! nothing. It sees only what a step of the module shows ([`facts()`]). It models logs, disks,
-//! votes and commits independently, and counts quorums itself. An error in the module therefore
-//! stays hidden only if the specification repeats it.
+//! It decides which actions are legal, not when to act: timers, windows, retries, pre-votes and
+//! hints map to nothing. It sees only what a step shows ([`facts()`]), and models logs, disks,
+//! votes and quorums independently of the module.
 //!
-//! Every step of every member must map to a sequence of legal actions. If a step changed anything,
-//! the member's final state must equal the result of these actions ([`Fact::Is`]).
+//! Every step must map to legal actions whose result equals the member's final state
+//! ([`Fact::Is`]).
 //!
-//! The specification remembers what later checks need. For each term these are the durable votes,
-//! the candidates' last entries, and the leader's log. It also keeps the durable acknowledgements,
-//! and the committed entries with the terms that committed them. Once all members have durably left
-//! a term, it no longer matters and is dropped. States with equal futures are then equal.
+//! A term's history is dropped once all members have durably left it, so that states with equal
+//! futures are equal.
 
 mod facts;
 mod membership;
@@ -86,7 +82,6 @@ enum Role {
     Leader,
 }
 
-/// The events of one term.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 struct History {
     /// The durable votes, by voter.
@@ -96,7 +91,6 @@ struct History {
     leadership: Option<Leadership>,
 }
 
-/// The leader of a term and its actions.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 struct Leadership {
     leader: NodeId,
@@ -108,7 +102,6 @@ struct Leadership {
     reign: Option<Reign>,
 }
 
-/// What a leader counts while it leads.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 struct Reign {
     acknowledged: BTreeMap<NodeId, Index>,
@@ -263,7 +256,6 @@ impl Specification {
         self.terms.get(&term)?.leadership.as_ref()
     }
 
-    /// What this member counts, if it leads this term.
     fn reign(&mut self, id: NodeId, term: Term) -> Option<&mut Reign> {
         let leadership = self.terms.get_mut(&term)?.leadership.as_mut()?;
         leadership.reign.as_mut().filter(|_| leadership.leader == id)
@@ -274,7 +266,6 @@ impl Specification {
         self.members.values().all(|member| term < member.durable.term)
     }
 
-    /// Up to which index the terms before this one have committed.
     fn committed_before(&self, term: Term) -> Index {
         let before = self.committed_in.iter().filter(|(at, _)| *at < term);
         before.map(|(_, index)| *index).max().unwrap_or_default()

@@ -111,7 +111,6 @@ impl Default for WorldOptions {
     }
 }
 
-/// An event in the queue.
 #[derive(Debug)]
 pub(crate) enum ScheduledEvent {
     Network(NetworkEvent<PeerMessage>),
@@ -148,7 +147,6 @@ pub(crate) enum ScheduledEvent {
         life: u64,
     },
     Freed(NodeId),
-    /// The operator removes a clone.
     Retire(NodeId),
     Timer(u64),
 }
@@ -176,12 +174,10 @@ pub struct World<A: Application> {
     /// Whether the current event belongs to that cluster.
     pub(crate) is_past: bool,
     remains: Option<Remains>,
-    /// The members that were given up last.
     lost: Vec<NodeId>,
     happened: VecDeque<Happened<<A::StateMachine as StateMachine>::Reply>>,
     /// The commands that a member has applied first, if the clients read them.
     new_commands: Option<VecDeque<AppliedCommand>>,
-    /// The highest applied index of any member.
     applied_max: Index,
 }
 
@@ -316,7 +312,6 @@ impl<A: Application> World<A> {
         present.map(|node| node.id).collect()
     }
 
-    /// The members of the initial cluster.
     pub(crate) fn founders(&self) -> Vec<NodeId> {
         (1..=self.options.members).map(NodeId).collect()
     }
@@ -457,10 +452,9 @@ impl<A: Application> World<A> {
         lines
     }
 
-    /// Whether a fault may corrupt a member's disk or state machine. At most a minority of the
-    /// voters may be affected, now and after a requested membership change. A server that will
-    /// become a voter once it has caught up is exempt until then, because a change must not wait
-    /// for a member that stays down.
+    /// Corruption may affect at most a minority of the voters, now and after a requested change. A
+    /// future voter is exempt until it has caught up, because a change must not wait for a member
+    /// that stays down.
     pub(crate) fn may_strike(&self, member: NodeId) -> bool {
         let decides = self.invariants.configuration().is_none_or(|members| {
             members.voters.contains(&member) || members.outgoing.contains(&member)

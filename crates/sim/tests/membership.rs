@@ -9,7 +9,6 @@ fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|value| value.parse().ok())
 }
 
-/// Runs seeds with the given rates of changes, and with random rates of the other allowed faults.
 fn hold(first: u64, seeds: u64, allowed: &[Fault]) {
     let first = variable("JANGADA_SIM_SEED").unwrap_or(first);
     let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(seeds);

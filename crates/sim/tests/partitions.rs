@@ -1,5 +1,5 @@
-//! Tests the claims of `docs/partitions.md`: which partitions Raft survives, and which it does not.
-//! Each partition lasts for thirty election timeouts. The cluster must recover after it heals.
+//! Tests the claims of `docs/partitions.md` about which partitions Raft survives. The cluster must
+//! recover after each one heals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,25 +8,19 @@ use jangada_sim::application::tally::TallyApplication;
 use jangada_sim::world::Happened;
 use jangada_sim::{Choices, Topology, World, WorldOptions};
 
-/// The election timeout in microseconds.
 const ELECTION_US: u64 = 1_000_000;
 
-/// How long a cluster may take to adapt to a partition, while old leaders step down and new ones
-/// are elected.
+/// The time for old leaders to step down and new ones to be elected.
 const ADAPT_US: u64 = 10 * ELECTION_US;
 
-/// How long a partition lasts in total.
 const HOLD_US: u64 = 30 * ELECTION_US;
 
-/// The interval between proposals of each member's client.
 const PROPOSE_US: u64 = 100_000;
 
 struct Cluster {
     world: World<TallyApplication>,
     proposed: u64,
-    /// The number of acknowledged proposals of each member's clients.
     acknowledged: BTreeMap<NodeId, u64>,
-    /// Every leader with its term.
     leaders: BTreeSet<(NodeId, Term)>,
 }
 
@@ -44,7 +38,6 @@ impl Cluster {
         (cluster, leader)
     }
 
-    /// Lets time pass while clients of all members propose commands.
     fn serve(&mut self, for_us: u64) {
         self.acknowledged.clear();
         self.leaders.clear();
@@ -61,7 +54,6 @@ impl Cluster {
         }
     }
 
-    /// Processes all events up to this time.
     fn pass(&mut self, until_us: u64) {
         while self.world.advance(until_us).unwrap_or_else(|violation| panic!("{violation}")) {
             while let Some(happened) = self.world.happened() {
@@ -81,7 +73,6 @@ impl Cluster {
         leads.map(|(member, soft_state)| (member, soft_state.term)).collect()
     }
 
-    /// The leader of the highest term.
     fn leader(&self) -> Option<NodeId> {
         self.leading().into_iter().max_by_key(|(_, term)| *term).map(|(member, _)| member)
     }
@@ -95,8 +86,8 @@ impl Cluster {
         self.world.members().into_iter().filter_map(commit).max().expect("members live")
     }
 
-    /// Partitions the network and lets the cluster adapt. For the remaining time exactly these
-    /// members must complete their clients' writes, under one leader in one term.
+    /// After the cluster has adapted, exactly the `serving` members must complete writes, under one
+    /// leader in one term.
     fn survives(&mut self, topology: &Topology, serving: &[NodeId]) -> NodeId {
         self.world.shape(topology);
         self.serve(ADAPT_US);

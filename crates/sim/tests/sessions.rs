@@ -1,5 +1,5 @@
-//! Tests sessions in the simulated world. Despite crashes, leader changes, lost responses and
-//! repeated requests, the list contains every number once.
+//! Tests that sessions apply every number once, despite crashes, leader changes, lost responses and
+//! repeated requests.
 
 use jangada_sim::application::exactly_once::{ExactlyOnce, member_options};
 use jangada_sim::clients::exactly_once::ExactlyOnceClients;

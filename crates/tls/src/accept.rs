@@ -48,7 +48,6 @@ pub struct Acceptor {
     check_origin: bool,
 }
 
-/// The configuration from the current files.
 struct Files {
     config: Arc<ServerConfig>,
     revoked: Revoked,
@@ -72,7 +71,6 @@ impl Acceptor {
         Ok(Acceptor { files: Reload::new(paths, files)?, check_origin })
     }
 
-    /// The currently revoked certificates.
     pub(crate) fn revoked(&self) -> Revoked {
         self.files.current().map(|files| Arc::clone(&files.revoked)).unwrap_or_default()
     }

@@ -53,7 +53,6 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// The encoded serial number of a certificate.
 pub(crate) fn serial(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
     let (_, parsed) = x509_parser::parse_x509_certificate(der).ok()?;
     Some(parsed.raw_serial().to_vec())

@@ -32,7 +32,6 @@ impl KeyPair {
         [self.certificate.clone(), self.key.clone()].into_iter()
     }
 
-    /// The error for a key that does not match the certificate, or whose type is not supported.
     pub(crate) fn refused(&self, error: &rustls::Error) -> TlsError {
         let remedy = match error {
             rustls::Error::General(_) if !cfg!(feature = "aws-lc") => {
@@ -53,7 +52,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::File { path: path.to_owned(), error })
 }
 
-/// Reads all certificates of a file; at least one.
+/// Returns at least one certificate.
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const EXPECTED: &str = "certificates in PEM";
     let bytes = read(path)?;
@@ -66,7 +65,6 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     }
 }
 
-/// The authorities that the operating system trusts.
 pub(crate) fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     // Distributions may ship certificates that rustls cannot use. They are skipped.

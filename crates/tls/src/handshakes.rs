@@ -1,12 +1,9 @@
-//! Runs TLS handshakes on separate threads.
-//!
-//! A handshake takes a processor for up to a millisecond, and any program can start one. So it does
-//! not run on the thread that serves connections. The socket moves to a handshake thread, and back
-//! once the peer is accepted.
+//! Runs TLS handshakes on separate threads, because each takes up to a millisecond of processor
+//! time and any program can start one.
 //!
 //! Invariants:
 //! 1. The number of concurrent handshakes per address is limited. A new one replaces the oldest,
-//!    which most likely stalls. So one address delays the handshakes of others by a bounded time.
+//!    which most likely stalls. So one address delays others by a bounded time.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -40,7 +37,6 @@ pub struct Handshakes {
     next: AtomicUsize,
     per_address_max: usize,
     in_progress: Arc<Mutex<VecDeque<InProgress>>>,
-    /// The current content of the revocation list.
     revoked: watch::Receiver<Revoked>,
 }
 

@@ -1,7 +1,7 @@
 //! Configuration that is reloaded when its files change.
 //!
-//! Each use checks for changes, which means at each handshake. This takes a few `stat` calls:
-//! microseconds, compared with up to a millisecond for the handshake.
+//! Each handshake checks for changes. Its `stat` calls take microseconds, while the handshake takes
+//! up to a millisecond.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -9,13 +9,11 @@ use std::time::SystemTime;
 
 use crate::error::TlsError;
 
-/// Detects a changed file: modification time, size, and inode, since a link may lead to another
-/// file.
+/// Modification time, size, and inode, since a link may lead to another file.
 type Stamp = Option<(SystemTime, u64, u64)>;
 
 type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
 
-/// A value created from files.
 pub(crate) struct Reload<T> {
     paths: Vec<PathBuf>,
     make: Make<T>,
@@ -28,8 +26,7 @@ struct State<T> {
 }
 
 impl<T> Reload<T> {
-    /// Creates the value. If there are any files, reads them at once, so that errors appear at
-    /// startup.
+    /// Reads any files at once, so that errors appear at startup.
     pub(crate) fn new(
         paths: Vec<PathBuf>,
         make: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
@@ -40,8 +37,7 @@ impl<T> Reload<T> {
         Ok(Reload { paths, make: Box::new(make), state })
     }
 
-    /// The value for the current files; the previous one if they cannot be used (crate invariant
-    /// 1).
+    /// Keeps the previous value if the files cannot be used (crate invariant 1).
     pub(crate) fn current(&self) -> Result<Arc<T>, TlsError> {
         let mut state = self.state.lock().expect("nothing panics under the lock");
         // Taken before the files are read, so that the next call detects a concurrent change.

@@ -24,7 +24,6 @@ pub async fn check_san(certificate: &Certificate, remote: IpAddr) -> Result<(), 
     Err(format!("tls: \"{remote}\" does not match any of DNSNames {host_names:?} or {addresses:?}"))
 }
 
-/// Whether one of the host names resolves to this address.
 async fn leads_here(names: &[String], remote: IpAddr) -> bool {
     for name in names.iter().filter(|name| !name.starts_with("*.")) {
         if let Ok(mut found) = tokio::net::lookup_host((name.as_str(), 0)).await
@@ -36,7 +35,6 @@ async fn leads_here(names: &[String], remote: IpAddr) -> bool {
     false
 }
 
-/// Whether the address's reverse lookup matches one of the host names.
 async fn is_named(names: &[String], remote: IpAddr) -> bool {
     if names.is_empty() {
         return false;

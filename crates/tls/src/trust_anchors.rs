@@ -1,9 +1,8 @@
-//! Trust anchors: the authorities in a file, and self-signed certificates in it.
+//! Trust anchors: the authorities and self-signed certificates in a file.
 //!
-//! A certificate from a single command (`openssl req -x509`) is often both the server's certificate
-//! and the trusted one. It is marked as a certificate authority's, and RFC 5280 does not allow such
-//! a certificate for a connection. Go's library, and so etcd, accepts it if the trusted file
-//! contains the certificate itself. So does this module.
+//! `openssl req -x509` marks its certificate as an authority's, which RFC 5280 does not allow for a
+//! connection. Like Go and etcd, this module accepts it if the trusted file contains the
+//! certificate itself.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,14 +18,12 @@ use x509_parser::time::ASN1Time;
 use crate::error::TlsError;
 use crate::files;
 
-/// The content of a file with trusted certificates.
 #[derive(Debug)]
 pub(crate) struct TrustAnchors {
     pub(crate) roots: Arc<RootCertStore>,
     certificates: Vec<CertificateDer<'static>>,
 }
 
-/// The purpose for which a certificate is presented.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
     Client,
@@ -83,7 +80,6 @@ impl TrustAnchors {
     }
 }
 
-/// Verifies servers against a file with trusted certificates.
 #[derive(Debug)]
 pub(crate) struct Servers {
     trusted: TrustAnchors,
@@ -162,7 +158,7 @@ mod tests {
         params.self_signed(&KeyPair::generate().expect("there is randomness")).expect("it is whole")
     }
 
-    /// The beginning of 2026, in seconds since the Unix epoch.
+    /// In seconds since the Unix epoch.
     const YEAR_2026: u64 = 1_767_225_600;
 
     fn at(seconds: u64) -> UnixTime {

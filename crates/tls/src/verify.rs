@@ -13,7 +13,6 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use crate::certificate::{Certificate, serial};
 use crate::trust_anchors::{Purpose, TrustAnchors};
 
-/// Serial numbers of revoked certificates.
 pub(crate) type Revoked = Arc<HashSet<Vec<u8>>>;
 
 /// Verifies client certificates: first their authority, then revocation and names.
@@ -22,9 +21,9 @@ pub(crate) struct Clients {
     pub(crate) trusted: TrustAnchors,
     pub(crate) by_authority: Arc<dyn ClientCertVerifier>,
     pub(crate) revoked: Revoked,
-    /// The allowed common names; empty for any.
+    /// Empty allows any name.
     pub(crate) common_names: Vec<String>,
-    /// The allowed host names; empty for any.
+    /// Empty allows any name.
     pub(crate) host_names: Vec<String>,
 }
 

@@ -11,7 +11,6 @@ use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, Term};
 use jangada_wal::{Batch, Disk, File, FileDisk, Identity, Options, Wal};
 
-/// The duration of the measurement.
 const DURATION: Duration = Duration::from_millis(2800);
 
 /// When the baseline's file is full, writing continues at its start.
@@ -57,7 +56,7 @@ fn measure(folder: &Path, payload_bytes: usize, entries: usize) -> Result<(), Bo
     Ok(())
 }
 
-/// Appends a batch. Returns how long it took.
+/// Returns how long the append took.
 fn append(
     wal: &mut Wal<FileDisk>,
     entries: usize,
@@ -72,7 +71,6 @@ fn append(
     Ok(begun.elapsed())
 }
 
-/// Entries after `after`.
 fn batch_of(after: Index, entries: usize, payload_bytes: usize) -> Vec<Entry> {
     let entry = |at: u64| {
         let mut payload = EntryBuilder::buffer(payload_bytes);
@@ -83,7 +81,6 @@ fn batch_of(after: Index, entries: usize, payload_bytes: usize) -> Vec<Entry> {
     (1..=entries as u64).map(entry).collect()
 }
 
-/// A file filled with zeros, for plain writes.
 struct Baseline {
     file: <FileDisk as Disk>::File,
     at: u64,

@@ -34,7 +34,6 @@ pub(crate) struct Summary {
     pub(crate) kind: u8,
 }
 
-/// A decoded batch header.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BatchHeader {
     pub(crate) salt: u64,
@@ -44,7 +43,6 @@ pub(crate) struct BatchHeader {
     pub(crate) sequence: u64,
     /// The CRC of the previous batch.
     pub(crate) previous_crc: u32,
-    /// The CRC of this header.
     pub(crate) crc: u32,
     /// Everything before this LSN was durable when the batch was written.
     pub(crate) durable: Lsn,
@@ -73,40 +71,38 @@ impl Summary {
 }
 
 impl BatchHeader {
-    /// The size of the header in bytes.
     pub(crate) fn header_bytes(&self) -> u64 {
         let metadata = self.metadata.as_ref().map_or(0, Bytes::len);
         (FIXED_BYTES + metadata + SUMMARY_BYTES * self.entries.len()) as u64
     }
 
-    /// The offset of the first entry in the batch: right after the header.
+    /// Relative to the batch.
     pub(crate) fn entries_at(&self) -> u64 {
         self.header_bytes()
     }
 
-    /// The size of all entries in bytes.
     pub(crate) fn entries_bytes(&self) -> u64 {
         self.entries.iter().map(|summary| u64::from(summary.length)).sum()
     }
 
-    /// The offset of the trailer in the batch: the next sector boundary after the entries, so that
-    /// no sector contains both header and trailer.
+    /// The trailer starts at a sector boundary of the batch, so that no sector contains both header
+    /// and trailer.
     pub(crate) fn trailer_at(&self) -> u64 {
         sectors(self.header_bytes() + self.entries_bytes())
     }
 
-    /// The size of the whole batch in bytes: header, entries, trailer and padding.
+    /// Includes header, trailer and padding.
     pub(crate) fn batch_bytes(&self) -> u64 {
         self.trailer_at() + sectors(self.header_bytes())
     }
 
-    /// The log ID of the batch's last entry; `after` if it has none.
+    /// `after` if the batch has no entries.
     pub(crate) fn last(&self) -> LogId {
         let Some(summary) = self.entries.last() else { return self.after };
         LogId { index: Index(self.after.index.0 + self.entries.len() as u64), term: summary.term }
     }
 
-    /// Encodes the header, and sets `crc`.
+    /// Also sets `crc`.
     pub(crate) fn encode(&mut self) -> Vec<u8> {
         let length = usize::try_from(self.header_bytes()).expect("headers are bounded");
         let mut bytes = Vec::with_capacity(length);
@@ -200,8 +196,7 @@ impl BatchHeader {
         header.is_sane(u64_at(bytes, 48)).then_some(header)
     }
 
-    /// Whether the sizes and log IDs of a header with a valid CRC are plausible. The writer and the
-    /// CRC guarantee this, but arithmetic on untrusted bytes must stay within bounds all the same.
+    /// Arithmetic on untrusted bytes must stay within bounds, even if their CRC is valid.
     fn is_sane(&self, batch_bytes: u64) -> bool {
         let index_max = u64::MAX - BATCH_ENTRIES_MAX as u64 - 1;
         let length_max = u32::try_from(ENTRY_BYTES_MAX).expect("entries are below 4 GiB");
@@ -253,7 +248,6 @@ fn header_crc(header: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
-    /// Found by writing a fuzz target: reserved bits were not checked.
     #[test]
     fn bits_that_the_format_does_not_use_are_refused() {
         let lsn = Lsn { segment: 2, offset: 1024 };

@@ -266,7 +266,6 @@ impl std::error::Error for OpenError {
     }
 }
 
-/// Whether an error means that the disk is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

@@ -1,7 +1,5 @@
-//! The real disk: `std::fs`, and system calls that it does not wrap.
-//!
-//! It provides a directory that only its owner can access, a single owner process (a lock file,
-//! held with `flock` while a handle exists), vectored writes and `fdatasync`.
+//! The real disk: a directory that only its owner can access, locked with `flock` while a handle
+//! exists.
 
 use std::fs;
 use std::io::{self, IoSlice, Read, Write};
@@ -16,7 +14,7 @@ use crate::error::OpenError;
 
 const LOCK_NAME: &str = "lock";
 
-/// The most slices per system call (`IOV_MAX` of Linux).
+/// `IOV_MAX` of Linux.
 const SLICES_MAX: usize = 1024;
 
 /// A directory on a real disk. Clones share its lock, so that a background thread can have a
@@ -30,7 +28,7 @@ pub struct FileDisk {
 struct Inner {
     path: PathBuf,
     directory: fs::File,
-    /// Kept only because closing it releases the lock. `None` for a read-only handle.
+    /// Closing it releases the lock. `None` for a read-only handle.
     lock: Option<fs::File>,
 }
 
@@ -77,7 +75,6 @@ impl FileDisk {
         self.inner.path.join(name)
     }
 
-    /// Rejects changes through a read-only handle.
     fn writable(&self) -> io::Result<()> {
         match self.inner.lock {
             Some(_) => Ok(()),
@@ -103,7 +100,7 @@ fn make_directory(path: &Path) -> io::Result<()> {
     fs::File::open(parent)?.sync_all()
 }
 
-/// Takes the directory's lock and writes this process's ID into it, for error messages of others.
+/// Writes the process ID into the lock file, for the error messages of other processes.
 fn lock(path: &Path) -> Result<fs::File, OpenError> {
     let mut file = fs::OpenOptions::new()
         .read(true)

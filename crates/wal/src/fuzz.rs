@@ -1,5 +1,4 @@
-//! Entry points for fuzzing internal decoders, with the properties that must hold. Not part of the
-//! public interface: built only for the package `jangada-fuzz`.
+//! Entry points for fuzzing internal decoders, built only for `jangada-fuzz`.
 
 use bytes::Bytes;
 use jangada_raft::{Configuration, HardState, LogId, NodeId};
@@ -9,8 +8,7 @@ use crate::layout::{Lsn, SECTOR, sectors, u32_at};
 use crate::options::Identity;
 use crate::segment::{HeaderFault, METADATA_BYTES_MAX, SegmentHeader};
 
-/// Decodes `bytes` as a segment header, like recovery: first the length from the first sector, then
-/// the rest. Returns whether it is valid.
+/// Decodes `bytes` as a segment header, like recovery. Returns whether it is valid.
 ///
 /// # Panics
 /// If a valid header does not encode to the same bytes.

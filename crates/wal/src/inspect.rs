@@ -1,8 +1,7 @@
-//! Reads a log offline, even if it is corrupt or in use by another process.
+//! Reads a log offline without changing it, even if it is corrupt or in use.
 //!
-//! It reports the contents of the files in order, and changes nothing. Recovery, which also knows
-//! the applied index, decides what a member may do with them. Each segment is examined on its own.
-//! After corruption, the search continues with the next valid batch.
+//! Each segment is examined on its own. After corruption, the search continues with the next valid
+//! batch. Only recovery decides what a member may do with the contents.
 
 use jangada_entry::Header;
 use jangada_raft::{Configuration, HardState, Index, LogId};
@@ -228,8 +227,7 @@ pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Tota
     Ok(totals)
 }
 
-/// The starts of all segments, and the progress of the inspection. Together they tell which
-/// corruptions count.
+/// The segments' starts and the current position, which tell which corruptions count.
 struct Starts {
     /// The segments with a valid header, oldest first.
     starts: Vec<(u64, Index)>,
@@ -255,7 +253,6 @@ impl Starts {
         Ok(Starts { starts, number: 0, last: Index(0), before: Index(0) })
     }
 
-    /// Records a finding, and decides whether a corruption counts.
     fn see(&mut self, finding: Finding) -> Finding {
         let corruption = match finding {
             Finding::Corruption(corruption) => corruption,
@@ -307,7 +304,6 @@ fn taken_over_at<D: Disk>(disk: &D, number: u64) -> Result<Option<u64>, OpenErro
     Ok(begun.then_some(header.previous_end))
 }
 
-/// What the first batch of a segment must contain.
 fn expected_first(header: &SegmentHeader, limit: u64) -> Expected {
     Expected {
         salt: header.salt,
@@ -445,7 +441,6 @@ fn inspect_batches<F: File>(
     visit(Finding::End { lsn: expected.lsn, end });
 }
 
-/// Reports a batch and its entries.
 fn visit_batch<F: File>(
     window: &mut Window<'_, F>,
     expected: &Expected,
@@ -514,12 +509,10 @@ impl std::fmt::Display for Finding {
     }
 }
 
-/// `vote` as text.
 fn vote(hard_state: HardState) -> String {
     hard_state.vote.map_or_else(|| "none".to_string(), |vote| vote.to_string())
 }
 
-/// A list of members as text.
 fn members(list: &[jangada_raft::NodeId]) -> String {
     list.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }

@@ -19,7 +19,6 @@ impl std::fmt::Display for Lsn {
     }
 }
 
-/// `bytes` rounded up to whole sectors.
 pub(crate) fn sectors(bytes: u64) -> u64 {
     bytes.div_ceil(SECTOR as u64) * SECTOR as u64
 }
@@ -43,22 +42,18 @@ pub(crate) fn put_u32(bytes: &mut [u8], at: usize, value: u32) {
 const SEGMENT_PREFIX: &str = "segment-";
 const SPARE_PREFIX: &str = "spare-";
 
-/// The file name of a segment.
 pub(crate) fn segment_name(number: u64) -> String {
     format!("{SEGMENT_PREFIX}{number:016x}")
 }
 
-/// The file name of a segment that is not in use.
 pub(crate) fn spare_name(number: u64) -> String {
     format!("{SPARE_PREFIX}{number:016x}")
 }
 
-/// The number in a segment's file name.
 pub(crate) fn segment_number(name: &str) -> Option<u64> {
     number_after(SEGMENT_PREFIX, name)
 }
 
-/// The number in a spare segment's file name.
 pub(crate) fn spare_number(name: &str) -> Option<u64> {
     number_after(SPARE_PREFIX, name)
 }

@@ -21,8 +21,7 @@ pub struct MemoryFile {
     contents: Contents,
 }
 
-/// Locks the mutex. A panic of another thread leaves the value consistent, because every change is
-/// one statement.
+/// A poisoned value is consistent, because every change is one statement.
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -63,7 +63,6 @@ impl Options {
     }
 }
 
-/// Generates salts, from the operating system or from a seed.
 #[derive(Debug)]
 pub(crate) struct Entropy {
     state: Option<u64>,
@@ -74,7 +73,7 @@ impl Entropy {
         Entropy { state: seed }
     }
 
-    /// A new random number other than zero.
+    /// Never zero.
     pub(crate) fn draw(&mut self) -> std::io::Result<u64> {
         loop {
             let number = match &mut self.state {

@@ -1,7 +1,4 @@
 //! Reads the identity of a log without opening it, and removes an unused log.
-//!
-//! The identity is in the segments' headers, so a member's data directory is enough to identify it.
-//! Recovery checks the rest.
 
 use jangada_raft::{HardState, Index, LogId};
 

@@ -1,32 +1,27 @@
 //! Prepares segments in advance, so that no write waits for one.
 //!
-//! A prepared segment is filled with durable zeros. Syncing data in it then changes no metadata,
-//! which was measured to be 1.3 to 3 times faster than with a growing file. Recovery can also tell
-//! a sector that was never written from a corrupt one. Files of purged segments are reused, and
-//! filled with zeros again.
+//! A prepared segment, new or reused, is filled with durable zeros. A sync then changes no
+//! metadata, which was measured to be 1.3 to 3 times faster. Recovery can also tell an unwritten
+//! sector from a corrupt one.
 
 use std::io;
 
 use crate::disk::{Disk, File};
 use crate::error::WalError;
 
-/// How much is filled per write. A sync of the log meanwhile waits for at most one such piece.
+/// A sync of the log waits for at most one write of this size.
 const FILL_BYTES: usize = 1 << 20;
 
-/// The zeros to write.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// A job for a background thread. Call [`Preallocation::run`] with a handle to the log's disk, and
 /// pass the result to [`crate::Wal::prepared`].
 #[derive(Debug)]
 pub struct Preallocation {
-    /// Files that are no longer needed.
     pub(crate) remove: Vec<String>,
-    /// The segment to prepare, if any.
     pub(crate) make: Option<Make>,
 }
 
-/// A segment to prepare.
 #[derive(Debug)]
 pub(crate) struct Make {
     pub(crate) name: String,
@@ -34,16 +29,13 @@ pub(crate) struct Make {
     pub(crate) origin: SegmentSource,
 }
 
-/// The source of a segment's file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SegmentSource {
-    /// A new file.
     New,
     /// A file of a released segment.
     Recycled,
 }
 
-/// A prepared segment.
 #[derive(Debug)]
 pub(crate) struct Spare {
     pub(crate) name: String,
@@ -71,8 +63,8 @@ impl Preallocation {
         match make.run(disk) {
             Ok((spare, _)) => Ok(Some(spare)),
             Err(error) => {
-                // A partial file would use scarce space. An error from removing it adds no
-                // information: the next opening of the log finds the file.
+                // A partial file would use scarce space. If removing it fails, the next opening
+                // finds it.
                 let _ = disk.remove(&make.name);
                 Err(error)
             }
@@ -100,7 +92,6 @@ impl Make {
     }
 }
 
-/// Writes `bytes` zeros.
 fn fill<F: File>(file: &F, offset: u64, bytes: u64) -> io::Result<()> {
     let bytes = usize::try_from(bytes).expect("a piece is small");
     let mut slices = [&ZEROS[..]; FILL_BYTES / ZEROS.len()];

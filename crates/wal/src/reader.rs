@@ -21,12 +21,10 @@ use crate::table::{Decision, Observed};
 use crate::verify::{BatchCheck, Expected, records, verify, was_begun};
 use crate::window::Window;
 
-/// The most bytes of corrupt entries whose log IDs are kept. Their replacements are held in memory
-/// during the repair. Corruption usually affects one or a few sectors. If it is larger, the log
-/// ends before it, and the member recovers by replication.
+/// Bounds the replacements that a repair holds in memory. Corruption usually affects a few sectors.
+/// Above this limit the log ends before it, and the member recovers by replication.
 const FAULTY_BYTES_MAX: u64 = 64 << 20;
 
-/// The findings at one position, and the decision.
 struct Step {
     decision: Decision,
     check: BatchCheck,
@@ -34,9 +32,7 @@ struct Step {
     target: Option<usize>,
 }
 
-/// How the reader left a segment.
 enum Left {
-    /// At its end.
     AtEnd,
     /// The rest of the segment does not count: the log continues with this opening.
     For(usize),
@@ -44,7 +40,6 @@ enum Left {
     Lost,
 }
 
-/// Reads the batches of a log, oldest first.
 pub(crate) struct Reader<'a> {
     openings: Vec<Opening>,
     progress: Progress<'a>,
@@ -150,7 +145,7 @@ impl<'a> Reader<'a> {
         OpenError::Corruption { lsn, after: after.index, durable_applied: self.progress.applied() }
     }
 
-    /// Examines the batch at `offset` and decides. `next` is the segment that follows.
+    /// `next` is the segment that follows.
     fn step<F: File>(
         &self,
         window: &mut Window<'_, F>,
@@ -261,7 +256,6 @@ impl<'a> Reader<'a> {
         self.check_what_is_missing()
     }
 
-    /// Handles a segment with two corrupt headers.
     fn pass_lost_header(&mut self, lsn: Lsn, next: Option<usize>) -> Left {
         let observed = Observed {
             stated: true,
@@ -273,7 +267,6 @@ impl<'a> Reader<'a> {
         self.pass(decision, self.target(decision, next), lsn)
     }
 
-    /// Leaves a segment because of corruption at `lsn`.
     fn pass(&mut self, decision: Decision, target: Option<usize>, lsn: Lsn) -> Left {
         self.last_batch = None;
         self.last_is_faulty = false;
@@ -314,7 +307,7 @@ impl<'a> Reader<'a> {
         self.crc = header.previous_crc;
     }
 
-    /// Accepts the batches of one segment. Returns where they end, and how the segment was left.
+    /// Returns where the segment's batches end, and how it was left.
     fn walk_segment<F: File>(
         &mut self,
         window: &mut Window<'_, F>,
@@ -514,7 +507,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The size of some of a batch's entries in bytes.
 fn bytes_of(list: &BatchHeader, entries: &[LogId]) -> u64 {
     let at = |log_id: &LogId| (log_id.index.0 - list.after.index.0 - 1) as usize;
     entries.iter().map(|log_id| u64::from(list.entries[at(log_id)].length)).sum()

@@ -1,5 +1,4 @@
-//! Determines the contents of a log after a crash. This only reads: the files stay unchanged until
-//! [`crate::Wal::open`] starts a segment after the last valid batch.
+//! Determines the contents of a log after a crash, without changing any file.
 
 use std::collections::BTreeSet;
 
@@ -133,7 +132,6 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// A segment in use.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentLocation {
     pub(crate) number: u64,
@@ -154,7 +152,6 @@ impl SegmentLocation {
     }
 }
 
-/// Everything that opening a log needs to know.
 #[derive(Debug)]
 pub(crate) struct Survey {
     pub(crate) identity: Identity,
@@ -165,29 +162,25 @@ pub(crate) struct Survey {
     pub(crate) newest: Opening,
     /// Whether the newest batch is partly corrupt, so that it cannot be copied.
     pub(crate) last_is_faulty: bool,
-    /// The newest accepted batch, if it is the log's last. It is the only one that no later record
-    /// states to be durable.
+    /// The newest accepted batch, if it is the log's last. Later records state that all other
+    /// batches are durable.
     pub(crate) last_batch: Option<BatchHeader>,
     /// The sequence number and the previous CRC for the next batch.
     pub(crate) sequence: u64,
     pub(crate) crc: u32,
     /// Files that do not count: left over from a purge, or never started.
     pub(crate) leftovers: Vec<String>,
-    /// The highest number of a spare file.
     pub(crate) spare_number: u64,
     pub(crate) report: Report,
 }
 
-/// The minimum length of a segment's file: two headers, and a batch's header and trailer.
+/// Two segment headers, and a batch's header and trailer.
 pub(crate) const SEGMENT_BYTES_LEAST: u64 = 4 * SECTOR as u64;
 
 /// File names that only an etcd data directory has.
 const FOREIGN: [&str; 3] = ["member", "snap", "wal"];
 
-/// The numbers of the segment files, oldest first.
-///
-/// # Errors
-/// If the directory belongs to another program, or the disk fails.
+/// Fails if the directory belongs to another program.
 pub(crate) fn segment_numbers(names: &[String]) -> Result<BTreeSet<u64>, OpenError> {
     let numbers: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     let is_foreign = |name: &&String| FOREIGN.contains(&name.as_str()) || name.ends_with(".wal");
@@ -222,7 +215,6 @@ impl<'a> Progress<'a> {
     }
 }
 
-/// Reads the log.
 pub(crate) fn survey<D: Disk>(disk: &D, progress: Progress<'_>) -> Result<Survey, OpenError> {
     let names = disk.list()?;
     let numbers = segment_numbers(&names)?;
@@ -255,7 +247,6 @@ fn run_of(numbers: &BTreeSet<u64>) -> Vec<u64> {
     run
 }
 
-/// The start of a segment file.
 #[derive(Debug)]
 pub(crate) struct Opening {
     pub(crate) number: u64,

@@ -23,18 +23,16 @@ const FIXED_BYTES: usize = 144;
 const VOTE: u32 = 1;
 const RECOVERING: u32 = 2;
 
-/// The most bytes of a configuration: four full lists, and every member with all its addresses.
+/// Four full lists, and every member with all its addresses.
 const CONFIGURATION_BYTES_MAX: usize = 12
     + 4 * 8 * CONFIGURATION_MEMBERS_MAX
     + CONFIGURATION_MEMBERS_MAX * (10 + MEMBER_ADDRESSES_MAX * (2 + ADDRESS_BYTES_MAX));
 
-/// The most bytes of a header: the fixed fields, a full configuration and full metadata.
+/// The fixed fields, a full configuration and full metadata.
 const HEADER_BYTES_MAX: usize = FIXED_BYTES + CONFIGURATION_BYTES_MAX + METADATA_BYTES_MAX;
 
-/// The most sectors of a header.
 pub(crate) const HEADER_SECTORS_MAX: u64 = HEADER_BYTES_MAX.div_ceil(SECTOR) as u64;
 
-/// A decoded segment header.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentHeader {
     /// Random number that every batch of the segment repeats.
@@ -64,7 +62,6 @@ pub(crate) struct SegmentHeader {
     pub(crate) recovering: bool,
 }
 
-/// Why bytes are not a segment header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HeaderFault {
     /// Not a header, or a corrupt one.
@@ -124,7 +121,7 @@ impl SegmentHeader {
         bytes
     }
 
-    /// The size of [`SegmentHeader::opening`] in bytes, and thus the offset of the first batch.
+    /// Also the offset of the first batch.
     pub(crate) fn opening_bytes(&self) -> u64 {
         let configuration = encode_configuration(&self.configuration).len();
         2 * sectors((FIXED_BYTES + configuration + self.metadata.len()) as u64)
@@ -196,7 +193,6 @@ fn is_canonical(bytes: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// Found by writing a fuzz target: reserved bits were not checked.
     #[test]
     fn bits_that_the_format_does_not_use_are_refused() {
         let header = SegmentHeader {

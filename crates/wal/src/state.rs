@@ -1,6 +1,4 @@
-//! The in-memory state of the log: its entries and their positions, and what is in force.
-//!
-//! It has one item per batch and one per term, but none per entry.
+//! The in-memory state of the log. It has one item per batch and one per term, but none per entry.
 
 use std::collections::VecDeque;
 
@@ -9,7 +7,6 @@ use jangada_raft::{Configuration, HardState, Index, LogId, LogIdRange, Term, Ter
 
 use crate::batch::BatchHeader;
 
-/// The position of a batch's entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct BatchLocation {
     /// The first entry of the batch, even if the log no longer has it.
@@ -20,13 +17,10 @@ pub(crate) struct BatchLocation {
     /// The offset of a valid copy of the batch header.
     pub(crate) list_at: u64,
     pub(crate) header_bytes: u32,
-    /// The offset of the first entry.
     pub(crate) entries_at: u64,
-    /// The size of all entries in bytes.
     pub(crate) entries_bytes: u64,
 }
 
-/// The current state of the log.
 #[derive(Clone, Debug)]
 pub(crate) struct LogState {
     pub(crate) base: LogId,
@@ -35,9 +29,7 @@ pub(crate) struct LogState {
     term_starts: VecDeque<TermStart>,
     pub(crate) batches: VecDeque<BatchLocation>,
     base_configuration: Configuration,
-    /// The configurations of the log's entries, by index.
     configurations: VecDeque<(Index, Configuration)>,
-    /// The entries with corrupt payloads, by index.
     faulty: VecDeque<Index>,
     pub(crate) hard_state: HardState,
     pub(crate) metadata: Bytes,
@@ -66,7 +58,6 @@ impl LogState {
         }
     }
 
-    /// Drops every entry; the log continues after `base`.
     pub(crate) fn reset(&mut self, base: LogId, configuration: Configuration) {
         self.base = base;
         self.last = base.index;
@@ -77,22 +68,20 @@ impl LogState {
         self.faulty.clear();
     }
 
-    /// Records corrupt entries. Must be called in the order of the entries.
+    /// Must be called in the order of the entries.
     pub(crate) fn keep_faulty(&mut self, bad: &[LogId]) {
         self.faulty.extend(bad.iter().map(|log_id| log_id.index));
     }
 
-    /// The entries with corrupt payloads, by index.
     pub(crate) fn faulty(&self) -> &VecDeque<Index> {
         &self.faulty
     }
 
-    /// The first corrupt entry at or after `from`.
     pub(crate) fn first_faulty_from(&self, from: Index) -> Option<Index> {
         self.faulty.get(self.faulty.partition_point(|index| *index < from)).copied()
     }
 
-    /// The term of the entry at `index`, or of the base; `None` outside the log.
+    /// Covers the base, too; `None` outside the log.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base.index {
             return Some(self.base.term);
@@ -104,12 +93,12 @@ impl LogState {
         Some(self.term_starts[after - 1].term)
     }
 
-    /// Whether the log ID belongs to an entry of the log or to the base.
+    /// The base counts, too.
     pub(crate) fn holds(&self, log_id: LogId) -> bool {
         self.term_at(log_id.index) == Some(log_id.term)
     }
 
-    /// The log ID of the entry at `index`, which must be in the log or be the base.
+    /// `index` must be in the log or be the base.
     pub(crate) fn log_id_at(&self, index: Index) -> LogId {
         let term = self.term_at(index).expect("the index lies within the log");
         LogId { index, term }
@@ -128,7 +117,6 @@ impl LogState {
         }
     }
 
-    /// Drops every entry after `after`.
     pub(crate) fn truncate(&mut self, after: Index) {
         assert!(self.base.index <= after && after <= self.last, "log invariant 4");
         self.last = after;
@@ -149,7 +137,7 @@ impl LogState {
         }
     }
 
-    /// Appends a batch's entries. `list_at` is the offset of a valid copy of its header.
+    /// `list_at` is the offset of a valid copy of the batch's header.
     pub(crate) fn append(
         &mut self,
         header: &BatchHeader,
@@ -215,12 +203,10 @@ impl LogState {
         &self.base_configuration
     }
 
-    /// The configurations of the log's entries, by index.
     pub(crate) fn configurations(&self) -> impl Iterator<Item = &(Index, Configuration)> {
         self.configurations.iter()
     }
 
-    /// The log IDs of all entries.
     pub(crate) fn range(&self) -> LogIdRange {
         let Some(first) = self.term_starts.front() else { return LogIdRange::empty(self.base) };
         LogIdRange {
@@ -231,7 +217,6 @@ impl LogState {
         }
     }
 
-    /// The batches with entries at or after `from`.
     pub(crate) fn batches_from(&self, from: Index) -> impl Iterator<Item = &BatchLocation> {
         let first = self.batches.partition_point(|batch| batch.last < from);
         self.batches.range(first..)

@@ -3,7 +3,6 @@
 //!
 //! Invariant: exactly one row matches any combination of observations.
 
-/// The observations where a batch is expected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Observed {
     /// The header is valid and belongs here.
@@ -27,10 +26,8 @@ pub(crate) struct Observed {
     pub(crate) superseded: bool,
 }
 
-/// The decision.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Decision {
-    /// Accept the batch.
     Accept,
     /// Nothing was written here: the log ends.
     End,
@@ -53,7 +50,6 @@ pub(crate) enum Decision {
 /// superseded.
 type Row = (&'static str, Decision);
 
-/// The table.
 const TABLE: [Row; 15] = [
     // Complete batches are accepted, durable or not.
     ("11......", Decision::Accept),
@@ -81,7 +77,6 @@ const TABLE: [Row; 15] = [
 ];
 
 impl Observed {
-    /// The columns of the table.
     fn columns(self) -> [bool; 8] {
         [
             self.header || self.trailer,
@@ -95,7 +90,6 @@ impl Observed {
         ]
     }
 
-    /// The matching rows.
     fn rows(self) -> impl Iterator<Item = &'static Row> {
         let columns = self.columns();
         TABLE.iter().filter(move |(pattern, _)| {
@@ -107,7 +101,6 @@ impl Observed {
         })
     }
 
-    /// The decision for these observations.
     pub(crate) fn decide(self) -> Decision {
         self.rows().next().expect("exactly one row matches").1
     }
@@ -117,7 +110,6 @@ impl Observed {
 mod tests {
     use super::*;
 
-    /// All combinations of observations.
     fn all() -> impl Iterator<Item = Observed> {
         (0..512_u32).map(|bits| {
             let bit = |n: u32| bits & (1 << n) != 0;

@@ -22,7 +22,6 @@ pub(crate) struct Expected {
     pub(crate) limit: u64,
 }
 
-/// The findings where a batch is expected.
 #[derive(Debug)]
 pub(crate) struct BatchCheck {
     pub(crate) header_good: bool,
@@ -36,22 +35,18 @@ pub(crate) struct BatchCheck {
     pub(crate) stated: bool,
 }
 
-/// The findings about a batch's entries.
 #[derive(Debug, Default)]
 pub(crate) struct EntryChecks {
-    /// The corrupt entries.
     pub(crate) bad: Vec<LogId>,
-    /// Whether one of them is a configuration.
+    /// Whether a corrupt entry is a configuration.
     pub(crate) configuration_bad: bool,
     /// A valid entry that this version does not understand, with the number of its type.
     pub(crate) unknown: Option<(Index, u8)>,
-    /// The configurations among the valid entries.
     pub(crate) configurations: Vec<(Index, Configuration)>,
     /// Whether a whole sector of a corrupt entry is zeros.
     blank: bool,
 }
 
-/// The result of checking an entry.
 pub(crate) enum Found {
     Good(Header),
     Bad,
@@ -60,7 +55,6 @@ pub(crate) enum Found {
 }
 
 impl Found {
-    /// The header of a valid entry of a known type.
     pub(crate) fn good(&self) -> Option<Header> {
         match self {
             Found::Good(header) => Some(*header),
@@ -108,7 +102,6 @@ pub(crate) fn segment_header<F: File>(
     Err(fault)
 }
 
-/// Examines the position where a batch is expected.
 pub(crate) fn verify<F: File>(
     window: &mut Window<'_, F>,
     expected: &Expected,
@@ -243,7 +236,6 @@ fn check_entries<F: File>(
     entries
 }
 
-/// Whether a sector that overlaps `start..end` is all zeros.
 fn any_blank<F: File>(window: &mut Window<'_, F>, start: u64, end: u64) -> bool {
     let mut at = start / SECTOR as u64 * SECTOR as u64;
     while at < end {
@@ -255,7 +247,6 @@ fn any_blank<F: File>(window: &mut Window<'_, F>, start: u64, end: u64) -> bool 
     false
 }
 
-/// Checks an entry against the batch header's list.
 pub(crate) fn check_entry(bytes: &[u8], summary: &Summary, index: Index, group: u64) -> Found {
     if bytes.len() < HEADER_BYTES || u32_at(bytes, 4) != summary.header_crc {
         return Found::Bad;

@@ -50,10 +50,8 @@ pub struct Batch<'a> {
     pub entries: &'a [Entry],
 }
 
-/// What was written and is not durable yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Pending {
-    /// Nothing.
     Nothing,
     /// Contents of the active segment.
     Contents,
@@ -80,15 +78,12 @@ pub struct Wal<D: Disk> {
     crc: u32,
     pending: Pending,
     poisoned: bool,
-    /// The size of the next segment.
     segment_bytes: u64,
     spares: Vec<Spare>,
     /// Released files, which can become spares or be removed.
     recycled: Vec<String>,
-    /// Whether a [`Preallocation`] is in progress.
     preparing: bool,
-    /// After a lack of space, how many more batches are written before the next attempt to make a
-    /// spare; otherwise 0.
+    /// Counts down to the next attempt to make a spare after a lack of space; otherwise 0.
     batches_until_retry: u32,
     spare_number: u64,
     /// Whether the last attempt to make a segment found no space.
@@ -173,12 +168,11 @@ impl<D: Disk> Wal<D> {
     }
 
     /// Opens the log of a single member, or when only the applied index of its state machine is
-    /// known. Reads and checks the whole log, and decides what a crash or corruption has left. It
-    /// then starts a segment with a copy of the last batch, which is durable on return. Until then,
-    /// no file is changed.
+    /// known. Checks the whole log before it changes any file. It then starts a segment with a copy
+    /// of the last batch, which is durable on return.
     ///
-    /// `durable_applied` is the state machine's durable applied index. Corrupt entries up to it are
-    /// purged; later ones are an error.
+    /// Corrupt entries up to the state machine's `durable_applied` are purged; later ones are an
+    /// error.
     ///
     /// # Errors
     /// An error that says what is wrong with the log.
@@ -237,7 +231,7 @@ impl<D: Disk> Wal<D> {
             // It cannot be copied, so its remaining bytes must be durable where they are.
             disk.open(&segment_name(newest.number))?.sync()?;
         }
-        // A state machine that is behind the log's start has lost its state. The log is then all
+        // A state machine that ends before the log's start has lost its state. The log is then all
         // there is.
         let lost = |last_applied: &&LastApplied| last_applied.applied.index < state.base.index;
         let ahead = last_applied.filter(|m| !state.holds(m.applied) && !lost(m));
@@ -452,8 +446,7 @@ impl<D: Disk> Wal<D> {
         WalError::Io(error)
     }
 
-    /// A batch could not be written. A lack of space leaves the log unchanged, any other error
-    /// poisons it.
+    /// A lack of space leaves the log unchanged. Any other error poisons it.
     fn failed_write(&mut self, error: io::Error) -> WalError {
         match WalError::from(error) {
             WalError::Io(error) => self.poison(error),
@@ -461,7 +454,6 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Asserts that the batch keeps the log's invariants.
     fn check(&self, batch: &Batch<'_>) {
         assert!(self.state.base.index <= batch.after, "log invariant 2: after the base");
         assert!(batch.after <= self.state.last, "log invariant 2: no gap");
@@ -479,7 +471,6 @@ impl<D: Disk> Wal<D> {
         assert!(entry_term <= batch.hard_state.term, "log invariant 2: the term in force");
     }
 
-    /// Asserts that term and vote do not go back.
     fn check_hard_state(&self, next: HardState) {
         let HardState { term, vote } = self.state.hard_state;
         let same_term = term == next.term && (vote.is_none() || vote == next.vote);
@@ -493,7 +484,6 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// The header of a batch at the end of the active segment.
     fn batch_header(&self, batch: &Batch<'_>) -> BatchHeader {
         let lsn = Lsn { segment: self.active().number, offset: self.active().end };
         BatchHeader {
@@ -521,7 +511,6 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// Converts an error from releasing segments while opening a log.
 fn of_release(error: WalError) -> OpenError {
     match error {
         WalError::Io(error) => OpenError::Io(error),
@@ -529,7 +518,6 @@ fn of_release(error: WalError) -> OpenError {
     }
 }
 
-/// The configurations among the entries.
 fn configurations_of(entries: &[Entry]) -> Vec<(Index, Configuration)> {
     let is_configuration = |entry: &&Entry| entry.bytes()[12] == EntryType::Configuration as u8;
     let configuration = |entry: &Entry| {

@@ -6,10 +6,8 @@ use std::io;
 use crate::disk::File;
 use crate::layout::SECTOR;
 
-/// The content of an unreadable sector.
 const UNREADABLE: u8 = 0xdb;
 
-/// How many bytes are read at a time.
 const WINDOW_BYTES: u64 = 256 << 10;
 
 pub(crate) struct Window<'a, F: File> {
@@ -24,12 +22,11 @@ impl<'a, F: File> Window<'a, F> {
         Ok(Window { file, length: file.length()?, start: 0, buffer: Vec::new() })
     }
 
-    /// The file's length in bytes.
     pub(crate) fn length(&self) -> u64 {
         self.length
     }
 
-    /// `bytes` bytes from `offset`; `None` past the end of the file.
+    /// `None` past the end of the file.
     pub(crate) fn bytes(&mut self, offset: u64, bytes: u64) -> Option<&[u8]> {
         let end = offset.checked_add(bytes)?;
         if self.length < end {
@@ -42,13 +39,11 @@ impl<'a, F: File> Window<'a, F> {
         Some(&self.buffer[from..from + usize::try_from(bytes).expect("the window is in memory")])
     }
 
-    /// The sector at `offset`; `None` past the end of the file.
     pub(crate) fn sector(&mut self, offset: u64) -> Option<&[u8]> {
         self.bytes(offset, SECTOR as u64)
     }
 
-    /// Whether the sector at `offset` is all zeros, and thus was not written since its
-    /// preallocation.
+    /// A blank sector was not written since its preallocation.
     pub(crate) fn is_blank(&mut self, offset: u64) -> bool {
         self.sector(offset).is_none_or(|sector| sector.iter().all(|byte| *byte == 0))
     }

@@ -1,6 +1,5 @@
-//! Corruption of every kind: bits flipped, sectors lost, files truncated. Opening returns the
-//! original entries, or fails and changes nothing, or purges as the recovery table says. It never
-//! returns wrong entries.
+//! Flipped bits, lost sectors and truncated files. Opening returns the original entries, fails
+//! without a change, or purges as the recovery table says.
 
 mod corruption_points;
 mod support;

@@ -1,9 +1,8 @@
-//! Every crash point of short histories. After each step on the disk, the power fails or the
-//! process is killed. Every possible remainder is opened and compared with a model of the log.
+//! Crashes short histories after each step on the disk, and compares every possible remainder with
+//! a model.
 //!
-//! No durable entry may be lost, and no entry may appear that was not written. Term and vote must
-//! be those of the model. A power failure is never mistaken for corruption, as long as sectors are
-//! written atomically.
+//! No durable entry may be lost, and none may be invented. Term and vote must match. A power
+//! failure is never mistaken for corruption, as long as sectors are written atomically.
 
 mod crash_points;
 mod support;
@@ -85,8 +84,7 @@ fn a_full_disk_leaves_the_log_as_it_was() {
     assert!(30 < full, "{full}");
 }
 
-/// Makes a write after the history find no space, continues when there is space again, and opens
-/// the log. Returns whether a write has failed.
+/// Returns whether a write has failed for lack of space.
 fn fill_disk(history: &[Operation], later: &[Operation], fault: Fault) -> bool {
     let disk = FaultDisk::new(State::default());
     let (mut wal, _) = Wal::create(disk.clone(), options(1), identity(), configuration())

@@ -10,7 +10,6 @@ use jangada_wal::{Batch, LastApplied, OpenError, Recovered, Wal, WalError};
 use support::fault::{FaultDisk, SECTOR, State};
 use support::{command, commands, configuration, identity, log_id, options, vote};
 
-/// A log of ten batches of two entries each.
 fn log() -> (State, Vec<Entry>) {
     let disk = FaultDisk::new(State::default());
     let (mut wal, _) = Wal::create(disk.clone(), options(1), identity(), configuration())

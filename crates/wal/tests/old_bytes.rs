@@ -17,7 +17,6 @@ fn bytes_after_the_end_of_the_log_are_never_accepted() {
     assert!(50 < tried, "{tried}");
 }
 
-/// A valid segment under the file name of another one is not accepted.
 #[test]
 fn a_segment_under_another_name_is_refused() {
     let (disk, _) = log(1);
@@ -61,7 +60,6 @@ fn a_copy_of_the_log_inside_a_payload_never_passes() {
     );
 }
 
-/// A corruption of a file.
 #[derive(Clone, Debug)]
 enum Change {
     Byte(usize, u8),

@@ -1,5 +1,5 @@
-//! A disk that fills up. The log notices before it needs the space, keeps a reserve for operations
-//! that free space, and continues once there is space again.
+//! The log notices a full disk early, keeps a reserve to free space, and continues once there is
+//! space again.
 
 mod support;
 
@@ -8,7 +8,6 @@ use jangada_wal::{Batch, LastApplied, Options, Space, Wal, WalError, Weight};
 use support::fault::{Fault, FaultDisk, State};
 use support::{command, configuration, identity, log_id, options, term};
 
-/// A log with two prepared segments.
 fn create() -> (FaultDisk, Wal<FaultDisk>) {
     let disk = FaultDisk::new(State::default());
     let options = Options { spares: 2, segment_bytes_max: 8192, ..options(1) };
@@ -35,7 +34,6 @@ fn append(wal: &mut Wal<FaultDisk>, weight: Weight) -> Result<(), WalError> {
     )
 }
 
-/// Fills the log until it knows that the disk is full.
 fn fill(disk: &FaultDisk, wal: &mut Wal<FaultDisk>) {
     disk.break_with(Fault::FullForGood);
     while wal.spares_ready() == 2 {

@@ -1,6 +1,5 @@
-//! The crate `etcd-client`, unchanged, against the cluster at `JANGADA_TEST_ENDPOINTS`
-//! (`host:port`, separated by commas). It works below one prefix and removes what it wrote; only
-//! its compaction remains. It ends with status 0, or with a message that says what was wrong.
+//! The crate `etcd-client` against the cluster at `JANGADA_TEST_ENDPOINTS` (`host:port`, separated
+//! by commas). It removes what it wrote; only its compaction remains.
 
 mod watching;
 
@@ -9,7 +8,6 @@ use etcd_client::{
     SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse,
 };
 
-/// All keys of this test are below it.
 const PREFIX: &str = "etcd-client-test/";
 
 fn endpoints() -> Vec<String> {

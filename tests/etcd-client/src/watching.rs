@@ -9,7 +9,6 @@ async fn next(stream: &mut WatchStream) -> Result<WatchResponse, Error> {
     Ok(stream.message().await?.expect("the stream goes on"))
 }
 
-/// Events in short: key, value and previous value.
 fn in_short(response: &WatchResponse) -> Vec<String> {
     let events = response.events().iter().map(|event| {
         let kv = event.kv().expect("an event is about a key");

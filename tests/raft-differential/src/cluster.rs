@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// The election timeout in ticks. The heartbeat interval is one tick.
 pub const ELECTION_TICKS: u64 = 10;
 
-/// How many messages may be delivered before the cluster counts as one that never settles.
+/// A cluster must settle within this many messages.
 const MESSAGES_MAX: usize = 1_000_000;
 
 /// A cluster of one implementation, with its disks, payloads and network. Members are numbered from
-/// 1. Elections begin only when the schedule says so.
+/// one. Elections begin only when the schedule says so.
 pub trait Cluster {
     /// Advances a member's clock by one tick.
     fn tick(&mut self, member: u64);

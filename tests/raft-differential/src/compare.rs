@@ -1,17 +1,15 @@
-//! Runs a schedule on two clusters, and reports where they differ, or where one of them is wrong.
+//! Runs a schedule on two clusters, and reports where they differ or are wrong.
 //!
-//! In each cluster, every command is applied at most once, and commands keep the order in which
-//! they were proposed. All members apply whatever was acknowledged. Once all faults have stopped, a
-//! leader is elected and accepts commands, and all members end with the same sequence. If the
-//! schedule is determined, both clusters have the same leaders after each action, acknowledge the
-//! same commands, and end with equal sequences. If it is open, both end with the last commands.
+//! Each cluster applies commands at most once and in proposal order, including all acknowledged
+//! ones. Once faults stop, it accepts commands and its members converge. A determined schedule
+//! gives both the same leaders, acknowledgements and sequences. After an open one, both end with
+//! the last commands.
 
 use std::collections::BTreeSet;
 
 use crate::cluster::{Cluster, Links};
 use crate::schedule::{Action, Kind, LONG_TICKS, Schedule};
 
-/// How many commands are proposed once all faults have stopped.
 const LAST_COMMANDS: u64 = 3;
 
 /// How often each member may then try to become the leader.
@@ -31,7 +29,6 @@ pub struct Outcome {
     pub elections: u64,
 }
 
-/// One cluster during a schedule, with what was seen of it.
 struct Under<'a> {
     name: &'static str,
     cluster: &'a mut dyn Cluster,

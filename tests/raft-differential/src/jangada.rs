@@ -9,13 +9,11 @@ use jangada_raft::{
 
 use crate::cluster::{Cluster, ELECTION_TICKS, Links, Network};
 
-/// The bytes of an entry.
 const ENTRY_BYTES: u64 = 16;
 
 /// An entry on the disk: its term, and its command, unless the leader itself has added it.
 type Entry = (Term, Option<u64>);
 
-/// A message with the payloads of its entries.
 #[derive(Debug)]
 struct Envelope {
     message: Message,
@@ -90,7 +88,6 @@ impl Jangada {
         self.members.get_mut(&id).expect("a known member")
     }
 
-    /// Steps a member and flushes it, until it has no more outputs.
     fn input(&mut self, id: u64, input: Input, commands: &[Option<u64>]) {
         let mut more = self.step(id, input, commands);
         while more {
@@ -98,8 +95,7 @@ impl Jangada {
         }
     }
 
-    /// One step with everything that follows from it. `commands` are the payloads of the input's
-    /// entries. Returns whether another flush is due.
+    /// `commands` are the payloads of the input's entries. Returns whether another flush is due.
     fn step(&mut self, id: u64, input: Input, commands: &[Option<u64>]) -> bool {
         let Some(raft) = self.member(id).raft.as_mut() else { return false };
         let is_flush = input == Input::Flush;
@@ -182,7 +178,6 @@ impl Jangada {
         self.step(id, Input::Persisted { write, last }, &[]);
     }
 
-    /// Writes to the disk.
     fn write(&mut self, id: u64, write: &Write, first: Index, commands: &[Option<u64>]) {
         let sabotage = self.sabotage;
         let member = self.member(id);

@@ -22,10 +22,8 @@ use jangada::{Jangada, Sabotage};
 use raft_rs::RaftRs;
 use schedule::{Kind, Schedule};
 
-/// The default number of schedules.
 const SCHEDULES: u64 = 1_000;
 
-/// Within how many schedules each bug must be detected.
 const SABOTAGE_SCHEDULES: u64 = 500;
 
 const SABOTAGES: [Sabotage; 4] = [
@@ -75,14 +73,13 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs a schedule on both.
 fn run(schedule: &Schedule, sabotage: Option<Sabotage>) -> Result<Outcome, String> {
     let mut jangada = Jangada::new(schedule.members, sabotage);
     let mut raft_rs = RaftRs::new(schedule.members);
     compare(schedule, ("jangada", &mut jangada), ("raft", &mut raft_rs))
 }
 
-/// Whether the comparison detects each bug. If the module panics, that counts as well.
+/// A panic of the module counts as detection.
 fn sabotages_are_noticed() -> bool {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));

@@ -60,7 +60,6 @@ impl RaftRs {
         self.members.get_mut(&id).expect("a known member")
     }
 
-    /// Handles everything that the node has ready.
     fn ready(&mut self, id: u64) {
         let Member { node: Some(node), storage, applied_index, applied, proposed } =
             self.members.get_mut(&id).expect("a known member")

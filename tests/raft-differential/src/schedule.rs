@@ -90,7 +90,6 @@ impl ScheduleBuilder {
         }
     }
 
-    /// A few actions that belong together.
     fn scene(&mut self) {
         if self.kind == Kind::Open && self.random.bool() {
             let each = self.random.usize(1..4);
@@ -145,7 +144,6 @@ impl ScheduleBuilder {
         }
     }
 
-    /// Cuts some more links.
     fn cut(&mut self) {
         let mut links = Vec::new();
         let shape = self.random.u8(..3);

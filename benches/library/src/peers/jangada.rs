@@ -23,7 +23,6 @@ impl StateMachine for StoreMachine {
     }
 }
 
-/// What keeps the members running.
 enum Keeper {
     Thread { _cluster: LocalCluster<StoreMachine> },
     Task { _task: JoinHandle<()> },
@@ -35,8 +34,7 @@ pub struct Jangada {
     _keeper: Keeper,
 }
 
-/// A short election timeout, since every run waits for an election. Nothing else differs from the
-/// default.
+/// The election timeout is short, since every run waits for an election.
 fn options() -> Options {
     Options { election_timeout_us: 100_000, heartbeat_interval_us: 20_000, ..Options::default() }
 }
@@ -59,7 +57,6 @@ impl Jangada {
     }
 }
 
-/// The handle of the leader, as soon as there is one.
 async fn leader(handles: &[Handle<StoreMachine>]) -> Handle<StoreMachine> {
     let put = Put { key: [0; 16], value: [0; 16] };
     handles[0].propose(&put.encode()).await.expect("there is a leader in time");
@@ -70,7 +67,6 @@ async fn leader(handles: &[Handle<StoreMachine>]) -> Handle<StoreMachine> {
     handles.iter().find(leads).expect("it knows that it leads").clone()
 }
 
-/// The position of a handle among the others.
 fn place(handles: &[Handle<StoreMachine>], handle: &Handle<StoreMachine>) -> u64 {
     let place = handles.iter().position(|other| std::ptr::eq(other, handle));
     place.expect("it is one of them") as u64

@@ -1,5 +1,4 @@
-//! Runs each node as a task, which raft-rs and omnipaxos leave to their users. The task ticks its
-//! node, passes messages and puts to it, and carries out what the node requests.
+//! Runs each node as a task, which raft-rs and omnipaxos leave to their users.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,10 +12,8 @@ use crate::MEMBERS;
 use crate::clients::Cluster;
 use crate::store::Put;
 
-/// How often a node is ticked.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Stands for no node.
 const NO_NODE: usize = usize::MAX;
 
 /// A node of a library. Its ID is its position plus one.

@@ -1,5 +1,4 @@
-//! omnipaxos: each node is ticked and receives messages, and the decided entries are read from it.
-//! Its storage is in memory.
+//! omnipaxos, with its storage in memory.
 
 use omnipaxos::messages::Message;
 use omnipaxos::storage::{Entry, NoSnapshot};

@@ -91,7 +91,6 @@ struct Network {
     nodes: Nodes,
 }
 
-/// A connection to one node.
 struct Connection {
     nodes: Nodes,
     place: usize,

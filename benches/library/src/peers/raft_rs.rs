@@ -1,5 +1,4 @@
-//! raft-rs: each node is ticked and stepped, and each `Ready` is handled as its documentation says.
-//! Its storage is in memory.
+//! raft-rs, with its storage in memory. Each `Ready` is handled as its documentation says.
 
 use raft::eraftpb::{Entry, Message};
 use raft::storage::MemStorage;

@@ -1,6 +1,4 @@
-//! Header fields, compressed (HPACK, RFC 7541).
-//!
-//! A request takes only a few bytes, and the meaning of a response that was decoded is remembered.
+//! Header compression (HPACK, RFC 7541), with a cache of decoded responses.
 
 use std::collections::HashMap;
 
@@ -10,17 +8,14 @@ use jangada_http2::hpack::{
 };
 use tonic::Status;
 
-/// How many decoded blocks are remembered.
 const REMEMBERED_MAX: usize = 64;
 
-/// The header fields of requests on one connection.
 pub(super) struct Requests {
     /// The fields of every request, with the index of the name in the static table, if it is there.
     common: Vec<(usize, &'static str, Vec<u8>)>,
     /// The fields in the server's dynamic table, the oldest first.
     table: Vec<(&'static str, Vec<u8>)>,
     table_bytes: usize,
-    /// The maximum size of that table.
     table_max: usize,
     /// Whether the server knows the size of the table.
     announced: bool,
@@ -29,7 +24,6 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// For requests to this authority, with the client's token if it has one.
     pub(super) fn new(secured: bool, authority: &str, token: Option<&HeaderValue>) -> Requests {
         let scheme = if secured { &b"https"[..] } else { b"http" };
         let mut common = vec![
@@ -52,15 +46,14 @@ impl Requests {
         }
     }
 
-    /// Handles the size of the server's table, which must be known before the first request. If it
-    /// is smaller than usual, the client uses no table, which is simpler.
+    /// Must be called before the first request. If the server's table is smaller than usual, the
+    /// client uses none, which is simpler.
     pub(super) fn shrink(&mut self, table_max: u32) {
         if (table_max as usize) < TABLE_BYTES {
             (self.table_max, self.announced) = (0, false);
         }
     }
 
-    /// Appends the block of a request for this path.
     pub(super) fn write(&mut self, path: &'static str, out: &mut Vec<u8>) {
         if let Some(block) = self.blocks.get(path) {
             return out.extend_from_slice(block);
@@ -112,11 +105,9 @@ impl Requests {
 pub(super) enum Said {
     /// Nothing yet: more will follow.
     Nothing,
-    /// The final status of the call.
     Status(Status),
 }
 
-/// The header fields of responses on one connection.
 pub(super) struct Answers {
     decoder: Decoder,
     /// The meaning of blocks that consist only of indexes, as long as the table does not change.

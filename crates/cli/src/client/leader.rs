@@ -5,7 +5,6 @@ use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use super::Client;
 
-/// The leader's endpoint and ID, or why it was not found among these endpoints.
 pub(crate) async fn leader_among(
     client: &Client,
     endpoints: &[String],

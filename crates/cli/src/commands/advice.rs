@@ -4,7 +4,6 @@ use jangada_server::errors::ApiError;
 
 use crate::failure::Failure;
 
-/// Appends the remedy to the cluster's own text, if there is one.
 pub(crate) fn given(failure: Failure) -> Failure {
     match failure {
         Failure::Failed(sentence) => match ApiError::of_text(&sentence).and_then(advice) {

@@ -15,7 +15,6 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// Lists all alarms, or disarms them.
 pub(crate) fn run(options: &arguments::Client, alarm: &Alarm) -> Result<(), Failure> {
     let client = Client::new(options);
     let (header, alarms, names) = Client::block_on(async {
@@ -80,7 +79,7 @@ async fn disarm(client: &Client, listed: AlarmResponse) -> Result<Answer, Failur
 
 type Names = BTreeMap<u64, String>;
 
-/// The members' names by ID. Without names, the alarms are still worth printing.
+/// Without names, the alarms are still worth printing.
 async fn names(client: &Client) -> Names {
     let members = member::known_to_one(client).await.map(|listed| listed.members);
     members.unwrap_or_default().into_iter().map(|member| (member.id, member.name)).collect()

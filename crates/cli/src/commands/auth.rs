@@ -12,10 +12,8 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// The user, and the role, that may do everything.
 const ROOT: &str = "root";
 
-/// Enables or disables authentication, or shows its status.
 pub(crate) fn run(options: &arguments::Client, auth: &Auth) -> Result<(), Failure> {
     let client = Client::new(options);
     match auth.command {
@@ -65,7 +63,6 @@ async fn enable(client: &Client) -> Result<Option<pb::ResponseHeader>, Failure> 
     Ok(once().await?.header)
 }
 
-/// Prints a response: the text, or JSON with the header and these fields.
 pub(super) fn print_result(
     options: &arguments::Client,
     header: Option<pb::ResponseHeader>,

@@ -18,7 +18,6 @@ use crate::output;
 const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
 
-/// The number of clients per connection.
 const CLIENTS_PER_CONNECTION: usize = 50;
 
 /// etcdctl's criteria: the minimum part of the requested rate, the maximum duration of a request,
@@ -27,7 +26,6 @@ const RATE_PART_MIN: f64 = 0.9;
 const SLOWEST_MAX: f64 = 0.5;
 const DEVIATION_MAX: f64 = 0.1;
 
-/// Runs a check.
 pub(crate) fn run(options: &arguments::Client, check: &ClusterCheck) -> Result<(), Failure> {
     match &check.command {
         CheckCommand::Perf(perf) => self::perf(options, perf),
@@ -146,7 +144,7 @@ fn failed(endpoint: &str, status: &tonic::Status) -> Failure {
     Failure::Failed(format!("{endpoint}: {}", status.message()))
 }
 
-/// The end of the range with this prefix. The prefix is text, and so has no byte 0xff.
+/// The prefix is text, and so has no byte 0xff.
 fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -155,7 +153,6 @@ fn end_of(prefix: &str) -> Vec<u8> {
     end
 }
 
-/// Sends requests as they are due until the time is over.
 async fn write(mut kv: KvClient<Channel>, pace: Rc<RefCell<Pace>>, prefix: String) {
     loop {
         let (number, due, end) = {

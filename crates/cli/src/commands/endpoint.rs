@@ -15,7 +15,6 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// Runs a command of `endpoint`.
 pub(crate) fn run(options: &arguments::Client, endpoint: &Endpoint) -> Result<(), Failure> {
     let cluster = endpoint.cluster;
     match endpoint.command {
@@ -25,7 +24,6 @@ pub(crate) fn run(options: &arguments::Client, endpoint: &Endpoint) -> Result<()
     }
 }
 
-/// The given endpoints, or those of all members.
 async fn endpoints(client: &Client, cluster: bool) -> Result<Vec<String>, Failure> {
     if !cluster {
         return Ok(client.endpoints().to_vec());
@@ -34,7 +32,6 @@ async fn endpoints(client: &Client, cluster: bool) -> Result<Vec<String>, Failur
     Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
-/// Fails if a member has not responded.
 fn all_answered<T>(answers: &[(String, Result<T, String>)], what: &str) -> Result<(), Failure> {
     let failed = answers.iter().filter(|(_, answer)| answer.is_err()).count();
     if failed == 0 {
@@ -198,7 +195,6 @@ async fn common_revision(client: &Client, endpoints: &[String]) -> i64 {
     if lowest == i64::MAX { 0 } else { lowest }
 }
 
-/// Defragments each endpoint, and prints the results.
 pub(crate) fn defrag(options: &arguments::Client, defrag: &Defrag) -> Result<(), Failure> {
     let client = Client::new(options);
     let answers = Client::block_on(async {

@@ -19,7 +19,7 @@ use crate::client::{Channel, Client};
 use crate::failure::Failure;
 use crate::output::{self, KEY_HEADING};
 
-/// The largest value read from standard input, in bytes: above any server's limit.
+/// Above any server's limit.
 const VALUE_BYTES_MAX: u64 = 1 << 30;
 
 /// A client of the KV service without a limit for responses.
@@ -27,7 +27,6 @@ pub(crate) fn kv_client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 
-/// `put`.
 pub(crate) fn put(options: &arguments::Client, put: &Put) -> Result<(), Failure> {
     let request = put_request(put, &mut io::stdin().lock())?;
     let client = Client::new(options);
@@ -46,7 +45,6 @@ pub(crate) fn put(options: &arguments::Client, put: &Put) -> Result<(), Failure>
     Ok(())
 }
 
-/// `get`.
 pub(crate) fn get(options: &arguments::Client, get: &Get) -> Result<(), Failure> {
     let request = range_request(get)?;
     let client = Client::new(options);
@@ -68,7 +66,6 @@ pub(crate) fn get(options: &arguments::Client, get: &Get) -> Result<(), Failure>
     Ok(())
 }
 
-/// `del`.
 pub(crate) fn delete(options: &arguments::Client, delete: &Del) -> Result<(), Failure> {
     let request = delete_request(delete)?;
     let client = Client::new(options);
@@ -89,7 +86,6 @@ pub(crate) fn delete(options: &arguments::Client, delete: &Del) -> Result<(), Fa
     Ok(())
 }
 
-/// `compact`.
 pub(crate) fn compact(options: &arguments::Client, compact: &Compact) -> Result<(), Failure> {
     let request = CompactionRequest { revision: compact.revision, physical: compact.physical };
     let client = Client::new(options);
@@ -109,7 +105,6 @@ pub(super) fn bytes_of(text: &OsStr) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// Builds the request of a `put`. Without a value argument, reads it from `input`.
 pub(crate) fn put_request(put: &Put, input: &mut impl Read) -> Result<PutRequest, Failure> {
     let value = match &put.value {
         Some(_) if put.ignore_value => {
@@ -136,7 +131,6 @@ pub(crate) fn put_request(put: &Put, input: &mut impl Read) -> Result<PutRequest
     })
 }
 
-/// Builds the request of a `get`.
 pub(crate) fn range_request(get: &Get) -> Result<RangeRequest, Failure> {
     let (key, range_end) = range(&get.key, get.range_end.as_deref(), get.prefix, get.from_key)?;
     if get.keys_only && (get.count_only || get.print_value_only) {
@@ -172,7 +166,6 @@ pub(crate) fn range_request(get: &Get) -> Result<RangeRequest, Failure> {
     })
 }
 
-/// Builds the request of a `del`.
 pub(crate) fn delete_request(delete: &Del) -> Result<DeleteRangeRequest, Failure> {
     let (key, range_end) =
         range(&delete.key, delete.range_end.as_deref(), delete.prefix, delete.from_key)?;
@@ -201,7 +194,7 @@ pub(crate) fn range(
     Ok((first, end))
 }
 
-/// The end of the range with this prefix; `None` if it has no end.
+/// `None` if the range has no end.
 pub(super) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
@@ -219,13 +212,11 @@ fn print_key(out: &mut impl Write, kv: &KeyValue) -> io::Result<()> {
     print_line(out, &kv.value)
 }
 
-/// Prints a put's response in etcdctl's format.
 pub(crate) fn print_put(out: &mut impl Write, response: &PutResponse) -> io::Result<()> {
     writeln!(out, "OK")?;
     response.prev_kv.iter().try_for_each(|kv| print_key(out, kv))
 }
 
-/// Prints a range response in etcdctl's format: key and value on a line each.
 pub(crate) fn print_range(
     out: &mut impl Write,
     get: &Get,
@@ -244,13 +235,11 @@ pub(crate) fn print_range(
     Ok(())
 }
 
-/// Prints a deletion's response in etcdctl's format.
 pub(crate) fn print_delete(out: &mut impl Write, response: &DeleteRangeResponse) -> io::Result<()> {
     writeln!(out, "{}", response.deleted)?;
     response.prev_kvs.iter().try_for_each(|kv| print_key(out, kv))
 }
 
-/// A put's response as JSON in etcdctl's format.
 pub(crate) fn put_json(response: &PutResponse) -> Value {
     let mut value = json!({"header": output::header_json(response.header)});
     if let Some(kv) = &response.prev_kv {
@@ -259,7 +248,6 @@ pub(crate) fn put_json(response: &PutResponse) -> Value {
     value
 }
 
-/// A range response as JSON in etcdctl's format.
 pub(crate) fn range_json(response: &RangeResponse) -> Value {
     let kvs: Vec<Value> = response.kvs.iter().map(output::key_value_json).collect();
     let mut value = json!({"header": output::header_json(response.header), "kvs": kvs, "count": response.count});
@@ -269,7 +257,6 @@ pub(crate) fn range_json(response: &RangeResponse) -> Value {
     value
 }
 
-/// A deletion's response as JSON in etcdctl's format.
 pub(crate) fn delete_json(response: &DeleteRangeResponse) -> Value {
     let mut value =
         json!({"header": output::header_json(response.header), "deleted": response.deleted});

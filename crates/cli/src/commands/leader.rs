@@ -13,7 +13,6 @@ use crate::client::leader::leader_among;
 use crate::failure::Failure;
 use crate::output;
 
-/// Transfers leadership to another member, after finding the leader.
 pub(crate) fn run(options: &arguments::Client, to: &MemberRef) -> Result<(), Failure> {
     let client = Client::new(options);
     let handed = async {
@@ -33,8 +32,8 @@ pub(crate) fn run(options: &arguments::Client, to: &MemberRef) -> Result<(), Fai
     Ok(())
 }
 
-/// Only the leader accepts the request. Looks for it among the given endpoints, then among all
-/// members that these know. Returns the previous leader's ID.
+/// Looks for the leader first, because only it accepts the request. Returns the previous leader's
+/// ID.
 async fn hand_over(client: &Client, to: u64) -> Result<u64, Failure> {
     let mut leader = leader_among(client, client.endpoints()).await;
     if leader.is_err() {

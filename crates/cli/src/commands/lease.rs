@@ -18,7 +18,6 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// Runs a command of `lease`.
 pub(crate) fn run(options: &arguments::Client, lease: &Lease) -> Result<(), Failure> {
     let format = options.output.unwrap_or(Format::Simple);
     match &lease.command {
@@ -32,7 +31,6 @@ pub(crate) fn run(options: &arguments::Client, lease: &Lease) -> Result<(), Fail
     }
 }
 
-/// A lease ID in its usual format.
 pub(crate) fn id_text(id: i64) -> String {
     format!("{id:016x}")
 }
@@ -188,7 +186,7 @@ async fn keep_alive(
     }
 }
 
-/// How long to wait before the next renewal: a third of the TTL, so that one renewal may fail.
+/// A third of the TTL, so that one renewal may fail.
 pub(crate) fn pause(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }

@@ -32,14 +32,11 @@ use crate::failure::Failure;
 use crate::output;
 use crate::signals::{Signals, Wake};
 
-/// Environment variables for the command of `lock`: the lock's key and its create revision.
 const KEY_VARIABLE: &str = "JANGADA_LOCK_KEY";
 const REVISION_VARIABLE: &str = "JANGADA_LOCK_REV";
 
-/// How long to wait before a failed renewal is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Takes a lock, runs a command or waits for an interrupt, and releases the lock.
 pub(crate) fn lock(options: &arguments::Client, lock: &Lock) -> Result<(), Failure> {
     Client::block_on(async {
         let mut signals = Signals::open()?;
@@ -112,7 +109,6 @@ const SIGNALLED: u8 = 128;
 const SIGINT: u8 = 2;
 const SIGTERM: u8 = 15;
 
-/// The exit status of a command, as shells report it.
 fn status_of(status: ExitStatus) -> u8 {
     let number = |number: i32| u8::try_from(number).unwrap_or(u8::MAX);
     match status.signal() {
@@ -139,9 +135,8 @@ async fn take(
     Ok((key, created.ok_or_else(lost)?))
 }
 
-/// Tries one member after the other for a request that waits long, for as long as each disconnects
-/// before its response. The request must be idempotent, as the one for a lease's place in the queue
-/// is.
+/// Repeats a long request on the next member whenever one disconnects. The request must be
+/// idempotent.
 async fn insist<T>(
     options: &arguments::Client,
     call: impl AsyncFn(Channel) -> Result<T, Status>,
@@ -188,7 +183,6 @@ fn print_lock(options: &arguments::Client, key: &[u8], created: i64) -> Result<(
     Ok(())
 }
 
-/// Campaigns and leads until interrupted, or prints the leaders.
 pub(crate) fn elect(options: &arguments::Client, elect: &Elect) -> Result<(), Failure> {
     let name = bytes_of(&elect.name);
     let Some(proposal) = &elect.proposal else {
@@ -272,12 +266,11 @@ fn print_leader(
     Ok(())
 }
 
-/// A lease that is kept alive.
 struct Held<'a> {
     options: &'a arguments::Client,
     id: i64,
     ttl: i64,
-    /// When the lease was requested, which is the earliest time at which its TTL can have begun.
+    /// The earliest time at which the lease's TTL can have begun.
     sent_at: Instant,
 }
 

@@ -14,7 +14,6 @@ use crate::output;
 /// The log's folder in a data directory, unless `--wal-dir` was set.
 const WAL_FOLDER: &str = "wal";
 
-/// Prints a log, or only its errors.
 pub(crate) fn run(options: &arguments::Client, log: &Log) -> Result<(), Failure> {
     let json = options.output == Some(Format::Json);
     match &log.command {
@@ -23,7 +22,6 @@ pub(crate) fn run(options: &arguments::Client, log: &Log) -> Result<(), Failure>
     }
 }
 
-/// Reads the log, and prints the text of each finding.
 fn walk(dir: &Path, text: impl Fn(&Finding) -> Option<String>) -> Result<inspect::Totals, Failure> {
     let within = dir.join(WAL_FOLDER);
     let dir = if within.is_dir() { within.as_path() } else { dir };

@@ -15,7 +15,6 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// Lists or changes the members.
 pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Result<(), Failure> {
     let client = Client::new(options);
     let format = options.output.unwrap_or(Format::Simple);
@@ -57,7 +56,6 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
     }
 }
 
-/// Fetches the member list.
 pub(crate) async fn list(client: &Client) -> Result<MemberListResponse, Failure> {
     list_as(client, true).await
 }
@@ -76,8 +74,7 @@ async fn list_as(client: &Client, linearizable: bool) -> Result<MemberListRespon
         .await
 }
 
-/// Finds a member's ID by its name or ID. Accepts an unknown ID, because the cluster's error says
-/// more.
+/// Takes a name or an ID. Accepts an unknown ID, because the cluster's error says more.
 pub(crate) async fn find(client: &Client, word: &str) -> Result<u64, Failure> {
     let id = u64::from_str_radix(word.trim_start_matches("0x"), 16).ok();
     match (known_to_one(client).await, id) {
@@ -112,7 +109,7 @@ fn named(members: &[Member], word: &str, id: Option<u64>) -> Result<u64, String>
     }
 }
 
-/// Fetches the member list. Without a leader, falls back to the one that some member has applied.
+/// Without a leader, falls back to the list that some member has applied.
 async fn known(options: &arguments::Client) -> Result<MemberListResponse, Failure> {
     let failure = match list(&Client::new(options)).await {
         Ok(members) => return Ok(members),
@@ -176,7 +173,6 @@ fn print_added(
     Ok(out.write_all(environment(add, &member, &response.members).as_bytes())?)
 }
 
-/// The environment variables for the new server, except for its listen URLs and data directory.
 fn environment(add: &MemberAdd, member: &Member, members: &[Member]) -> String {
     let mut initial = Vec::new();
     for other in members {
@@ -208,7 +204,7 @@ fn print_change(
     Ok(writeln!(io::stdout().lock(), "{sentence} cluster {cluster:x}")?)
 }
 
-/// A row of the table. Each URL has its own line, so that the table fits into 80 columns.
+/// Each URL has its own line, so that the table fits into 80 columns.
 fn table_row(member: &Member) -> Vec<String> {
     let status = match (member.name.is_empty(), member.is_learner) {
         (true, _) => "unstarted",
@@ -248,7 +244,6 @@ pub(super) fn member_json(member: &Member) -> Value {
     })
 }
 
-/// The header, the other fields and the members as JSON.
 fn answer_json(
     header: Option<ResponseHeader>,
     members: &[Member],

@@ -32,15 +32,12 @@ use crate::output;
 
 /// The initial and the maximum number of keys per page; etcdctl's.
 const PAGE_KEYS: (i64, i64) = (100, 1000);
-/// The target size of a page, in bytes: small compared with the memory, and large compared with a
-/// request's overhead.
+/// Small compared with the memory, and large compared with a request's overhead.
 const PAGE_BYTES: usize = 4 << 20;
 /// The most bytes per transaction of the initial copy: two thirds of the servers' default limit.
 const COPY_BYTES_MAX: usize = 1 << 20;
-/// How long to wait before a retry if nothing was sent.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// `make-mirror`.
 pub(crate) fn run(options: &arguments::Client, mirror: &MakeMirror) -> Result<(), Failure> {
     if options.output == Some(Format::Table) {
         let sentence = "counts are printed one by one, not as a table; use simple or json";
@@ -83,7 +80,6 @@ pub(crate) fn run(options: &arguments::Client, mirror: &MakeMirror) -> Result<()
     })
 }
 
-/// Resolves on a termination signal.
 pub(super) async fn interrupted() -> Result<(), Failure> {
     let mut terminated = signal(SignalKind::terminate())?;
     tokio::select! {
@@ -103,10 +99,8 @@ async fn print_at_intervals(
     }
 }
 
-/// The mirror's progress.
 #[derive(Default)]
 struct Progress {
-    /// The number of mirrored puts and deletions.
     mirrored: Cell<u64>,
     /// The first revision that is not mirrored; 0 during the initial copy.
     next: Cell<i64>,
@@ -168,7 +162,6 @@ impl Names {
     }
 }
 
-/// A running mirror.
 struct Mirror<'a> {
     source: &'a arguments::Client,
     /// The first key, and the end of the range.
@@ -286,7 +279,6 @@ impl Mirror<'_> {
         })
     }
 
-    /// Watches the source from the first revision that is not mirrored.
     async fn watch(&self) -> Result<Streaming<pb::WatchResponse>, Failure> {
         let request = pb::WatchCreateRequest {
             key: self.keys.0.clone(),
@@ -318,7 +310,6 @@ impl Mirror<'_> {
         }
     }
 
-    /// Mirrors the events of a watch stream.
     async fn follow(&mut self, mut stream: Streaming<pb::WatchResponse>) -> Followed {
         // The current revision's changes so far; the next fragment may have more.
         let mut changes: Vec<pb::RequestOp> = Vec::new();
@@ -370,7 +361,6 @@ impl Mirror<'_> {
         Some(pb::RequestOp { request: Some(Request::RequestDeleteRange(delete)) })
     }
 
-    /// Writes the changes of one revision.
     async fn mirror(&mut self, revision: i64, changes: Vec<pb::RequestOp>) -> Result<(), Failure> {
         if changes.is_empty() {
             return Ok(());
@@ -397,13 +387,11 @@ impl Mirror<'_> {
     }
 }
 
-/// Why the watch stream ended.
 enum Followed {
     Lost,
     Failed(Failure),
 }
 
-/// The cluster that receives the copy.
 struct Destination<'a> {
     options: &'a arguments::Client,
     channel: Option<Channel>,

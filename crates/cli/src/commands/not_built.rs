@@ -4,7 +4,6 @@
 
 use crate::failure::Failure;
 
-/// Explains how to build and run the command.
 pub(crate) fn run(command: &str) -> Result<(), Failure> {
     Err(Failure::Usage(format!(
         "this build has no '{command}'; build and run it with: \

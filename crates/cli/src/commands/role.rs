@@ -16,7 +16,6 @@ use crate::output;
 /// The encoding of "no end".
 const OPEN: &[u8] = b"\0";
 
-/// Shows or changes roles.
 pub(crate) fn run(options: &arguments::Client, role: &Role) -> Result<(), Failure> {
     Client::block_on(call(options, &role.command))
 }
@@ -85,7 +84,6 @@ async fn call(options: &arguments::Client, command: &RoleCommand) -> Result<(), 
 
 type Answer = (Option<pb::ResponseHeader>, Vec<Permission>);
 
-/// Fetches a role's permissions.
 pub(super) async fn get(client: &Client, role: &str) -> Result<Answer, Failure> {
     let request = pb::AuthRoleGetRequest { role: role.to_owned() };
     let answer = client.read(async |channel| {
@@ -139,7 +137,7 @@ fn revoked(role: &str, key: &Bytes, range_end: &Bytes) -> String {
     format!("Permission of range [{key}, {end}) is revoked from role {role}")
 }
 
-/// A permission as JSON in etcdctl's format. As in Go, zero and empty fields are omitted.
+/// As in etcdctl, zero and empty fields are omitted.
 fn permission_json(permission: &Permission) -> Value {
     let mut json = json!({"key": output::base64(&permission.key)});
     if permission.perm_type != 0 {

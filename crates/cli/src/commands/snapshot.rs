@@ -22,7 +22,6 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// Runs a command of `snapshot`.
 pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Result<(), Failure> {
     match &snapshot.command {
         SnapshotCommand::Save { file } => save(options, file),
@@ -31,7 +30,6 @@ pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Resul
     }
 }
 
-/// A saved snapshot.
 struct Saved {
     endpoint: String,
     version: String,

@@ -19,7 +19,6 @@ const HEADING: &[&str] = &["endpoint", "name", "role", "version", "size", "appli
 /// The number of fields per line in the simple format.
 const FIELDS: usize = 11;
 
-/// Queries each member and prints a row for each, including those that do not respond.
 pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Failure> {
     let client = Client::new(options);
     let (rows, names) = Client::block_on(gather(&client, status.cluster))?;
@@ -96,7 +95,6 @@ fn role(status: &StatusResponse) -> &'static str {
     }
 }
 
-/// A row of the table.
 fn table_row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
     let status = match answer {
         Ok(status) => status,
@@ -116,7 +114,6 @@ fn table_row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
     ]
 }
 
-/// All fields, for the simple format.
 fn row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
     let status = match answer {
         Ok(status) => status,

@@ -12,10 +12,9 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// The largest transaction text, in bytes: above any server's limit.
+/// Above any server's limit.
 const TEXT_BYTES_MAX: u64 = 1 << 30;
 
-/// Reads a transaction from standard input, sends it, and prints the response.
 pub(crate) fn run(options: &arguments::Client, txn: &Txn) -> Result<(), Failure> {
     if txn.interactive == Some(true) {
         let sentence = "there are no prompts; write the transaction to the standard input";
@@ -37,7 +36,7 @@ pub(crate) fn run(options: &arguments::Client, txn: &Txn) -> Result<(), Failure>
     Ok(print(&mut io::stdout().lock(), branch, &response)?)
 }
 
-/// Prints the response in etcdctl's format: the branch taken, then each result after an empty line.
+/// Uses etcdctl's format.
 fn print(out: &mut impl Write, branch: &[Operation], response: &TxnResponse) -> io::Result<()> {
     writeln!(out, "{}", if response.succeeded { "SUCCESS" } else { "FAILURE" })?;
     for (operation, answer) in branch.iter().zip(&response.responses) {

@@ -13,7 +13,6 @@ use crate::arguments::{self, Passwd, User, UserAdd, UserCommand};
 use crate::client::Client;
 use crate::failure::Failure;
 
-/// Shows or changes users.
 pub(crate) fn run(options: &arguments::Client, user: &User) -> Result<(), Failure> {
     match &user.command {
         UserCommand::Add(add) => self::add(options, add),
@@ -127,7 +126,6 @@ async fn one_call(options: &arguments::Client, command: &UserCommand) -> Result<
     print_result(options, header, fields, &text)
 }
 
-/// A new password: typed twice, or the first line of standard input.
 fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
     if !interactive {
         return first_line();

@@ -10,7 +10,6 @@ use crate::arguments::{self, Format};
 use crate::failure::Failure;
 use crate::output;
 
-/// Prints the versions.
 pub(crate) fn run(options: &arguments::Client) -> Result<(), Failure> {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));

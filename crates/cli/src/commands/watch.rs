@@ -21,10 +21,8 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// How long to wait before reconnecting if no member responds.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// `watch`.
 pub(crate) fn run(options: &arguments::Client, watch: &Watch) -> Result<(), Failure> {
     let request = create_request(watch)?;
     let mut watching = Watching {
@@ -93,7 +91,6 @@ impl Stream for Requests {
     }
 }
 
-/// Opens a stream with one watcher.
 pub(super) async fn open(
     channel: crate::client::Channel,
     request: pb::WatchCreateRequest,
@@ -104,7 +101,6 @@ pub(super) async fn open(
     Ok(client.watch(Requests(Some(request))).await?.into_inner())
 }
 
-/// Why the watch stream ended.
 enum Broken {
     Lost,
     Failed(Failure),
@@ -116,7 +112,6 @@ impl From<io::Error> for Broken {
     }
 }
 
-/// The state of a running watch.
 struct Watching<'a> {
     format: Format,
     command: Vec<&'a OsStr>,
@@ -127,7 +122,6 @@ struct Watching<'a> {
 }
 
 impl Watching<'_> {
-    /// Follows a stream until enough events were printed.
     async fn follow(&mut self, mut stream: Streaming<pb::WatchResponse>) -> Result<(), Broken> {
         loop {
             let response = match stream.message().await {

@@ -13,12 +13,9 @@ use super::plan::{Member, Plan};
 use crate::failure::Failure;
 use crate::server::PARENT_VARIABLE;
 
-/// How much of a log to read after a member has exited, in bytes.
 const LAST_WORDS_BYTES: u64 = 2048;
-/// How many of its last lines to print.
 const LAST_WORDS_LINES: usize = 3;
 
-/// A started member, which may have exited.
 #[derive(Debug)]
 pub(super) struct Child {
     name: String,
@@ -30,7 +27,6 @@ pub(super) struct Child {
 }
 
 impl Child {
-    /// Writes the member's configuration file, and starts this program as its server.
     pub(super) fn start(member: &Member, plan: &Plan, folder: &Folder) -> Result<Child, Failure> {
         let failed = |path: &Path, error: io::Error| {
             Failure::Failed(format!("{} cannot be used: {error}", path.display()))
@@ -72,17 +68,14 @@ impl Child {
         &self.name
     }
 
-    /// Its process ID.
     pub(super) fn pid(&self) -> u32 {
         self.process.id()
     }
 
-    /// The path of its configuration file.
     pub(super) fn config_path(&self) -> &Path {
         &self.config
     }
 
-    /// The path of its log.
     pub(super) fn log_path(&self) -> &Path {
         &self.log
     }
@@ -92,7 +85,6 @@ impl Child {
         self.status.is_none()
     }
 
-    /// Checks whether it is running.
     pub(super) fn still_runs(&mut self) -> bool {
         if self.status.is_none() {
             // An error means that the exit status was collected before.
@@ -118,7 +110,6 @@ impl Child {
         self.is_reported || self.status.is_some_and(|status| status.success())
     }
 
-    /// The last lines of its log, if it has exited.
     pub(super) fn last_words(&self) -> Option<String> {
         self.status?;
         let mut file = File::open(&self.log).ok()?;
@@ -132,7 +123,6 @@ impl Child {
         Some(lines[from..].iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"))
     }
 
-    /// Sends SIGTERM.
     pub(super) fn terminate(&mut self) {
         if self.still_runs() {
             // An error means that it has just exited.
@@ -140,7 +130,6 @@ impl Child {
         }
     }
 
-    /// Kills it immediately.
     pub(super) fn kill(&mut self) {
         // An error means that it has exited already; `wait` collects its status in any case.
         let _ = self.process.kill();
@@ -152,8 +141,7 @@ fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// The member's configuration. With all settings in one file, a single short command restarts the
-/// member by hand.
+/// With all settings in one file, a short command restarts the member by hand.
 fn config_text(member: &Member, plan: &Plan, data: &Path) -> String {
     let quoted = |text: &str| serde_json::to_string(text).expect("a text is always JSON");
     let client = quoted(&format!("http://{}", member.endpoint()));

@@ -8,10 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
 
-/// The file's name.
 const NAME: &str = "jangada-dev.json";
 
-/// The recorded cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterFile {
     /// The ID of the parent process.
@@ -20,12 +18,9 @@ pub(crate) struct ClusterFile {
     pub(crate) members: Vec<DevMember>,
 }
 
-/// One member.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct DevMember {
-    /// Its name.
     pub(crate) name: String,
-    /// Its process ID.
     pub(crate) pid: u32,
     /// Its client address, as `host:port`.
     pub(crate) endpoint: String,
@@ -34,16 +29,10 @@ pub(crate) struct DevMember {
 }
 
 impl ClusterFile {
-    /// The file's path in a folder.
     pub(crate) fn path(folder: &Path) -> PathBuf {
         folder.join(NAME)
     }
 
-    /// Reads the file in a folder.
-    ///
-    /// # Errors
-    ///
-    /// The file cannot be read or is malformed.
     pub(crate) fn read(folder: &Path) -> Result<ClusterFile, Failure> {
         let path = ClusterFile::path(folder);
         let text = std::fs::read(&path).map_err(|error| error.to_string());
@@ -51,11 +40,7 @@ impl ClusterFile {
             .map_err(|problem| unusable(&path, &problem))
     }
 
-    /// Writes the file atomically, so that no reader sees a part of it.
-    ///
-    /// # Errors
-    ///
-    /// The file cannot be written.
+    /// Writes atomically, so that no reader sees a partial file.
     pub(crate) fn write(&self, folder: &Path) -> Result<(), Failure> {
         let path = ClusterFile::path(folder);
         let other = path.with_extension("json.new");
@@ -65,7 +50,6 @@ impl ClusterFile {
             .map_err(|error| unusable(&path, &error.to_string()))
     }
 
-    /// The endpoints of all members.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         self.members.iter().map(|member| member.endpoint.clone()).collect()
     }

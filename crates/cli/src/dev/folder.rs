@@ -8,18 +8,12 @@ use super::cluster_file::ClusterFile;
 use super::plan::Plan;
 use crate::failure::Failure;
 
-/// A folder that this command has created.
 #[derive(Clone, Debug)]
 pub(super) struct Folder {
     path: PathBuf,
 }
 
 impl Folder {
-    /// Creates the folder, or reuses one from an earlier run with the same members.
-    ///
-    /// # Errors
-    ///
-    /// The folder was not created by this command, is in use, or has other members.
     pub(super) fn prepare(path: &Path, fresh: bool, plan: &Plan) -> Result<Folder, Failure> {
         let failed = |problem: String| Failure::Failed(format!("{}: {problem}", path.display()));
         let unusable = |error: std::io::Error| failed(error.to_string());
@@ -56,24 +50,21 @@ impl Folder {
         &self.path
     }
 
-    /// The path of a member's data directory.
     pub(super) fn data(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
-    /// The path of a member's configuration file.
     pub(super) fn config(&self, name: &str) -> PathBuf {
         self.path.join(format!("{name}.yml"))
     }
 
-    /// The path of a member's log.
     pub(super) fn log(&self, name: &str) -> PathBuf {
         self.path.join(format!("{name}.log"))
     }
 }
 
-/// Fails if a process of an earlier run is still running. After a reboot, another program may have
-/// the process ID, so the executables are compared. A process that has exited has none.
+/// After a reboot, another program may have the process ID, so the executables are compared. A
+/// process that has exited has none.
 fn refuse_running(file: &ClusterFile) -> Result<(), String> {
     let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
     let Some(own) = program(std::process::id()) else { return Ok(()) };

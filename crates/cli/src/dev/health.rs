@@ -7,14 +7,8 @@ use tokio::net::TcpStream;
 
 /// Timeout of one check. A member without a leader responds only after its own timeout.
 const ANSWER: Duration = Duration::from_secs(2);
-/// The most bytes of a response to read.
 const ANSWER_BYTES_MAX: u64 = 4096;
 
-/// Requests `/health`.
-///
-/// # Errors
-///
-/// The member's reason, or why it does not respond.
 pub(crate) async fn check(endpoint: &str) -> Result<(), String> {
     match tokio::time::timeout(ANSWER, ask(endpoint)).await {
         Ok(Ok(answer)) => check_health(&answer),

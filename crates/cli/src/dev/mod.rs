@@ -1,8 +1,6 @@
 //! `dev`: a durable cluster of child processes on this host.
 //!
-//! Responsible for starting members, reporting when each is ready (or why not), detecting when one
-//! exits, and stopping all. Does not restart members: the command exists for killing a member and
-//! restarting it by hand.
+//! It does not restart members: the command exists for killing a member and restarting it by hand.
 //!
 //! Invariants:
 //! 1. Only folders that this command has created are written to or deleted.
@@ -29,7 +27,6 @@ use cluster_file::{ClusterFile, DevMember};
 use folder::Folder;
 use plan::Plan;
 
-/// Interval of the readiness checks.
 const POLL: Duration = Duration::from_millis(50);
 /// After this time, a line explains what a member is waiting for.
 const SLOW: Duration = Duration::from_secs(3);
@@ -38,7 +35,6 @@ const ANSWER: Duration = Duration::from_secs(2);
 /// How long a member may take to stop: it transfers leadership and closes its log.
 const STOP: Duration = Duration::from_secs(10);
 
-/// Runs the cluster until a termination signal arrives.
 pub(crate) fn run(options: &Dev, program: &OsString) -> Result<(), Failure> {
     let plan = Plan::new(options.members, options.base_port)?;
     check_ports(&plan)?;
@@ -49,7 +45,7 @@ pub(crate) fn run(options: &Dev, program: &OsString) -> Result<(), Failure> {
     })
 }
 
-/// Checks that no other server uses the members' addresses: it would respond in their place.
+/// Another server on a member's address would respond in its place.
 fn check_ports(plan: &Plan) -> Result<(), Failure> {
     let addresses = plan.members.iter().flat_map(|member| [member.endpoint(), member.peer()]);
     for address in addresses {
@@ -95,8 +91,6 @@ impl Cluster {
         file.write(self.folder.path())
     }
 
-    /// Waits until all members are ready, reports that, and continues until a termination signal
-    /// arrives or all members have exited.
     async fn live(mut self, mut signals: Signals) -> Result<(), Failure> {
         if self.wait_ready(&mut signals).await?.is_end() {
             return self.stop(&mut signals).await;
@@ -152,7 +146,6 @@ impl Cluster {
         Some(format!("{ended}; its log ends with:\n{}", ends.join("\n")))
     }
 
-    /// Reports members that have exited since the last check, and how to restart each.
     fn tell_ended(&mut self) {
         for child in &mut self.children {
             if let Some(how) = child.ended() {

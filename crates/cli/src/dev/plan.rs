@@ -5,7 +5,6 @@ use crate::failure::Failure;
 /// The distance between members' ports, as in etcd's documentation.
 const STEP: u32 = 10_000;
 
-/// One member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Member {
     /// `m1`, `m2`, ...
@@ -15,18 +14,15 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Its client address, as `host:port`.
     pub(crate) fn endpoint(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Its peer address, as `host:port`.
     pub(crate) fn peer(&self) -> String {
         format!("127.0.0.1:{}", self.port + 1)
     }
 }
 
-/// The members of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Plan {
     /// The members, in the order of their ports.
@@ -52,7 +48,6 @@ impl Plan {
         })
     }
 
-    /// The value of `--initial-cluster`.
     pub(crate) fn initial_cluster(&self) -> String {
         let parts: Vec<String> = self
             .members

@@ -32,7 +32,6 @@ async fn ask(client: &mut SendRequest<Bytes>, method: Method, body: &[u8]) -> Re
     response
 }
 
-/// The headers, body and trailers of a response.
 async fn read(response: ResponseFuture) -> (http::response::Parts, Vec<u8>, Option<HeaderMap>) {
     let (head, mut body) = response.await.expect("there is an answer").into_parts();
     let mut bytes = Vec::new();

@@ -1,4 +1,5 @@
-//! Whole connections: with the client of the crate `h2`, and with one that violates the protocol.
+//! Whole connections: with the client of the crate `h2`, and with a client that violates the
+//! protocol.
 
 mod clients;
 mod rules;

@@ -46,7 +46,7 @@ impl Client {
         self.socket.write_all(bytes).await.expect("the server listens");
     }
 
-    /// The next frame; `None` at the end of the stream.
+    /// `None` at the end of the stream.
     async fn hear(&mut self) -> Option<(FrameHeader, Vec<u8>)> {
         let mut head = [0; HEADER_BYTES];
         self.socket.read_exact(&mut head).await.ok()?;
@@ -56,7 +56,6 @@ impl Client {
         Some((header, payload))
     }
 
-    /// Skips to the next frame of this type.
     async fn until(&mut self, kind: u8) -> (FrameHeader, Vec<u8>) {
         loop {
             let heard = self.hear().await.expect("the connection is open");
@@ -84,7 +83,6 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A request's `HEADERS` frame with literal fields.
 fn request(stream: u32, fields: &[(&str, &str)], flags: u8) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in fields {
@@ -484,7 +482,6 @@ async fn frames_that_go_with_answers_are_taken_for_ever() {
     }
 }
 
-/// Reads a whole body and returns its length.
 async fn collect(
     _: Arc<http::request::Parts>,
     mut body: Incoming,

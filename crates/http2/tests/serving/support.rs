@@ -25,13 +25,10 @@ pub(crate) const LIMITS: Limits = Limits {
     client_ping_interval_min: Duration::from_secs(5),
 };
 
-/// Capacity of the pipe, in bytes.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// A server with one connection.
 pub(crate) struct Server {
     pub(crate) task: JoinHandle<std::io::Result<()>>,
-    /// Set to `true` to shut the server down.
     pub(crate) stop: watch::Sender<bool>,
 }
 
@@ -44,7 +41,6 @@ where
     serve_within(Budget::new(1 << 30, 1 << 30), limits, service)
 }
 
-/// As [`serve`], with a memory budget.
 pub(crate) fn serve_within<S, F>(
     budget: Budget,
     limits: Limits,
@@ -68,12 +64,10 @@ where
     (ours, Server { task, stop })
 }
 
-/// A response with this body.
 pub(crate) fn answer(body: impl Into<Bytes>) -> ServerResponse<Full<Bytes>> {
     ServerResponse::Http(Response::new(Full::new(body.into())))
 }
 
-/// Responds with the request's body.
 pub(crate) async fn echo(_: Arc<Parts>, body: Incoming) -> ServerResponse<Full<Bytes>> {
     answer(body.collect().await.expect("the client stays").to_bytes())
 }

@@ -14,7 +14,6 @@ use crate::data::interval::Interval;
 type AuthRows = Result<Vec<AuthRow>, KvError>;
 
 impl Auth {
-    /// The rows that an auth command changes.
     pub(crate) fn notes_of(&self, command: AuthCommand) -> AuthRows {
         let settings = self.settings;
         match command {
@@ -187,7 +186,6 @@ impl Auth {
         self.revision() + 1
     }
 
-    /// One changed row, and the next auth revision.
     fn with_next_revision(&self, auth_row: AuthRow) -> AuthRows {
         Ok(vec![auth_row, raised(self.settings)])
     }

@@ -1,11 +1,9 @@
-//! Authorisation: the only place that decides which user may do what.
+//! The only place that decides which user may do what.
 //!
 //! Every member checks a command when it applies it, so that all members decide alike. A member
-//! checks a read when it serves it. Both use [`AccessControl::permit`], so a request is subject to
-//! the same rule on its own and within a transaction. The rules are etcd's, with the fixes of its
-//! current versions: a transaction needs permission for all its branches at every depth
-//! (CVE-2026-33343), and compaction and what members report about themselves depend on the caller
-//! (CVE-2026-33413).
+//! checks a read when it serves it. The rules are etcd's, with its fixes: a transaction needs
+//! permission for all its branches at every depth (CVE-2026-33343), and compaction and what members
+//! report about themselves depend on the caller (CVE-2026-33413).
 
 use super::Auth;
 use super::spans::Spans;
@@ -38,14 +36,12 @@ pub enum Access<'a> {
     Role(&'a str),
 }
 
-/// The state that authorisation depends on: users, roles, and the keys of leases.
 #[derive(Clone, Copy)]
 pub(crate) struct AccessControl<'a> {
     pub(crate) auth: &'a Auth,
     pub(crate) leases: &'a Leases,
 }
 
-/// How a request uses a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verb {
     Read,
@@ -53,12 +49,8 @@ enum Verb {
 }
 
 impl AccessControl<'_> {
-    /// Checks whether a caller may do something. Always succeeds while authentication is disabled.
-    ///
-    /// # Errors
-    /// [`KvError::UserEmpty`] for an anonymous caller, [`KvError::AuthOldRevision`] if permissions
-    /// changed after the token was issued, [`KvError::UserNotFound`] for a deleted user,
-    /// [`KvError::PermissionDenied`].
+    /// Always succeeds while authentication is disabled. Fails with [`KvError::AuthOldRevision`] if
+    /// permissions changed after the token was issued.
     pub(crate) fn permit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         let auth = self.auth;
         if !auth.is_enabled() {
@@ -81,12 +73,9 @@ impl AccessControl<'_> {
         }
     }
 
-    /// Checks a request before the member proposes or serves it. Even an operation that needs no
-    /// permission requires that the user exists. This extra check does not apply to commands in the
-    /// log: members with an older build do not make it, and all members must reach the same result.
-    ///
-    /// # Errors
-    /// See [`AccessControl::permit`].
+    /// Checks a request before the member proposes or serves it. The user must exist even if the
+    /// operation needs no permission. Commands in the log skip this extra check: older builds lack
+    /// it, and all members must reach the same result.
     pub(crate) fn admit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         if let Access::Known | Access::LeaseRead(_) | Access::Leases | Access::LeaseWrite(_) =
             access
@@ -219,7 +208,7 @@ impl Auth {
         }
     }
 
-    /// Checks all keys of a lease. The result is the same as checking each key separately.
+    /// Equivalent to checking each key separately.
     fn permit_keys(
         &self,
         auth_info: &AuthInfo,

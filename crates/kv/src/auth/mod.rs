@@ -1,9 +1,7 @@
 //! Users, roles and permissions: etcd's Auth service as replicated state.
 //!
-//! This file defines the state, its rows, and the ranges that each user may access. `apply.rs`
-//! executes the commands, `data/auth.rs` encodes them, and only `authorize.rs` decides who may do
-//! what. Passwords arrive as hashes, and tokens are issued elsewhere, since nothing here may use a
-//! clock or random numbers.
+//! Passwords arrive as hashes, and tokens are issued elsewhere, since nothing here may use a clock
+//! or random numbers.
 //!
 //! Invariants:
 //! 1. The auth revision starts at 1 and never falls. Every change of users, roles and permissions
@@ -76,7 +74,6 @@ pub struct Auth {
     permissions: BTreeMap<String, RangePermissions>,
 }
 
-/// The merged ranges that a user's roles permit.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct RangePermissions {
     read: Spans,
@@ -84,7 +81,7 @@ struct RangePermissions {
 }
 
 impl Auth {
-    /// Whether authentication is enabled, so that requests need permissions.
+    /// Whether authentication is enabled.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         self.settings.enabled

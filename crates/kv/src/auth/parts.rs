@@ -1,6 +1,4 @@
-//! Users and roles from another store, such as a snapshot of etcd.
-//!
-//! Checks that they form a valid state. Reading them is the caller's task.
+//! Validates users and roles from another store, such as a snapshot of etcd.
 
 use std::collections::BTreeMap;
 

@@ -13,7 +13,6 @@ use crate::data::command::{COMMAND_VERSION, DecodeError, Reader, field, unsigned
 /// The auth revision before any change, as etcd has it.
 const FIRST_REVISION: u64 = 1;
 
-/// The settings of authentication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Settings {
     pub(crate) enabled: bool,
@@ -44,7 +43,6 @@ const ROLE: u8 = b'r';
 const NO_PASSWORD: u8 = 1;
 
 impl AuthRow {
-    /// The row's key: its type and the name of the user or role.
     pub(crate) fn row_key(&self) -> Bytes {
         let (kind, name) = match self {
             AuthRow::Settings(_) => (SETTINGS, ""),
@@ -57,7 +55,7 @@ impl AuthRow {
         key.freeze()
     }
 
-    /// The row's value; `None` if the row is deleted.
+    /// `None` if the row is deleted.
     pub(crate) fn row(&self) -> Option<Bytes> {
         let mut row = BytesMut::new();
         match self {
@@ -89,7 +87,6 @@ impl AuthRow {
         row ^ u64::from(crc32c::crc32c(&self.row_key())) << 32
     }
 
-    /// Reads a row.
     pub(crate) fn decode(row_key: &[u8], row: &[u8]) -> Result<AuthRow, DecodeError> {
         let (&kind, name) = row_key.split_first().ok_or(DecodeError::Short)?;
         let name = std::str::from_utf8(name).map_err(|_| DecodeError::Text)?.to_owned();
@@ -125,7 +122,6 @@ impl AuthRow {
 }
 
 impl Auth {
-    /// All rows: for a snapshot, or to replace the rows of another state.
     pub(crate) fn rows(&self) -> impl Iterator<Item = AuthRow> + '_ {
         let users = self.users.iter();
         let users = users.map(|(name, user)| AuthRow::User(name.clone(), user.clone()));
@@ -134,10 +130,7 @@ impl Auth {
         std::iter::once(AuthRow::Settings(self.settings)).chain(roles).chain(users)
     }
 
-    /// Builds the state from rows in any order.
-    ///
-    /// # Errors
-    /// A row cannot be decoded.
+    /// The rows may come in any order.
     pub(crate) fn of_rows<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         rows: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Auth, DecodeError> {

@@ -1,4 +1,4 @@
-//! A union of key ranges in normal form, which tells whether it covers a request's range.
+//! A union of key ranges in normal form.
 //!
 //! Invariants:
 //! 1. Spans ascend, none is empty, and between two of them lies at least one key.
@@ -10,11 +10,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::data::interval::Interval;
 
-/// A union of ranges.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Spans(Vec<Span>);
 
-/// The keys from `start` up to, but not including, `end`; `None` means no end.
+/// `end` is exclusive; `None` means no end.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Span {
     start: Bytes,
@@ -22,7 +21,6 @@ struct Span {
 }
 
 impl Spans {
-    /// The union of ranges, each a key and a range end as requests have them.
     pub(super) fn of<'a>(ranges: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Spans {
         let mut spans: Vec<Span> =
             ranges.filter_map(|(key, range_end)| Span::of(key, range_end)).collect();
@@ -38,8 +36,7 @@ impl Spans {
         Spans(merged)
     }
 
-    /// Whether the union covers every key of a request's range. An empty range, which ends at or
-    /// before its start, counts as its first key, as in etcd.
+    /// An empty range counts as its first key, as in etcd.
     pub(super) fn cover(&self, key: &[u8], range_end: &[u8]) -> bool {
         let behind = self.0.partition_point(|span| span.start[..] <= *key);
         let Some(Span { end, .. }) = behind.checked_sub(1).and_then(|at| self.0.get(at)) else {
@@ -54,8 +51,7 @@ impl Spans {
         last <= &end[..]
     }
 
-    /// Whether the union covers all of these keys. There may be a million, so this looks only at
-    /// the first key in each span.
+    /// There may be a million keys, so this looks only at the first one in each span.
     pub(super) fn cover_all(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
@@ -89,7 +85,7 @@ impl Span {
         Some(Span { start: key.clone(), end })
     }
 
-    /// Whether no key lies between this span and one that starts at `start` or later.
+    /// Whether no key lies between this span and a span that starts at `start` or later.
     fn reaches(&self, start: &Bytes) -> bool {
         self.end.as_ref().is_none_or(|end| start <= end)
     }

@@ -1,5 +1,4 @@
-//! Requests and responses of the store: etcd's KV service without its wire format. Fields have the
-//! meanings and limits that etcd's `rpc.proto` gives them.
+//! Requests and responses of the store. Fields have the meanings and limits of etcd's `rpc.proto`.
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! Commands that change users, roles and permissions, the header that names the caller of another
-//! command, and the encoding of both (`docs/store-format.md`).
+//! Auth commands, the header that names a command's caller, and their encoding
+//! (`docs/store-format.md`).
 
 use std::fmt;
 
@@ -210,7 +210,6 @@ impl AuthCommand {
         }
     }
 
-    /// Whether a tag belongs to an auth command.
     pub(crate) fn has_tag(tag: u8) -> bool {
         (TAG_ENABLE..=TAG_ROLE_REVOKE_PERMISSION).contains(&tag)
     }

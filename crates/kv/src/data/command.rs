@@ -1,8 +1,7 @@
-//! The commands in the log: a member proposes them, and every member applies them.
+//! The commands in the log and their encoding (`docs/store-format.md`).
 //!
-//! Defines their encoding (`docs/store-format.md`), not what they mean. The entry's header contains
-//! the version of the encoding. If this build does not know a version or a tag, the process must
-//! stop. Skipping the command would make the members diverge.
+//! The entry's header contains the version of the encoding. An unknown version or tag must stop the
+//! process: skipping the command would make the members diverge.
 //!
 //! Invariants:
 //! 1. Decoding never panics and never allocates more than a constant times the payload's length.
@@ -313,8 +312,7 @@ impl Command {
         reader.command()
     }
 
-    /// Reads a command. Copies keys and values, so that the store never keeps a receive buffer in
-    /// memory.
+    /// Copies keys and values, so that the store never keeps a receive buffer in memory.
     pub(crate) fn decode_copied(payload: &[u8], version: u16) -> Result<Command, DecodeError> {
         let reader = Reader::new(payload, version, Bytes::copy_from_slice)?;
         reader.command()
@@ -343,7 +341,6 @@ pub(crate) fn member_body(buffer: &mut BytesMut, member: &MemberAttributes) {
     }
 }
 
-/// Reads what [`member_body`] wrote.
 pub(crate) fn decode_member(bytes: &[u8]) -> Result<MemberAttributes, DecodeError> {
     let mut reader = Reader::new(bytes, COMMAND_VERSION, |_| ())?;
     let member = reader.member()?;
@@ -455,7 +452,7 @@ fn op_body(buffer: &mut BytesMut, op: &RequestOp) {
     }
 }
 
-/// LEB128: seven bits a byte, the lowest first.
+/// LEB128.
 pub(crate) fn unsigned(buffer: &mut BytesMut, mut number: u64) {
     while number >= 0x80 {
         buffer.put_u8((number as u8) | 0x80);
@@ -497,7 +494,6 @@ impl<'a, T, F: Fn(&'a [u8]) -> T> Reader<'a, F> {
         if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Trailing) }
     }
 
-    /// The next byte, without consuming it.
     pub(crate) fn peek(&self) -> Option<u8> {
         self.rest.first().copied()
     }

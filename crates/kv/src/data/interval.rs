@@ -5,15 +5,13 @@ use std::ops::Bound;
 /// The keys that a request names by a key and a range end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Interval<'a> {
-    /// One key.
     One(&'a [u8]),
-    /// From the first key up to, but not including, the end; `None` means no end.
+    /// The end is exclusive; `None` means no end.
     Span(&'a [u8], Option<&'a [u8]>),
     /// Nothing: the end is not after the start.
     Empty,
 }
 
-/// The bounds of a walk over an ordered map.
 pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 impl<'a> Interval<'a> {
@@ -27,7 +25,7 @@ impl<'a> Interval<'a> {
         }
     }
 
-    /// The bounds of a walk over an ordered map; `None` if the interval is empty.
+    /// `None` if the interval is empty.
     pub(crate) fn bounds(self) -> Option<Bounds<'a>> {
         match self {
             Interval::One(key) => Some((Bound::Included(key), Bound::Included(key))),

@@ -78,10 +78,8 @@ const TAG_REVOKE: u8 = 17;
 const TAG_EXPIRE: u8 = 18;
 const TAG_CHECKPOINT: u8 = 19;
 
-/// The tags of these commands.
 pub(crate) const LEASE_TAGS: std::ops::RangeInclusive<u8> = TAG_GRANT..=TAG_CHECKPOINT;
 
-/// Appends a command's bytes.
 pub(crate) fn encode_lease(buffer: &mut BytesMut, command: &LeaseCommand) {
     match command {
         LeaseCommand::Grant { id, ttl } => {
@@ -116,7 +114,6 @@ fn put_name(buffer: &mut BytesMut, uid: LeaseUid) {
     unsigned(buffer, uid.granted);
 }
 
-/// Reads the command that follows a tag.
 pub(crate) fn decode_lease<'a, F: Fn(&'a [u8]) -> Bytes>(
     tag: u8,
     reader: &mut Reader<'a, F>,

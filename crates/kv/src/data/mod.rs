@@ -1,4 +1,4 @@
-//! The types that enter, leave or fill the store, their encoding, and checks that need no state.
+//! The store's data types, their encoding, and checks that need no state.
 
 pub(crate) mod api;
 pub(crate) mod auth;

@@ -1,8 +1,7 @@
-//! Rows: the versions of keys as the engine stores them, in etcd's format.
+//! Rows: the versions of keys as the engine stores them (`docs/store-format.md`).
 //!
-//! Defines the bytes of a row's key and value (`docs/store-format.md`). The value is the
-//! `mvccpb.KeyValue` message, followed by four bytes: the CRC-32C of the row's key and the message.
-//! Without these four bytes it is etcd's row, byte for byte.
+//! A row is etcd's, byte for byte, except that the CRC-32C of the row's key and message follows the
+//! `mvccpb.KeyValue` message.
 //!
 //! Invariants:
 //! 1. Row keys sort as their revisions do.
@@ -10,10 +9,9 @@
 
 use bytes::BufMut;
 
-/// The length of a row's key. The key of a tombstone has one more byte.
+/// The key of a tombstone has one more byte.
 pub(crate) const ROW_KEY_BYTES: usize = 17;
 
-/// The length of the checksum after a row's message.
 pub(crate) const ROW_CRC_BYTES: usize = 4;
 
 /// Sub-revisions are below this limit, so that the index can mark tombstones with the next bit.
@@ -28,15 +26,13 @@ pub struct Revision {
     pub sub: u32,
 }
 
-/// A row's key as bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RowKey {
     bytes: [u8; ROW_KEY_BYTES + 1],
     tombstone: bool,
 }
 
-/// A row's message, borrowed: a key, its value and its revisions. It is the message `KeyValue` of
-/// etcd's API.
+/// A row's message, borrowed: `KeyValue` of etcd's API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RowView<'a> {
     pub(crate) key: &'a [u8],
@@ -47,14 +43,10 @@ pub struct RowView<'a> {
     pub(crate) lease: i64,
 }
 
-/// Why bytes are not a row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RowError {
-    /// The row's key is malformed.
     Key,
-    /// The checksum does not match.
     Checksum,
-    /// The message is malformed.
     Message,
 }
 
@@ -87,7 +79,7 @@ impl RowKey {
         &self.bytes
     }
 
-    /// Decodes a row's key. The flag tells whether it is the key of a tombstone.
+    /// The flag marks a tombstone.
     pub(crate) fn decode(bytes: &[u8]) -> Result<(Revision, bool), RowError> {
         let (number, tombstone) = match bytes.len() {
             ROW_KEY_BYTES => (bytes, false),
@@ -135,7 +127,6 @@ pub(crate) fn unseal<'a>(row_key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], R
     Ok(message)
 }
 
-/// Reads a message.
 pub(crate) fn decode_message(mut rest: &[u8]) -> Result<RowView<'_>, RowError> {
     let mut row = RowView::default();
     while !rest.is_empty() {

@@ -51,7 +51,6 @@ const TAG_FENCE: u8 = 50;
 const TAG_SET_LEASES: u8 = 51;
 const TAG_OPEN: u8 = 52;
 
-/// The tags of these commands.
 pub(crate) const STANDBY_TAGS: std::ops::RangeInclusive<u8> = TAG_REPLAY..=TAG_OPEN;
 
 const CHANGE_PUT: u8 = 1;
@@ -92,7 +91,6 @@ impl StandbyCommand {
         }
     }
 
-    /// Reads the command that follows a tag.
     #[cold]
     pub(crate) fn decode<'a, F: Fn(&'a [u8]) -> Bytes>(
         tag: u8,

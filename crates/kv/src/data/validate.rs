@@ -1,8 +1,7 @@
-//! Checks of requests that need no state: a server rejects a bad request before it proposes
-//! anything.
+//! Checks of requests that need no state, made before anything is proposed.
 //!
-//! The checks and their order are those of etcd's KV service, so that a request with two errors
-//! gets the same response from both.
+//! The checks and their order are etcd's, so that a request with two errors gets the same response
+//! from both.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -218,7 +217,6 @@ struct Intervals<'a> {
 /// Where an interval ends. The order is the order of the keys that it excludes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IntervalEnd<'a> {
-    /// Before this key.
     Before(&'a [u8]),
     /// After the interval's only key.
     Point,

@@ -1,9 +1,8 @@
 //! Which commands may be proposed while members run different builds.
 //!
-//! A member stops if it has to apply a command whose version it does not know. So a version is
-//! proposed only once the cluster version shows that all members know it. The cluster version is
-//! part of the node's record, and rises when all members support it. Applying a command does not
-//! check the cluster version.
+//! A member stops at a command whose version it does not know. So a version is proposed only once
+//! the cluster version shows that all members know it. Applying a command does not check the
+//! cluster version.
 
 use super::command::{COMMAND_VERSION, Command};
 

@@ -1,6 +1,4 @@
-//! The engine's file on a real disk.
-//!
-//! The owner of the folder has to make sure that only one process opens the file.
+//! The engine's file on a real disk. The caller must ensure that only one process opens it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -54,7 +52,6 @@ const PIECE_BYTES: u64 = 256 << 10;
 #[derive(Debug)]
 struct InPieces<B> {
     backend: B,
-    /// The bytes written since the last sync.
     unsynced: AtomicU64,
 }
 

@@ -10,7 +10,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::EngineError;
 
-/// Calls the engine. A panic becomes [`EngineError::Corrupted`].
 pub(crate) fn guarded<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
     catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -30,7 +29,6 @@ impl<T> Guarded<T> {
         Guarded { part: Some(part) }
     }
 
-    /// Returns the part without the guard. Dropping it is up to the caller.
     pub(crate) fn into_inner(mut self) -> T {
         self.part.take().expect("it is there until it is taken")
     }

@@ -1,8 +1,7 @@
 //! Fills a new engine with etcd's rows.
 //!
-//! The state machine then opens the store as if it had written it itself. The rows come in revision
-//! order, from a file of unknown origin, so each of them is checked. Reading that file, and
-//! creating the log for the store, are the caller's tasks.
+//! The rows come in revision order from an untrusted file, so each is checked. The caller creates
+//! the log for the store.
 //!
 //! Invariants:
 //! 1. Nothing takes effect before everything is written. A crash leaves an empty store.
@@ -26,7 +25,7 @@ use crate::data::row::{Revision, RowKey, decode_message, seal};
 /// Rows are written to the transaction once this many bytes are collected.
 const SLICE_BYTES: usize = 1 << 20;
 
-/// A transaction is committed at this size, which bounds the memory that a commit takes.
+/// Bounds the memory that a commit takes.
 const COMMIT_BYTES: usize = 32 << 20;
 
 /// The store's first revision, as etcd's.

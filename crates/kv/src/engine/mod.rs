@@ -1,9 +1,4 @@
-//! The interface of the storage engine, as the store needs it.
-//!
-//! The store needs snapshots to read from, transactions to write in, a way to read while the disk
-//! is full, and the size. A snapshot reads one row, walks over rows and returns the metadata. A
-//! transaction appends and removes rows and stores metadata. It also fills the table in which
-//! another member's state is staged, and replaces the rows with it.
+//! The interface of the storage engine: snapshots to read from, and transactions to write in.
 
 pub(crate) mod file;
 pub(crate) mod guard;
@@ -37,27 +32,21 @@ pub(crate) struct Meta {
     pub(crate) compact_scheduled: Option<i64>,
     /// The last compaction whose rows are all removed.
     pub(crate) compact_finished: Option<i64>,
-    /// The number of rows, and the sum of their checksums.
     pub(crate) stats: TableStats,
-    /// What the members publish about themselves.
     pub(crate) members: Vec<MemberAttributes>,
-    /// The alarms that are raised.
     pub(crate) alarms: Vec<Alarm>,
-    /// The leases, ordered by ID. The copy that the writer keeps between commits does not include
-    /// them.
+    /// Ordered by ID. The copy that the writer keeps between commits omits them.
     pub(crate) leases: Vec<Lease>,
     /// Users and roles. The writer's copy does not include them, either.
     pub(crate) auth: Auth,
 }
 
-/// Stores rows durably.
 pub(crate) trait Engine: Send + Sync {
     /// The present state, which later commits do not change.
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError>;
     /// Starts a transaction. There is at most one at a time.
     fn begin(&self) -> Result<Box<dyn Transaction>, EngineError>;
     /// Opens the same file for reading only, after this engine failed because the disk is full.
-    /// Everything durable can be read, and the file is not written.
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError>;
     /// The bytes that the engine occupies on disk.
     fn size(&self) -> u64;
@@ -66,23 +55,19 @@ pub(crate) trait Engine: Send + Sync {
 /// Called with the key and the sealed value of each row.
 pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Next, EngineError> + 'a;
 
-/// Whether a walk continues.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Next {
     Go,
     Stop,
 }
 
-/// The tables of rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Table {
-    /// The rows of the present state.
     Rows,
     /// The rows of another member's state, which is not installed yet.
     Staged,
 }
 
-/// The engine's state at one moment.
 pub(crate) trait Snapshot: Send {
     /// One row's sealed value.
     fn row(&self, row_key: &RowKey) -> Result<Option<Bytes>, EngineError>;
@@ -94,7 +79,7 @@ pub(crate) trait Snapshot: Send {
         after: Option<&RowKey>,
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError>;
-    /// The metadata; `None` in a new engine.
+    /// `None` in a new engine.
     fn meta(&self) -> Result<Option<Meta>, EngineError>;
     /// The number of commits, which an engine counts before it has any metadata.
     fn commits(&self) -> Result<u64, EngineError>;
@@ -114,29 +99,22 @@ pub(crate) trait Transaction: Send {
     fn drop_staged(&mut self) -> Result<(), EngineError>;
     /// Replaces the rows with the staged ones, and the metadata with `meta`.
     fn put_staged_in_force(&mut self, meta: &Meta) -> Result<(), EngineError>;
-    /// Stores what a member publishes.
     fn set_member(&mut self, member: &MemberAttributes) -> Result<(), EngineError>;
-    /// Removes what a member has published.
     fn remove_member(&mut self, id: u64) -> Result<(), EngineError>;
-    /// Stores whether an alarm is raised.
     fn set_alarm(&mut self, alarm: Alarm, raised: bool) -> Result<(), EngineError>;
     /// Stores leases, or removes those that have ended, in this order.
     fn set_leases(&mut self, leases: &[(i64, Option<Lease>)]) -> Result<(), EngineError>;
-    /// Stores a changed row of the auth table.
     fn set_auth(&mut self, auth_row: &AuthRow) -> Result<(), EngineError>;
-    /// Stores the rest of the metadata. Members, alarms, leases and users have methods of their
-    /// own. Before anything is applied, the rest is only the number of commits.
+    /// Stores the metadata that has no method of its own. Before anything is applied, that is only
+    /// the number of commits.
     fn set_meta(&mut self, meta: &Meta) -> Result<(), EngineError>;
     /// Makes the transaction durable.
     fn commit(self: Box<Self>) -> Result<(), EngineError>;
 }
 
-/// What removed rows amounted to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Removed {
-    /// Their bytes.
     pub(crate) bytes: u64,
-    /// Their number, and the sum of their checksums.
     pub(crate) stats: TableStats,
 }
 

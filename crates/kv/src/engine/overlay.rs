@@ -1,8 +1,8 @@
 //! Reads the engine's file while the disk is full.
 //!
-//! A command may need to read an old version while the engine waits for space. After a failed
-//! write, redb returns nothing more, and opening its file again writes to it. So the file is opened
-//! with all writes kept in memory: it stays as it is, and everything durable can be read.
+//! A command may need an old version while the engine waits for space. After a failed write, redb
+//! returns nothing more, and opening its file again writes to it. So the file is opened with all
+//! writes kept in memory.
 //!
 //! Invariants:
 //! 1. The file is not written.
@@ -23,7 +23,6 @@ const BLOCK_BYTES: u64 = 4096;
 /// for each gigabyte.
 const BLOCKS_MAX: usize = 16 << 10;
 
-/// A file whose changes exist only in memory.
 pub(crate) struct Overlay {
     file: Arc<dyn StorageBackend>,
     open: RwLock<bool>,
@@ -56,12 +55,10 @@ impl Overlay {
     }
 }
 
-/// The error that [`is_closed`] recognises.
 fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the file is closed")
 }
 
-/// Whether a read failed because this overlay is closed.
 pub(crate) fn is_closed(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotConnected
 }

@@ -1,9 +1,7 @@
-//! The storage engine: redb behind the interface in `engine/mod.rs`.
+//! The storage engine on redb. `docs/store-format.md` describes the tables.
 //!
-//! The table `key` holds etcd's rows. The tables `meta`, `members`, `alarm`, `lease` and `auth`
-//! hold the metadata (`docs/store-format.md`). All commits are durable. Opening the file checks the
-//! checksum of every page. With redb's quick repair, this works after a crash without rebuilding
-//! anything.
+//! All commits are durable. Opening the file checks the checksum of every page. With redb's quick
+//! repair, this works after a crash without rebuilding anything.
 
 use std::fmt;
 use std::io;
@@ -30,9 +28,8 @@ use crate::data::row::{ROW_CRC_BYTES, RowKey};
 /// The version of the tables and their contents.
 pub(crate) const FORMAT_VERSION: u64 = 2;
 
-/// The engine's page cache. It is small because current values are read from memory, and rows are
-/// appended at the end of their table, so that only a few pages are hot. With 500,000 puts, 8 MiB
-/// were as fast as 32 and left 30 MiB of memory for other uses.
+/// Few pages are hot: current values are read from memory, and rows are appended at the end of
+/// their table. With 500,000 puts, 8 MiB were as fast as 32.
 const CACHE_BYTES: usize = 4 << 20;
 
 const KEY: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("key");
@@ -45,9 +42,7 @@ const REPLACED: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("replac
 /// Alarm kind and member.
 const ALARM: TableDefinition<'_, (u8, u64), ()> = TableDefinition::new("alarm");
 
-/// Leases by id.
 const LEASE: TableDefinition<'_, i64, &[u8]> = TableDefinition::new("lease");
-/// Users, roles and their settings.
 const AUTH: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("auth");
 
 const META_FORMAT: &str = "format";
@@ -60,7 +55,6 @@ const META_FINISHED: &str = "finished_compact_revision";
 const META_ROWS: &str = "rows";
 const META_ROWS_SUM: &str = "rows_sum";
 
-/// The engine over one file.
 pub(crate) struct RedbEngine {
     database: Guarded<Database>,
     file: Arc<dyn StorageBackend>,
@@ -68,7 +62,6 @@ pub(crate) struct RedbEngine {
     access: Access,
 }
 
-/// What may be done with the engine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Access {
     Write,
@@ -116,7 +109,6 @@ impl RedbEngine {
         })
     }
 
-    /// Opens the file for reading only.
     pub(crate) fn open_read_only(file: Arc<dyn StorageBackend>) -> Result<RedbEngine, EngineError> {
         guarded(|| {
             let size = Arc::new(AtomicU64::new(file.len().map_err(|error| io_error(&error))?));
@@ -471,7 +463,8 @@ fn insert(
     Ok(())
 }
 
-/// Stores a revision, or removes it: an installed state may lack one that the replaced state has.
+/// Stores a revision, or removes it: an installed state may lack a revision that the replaced state
+/// has.
 fn insert_or_remove(
     table: &mut redb::Table<'_, &'static str, &'static [u8]>,
     name: &str,
@@ -491,8 +484,7 @@ fn definition(table: Table) -> TableDefinition<'static, &'static [u8], &'static 
     }
 }
 
-/// Drops the staged rows, and those that a staged state has replaced. Returns whether there were
-/// any.
+/// Also drops replaced rows. Returns whether there were any rows to drop.
 fn drop_staged(transaction: &WriteTransaction) -> Result<bool, EngineError> {
     let staged = transaction.delete_table(STAGED).map_err(table_error)?;
     let replaced = transaction.delete_table(REPLACED).map_err(table_error)?;

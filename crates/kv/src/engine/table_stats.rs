@@ -1,36 +1,28 @@
-//! Counts rows: how many there are, and a sum over their checksums.
+//! The number of rows, and a sum over their checksums.
 //!
-//! The engine updates both numbers with each row added or removed, and a walk over all rows must
-//! give the same result. They reveal what a row's own checksum cannot: a missing row, or one that
-//! must not be there. The disk may have written a page to the wrong place and left an older one, or
-//! a diverged member may have sent rows.
+//! A walk over all rows must give the same numbers. They reveal what a row's own checksum cannot: a
+//! missing or extra row, left by a misdirected write or sent by a diverged member.
 //!
-//! A checksum covers the row's key, so it stands for the row at any position. Checksums are not
-//! summed directly: the same bit errors in two rows change both checksums by the same bits, and the
-//! two changes would cancel each other out once in ten thousand cases. [`spread`] removes this
-//! relation. What remains undetected is one wrong row in 2^32, with the checksum of the right one,
-//! and deliberate manipulation.
+//! Checksums are not summed directly: the same bit errors in two rows would cancel each other out
+//! once in ten thousand cases. [`spread`] prevents this. One wrong row in 2^32 remains undetected,
+//! and so does deliberate manipulation.
 
 use super::EngineError;
 use crate::data::row::ROW_CRC_BYTES;
 
-/// The number of rows in a table, and the sum of their checksums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct TableStats {
-    /// How many rows there are.
     pub(crate) rows: u64,
     /// The sum of their checksums, each [`spread`] over 64 bits.
     pub(crate) sum: u64,
 }
 
 impl TableStats {
-    /// Counts a row.
     pub(crate) fn add(&mut self, sealed: &[u8]) {
         self.rows += 1;
         self.sum = self.sum.wrapping_add(spread(checksum(sealed)));
     }
 
-    /// Checks that these numbers are the recorded ones.
     pub(crate) fn check(self, noted: TableStats) -> Result<(), EngineError> {
         if self == noted {
             return Ok(());
@@ -41,14 +33,13 @@ impl TableStats {
         )))
     }
 
-    /// Subtracts removed rows.
     pub(crate) fn remove(&mut self, gone: TableStats) {
         self.rows = self.rows.wrapping_sub(gone.rows);
         self.sum = self.sum.wrapping_sub(gone.sum);
     }
 }
 
-/// A row's own checksum, which is at its end; 0 if the bytes are too short for a row.
+/// 0 if the bytes are too short for a row.
 fn checksum(sealed: &[u8]) -> u32 {
     sealed.last_chunk::<ROW_CRC_BYTES>().map_or(0, |crc| u32::from_le_bytes(*crc))
 }

@@ -1,9 +1,8 @@
-//! Rebuilds the index from rows in revision order.
+//! Rebuilds the index from rows in revision order, which decides how fast a restart is.
 //!
-//! This decides how fast a restart is. The rows come in no order of keys, and searching the index
-//! for each of them would wait for memory again and again. So rows are collected, sorted by key and
-//! merged into the index in one walk. The sort compares eight bytes of each key at a time. These
-//! are stored next to the rows' numbers, so that the keys themselves are read only once or twice.
+//! Searching the index for each row would keep missing the cache. So rows are collected, sorted by
+//! key and merged in one walk. The sort compares eight bytes of each key at a time, stored next to
+//! the rows' numbers, so that it reads each key only once or twice.
 //!
 //! Invariants:
 //! 1. Rows of one key come in revision order, and keep it.
@@ -13,8 +12,8 @@ use super::key_index::{KeyIndex, VersionId};
 use super::mvcc_index::MvccIndex;
 use crate::data::row::RowView;
 
-/// The fewest bytes of rows that are merged. This keeps the number of merges low, and is little
-/// compared with the memory of a store that has so many rows.
+/// Keeps the number of merges low, and is little compared with the memory of a store that has so
+/// many rows.
 const GATHERED_BYTES_MIN: usize = 32 << 20;
 
 /// Rows are merged once they amount to the merged bytes divided by this number. Each merge moves
@@ -34,7 +33,6 @@ pub(crate) struct Bulk {
 }
 
 impl Bulk {
-    /// Adds a row.
     pub(crate) fn add(&mut self, version_id: VersionId, row: &RowView<'_>) {
         let deletion = RowView { key: row.key, ..RowView::default() };
         self.bytes += size_of::<KeyIndex>() + row.key.len() + row.value.len();
@@ -42,12 +40,11 @@ impl Bulk {
             .push(KeyIndex::new(version_id, if version_id.tombstone { &deletion } else { row }));
     }
 
-    /// Whether it is time to merge.
     pub(crate) fn is_full(&self) -> bool {
         GATHERED_BYTES_MIN.max(self.merged_bytes / GATHERED_PART) <= self.bytes
     }
 
-    /// Merges the collected rows into the index. They must be newer than all versions in it.
+    /// The collected rows must be newer than all versions in the index.
     pub(crate) fn merge<const MAX: usize>(&mut self, keys: &mut MvccIndex<MAX>) {
         self.merged_bytes += std::mem::take(&mut self.bytes);
         let order = order(&self.rows);
@@ -93,7 +90,8 @@ fn order(rows: &[KeyIndex]) -> Vec<usize> {
         for tied in words.chunk_by_mut(|a, b| a.0 == b.0) {
             let (from, length) = (start, tied.len());
             start += length;
-            // A key that ends within the word can be equal so far to one that continues with zeros.
+            // A key that ends within the word can be equal so far to a key that continues with
+            // zeros.
             if tied.iter().any(|&(_, at)| key(at).len() < skip + size_of::<u64>()) {
                 tied.sort_unstable_by(|a, b| {
                     key(a.1)[skip..].cmp(&key(b.1)[skip..]).then(a.1.cmp(&b.1))

@@ -11,19 +11,19 @@
 
 use super::key_index::{VersionId, pack_sub, unpack};
 
-/// The words before the first name.
+/// The words before the first version ID.
 const HEAD: usize = 3;
 
-/// The word that counts the names.
+/// The word that counts the version IDs.
 const COUNT: usize = 2;
 
-/// The words of a name.
+/// The words of a version ID.
 const VERSION_ID: usize = 3;
 
 /// A [`VersionId`] in twelve bytes.
 type Packed = [u32; VERSION_ID];
 
-/// A key's lease and the names of its older versions, from the oldest on.
+/// A key's lease and the IDs of its older versions.
 #[derive(Debug, Default)]
 pub(crate) struct ColdFields {
     words: Box<[u32]>,
@@ -45,19 +45,19 @@ impl ColdFields {
         (self.words[0], self.words[1]) = halves(lease);
     }
 
-    /// The names, from the oldest on.
+    /// The oldest comes first.
     pub(crate) fn version_ids(&self) -> impl DoubleEndedIterator<Item = VersionId> + '_ {
         self.packed().iter().map(|packed| version_id(*packed))
     }
 
-    /// The newest name at or before a revision.
+    /// The newest ID at or before a revision.
     pub(crate) fn at(&self, revision: i64) -> Option<VersionId> {
         let packed = self.packed();
         let end = packed.partition_point(|[high, low, _]| join(*high, *low) <= revision);
         Some(version_id(packed[end.checked_sub(1)?]))
     }
 
-    /// Adds a name, which is newer than all others.
+    /// The ID must be newer than all others.
     pub(crate) fn push(&mut self, version_id: VersionId) {
         let count = self.packed().len();
         let end = HEAD + count * VERSION_ID;
@@ -71,7 +71,7 @@ impl ColdFields {
         self.words[COUNT] += 1;
     }
 
-    /// Removes this many names, the oldest first.
+    /// Removes this many IDs, the oldest first.
     pub(crate) fn forget(&mut self, version_ids: usize) {
         if version_ids == 0 {
             return;
@@ -92,7 +92,6 @@ impl ColdFields {
         &version_ids[..count]
     }
 
-    /// Resizes the allocation for exactly this many names.
     fn resize(&mut self, version_ids: usize) {
         let length = HEAD + version_ids * VERSION_ID;
         let mut words = std::mem::take(&mut self.words).into_vec();

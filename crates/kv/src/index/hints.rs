@@ -1,8 +1,8 @@
 //! Speeds up the search in a sorted list of keys.
 //!
-//! Keys are scattered over memory, so a binary search that reads each of them waits for memory at
-//! every step. Here, eight bytes of each key are stored one after the other: those after the prefix
-//! that all keys share. The search reads these, and only then the keys that agree in them.
+//! Keys are scattered over memory, so a binary search misses the cache at every step. Here, the
+//! eight bytes of each key that follow the shared prefix are stored contiguously, and searched
+//! first.
 //!
 //! Invariants:
 //! 1. There is one word for each key, in the order of the keys, and words never decrease.
@@ -28,13 +28,12 @@ pub(crate) fn word(key: &[u8], skip: usize) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// How many bytes two keys share at their beginning.
 pub(crate) fn shared(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 impl Hints {
-    /// The hints for these keys, which must ascend.
+    /// The keys must ascend.
     pub(crate) fn of<'a>(mut keys: impl DoubleEndedIterator<Item = &'a [u8]> + Clone) -> Hints {
         let all = keys.clone();
         let Some(first) = keys.next() else { return Hints::default() };
@@ -75,8 +74,7 @@ impl Hints {
         Err(low)
     }
 
-    /// Inserts a key at the position where it was not found. Returns `false` if the key does not
-    /// begin with the shared prefix. The caller must then build new hints.
+    /// Returns `false` if the key lacks the shared prefix. The caller must then build new hints.
     #[must_use]
     pub(crate) fn insert(&mut self, place: usize, key: &[u8]) -> bool {
         if self.words.is_empty() || !key.starts_with(&self.prefix) {
@@ -86,12 +84,10 @@ impl Hints {
         true
     }
 
-    /// Removes the key at a position.
     pub(crate) fn remove(&mut self, place: usize) {
         self.words.remove(place);
     }
 
-    /// The number of keys.
     pub(crate) fn len(&self) -> usize {
         self.words.len()
     }

@@ -1,8 +1,7 @@
 //! One key and its versions in memory.
 //!
-//! Finds the version of a key at a revision, and takes little memory. The newest version is stored
-//! completely, in one allocation with the key. Of an older version only its name is stored, in
-//! twelve bytes; `store/history.rs` finds its content.
+//! The newest version shares one allocation with the key. Of an older version only the ID is
+//! stored; `store/history.rs` finds its content.
 //!
 //! Invariants:
 //! 1. Revisions ascend from the oldest to the newest.
@@ -14,7 +13,6 @@ use super::cold_fields::ColdFields;
 use crate::data::api::KeyValue;
 use crate::data::row::{Revision, RowView, SUB_END};
 
-/// The content of a version, without its name.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Content {
     pub(crate) create: i64,
@@ -23,14 +21,13 @@ pub(crate) struct Content {
     pub(crate) lease: i64,
 }
 
-/// The name of a version: its revision, and whether it is a deletion.
+/// A version's revision, and whether it is a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct VersionId {
     pub(crate) revision: Revision,
     pub(crate) tombstone: bool,
 }
 
-/// A key and its versions.
 #[derive(Debug, Default)]
 pub(crate) struct KeyIndex {
     main: i64,
@@ -44,7 +41,6 @@ pub(crate) struct KeyIndex {
     cold: ColdFields,
 }
 
-/// A version that [`KeyIndex::find`] has found.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Found<'a> {
     /// The newest one, which is in memory.
@@ -53,19 +49,16 @@ pub(crate) enum Found<'a> {
     Older(Revision),
 }
 
-/// A name's sub-revision and tombstone bit.
 pub(crate) fn pack_sub(version_id: VersionId) -> u32 {
     assert!(version_id.revision.sub < SUB_END, "record: a revision has fewer than 2^31 changes");
     version_id.revision.sub | if version_id.tombstone { SUB_END } else { 0 }
 }
 
-/// The name that was [packed](pack_sub).
 pub(crate) fn unpack(main: i64, sub: u32) -> VersionId {
     VersionId { revision: Revision { main, sub: sub & !SUB_END }, tombstone: sub & SUB_END != 0 }
 }
 
 impl KeyIndex {
-    /// A key with one version, made from a row.
     pub(crate) fn new(version_id: VersionId, row: &RowView<'_>) -> KeyIndex {
         let mut record = KeyIndex::default();
         record.replace(version_id, row);
@@ -76,7 +69,6 @@ impl KeyIndex {
         &self.pair[..self.key_bytes as usize]
     }
 
-    /// The newest version's name.
     pub(crate) fn newest(&self) -> VersionId {
         unpack(self.main, self.sub)
     }
@@ -103,7 +95,6 @@ impl KeyIndex {
         self.cold.lease()
     }
 
-    /// The newest version's content.
     pub(crate) fn content(&self) -> Content {
         Content {
             create: self.create,
@@ -113,7 +104,7 @@ impl KeyIndex {
         }
     }
 
-    /// Adds a version, made from a row. Returns the content of the version that was the newest.
+    /// Returns the content of the superseded version.
     pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> Content {
         let newest = self.newest();
         assert!(newest.revision < version_id.revision, "record invariant 1");
@@ -125,7 +116,7 @@ impl KeyIndex {
         Content { create, version, value, lease }
     }
 
-    /// Adds a deletion. Returns the content of the version that was the newest.
+    /// Returns the content of the superseded version.
     pub(crate) fn delete(&mut self, version_id: VersionId) -> Content {
         let key = Bytes::copy_from_slice(self.key());
         self.push(version_id, &RowView { key: &key, ..RowView::default() })
@@ -156,7 +147,7 @@ impl KeyIndex {
         self.cold.set_lease(row.lease);
     }
 
-    /// The version at a revision; `None` if the key did not exist then.
+    /// `None` if the key did not exist at that revision.
     pub(crate) fn find(&self, revision: i64) -> Option<Found<'_>> {
         if self.main <= revision {
             return self.is_live().then_some(Found::Newest(self));
@@ -165,7 +156,7 @@ impl KeyIndex {
         (!version_id.tombstone).then_some(Found::Older(version_id.revision))
     }
 
-    /// The names of all versions, from the oldest on.
+    /// The oldest comes first.
     pub(crate) fn version_ids(&self) -> impl Iterator<Item = VersionId> + '_ {
         self.cold.version_ids().chain(std::iter::once(self.newest()))
     }
@@ -216,25 +207,21 @@ impl KeyIndex {
         Remainder::Some
     }
 
-    /// The newest version as a row's message.
     pub(crate) fn row(&self) -> RowView<'_> {
         let version_id = self.newest();
         row_view(self.key(), version_id, self.create, self.version, self.value(), self.lease())
     }
 
-    /// The newest version as a key-value pair for a response.
     pub(crate) fn key_value(&self) -> KeyValue {
         self.content().key_value(self.shared_key(), self.main)
     }
 
-    /// The key for a response. It keeps the newest version's value in memory, so copy it to keep it
-    /// for long.
+    /// The result keeps the newest value in memory, so copy it to keep it for long.
     pub(crate) fn shared_key(&self) -> Bytes {
         self.pair.slice(..self.key_bytes as usize)
     }
 }
 
-/// What a compaction leaves of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Remainder {
     /// At least one version.
@@ -246,12 +233,10 @@ pub(crate) enum Remainder {
 }
 
 impl Content {
-    /// This content as a row's message.
     pub(crate) fn row<'a>(&'a self, key: &'a [u8], version_id: VersionId) -> RowView<'a> {
         row_view(key, version_id, self.create, self.version, &self.value, self.lease)
     }
 
-    /// This content as a key-value pair for a response.
     pub(crate) fn key_value(self, key: Bytes, main: i64) -> KeyValue {
         KeyValue {
             key,

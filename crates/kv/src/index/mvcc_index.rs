@@ -1,13 +1,8 @@
 //! The ordered map from keys to their versions.
 //!
-//! Keeps keys in order, takes little memory, and counts the keys of a range without visiting them.
-//! Keys are stored in chunks, which are sorted vectors. Each chunk records how many of its keys
-//! exist at the newest revision, and when it last changed. So at any revision since then, a chunk
-//! that lies completely within a range is counted with one addition.
-//!
-//! A sorted vector wastes less memory than the nodes of a tree, and a page of a listing is a slice
-//! of it. The price is that an insertion moves half a chunk: some ten kilobytes, in well under a
-//! microsecond.
+//! Keys are stored in chunks, which are sorted vectors and waste less memory than a tree. An
+//! insertion moves half a chunk, in well under a microsecond. At any revision since its last
+//! change, a whole chunk is counted without visiting its keys.
 //!
 //! Invariants:
 //! 1. Keys ascend within a chunk and from chunk to chunk. No chunk is empty or above its maximum.
@@ -32,7 +27,6 @@ const CHUNK_KEYS: usize = 256;
 /// How much a full vector grows at a time. Small, so that little of it is unused.
 const GROWTH: usize = 8;
 
-/// The keys, in order.
 pub(crate) struct MvccIndex<const MAX: usize = CHUNK_KEYS> {
     chunks: Vec<Chunk>,
     /// One for each chunk.
@@ -99,8 +93,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
-    /// Merges many keys at once. They must ascend, and their versions must be newer than the
-    /// existing ones.
+    /// The keys must ascend, and their versions must be newer than the existing ones.
     pub(crate) fn merge(&mut self, records: Vec<KeyIndex>) {
         let mut coming = records.into_iter();
         let mut chunks = std::mem::take(&mut self.chunks);
@@ -160,7 +153,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
-    /// Panics unless the invariants hold.
     #[cfg(test)]
     pub(crate) fn assert_invariants(&self) {
         let mut last: Option<&[u8]> = None;
@@ -180,7 +172,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         assert_eq!(self.separators.len(), self.chunks.len());
     }
 
-    /// The keys of a range, in order.
     pub(crate) fn range(&self, bounds: Bounds<'_>) -> impl DoubleEndedIterator<Item = &KeyIndex> {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
@@ -188,12 +179,10 @@ impl<const MAX: usize> MvccIndex<MAX> {
         chunks.flat_map(move |(at, chunk)| chunk.part(at + start.chunk, start, end))
     }
 
-    /// All keys, in order.
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &KeyIndex> {
         self.range((Bound::Unbounded, Bound::Unbounded))
     }
 
-    /// How many keys of a range exist at a revision.
     pub(crate) fn count(&self, bounds: Bounds<'_>, revision: i64) -> u64 {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
@@ -217,7 +206,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         parts.map(|(at, chunk)| chunk.part(at + start.chunk, start, end).len() as u64).sum()
     }
 
-    /// How many keys are in the index, including deleted ones.
+    /// Includes deleted keys.
     pub(crate) fn len(&self) -> u64 {
         self.chunks.iter().map(|chunk| chunk.records.len() as u64).sum()
     }
@@ -227,7 +216,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         self.chunks.iter().map(|chunk| chunk.live).sum()
     }
 
-    /// Changes the keys of a range, in order.
     pub(crate) fn for_each(&mut self, bounds: Bounds<'_>, mut change: impl FnMut(&mut KeyIndex)) {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get_mut(start.chunk..=end.chunk).unwrap_or_default();
@@ -338,7 +326,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         self.chunks.insert(at, chunk);
     }
 
-    /// The chunk that a key belongs to.
     fn chunk_of(&self, key: &[u8]) -> usize {
         match self.separator_hints.find(key, |at| &self.separators[at + 1]) {
             Ok(at) => at + 1,
@@ -395,7 +382,6 @@ impl Chunk {
         self.hints.find(key, |at| self.records[at].key())
     }
 
-    /// Builds the hints again.
     fn hint(&mut self) {
         self.hints = Hints::of(self.records.iter().map(KeyIndex::key));
     }

@@ -4,8 +4,8 @@
 use super::Leases;
 use crate::data::lease::Lease;
 
-/// The most changes that are kept until the lessor takes them. A lessor that is later has to read
-/// all leases again. This takes some megabytes, and is more than are granted in between.
+/// A lessor that lags by more changes has to read all leases again. This many take some megabytes,
+/// and are more than are granted between its calls.
 const CHANGES_MAX: usize = 1 << 16;
 
 /// A change of a lease.
@@ -17,7 +17,6 @@ pub enum LeaseChange {
     Removed(Lease),
 }
 
-/// The changes since the lessor last took them.
 #[derive(Debug, Default)]
 pub(super) enum LeaseChangefeed {
     /// No lessor follows the leases.
@@ -58,7 +57,6 @@ impl Leases {
         self.changefeed().take()
     }
 
-    /// Stops recording changes.
     pub(crate) fn unsubscribe(&mut self) {
         *self.changefeed() = LeaseChangefeed::Idle;
     }

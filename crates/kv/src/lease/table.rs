@@ -8,10 +8,8 @@ use super::LeaseChange;
 use super::changefeed::LeaseChangefeed;
 use crate::data::lease::{LEASE_BYTES, Lease, LeaseUid};
 
-/// The keys of a lease, in order.
 pub(crate) type LeaseKeys = BTreeSet<Bytes>;
 
-/// All leases.
 #[derive(Default)]
 pub(crate) struct Leases {
     by_id: BTreeMap<i64, Held>,
@@ -39,7 +37,6 @@ impl Leases {
         self.by_id.get(&id).map(|held| &held.keys)
     }
 
-    /// The keys of each lease that has any.
     pub(crate) fn all_keys(&self) -> impl Iterator<Item = &LeaseKeys> {
         self.by_id.values().map(|held| &held.keys).filter(|keys| !keys.is_empty())
     }
@@ -66,7 +63,7 @@ impl Leases {
         &mut self.changefeed
     }
 
-    /// Moves a key from one lease to another; 0 stands for none.
+    /// Lease 0 stands for none.
     pub(crate) fn moved(&mut self, key: &[u8], from: i64, to: i64) {
         self.detach(key, from);
         if to != 0 {
@@ -74,13 +71,13 @@ impl Leases {
         }
     }
 
-    /// Attaches a key to a lease. Returns whether the lease exists.
+    /// Returns whether the lease exists.
     pub(crate) fn attach(&mut self, key: Bytes, id: i64) -> bool {
         let held = self.by_id.get_mut(&id);
         held.map(|held| held.keys.insert(key)).is_some()
     }
 
-    /// Detaches a key. A lease that ends is removed before its keys.
+    /// A lease that ends is removed before its keys.
     pub(crate) fn detach(&mut self, key: &[u8], id: i64) {
         if id != 0
             && let Some(held) = self.by_id.get_mut(&id)
@@ -106,7 +103,6 @@ impl Leases {
         self.changefeed.note(LeaseChange::Updated(lease));
     }
 
-    /// Removes a lease and returns its keys.
     pub(crate) fn remove(&mut self, uid: LeaseUid) -> Option<LeaseKeys> {
         let held = self.by_id.get(&uid.id);
         let known = held.is_some_and(|held| held.lease.uid == uid);
@@ -118,7 +114,7 @@ impl Leases {
         Some(held.keys)
     }
 
-    /// Sets the remaining time of a lease. Returns the lease if this changes it.
+    /// Returns the lease if this changes it.
     pub(crate) fn set_remaining(&mut self, uid: LeaseUid, remaining: i64) -> Option<Lease> {
         let held = self.by_id.get_mut(&uid.id).filter(|held| held.lease.uid == uid)?;
         let remaining = remaining.clamp(1, held.lease.ttl); // lease invariant 2

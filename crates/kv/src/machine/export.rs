@@ -1,7 +1,5 @@
 //! Exports one state of the store in etcd's format, for snapshots that etcd's tools can read.
 //!
-//! Returns rows without Jangada's additions. Writing the file is the caller's task.
-//!
 //! Invariants:
 //! 1. Everything comes from one read transaction of the engine, and so has one applied index.
 //! 2. Each row passes its checksum before it is returned.

@@ -1,8 +1,8 @@
-//! Counts how many keys a transaction examines.
+//! Counts how many keys a transaction examines, so that a member can check a limit before it
+//! proposes.
 //!
 //! A request of a few bytes can name every key, and a transaction can do so thousands of times.
-//! While it compares and reads them, no other command is applied, and every member holds the result
-//! in memory. So a member compares this number with a limit before it proposes a transaction.
+//! Meanwhile no other command is applied, and every member holds the result in memory.
 
 use super::read_handle::ReadGuard;
 use crate::data::api::{Compare, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
@@ -36,7 +36,6 @@ impl ReadGuard<'_> {
             .or_else(|| within(KEYS_EXAMINED_MIN.max(self.store().keys().len())))
     }
 
-    /// What remains of a budget of keys after the transaction.
     fn left_after(&self, txn: &TxnRequest, left: u64) -> Option<u64> {
         let compared = txn.compare.iter().try_fold(left, |left, compare| {
             let Compare { key, range_end, .. } = compare;
@@ -74,8 +73,7 @@ impl ReadGuard<'_> {
         keys + answered.max(copied / COPIED_BYTES)
     }
 
-    /// How many keys are in the interval of a request, including deleted ones that are not
-    /// compacted.
+    /// Includes deleted keys that are not compacted.
     fn keys_in(&self, key: &[u8], range_end: &[u8]) -> u64 {
         match Interval::new(key, range_end) {
             Interval::One(_) => 1,

@@ -1,7 +1,4 @@
-//! The writer's side of the state machine: apply, batches, recovery.
-//!
-//! Connects the store and its engine. Log indexes and the node's record are only numbers and bytes
-//! here; this code knows nothing of consensus.
+//! The writer's side of the state machine: apply, batches, recovery. It knows nothing of consensus.
 //!
 //! Invariants:
 //! 1. Indexes never fall, and no entry at or below the recovered index is applied again. Only a
@@ -199,6 +196,7 @@ impl WriteHandle {
 
     /// Applies committed commands in order.
     ///
+    /// # Errors
     /// An entry is not a command that this build knows. Neither this entry nor any later one is
     /// applied, and the member must stop.
     pub fn apply<'a>(
@@ -296,7 +294,6 @@ impl WriteHandle {
         self.writer.take()
     }
 
-    /// The signal that a thread waits for while it runs the writer.
     pub(crate) fn signal(&self) -> Arc<Signal> {
         Arc::clone(&self.signal)
     }
@@ -338,9 +335,8 @@ impl Forgetting {
     }
 }
 
-/// Rebuilds the store from the engine in one walk over the rows, and checks each of them. Returns
-/// the store, the stored metadata, and the metadata to continue from, which exist even in a new
-/// engine.
+/// Rebuilds the store from the engine and checks each row. Returns the store, the stored metadata,
+/// and the metadata to continue from, which exist even in a new engine.
 fn restart(
     history: History,
     engine: &dyn Engine,

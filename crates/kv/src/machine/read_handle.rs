@@ -27,8 +27,8 @@ use crate::store::lock::StoreLock;
 use crate::store::range::{Fetched, Plan, ReadError, Slice, is_plain};
 use crate::watch::{RangeWatch, StreamRegistry, WatchMetrics, WatchStream, WatchableStore};
 
-/// The size of a store without keys, for its tables and the node's record: one page of the engine
-/// for each of four tables. etcd reports a similar size, and tools take 0 for a missing field.
+/// One page for each of four tables. etcd reports a similar size for an empty store, and tools take
+/// 0 for a missing field.
 const EMPTY_BYTES: u64 = 4 * 4096;
 
 /// The largest value that is encoded without copying it first: a few microseconds under the lock.
@@ -60,7 +60,6 @@ struct Inner {
 /// Numbers that change with every batch and are read without the lock.
 #[derive(Default)]
 pub(crate) struct Gauges {
-    /// The log's durable index.
     pub(crate) log_durable: AtomicU64,
     /// The last index that the engine has persisted.
     pub(crate) durable: AtomicU64,
@@ -68,7 +67,6 @@ pub(crate) struct Gauges {
     pub(crate) lag_bytes: AtomicU64,
     /// Whether the engine waits for disk space.
     pub(crate) no_space: AtomicBool,
-    /// See [`ReadHandle::auth_version`].
     auth_version: AtomicU64,
     /// The engine should soon commit everything up to this index.
     pub(crate) wanted: AtomicU64,
@@ -150,8 +148,7 @@ impl ReadHandle {
         (revision, plan.and_then(|plan| self.finish_txn(plan)))
     }
 
-    /// Evaluates the conditions of a read-only transaction. Returns the newest revision, whether
-    /// the conditions hold, and the ranges of the chosen branch at that revision.
+    /// Returns the newest revision, and the branch that a read-only transaction takes at it.
     pub(crate) fn chosen(&self, txn: &TxnRequest) -> (i64, Result<Chosen, KvError>) {
         let guard = self.read();
         let revision = guard.revision();
@@ -260,7 +257,6 @@ impl ReadHandle {
         &self.inner.staging
     }
 
-    /// The registry of watch streams.
     pub(crate) fn watch_registry(&self) -> &StreamRegistry {
         &self.inner.watchable.registry
     }
@@ -273,12 +269,10 @@ impl ReadHandle {
         std::mem::replace(present, store)
     }
 
-    /// See [`StoreLock::fail`].
     pub(crate) fn fail(&self, error: EngineError) -> KvError {
         self.store_lock().fail(error)
     }
 
-    /// Completes a slice of a read, and returns its keys.
     pub(crate) fn finish(
         &self,
         plan: Plan,
@@ -307,7 +301,6 @@ impl ReadHandle {
     }
 }
 
-/// The chosen branch of a read-only transaction.
 pub(crate) struct Chosen {
     pub(crate) succeeded: bool,
     pub(crate) ranges: Vec<RangeRequest>,
@@ -477,7 +470,7 @@ impl ReadGuard<'_> {
         slice.map_err(|error| self.refusal(error))
     }
 
-    /// How many keys of a range exist at its revision, without regard to its other options.
+    /// Ignores the range's options other than its revision.
     pub(crate) fn count(&self, range: &RangeRequest) -> i64 {
         let bounds = Interval::new(&range.key, &range.range_end).bounds();
         bounds.map_or(0, |bounds| self.store.keys().count(bounds, range.revision) as i64)

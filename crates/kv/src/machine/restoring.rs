@@ -1,8 +1,7 @@
-//! Transfers the state of one member to another.
+//! Both ends of a state transfer between members.
 //!
-//! Defines both ends: the stream that a member reads from its store, and the restoration that takes
-//! the chunks on the other member. `snapshot/chunk.rs` defines the chunks, and
-//! `snapshot/restore.rs` decides which of them are accepted.
+//! `snapshot/chunk.rs` defines the chunks, and `snapshot/restore.rs` decides which of them are
+//! accepted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -129,6 +128,7 @@ impl std::fmt::Debug for Restoration {
 impl Restoration {
     /// Takes the next chunk. The engine stages it in the background; see [`Restoration::has_room`].
     ///
+    /// # Errors
     /// The chunk is corrupt or does not follow the last one. It is then ignored, and the
     /// restoration can continue.
     pub fn push(&mut self, chunk: &Bytes) -> Result<(), RestoreError> {

@@ -13,7 +13,6 @@ use super::signal::Signal;
 use super::writer::{EngineWriter, StepResult};
 use crate::engine::EngineError;
 
-/// How long to wait before the file is opened again while the disk is full.
 const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
 
 /// Opens the engine's file again after the disk was full.
@@ -136,7 +135,7 @@ impl Run {
         self.stop.load(Ordering::SeqCst)
     }
 
-    /// Calls [`EngineWriter::step`]. If the disk is full, waits and opens the file again.
+    /// If the disk is full, waits and opens the file again.
     fn step(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
         match self.timed(|writer| writer.step(now_ms)) {
             Err(EngineError::NoSpace(_) | EngineError::Unavailable) => {

@@ -1,11 +1,8 @@
 //! Looks for corruption in the engine's rows while the member runs.
 //!
-//! Visits all rows of one state in slices and checks each row's checksum. At the end, it compares
-//! their number and the sum of their checksums with the engine's metadata, which also reveals a
-//! missing row. The caller decides how fast this goes, and what to do about corruption.
-//!
-//! As with every check that reads a file, the data may come from the system's page cache instead of
-//! the disk. Rows that were not read for long do come from the disk.
+//! Checks each row's checksum, then compares the totals with the engine's metadata, which reveals a
+//! missing row. The caller sets the pace and handles corruption. Recently read rows may come from
+//! the page cache instead of the disk.
 
 use std::sync::Arc;
 
@@ -105,7 +102,7 @@ impl Scrub {
         Ok(Scrubbed::Round { rows: stats.rows })
     }
 
-    /// Starts a round over the state that the engine has now; `None` if there is none.
+    /// `None` if the engine has no state.
     fn begin(&self) -> Result<Option<Round>, EngineError> {
         let engine = self.reader.read().store().history().engine().map(Arc::clone);
         let Some(engine) = engine else {

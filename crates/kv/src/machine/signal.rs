@@ -27,18 +27,16 @@ impl Signal {
         self.condition.notify_one();
     }
 
-    /// Announces that the thread is about to sleep until woken. It must look for work once more
-    /// before it sleeps, because work that came before this call does not wake it.
+    /// The thread must look for work once more before it sleeps, because work that came before this
+    /// call does not wake it.
     pub(crate) fn announce_idle(&self) {
         self.idle.store(true, Ordering::SeqCst);
     }
 
-    /// Withdraws the announcement.
     pub(crate) fn withdraw_idle(&self) {
         self.idle.store(false, Ordering::SeqCst);
     }
 
-    /// Sleeps until woken or, with a timeout, until that has passed.
     pub(crate) fn sleep(&self, timeout: Option<Duration>) {
         let mut woken = self.woken.lock().unwrap_or_else(PoisonError::into_inner);
         match timeout {

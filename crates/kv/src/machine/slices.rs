@@ -1,8 +1,7 @@
-//! Reads many keys in slices.
+//! Reads many keys in slices, all at one revision.
 //!
-//! The lock is held for one slice at a time, and the caller can do other work in between. So a
-//! large range delays neither the thread's other tasks nor the writer. All slices are read at one
-//! revision, so together they equal a single read.
+//! The lock is held for one slice at a time, so a large range delays neither the thread's other
+//! tasks nor the writer.
 //!
 //! Invariants:
 //! 1. The revision is that of the first slice.
@@ -107,7 +106,6 @@ impl RangeSlices {
         Ok(kvs)
     }
 
-    /// Reads all remaining slices.
     fn rest(
         &mut self,
         reader: &ReadHandle,
@@ -122,7 +120,6 @@ impl RangeSlices {
         Ok(kvs)
     }
 
-    /// Makes the next slice begin with this key.
     fn go_on(&mut self, next: Bytes) {
         match direction(&self.range) {
             Direction::Forward => self.range.key = next,
@@ -178,8 +175,8 @@ fn restart_if_compacted<T>(
 }
 
 impl ReadHandle {
-    /// Like [`ReadHandle::range`], for many keys. It reads them in slices, so that the writer waits
-    /// for one slice at most. With many keys it takes long.
+    /// Like [`ReadHandle::range`], but in slices, so that the writer waits for one slice at most.
+    /// With many keys it takes long.
     pub fn range_in_slices(&self, range: &RangeRequest) -> (i64, Result<RangeResponse, KvError>) {
         restart_if_compacted(range.revision <= 0, || self.gather(range, &mut None))
     }

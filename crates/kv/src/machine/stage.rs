@@ -30,28 +30,35 @@ use crate::store::history::History;
 use crate::store::rebuild::Rebuild;
 use crate::store::sweep::Sweep;
 
-/// How many rows a call reads back at most, so that other tasks on this processor do not wait long.
+/// Small, so that other tasks on this processor do not wait long.
 const SLICE_ROWS: usize = 2048;
 
 /// What the writer does about another member's state.
 pub(crate) enum Stage {
-    /// Nothing.
     Nothing,
     /// The staging tables may hold something that is to be dropped.
     Leftover,
     /// A call of the engine is in progress. If it fails, this is what remains.
-    Lost { number: u64 },
+    Lost {
+        number: u64,
+    },
     /// Rows are being staged.
-    Filling { number: u64, stats: TableStats },
+    Filling {
+        number: u64,
+        stats: TableStats,
+    },
     /// All rows are staged durably, and are read back.
     ReadingBack(Box<ReadingBack>),
     /// Rows that the state no longer has are being removed.
     Sweeping(Box<Sweeping>),
     /// The transaction that replaces the state is being committed.
-    Changing { number: u64, store: Box<Store>, meta: Box<Meta> },
+    Changing {
+        number: u64,
+        store: Box<Store>,
+        meta: Box<Meta>,
+    },
 }
 
-/// A second store that is being built from the staged rows.
 pub(crate) struct ReadingBack {
     number: u64,
     snapshot: Box<dyn Snapshot>,
@@ -60,18 +67,16 @@ pub(crate) struct ReadingBack {
     arrived: Arrived,
 }
 
-/// The second store, while rows that the state no longer has are removed from it.
 pub(crate) struct Sweeping {
     number: u64,
     store: Store,
     arrived: Arrived,
     sweep: Sweep,
-    /// The number of the remaining rows, and the sum of their checksums.
     left: TableStats,
 }
 
 impl EngineWriter {
-    /// Does a slice of work on another member's state. Returns whether there was any.
+    /// Returns whether there was anything to do.
     pub(crate) fn stage_slice(&mut self) -> Result<bool, EngineError> {
         if let Some((number, command)) = self.reader.staging().pop() {
             self.follow(number, command)?;
@@ -210,7 +215,7 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Replaces the state if these are the rows of the one that was sent.
+    /// Replaces the state if these are the rows of the state that was sent.
     fn compare(
         &mut self,
         number: u64,
@@ -227,7 +232,6 @@ impl EngineWriter {
         }
     }
 
-    /// Gives up the staged rows.
     fn refuse(&mut self, number: u64, error: RestoreError) {
         self.stage = Stage::Leftover;
         self.reader.staging().end(number, Err(error));
@@ -269,8 +273,8 @@ impl EngineWriter {
         Some(replaced)
     }
 
-    /// Called after the file was opened again, which has dropped the staged rows. The transaction
-    /// that was in progress has taken effect or not. Returns whether it has replaced the state.
+    /// Called after reopening the file has dropped the staged rows. Returns whether the interrupted
+    /// transaction has replaced the state.
     pub(crate) fn stage_reopened(&mut self, happened: bool) -> bool {
         match &self.stage {
             Stage::Changing { .. } if happened => {

@@ -1,11 +1,7 @@
-//! Writes batches of effects to the engine.
+//! Writes batches of effects to the engine, without a thread or a clock.
 //!
-//! This component has neither a thread nor a clock. The caller calls [`EngineWriter::step`] with
-//! the time until it reports that there is nothing to do.
-//!
-//! Rows are written to a transaction in slices, one per call. The transaction is committed once
-//! enough bytes have accumulated, or after some time. A commit contains whole batches, and the
-//! record of the last one. The rows that a compaction does not keep are removed in slices, too.
+//! Each call of [`EngineWriter::step`] writes or removes one slice of rows. The transaction is
+//! committed once enough bytes have accumulated, or after some time.
 //!
 //! Invariants:
 //! 1. The engine receives a batch only once the log holds its last entry durably.
@@ -32,7 +28,7 @@ use crate::store::hash::CompactionHash;
 use crate::store::history::History;
 use crate::store::sweep::Sweep;
 
-/// How many rows a call appends at most, so that other tasks on this processor do not wait long.
+/// Small, so that other tasks on this processor do not wait long.
 const SLICE_ROWS: usize = 512;
 
 /// Rows are written to the transaction once this many bytes wait, not one by one.
@@ -57,7 +53,6 @@ pub enum StepResult {
 pub struct EngineWriter {
     pub(crate) reader: ReadHandle,
     pub(crate) engine: Arc<dyn Engine>,
-    /// The file that the engine was opened with.
     file: Arc<dyn StorageBackend>,
     options: Options,
     /// What the engine holds durably.
@@ -70,7 +65,6 @@ pub struct EngineWriter {
     sweep: Option<Sweep>,
     /// The hash that is computed before rows are removed.
     hashing: Option<CompactionHash>,
-    /// The progress with another member's state.
     pub(crate) stage: Stage,
 }
 
@@ -80,7 +74,6 @@ impl std::fmt::Debug for EngineWriter {
     }
 }
 
-/// The open transaction, and what it contains.
 pub(crate) struct Open {
     /// `None` once it has failed.
     transaction: Option<Box<dyn Transaction>>,
@@ -92,18 +85,15 @@ pub(crate) struct Open {
     pub(crate) bytes: usize,
     /// The rows removed by it, in case it must be repeated.
     removed: Vec<RowKey>,
-    /// The bytes of these rows.
     removed_bytes: u64,
 }
 
-/// A part of a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
     /// The rows from this one on.
     Rows(usize),
     /// What it changes apart from rows.
     Notes,
-    /// Nothing: it is complete.
     Done,
 }
 
@@ -227,8 +217,8 @@ impl EngineWriter {
     /// [closed](EngineWriter::close). Writes again what was not committed; it is still in memory.
     ///
     /// # Errors
-    /// The file cannot be opened, or is not the one that this writer wrote. After
-    /// [`EngineError::NoSpace`], the caller can try again.
+    /// The file cannot be opened, or this writer did not write it. After [`EngineError::NoSpace`],
+    /// the caller can try again.
     pub fn reopen(&mut self, backend: Box<dyn StorageBackend>) -> Result<(), EngineError> {
         self.file = Arc::from(backend);
         let reader = self.reader.clone();
@@ -331,7 +321,7 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Writes a slice of the last batch. Returns whether there was anything to do.
+    /// Returns whether there was anything to do.
     fn append_slice(&mut self) -> Result<bool, EngineError> {
         let Some(open) = &mut self.transaction else {
             return Ok(false);
@@ -385,7 +375,7 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Does a slice of the compaction. Returns whether there was anything to do.
+    /// Returns whether there was anything to do.
     fn sweep_slice(&mut self) -> Result<bool, EngineError> {
         // Invariant 3: after a failed transaction, the batch with the compaction must be written
         // first.
@@ -416,7 +406,7 @@ impl EngineWriter {
         done.map(|()| true)
     }
 
-    /// Hashes a slice of what will be removed. Returns whether there was anything to do.
+    /// Returns whether there was anything to do.
     fn hash_slice(&mut self) -> Result<bool, EngineError> {
         if self.hashing.is_none() {
             self.hashing = CompactionHash::begin(self.reader.read().store());
@@ -438,12 +428,10 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Whether there is a transaction.
     pub(crate) fn is_open(&self) -> bool {
         self.transaction.is_some()
     }
 
-    /// Whether the transaction is large enough to be committed.
     pub(crate) fn is_full(&self) -> bool {
         self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.weight())
     }
@@ -469,8 +457,8 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Commits the transaction as it is. If this fails, the number of commits tells whether it took
-    /// effect, once the file is open again.
+    /// If this fails, the number of commits tells whether it took effect, once the file is open
+    /// again.
     pub(crate) fn commit_open(&mut self) -> Result<(), EngineError> {
         let transaction = self.open()?.transaction.take().ok_or(EngineError::Unavailable)?;
         transaction.commit()

@@ -1,8 +1,4 @@
-//! The chunks of a snapshot, which travel from one member's store to another's.
-//!
-//! Defines the bytes of a chunk (`docs/store-format.md`). Each chunk contains its type, the row
-//! that it follows and the log index of its rows, and ends with a checksum over all of it. Reading
-//! and storing the rows happens elsewhere.
+//! The encoding of a snapshot's chunks (`docs/store-format.md`).
 //!
 //! Invariants:
 //! 1. Decoding never panics and allocates no more than a constant times the chunk's length.
@@ -44,10 +40,8 @@ const ROW_HEADER_BYTES: usize = 5;
 /// Stands for a revision that does not exist.
 const NONE: i64 = -1;
 
-/// A decoded chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
-    /// The state that it was read from.
     pub(crate) state: State,
     /// The row that it follows; `None` at the beginning.
     pub(crate) after: Option<RowKey>,
@@ -57,18 +51,15 @@ pub(crate) struct Chunk {
 /// What identifies a state, to tell whether rows of another one fit into it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct State {
-    /// Its log index.
     pub(crate) applied: u64,
     /// The last requested compaction.
     pub(crate) scheduled: Option<i64>,
     /// The last compaction whose rows are all removed.
     pub(crate) finished: Option<i64>,
-    /// The number of its rows, and the sum of their checksums. A compaction can remove rows without
-    /// changing the index.
+    /// A compaction can remove rows without changing the index.
     pub(crate) stats: TableStats,
 }
 
-/// The content of a chunk.
 #[derive(Clone, Debug)]
 pub(crate) enum Content {
     Rows(Rows),
@@ -129,14 +120,12 @@ impl std::fmt::Display for ChunkError {
 
 impl std::error::Error for ChunkError {}
 
-/// Collects rows until they fill a chunk.
 pub(crate) struct Filling {
     buffer: BytesMut,
     rows: u32,
 }
 
 impl Filling {
-    /// An empty chunk at a position of the stream.
     pub(crate) fn new(token: ResumeToken) -> Filling {
         let mut buffer = BytesMut::new();
         header(&mut buffer, KIND_ROWS, token);
@@ -147,13 +136,12 @@ impl Filling {
         self.rows == 0
     }
 
-    /// Whether a row fits into `bytes_max`. The first row always does.
+    /// The first row always fits.
     pub(crate) fn has_room_for(&self, row_key: &[u8], sealed: &[u8], bytes_max: usize) -> bool {
         let row = ROW_HEADER_BYTES + row_key.len() + sealed.len();
         self.is_empty() || self.buffer.len() + row + CRC_BYTES <= bytes_max
     }
 
-    /// Adds a row.
     pub(crate) fn push(&mut self, row_key: &[u8], sealed: &[u8]) {
         self.rows += 1;
         self.buffer.put_u8(row_key.len() as u8);
@@ -162,7 +150,6 @@ impl Filling {
         self.buffer.put_slice(sealed);
     }
 
-    /// Completes the chunk.
     pub(crate) fn finish(mut self) -> Bytes {
         self.buffer[4..8].copy_from_slice(&self.rows.to_le_bytes());
         seal(self.buffer)
@@ -234,7 +221,7 @@ fn seal(mut buffer: BytesMut) -> Bytes {
     buffer.freeze()
 }
 
-/// Reads a chunk. Its rows share the chunk's memory.
+/// The rows share the chunk's memory.
 pub(crate) fn decode(bytes: &Bytes) -> Result<Chunk, ChunkError> {
     let length = bytes.len().checked_sub(CRC_BYTES).ok_or(ChunkError::Length)?;
     let body = bytes.slice(..length);
@@ -371,17 +358,14 @@ fn field<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], ChunkError> {
 }
 
 impl Rows {
-    /// The rows' keys and sealed values.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (RowKey, &[u8])> {
         self.rows.iter().map(|(row_key, place)| (*row_key, &self.bytes[place.clone()]))
     }
 
-    /// The last row's key.
     pub(crate) fn last(&self) -> RowKey {
         self.rows.last().expect("chunk: rows are at least one").0
     }
 
-    /// The bytes that they occupy.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.len()
     }
@@ -395,7 +379,6 @@ pub(crate) struct ResumeToken {
 }
 
 impl State {
-    /// The state that these metadata belong to.
     pub(crate) fn of(meta: &Meta) -> State {
         State {
             applied: meta.applied,
@@ -413,7 +396,6 @@ impl State {
         buffer.put_u64_le(self.stats.sum);
     }
 
-    /// Decodes a state; `None` if it is invalid.
     fn decode(bytes: &[u8]) -> Option<State> {
         let mut bytes = bytes.get(..STATE_BYTES)?;
         let applied = bytes.get_u64_le();
@@ -462,7 +444,7 @@ impl ResumeToken {
         self.state.applied <= state.applied && known && (within || untouched)
     }
 
-    /// The position as bytes, for the member that serves the stream; empty at the beginning.
+    /// Empty at the beginning of a stream.
     pub(crate) fn encode(&self) -> Bytes {
         let mut buffer = BytesMut::new();
         if let Some(after) = &self.after {
@@ -472,7 +454,6 @@ impl ResumeToken {
         buffer.freeze()
     }
 
-    /// Decodes what [`ResumeToken::encode`] has written.
     pub(crate) fn decode(bytes: &[u8]) -> Option<ResumeToken> {
         if bytes.is_empty() {
             return Some(ResumeToken::default());

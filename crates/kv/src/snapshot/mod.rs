@@ -1,5 +1,4 @@
-//! Transfers one member's state to another: a stream of chunks, and the conditions for installing
-//! it.
+//! Transfers one member's state to another.
 
 pub(crate) mod chunk;
 pub(crate) mod restore;

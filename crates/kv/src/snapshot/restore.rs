@@ -1,11 +1,7 @@
-//! Receives another member's state chunk by chunk, to replace this member's own.
+//! Receives another member's state chunk by chunk. The caller decides whose state to take, and
+//! whether it is newer.
 //!
-//! Checks that the chunks come in order and are complete. Until then, the engine's writer
-//! (`machine/writer.rs`) keeps the rows, or a second store in memory. The caller decides which
-//! member's state to take, and whether it is newer.
-//!
-//! Until the end, readers, restarts and commands use the present state. The change itself is one
-//! transaction of the engine, and one moment for readers.
+//! Readers, restarts and commands use the present state until it is replaced atomically.
 //!
 //! Invariants:
 //! 1. Each chunk follows the last accepted one, in the same state or in one in which the stream can
@@ -96,7 +92,6 @@ pub enum RestoreState {
     Failed(RestoreError),
 }
 
-/// What has arrived so far.
 #[derive(Default)]
 pub(crate) struct Incoming {
     token: ResumeToken,
@@ -108,9 +103,7 @@ pub(crate) struct Incoming {
 
 /// A state whose last chunk has arrived.
 pub(crate) struct Arrived {
-    /// Its metadata, with the number of its rows and the sum of their checksums.
     pub(crate) meta: Meta,
-    /// The number of received rows, and the sum of their checksums.
     pub(crate) taken: TableStats,
 }
 
@@ -201,7 +194,6 @@ impl Incoming {
         }
     }
 
-    /// The complete state, after the last chunk.
     pub(crate) fn finish(&self, applied: u64, record: Bytes) -> Result<Arrived, RestoreError> {
         let mut meta = self.end.clone().ok_or(RestoreError::Incomplete)?;
         if meta.applied != applied {

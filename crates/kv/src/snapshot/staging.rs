@@ -1,5 +1,4 @@
-//! Connects the receiver of a snapshot with the engine's writer, which stores the chunks: a queue
-//! of commands, and their result.
+//! The queue between the receiver of a snapshot and the engine's writer.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,15 +8,12 @@ use super::chunk::Rows;
 use super::restore::{Arrived, RestoreError, RestoreState};
 use crate::engine::Meta;
 
-/// Above this many waiting bytes, the caller should wait before it pushes more chunks. 4 MiB:
-/// sixteen chunks, enough for the disk never to wait for the network, and little memory.
+/// Sixteen chunks take little memory, and are enough for the disk never to wait for the network.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
-/// What the engine's writer must do about another member's state.
 pub(crate) enum StageCommand {
     /// Drop the staged rows, and start again.
     Begin,
-    /// Append rows to the staged ones.
     Rows(Rows),
     /// The last chunk has arrived: install the state, if the rows are its own.
     Finish(Box<Arrived>),
@@ -25,7 +21,6 @@ pub(crate) enum StageCommand {
     Abandon,
 }
 
-/// The waiting commands, and their result.
 #[derive(Default)]
 pub(crate) struct Staging {
     /// Separate, because it is read with every batch.
@@ -57,7 +52,6 @@ impl Staging {
         number
     }
 
-    /// Adds a command to the restoration with this number.
     pub(crate) fn push(&self, number: u64, command: StageCommand) {
         let mut inner = self.inner();
         if inner.number != number {
@@ -87,7 +81,7 @@ impl Staging {
         Some((inner.number, command))
     }
 
-    /// Reports the result of a restoration: the installed state, or why there is none.
+    /// Reports the result of a restoration.
     pub(crate) fn end(&self, number: u64, outcome: Result<Meta, RestoreError>) {
         let mut inner = self.inner();
         if inner.number != number || inner.outcome.is_some() {
@@ -97,7 +91,6 @@ impl Staging {
         inner.outcome = Some(outcome.map(|meta| inner.installed = Some(meta)));
     }
 
-    /// The progress of the restoration with this number.
     pub(crate) fn state(&self, number: u64) -> RestoreState {
         let inner = self.inner();
         match &inner.outcome {
@@ -109,7 +102,6 @@ impl Staging {
         }
     }
 
-    /// The installed state, from which the state machine continues.
     pub(crate) fn take_installed(&self) -> Option<Meta> {
         let meta = self.inner().installed.take()?;
         self.finishing.store(false, Ordering::Release);

@@ -1,13 +1,10 @@
 //! The store as a stream of chunks, for a member that lacks purged log entries.
 //!
-//! Reads the state of the store at one log index, while commands are applied. With an engine, this
-//! is the state that the engine has persisted; the log is purged only up to that index. The stream
-//! is read row by row, so it takes the memory of one chunk.
+//! With an engine, this is the persisted state; the log is purged only up to its index.
 //!
 //! An interrupted stream resumes after the last row that arrived, even in a newer state, unless
-//! there was a compaction beyond that row in between ([`ResumeToken::goes_on_in`] says why). The
-//! receiver may then hold rows that the newer state has compacted. It removes them, and compares
-//! the rest with the number of that state's rows ([`super::restore`]).
+//! there was a compaction beyond that row ([`ResumeToken::goes_on_in`] says why). The receiver
+//! removes rows that the newer state has compacted ([`super::restore`]).
 //!
 //! Invariants:
 //! 1. All chunks of a stream belong to one state.
@@ -46,7 +43,6 @@ impl std::fmt::Debug for SnapshotStream {
     }
 }
 
-/// Where the rows come from.
 enum Source {
     Engine {
         snapshot: Box<dyn Snapshot>,
@@ -174,7 +170,6 @@ impl SnapshotStream {
     }
 }
 
-/// The number of rows in memory, and the sum of their checksums.
 pub(crate) fn stats(rows: &[MemoryRow]) -> TableStats {
     let (mut stats, mut sealed) = (TableStats::default(), Vec::new());
     for row in rows {
@@ -184,7 +179,6 @@ pub(crate) fn stats(rows: &[MemoryRow]) -> TableStats {
     stats
 }
 
-/// The position at which a stream of a state begins that should resume.
 fn from(resume: ResumeToken, meta: &Meta) -> ResumeToken {
     let state = State::of(meta);
     ResumeToken { state, after: resume.after.filter(|_| resume.goes_on_in(&state)) }

@@ -1,8 +1,6 @@
-//! Executes commands.
+//! Executes commands deterministically.
 //!
-//! Everything here is deterministic: the same command on the same state leads to the same state and
-//! the same response on every member. A command is checked completely before its first change, so a
-//! rejected command changes nothing.
+//! A command is checked completely before its first change, so a rejected command changes nothing.
 
 use super::range::ReadError;
 use super::{Changes, Store, Write};
@@ -23,7 +21,6 @@ use crate::engine::EngineError;
 use crate::index::key_index::KeyIndex;
 
 impl Store {
-    /// Applies one command.
     pub(crate) fn apply(
         &mut self,
         entry: &CommittedCommand<'_>,
@@ -42,8 +39,7 @@ impl Store {
         Ok(ApplyResult { reply, digest: changes.digest.finish() })
     }
 
-    /// Checks the caller if authentication is enabled, and then executes the command. As in etcd,
-    /// an alarm is reported even to callers without permission.
+    /// As in etcd, an alarm is reported even to callers without permission.
     fn execute_for(
         &mut self,
         changes: &mut Changes,
@@ -360,7 +356,6 @@ impl Store {
 /// What a command needs of the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Need {
-    /// Nothing.
     Nothing,
     /// There is no CORRUPT alarm, and the store is no standby.
     Integrity,
@@ -368,7 +363,7 @@ enum Need {
     Space,
 }
 
-/// What a command needs. This is checked before the caller's permissions.
+/// This is checked before the caller's permissions.
 fn need_of(command: &Command) -> Need {
     match command {
         Command::Put(_) => Need::Space,
@@ -381,14 +376,12 @@ fn need_of(command: &Command) -> Need {
     }
 }
 
-/// Which operations to check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Check {
     Puts,
     Ranges,
 }
 
-/// Which branch of a transaction is taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Branch {
     Success,

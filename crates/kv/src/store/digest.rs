@@ -1,7 +1,5 @@
-//! The digest of a command's effects, which the node chains into the running hash.
-//!
-//! It covers the rows that the command wrote and removed, by their checksums, and its response.
-//! Members that execute the same command on the same state get the same digest.
+//! The digest of a command's effects, which the node chains into the running hash. It covers the
+//! response and the checksums of the rows written and removed.
 
 use crate::data::api::{KeyValue, KvError, RangeResponse, ResponseOp, TxnResponse};
 use crate::data::lease::LeaseResponse;
@@ -28,7 +26,6 @@ impl Digest {
         self.0
     }
 
-    /// Adds a command's response.
     pub(crate) fn mix_result(&mut self, revision: i64, result: &Result<CommandResponse, KvError>) {
         self.mix(revision as u64);
         match result {

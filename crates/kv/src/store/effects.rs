@@ -1,8 +1,6 @@
-//! Effect batches: what a run of commands has changed, ready for the engine.
+//! Effect batches: what a run of commands has changed, in the engine's format.
 //!
-//! Collects the rows of a batch in the engine's format, one after the other in one buffer. So a put
-//! costs one copy, and no allocation of its own. The engine, the running hash, the logical size and
-//! reads of superseded values use nothing else.
+//! The rows of a batch share one buffer, so a put costs one copy and no allocation of its own.
 //!
 //! Invariants:
 //! 1. Rows ascend by revision, within a batch and from batch to batch.
@@ -25,21 +23,16 @@ const JOIN_BYTES_MAX: usize = 64 << 10;
 /// A change other than a row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum MetadataChange {
-    /// A member's name and client URLs.
     Member(MemberAttributes),
     /// What a member has published is removed.
     Retracted(u64),
-    /// An alarm is raised.
     Raised(Alarm),
-    /// An alarm is cleared.
     Cleared(Alarm),
     /// A compaction up to this revision was requested.
     Compacted(i64),
     /// A lease was granted or has changed.
     Lease(Lease),
-    /// The lease with this ID has ended.
     LeaseGone(i64),
-    /// A row of the auth table has changed.
     Auth(AuthRow),
 }
 
@@ -62,14 +55,11 @@ pub(crate) struct Batch {
     replaced_bytes: usize,
 }
 
-/// The content that a row has replaced.
 #[derive(Clone, Debug)]
 pub(crate) struct Replaced {
     /// The row's position in its batch.
     pub(crate) at: usize,
-    /// The revision of the replaced version.
     pub(crate) revision: i64,
-    /// The content of that version.
     pub(crate) content: Content,
 }
 
@@ -94,9 +84,7 @@ impl Batch {
         (crc, (row_key.as_bytes().len() + message) as u64)
     }
 
-    /// The approximate size of the batch. The node's record is not included: joined batches have
-    /// only one, and it may be shorter than the previous one, but a batch must not get smaller by
-    /// joining.
+    /// Excludes the node's record, which may shrink: a batch must not get smaller by joining.
     pub(crate) fn bytes(&self) -> usize {
         self.rows.len()
             + self.entries.len() * size_of::<Entry>()
@@ -116,18 +104,15 @@ impl Batch {
         &self.replaced
     }
 
-    /// The position of the first row after a revision.
     pub(crate) fn position_after(&self, revision: i64) -> usize {
         self.entries.partition_point(|entry| entry.version_id.revision.main <= revision)
     }
 
-    /// A row's name and message.
     pub(crate) fn message(&self, at: usize) -> (VersionId, &[u8]) {
         let (_, sealed) = self.row(at);
         (self.entries[at].version_id, &sealed[..sealed.len() - ROW_CRC_BYTES])
     }
 
-    /// The number of rows.
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -155,7 +140,6 @@ impl Batch {
         Some(Content::of(&row))
     }
 
-    /// Whether another batch can be joined to this one.
     pub(crate) fn has_room_for(&self, next: &Batch) -> bool {
         self.bytes() + next.bytes() <= JOIN_BYTES_MAX
     }
@@ -177,7 +161,7 @@ impl Batch {
         self.record = std::mem::take(&mut next.record);
     }
 
-    /// The changed leases, in order; `None` for one that has ended.
+    /// The changed leases, in order; `None` for a lease that has ended.
     pub(crate) fn leases(&self) -> Vec<(i64, Option<Lease>)> {
         let leases = self.metadata_changes.iter().filter_map(|change| match change {
             MetadataChange::Lease(lease) => Some((lease.uid.id, Some(*lease))),
@@ -206,7 +190,6 @@ impl Batch {
 }
 
 impl Content {
-    /// The content of a row, in its own memory.
     pub(crate) fn of(row: &RowView<'_>) -> Content {
         Content {
             create: row.create,

@@ -2,13 +2,11 @@
 //!
 //! It is the CRC-32C of the table's name `key`, followed by every row's key and message in revision
 //! order. At or before the compacted revision, only those rows count that a compaction at the
-//! hashed revision would keep. So the hash does not depend on how many rows are already removed. A
-//! deletion exactly at the compacted revision never counts, because versions of etcd differ in
-//! keeping it.
+//! hashed revision would keep. A deletion exactly at the compacted revision never counts, because
+//! versions of etcd differ in keeping it.
 //!
-//! If the hashed revision is compacted later, the hash covers rows that the compaction removes. As
-//! in etcd, the hash is computed before that, and remembered. So members can be compared at this
-//! revision, however many rows each of them has removed.
+//! As in etcd, the hash at a compaction's revision is computed first and remembered. So members can
+//! be compared, however many rows each has removed.
 //!
 //! Invariants:
 //! 1. No row of a compaction is removed before its hash is computed.
@@ -57,7 +55,6 @@ pub(crate) struct Unhashed {
     pub(crate) before: i64,
 }
 
-/// The hashes at the last compacted revisions.
 #[derive(Default)]
 pub(crate) struct CompactionHashes {
     /// The oldest first.
@@ -66,7 +63,7 @@ pub(crate) struct CompactionHashes {
 }
 
 impl CompactionHashes {
-    /// Adds a compaction. If very many are waiting, the oldest is never hashed.
+    /// If very many compactions are waiting, the oldest is never hashed.
     pub(crate) fn compacted(&mut self, compaction: Unhashed) {
         // This removes nothing, and a request for the hash at 0 means the newest revision.
         if compaction.revision <= 0 {
@@ -78,7 +75,6 @@ impl CompactionHashes {
         }
     }
 
-    /// The compaction to hash next.
     pub(crate) fn due(&self) -> Option<Unhashed> {
         self.unhashed.front().copied()
     }
@@ -105,7 +101,6 @@ pub(crate) struct HashWalk {
     answer: HashKv,
     /// Whether the hash was remembered.
     is_known: bool,
-    /// The compaction that is being hashed, if any.
     compaction: Option<Unhashed>,
     /// Where to continue; `None` at the end.
     next: Option<Bound<Bytes>>,
@@ -123,7 +118,6 @@ pub(crate) struct HashPlan {
     is_known: bool,
     /// The rows at or before the compacted revision that count, ascending.
     kept: Vec<Revision>,
-    /// The rows in the engine, if there is one.
     snapshot: Option<Box<dyn Snapshot>>,
     /// The rows after those, ascending: key and message.
     rows: Vec<(RowKey, Vec<u8>)>,
@@ -144,7 +138,6 @@ enum Hashing {
 }
 
 impl CompactionHash {
-    /// Starts with the next compaction that waits.
     pub(crate) fn begin(store: &Store) -> Option<CompactionHash> {
         let compaction = store.hashes().due()?;
         let state = Hashing::Keys(store.begin_hash_of(compaction));
@@ -298,7 +291,6 @@ impl Store {
 }
 
 impl HashPlan {
-    /// Reads the rows and hashes them.
     pub(crate) fn finish(mut self) -> Result<HashKv, EngineError> {
         loop {
             if let Some(hash) = self.step(usize::MAX)? {
@@ -307,8 +299,7 @@ impl HashPlan {
         }
     }
 
-    /// Reads and hashes this many rows of the engine. After its last row, it also hashes those in
-    /// memory, and the hash is complete.
+    /// Returns the hash once the engine's rows and those in memory are all hashed.
     fn step(&mut self, rows_max: usize) -> Result<Option<HashKv>, EngineError> {
         if self.is_known {
             return Ok(Some(self.answer));

@@ -1,7 +1,4 @@
-//! Finds the content of superseded versions.
-//!
-//! Without an engine, all of it is in memory. With an engine, it is in the batches that the engine
-//! has not persisted yet, and otherwise in the engine's rows.
+//! Finds the content of superseded versions. Without an engine, all of it is in memory.
 //!
 //! Invariants:
 //! 1. Each version in the index is found by searching, in this order: open batch, waiting batches,
@@ -16,24 +13,15 @@ use crate::data::row::Revision;
 use crate::engine::{Engine, EngineError, Snapshot};
 use crate::index::key_index::Content;
 
-/// The content of superseded versions.
 pub(crate) enum History {
     /// All of it, by revision.
     Memory(BTreeMap<Revision, Content>),
     /// The batches that the engine has not persisted, the oldest first, and the engine.
-    Engine {
-        /// Searched after the batches.
-        engine: Arc<dyn Engine>,
-        /// Searched before the engine.
-        queue: VecDeque<Arc<Batch>>,
-    },
+    Engine { engine: Arc<dyn Engine>, queue: VecDeque<Arc<Batch>> },
 }
 
-/// Where a version's content is.
 pub(crate) enum Lookup {
-    /// In memory.
     Here(Content),
-    /// In the engine.
     Engine,
 }
 
@@ -70,7 +58,6 @@ impl History {
         Ok(())
     }
 
-    /// The engine, if there is one.
     pub(crate) fn engine(&self) -> Option<&Arc<dyn Engine>> {
         match self {
             History::Memory(_) => None,
@@ -78,7 +65,6 @@ impl History {
         }
     }
 
-    /// A snapshot of the engine, which later writes do not change.
     pub(crate) fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError> {
         match self {
             History::Memory(_) => unreachable!("history invariant 1: memory holds all of it"),

@@ -9,7 +9,6 @@ use crate::data::lease::{LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResponse, Leas
 use crate::data::reply::CommandResponse;
 
 impl Store {
-    /// Executes a lease command.
     pub(crate) fn apply_lease(
         &mut self,
         changes: &mut Changes,

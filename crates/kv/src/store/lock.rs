@@ -10,7 +10,6 @@ use super::Store;
 use crate::data::api::KvError;
 use crate::engine::EngineError;
 
-/// The store, and why its engine could not be read.
 pub(crate) struct StoreLock {
     store: RwLock<Store>,
     fault: Mutex<Option<EngineError>>,
@@ -52,7 +51,6 @@ impl StoreLock {
         KvError::Corrupt
     }
 
-    /// Why the engine could not be read, once that has happened.
     pub(crate) fn fault(&self) -> Option<EngineError> {
         self.fault.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

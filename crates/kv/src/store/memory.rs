@@ -8,7 +8,6 @@ use super::Store;
 use crate::data::row::{Revision, RowKey};
 use crate::index::key_index::{Content, VersionId};
 
-/// A row of a store without an engine.
 pub(crate) struct MemoryRow {
     pub(crate) version_id: VersionId,
     pub(crate) key: Bytes,
@@ -16,7 +15,6 @@ pub(crate) struct MemoryRow {
 }
 
 impl MemoryRow {
-    /// The row in the engine's format.
     pub(crate) fn seal(&self, sealed: &mut Vec<u8>) -> RowKey {
         let row_key = RowKey::new(self.version_id.revision, self.version_id.tombstone);
         sealed.clear();

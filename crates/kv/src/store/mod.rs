@@ -51,7 +51,6 @@ const FIRST_REVISION: i64 = 1;
 /// The compacted revision before any compaction, as etcd reports it.
 const NEVER_COMPACTED: i64 = -1;
 
-/// The replicated state.
 pub(crate) struct Store {
     keys: MvccIndex,
     revision: i64,
@@ -68,7 +67,6 @@ pub(crate) struct Store {
     interest: Interest,
     /// The last batches of a store without an engine, kept while there are watchers.
     recent: VecDeque<Arc<Batch>>,
-    /// The hashes of compacted revisions.
     hashes: CompactionHashes,
 }
 
@@ -81,11 +79,10 @@ pub(crate) struct Interest {
     pub(crate) prev_kv: bool,
 }
 
-/// How many batches a store without an engine keeps for watchers: enough for those that are woken
-/// at once. For a watcher that lags further, events are made from the rows.
+/// Enough for watchers that are woken at once. For a watcher that lags further, events are made
+/// from the rows.
 const RECENT_BATCHES_MAX: usize = 1024;
 
-/// The changes of one command.
 pub(crate) struct Changes {
     main: i64,
     sub: u32,
@@ -144,12 +141,10 @@ impl Store {
         &mut self.hashes
     }
 
-    /// The revision of the last closed batch.
     pub(crate) fn last_closed(&self) -> i64 {
         self.last_closed
     }
 
-    /// Sets what the store keeps for watchers from now on.
     pub(crate) fn set_interest(&mut self, interest: Interest) {
         self.interest = interest;
         if !interest.events {
@@ -205,7 +200,6 @@ impl Store {
         &self.auth
     }
 
-    /// The state that authorisation depends on.
     pub(crate) fn access_control(&self) -> AccessControl<'_> {
         AccessControl { auth: &self.auth, leases: &self.leases }
     }
@@ -230,7 +224,6 @@ impl Store {
         self.alarms.iter().any(|alarm| alarm.kind == kind)
     }
 
-    /// Finds a superseded version's content.
     pub(crate) fn lookup(&self, revision: Revision) -> Lookup {
         match self.open.content(revision) {
             Some(content) if matches!(self.history, History::Engine { .. }) => {
@@ -240,7 +233,6 @@ impl Store {
         }
     }
 
-    /// Starts a command.
     pub(crate) fn begin(&self) -> Changes {
         let fetched = Fetched::default();
         Changes { main: self.revision + 1, sub: 0, digest: Digest::new(), fetched }
@@ -262,7 +254,6 @@ impl Store {
         (changes.main, changes.sub) = (self.revision + 1, 0);
     }
 
-    /// Writes a key.
     pub(crate) fn put(&mut self, changes: &mut Changes, write: Write<'_>) -> Option<KeyValue> {
         let version_id = VersionId { revision: changes.next(), tombstone: false };
         let main = version_id.revision.main;
@@ -309,7 +300,6 @@ impl Store {
         prev_kv.then(|| before.key_value(Bytes::copy_from_slice(key), was.revision.main))
     }
 
-    /// Deletes the keys of an interval.
     pub(crate) fn delete(
         &mut self,
         changes: &mut Changes,
@@ -382,8 +372,7 @@ impl Store {
         })
     }
 
-    /// Seals the open batch and queues it for the engine. Returns by how many bytes this makes the
-    /// queue longer.
+    /// Queues the open batch for the engine. Returns the bytes that this adds to the queue.
     pub(crate) fn close_batch(&mut self, applied: u64, record: Bytes) -> u64 {
         let History::Engine { queue, .. } = &mut self.history else {
             unreachable!("store: only an engine's batches are closed");
@@ -420,8 +409,7 @@ impl Store {
         }
     }
 
-    /// Removes the oldest batches from the queue, which the engine has persisted, and the bytes of
-    /// the rows that it has removed. Returns the batches, so that they are freed without the lock.
+    /// Returns the persisted batches, so that they are freed without the lock.
     pub(crate) fn release(&mut self, batches: usize, removed_bytes: u64) -> Vec<Arc<Batch>> {
         self.bytes -= removed_bytes;
         match &mut self.history {
@@ -430,7 +418,7 @@ impl Store {
         }
     }
 
-    /// Raises an alarm. Returns whether it is new.
+    /// Returns whether the alarm is new.
     pub(crate) fn raise(&mut self, alarm: Alarm) -> bool {
         let new = self.alarms.insert(alarm);
         if new {
@@ -439,7 +427,7 @@ impl Store {
         new
     }
 
-    /// Clears an alarm. Returns whether it was raised.
+    /// Returns whether the alarm was raised.
     pub(crate) fn clear(&mut self, alarm: Alarm) -> bool {
         let raised = self.alarms.remove(&alarm);
         if raised {
@@ -448,7 +436,7 @@ impl Store {
         raised
     }
 
-    /// Records what a member publishes. Nothing changes if that is already known.
+    /// Changes nothing if the attributes are already known.
     pub(crate) fn publish(&mut self, member: MemberAttributes) {
         if self.members.get(&member.id) == Some(&member) {
             return;
@@ -457,7 +445,7 @@ impl Store {
         self.members.insert(member.id, member);
     }
 
-    /// Removes what a member has published. Returns whether there was anything.
+    /// Returns whether the member had published anything.
     pub(crate) fn retract(&mut self, id: u64) -> bool {
         let known = self.members.remove(&id).is_some();
         if known {
@@ -466,14 +454,12 @@ impl Store {
         known
     }
 
-    /// Changes a row of the auth table.
     pub(crate) fn change_auth(&mut self, row: AuthRow) {
         self.auth.take(&row);
         self.open.metadata_changes.push(MetadataChange::Auth(row));
     }
 
-    /// Adds a row read from the engine. Rows must come in revision order. They take effect with
-    /// [`Store::restore_rest`].
+    /// Rows must come in revision order. They take effect with [`Store::restore_rest`].
     pub(crate) fn restore_row(
         &mut self,
         bulk: &mut Bulk,

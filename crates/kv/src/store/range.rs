@@ -1,8 +1,7 @@
-//! Reads: `Range` with every option, at any revision that is not compacted.
+//! `Range` at any revision that is not compacted.
 //!
-//! A read has two steps. The first visits the keys under the store's lock and copies nothing:
-//! values are reference-counted. The second does not need the lock: it reads superseded values from
-//! the engine, and then filters and sorts.
+//! A read has two steps. The first visits the keys under the store's lock and copies nothing. The
+//! second reads superseded values from the engine, filters and sorts, without the lock.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -17,7 +16,7 @@ use crate::data::row::{Revision, RowKey, decode_message, unseal};
 use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::{Content, Found, KeyIndex};
 
-/// A read whose keys have been found. The rest does not need the store's lock.
+/// A read after its first step.
 pub(crate) struct Plan {
     kvs: Vec<KeyValue>,
     count: i64,
@@ -54,8 +53,8 @@ impl Fetched {
     }
 }
 
-/// The most keys in a slice. Small, so that a heartbeat is not delayed, even with encoding, and
-/// even if the engine has to read older versions, which takes far longer.
+/// Small, so that a heartbeat is not delayed even by encoding and by reading older versions from
+/// the engine.
 const SLICE_KEYS: usize = 512;
 
 /// The most keys visited for a slice, whether they exist at its revision or not.
@@ -64,14 +63,12 @@ const SLICE_RECORDS: usize = 4 * SLICE_KEYS;
 /// A slice ends once it has this many bytes: copying them takes as long as finding the keys.
 const SLICE_BYTES: usize = 512 << 10;
 
-/// A part of a read.
 pub(crate) struct Slice {
     pub(crate) plan: Plan,
     /// The key that the next slice begins with.
     pub(crate) next: Option<Bytes>,
 }
 
-/// The direction in which the keys are visited.
 #[derive(Clone, Copy)]
 pub(crate) enum Direction {
     Forward,
@@ -143,12 +140,9 @@ impl Store {
     }
 }
 
-/// Why a read failed.
 #[derive(Debug)]
 pub(crate) enum ReadError {
-    /// The request was rejected.
     Kv(KvError),
-    /// The engine has failed.
     Engine(EngineError),
 }
 
@@ -268,7 +262,6 @@ impl Plan {
     }
 }
 
-/// Reads one version from the engine.
 pub(crate) fn fetch(snapshot: &dyn Snapshot, revision: Revision) -> Result<Content, EngineError> {
     let row_key = RowKey::new(revision, false);
     let Some(sealed) = snapshot.row(&row_key)? else {
@@ -278,7 +271,6 @@ pub(crate) fn fetch(snapshot: &dyn Snapshot, revision: Revision) -> Result<Conte
     row.map(|row| Content::of(&row)).map_err(|error| EngineError::corrupted(revision, error))
 }
 
-/// The most keys to return.
 pub(crate) fn limit(range: &RangeRequest) -> usize {
     match usize::try_from(range.limit) {
         Ok(0) | Err(_) => usize::MAX,

@@ -1,7 +1,5 @@
-//! Builds a store from rows: at a restart, and from another member's snapshot.
-//!
-//! Checks each row's checksum, the order and number of all rows and the sum of their checksums, and
-//! compares the newest revision with the metadata.
+//! Builds a store from rows, at a restart or from a snapshot. Checks each row, and compares the
+//! totals with the metadata.
 
 use super::Store;
 use super::history::History;
@@ -11,7 +9,6 @@ use crate::engine::{EngineError, Meta};
 use crate::index::bulk::Bulk;
 use crate::index::key_index::VersionId;
 
-/// A store that is being built.
 pub(crate) struct Rebuild {
     store: Store,
     bulk: Bulk,
@@ -20,7 +17,6 @@ pub(crate) struct Rebuild {
 }
 
 impl Rebuild {
-    /// A store without rows.
     pub(crate) fn new(history: History) -> Rebuild {
         Rebuild {
             store: Store::new(history),
@@ -30,7 +26,6 @@ impl Rebuild {
         }
     }
 
-    /// Adds the next row.
     pub(crate) fn row(&mut self, row_key: &[u8], sealed: &[u8]) -> Result<(), EngineError> {
         let (revision, tombstone) =
             RowKey::decode(row_key).map_err(|error| EngineError::corrupted(self.last, error))?;
@@ -46,12 +41,10 @@ impl Rebuild {
         Ok(())
     }
 
-    /// Checks that the rows are those that the metadata describe.
     pub(crate) fn check_stats(&self, noted: TableStats) -> Result<(), EngineError> {
         self.stats.check(noted)
     }
 
-    /// Completes the store with the metadata.
     pub(crate) fn finish(self, meta: &Meta) -> Result<Store, EngineError> {
         let Rebuild { mut store, bulk, .. } = self;
         store.restore_rest(bulk, meta).map_err(|lease| {

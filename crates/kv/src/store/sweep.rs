@@ -1,7 +1,7 @@
-//! Finds the rows that a compaction does not keep, for the engine's writer to remove them.
+//! Finds, in slices, the rows that a compaction does not keep.
 //!
-//! Visits all keys in slices. Versions are removed from memory first. Their rows wait here until
-//! they are removed from the engine.
+//! Versions are removed from memory first. Their rows wait here until the writer removes them from
+//! the engine.
 
 use std::collections::VecDeque;
 
@@ -11,14 +11,13 @@ use super::Store;
 use crate::data::row::RowKey;
 use crate::engine::Meta;
 
-/// How many keys are visited at a time, perhaps under the store's lock: few enough that readers do
-/// not notice.
+/// Few enough that readers do not notice the store's lock being held.
 const SLICE_KEYS: usize = 1024;
 
 /// How many versions are removed at a time, because a few keys may have very many.
 pub(crate) const SLICE_NAMES: usize = 32 << 10;
 
-/// How many rows are returned at a time, so that other tasks on this processor do not wait long.
+/// Small, so that other tasks on this processor do not wait long.
 const SLICE_ROWS: usize = 512;
 
 /// A compaction whose rows are being removed.
@@ -29,7 +28,6 @@ pub(crate) struct Sweep {
     pending: VecDeque<RowKey>,
 }
 
-/// The progress of the walk over the keys.
 enum Walk {
     Start,
     From(Bytes),
@@ -37,7 +35,6 @@ enum Walk {
 }
 
 impl Sweep {
-    /// A compaction that has removed nothing yet.
     pub(crate) fn new(revision: i64) -> Sweep {
         Sweep { revision, walk: Walk::Start, pending: VecDeque::new() }
     }
@@ -71,7 +68,6 @@ impl Sweep {
         rows.into_iter().rev().for_each(|row_key| self.pending.push_front(row_key));
     }
 
-    /// Whether all keys were visited and all rows removed.
     pub(crate) fn is_done(&self) -> bool {
         self.pending.is_empty() && matches!(self.walk, Walk::Done)
     }

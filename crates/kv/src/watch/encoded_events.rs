@@ -1,8 +1,7 @@
 //! Events: changes of keys, encoded once for all watchers.
 //!
-//! The bytes of an event are those of the field `events` of etcd's `WatchResponse`, including tag
-//! and length. So a response consists of a header and these bytes. An event contains the row of its
-//! put as its message.
+//! Each is encoded as the field `events` of etcd's `WatchResponse`, including tag and length. So a
+//! response consists of a header and these bytes.
 //!
 //! Invariants:
 //! 1. Events ascend by revision, and all events of the covered revisions are present.
@@ -25,13 +24,10 @@ use crate::store::effects::{Batch, Replaced};
 use crate::store::history::Lookup;
 use crate::store::range::fetch;
 
-/// The field `events` of a response, with a length.
 const EVENTS_TAG: u8 = 11 << 3 | 2;
 /// The field `type` of an event, and the value that means a deletion.
 const TYPE_DELETE: [u8; 2] = [1 << 3, 1];
-/// The field `kv` of an event, with a length.
 const KV_TAG: u8 = 2 << 3 | 2;
-/// The field `prev_kv` of an event, with a length.
 const PREV_KV_TAG: u8 = 3 << 3 | 2;
 
 /// What happened to a key.
@@ -49,7 +45,6 @@ pub struct Events {
     last: i64,
     entries: Vec<Entry>,
     bytes: Bytes,
-    /// The previous values that were kept.
     replaced: Vec<Replaced>,
     replaced_bytes: usize,
     /// The same events with the previous values.
@@ -72,7 +67,6 @@ struct Full {
     ends: Vec<usize>,
 }
 
-/// Collects events.
 #[derive(Default)]
 pub(super) struct Builder {
     entries: Vec<Entry>,
@@ -103,7 +97,6 @@ impl Builder {
         }
     }
 
-    /// Adds a row in the engine's format.
     pub(super) fn row(&mut self, version_id: VersionId, message: &[u8]) -> Result<(), RowError> {
         let row = decode_message(message)?;
         let revision = version_id.revision.main;
@@ -154,7 +147,6 @@ impl Builder {
         self.entries.push(Entry { revision, body, key, end, kind, replaces });
     }
 
-    /// The events of the revisions from `first` to `last`.
     pub(super) fn finish(self, first: i64, last: i64) -> Events {
         assert!(first <= last && self.last() <= Some(last), "events invariant 1");
         let Builder { entries, mut bytes, mut replaced, replaced_bytes } = self;
@@ -224,7 +216,6 @@ impl Events {
         at.checked_sub(1).map_or(0, |before| self.entries[before].end)
     }
 
-    /// The bytes of consecutive events.
     pub(super) fn bytes(&self, places: Range<usize>) -> Bytes {
         self.bytes.slice(self.end(places.start)..self.end(places.end))
     }
@@ -233,8 +224,7 @@ impl Events {
         self.end(at + 1) - self.end(at)
     }
 
-    /// The bytes of consecutive events with the previous values. [`Events::prepare_full`] must have
-    /// been called.
+    /// Includes the previous values. [`Events::prepare_full`] must have been called.
     pub(super) fn full_bytes(&self, places: Range<usize>) -> Bytes {
         let full = self.full.get().expect("events: what was replaced is looked up before");
         full.bytes.slice(full.end(places.start)..full.end(places.end))
@@ -355,7 +345,6 @@ impl Full {
     }
 }
 
-/// What a field with a length takes.
 fn field_bytes(length: usize) -> usize {
     1 + varint_bytes(length as u64) + length
 }

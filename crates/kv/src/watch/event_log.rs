@@ -1,9 +1,7 @@
-//! The history of events, which all watchers share.
+//! The history of events, which all watchers share and which is filled on demand.
 //!
-//! Returns what happened from a revision on, some revisions at a time. Recent events are in memory,
-//! within a budget of bytes. Older ones come from the batches that wait for the engine, or from the
-//! engine. Nothing is done before a stream requests it. The engine is read by a [`HistoryRead`],
-//! which the stream's caller runs on another thread.
+//! Recent events are in memory. Older ones come from the waiting batches, or from the engine by a
+//! [`HistoryRead`].
 //!
 //! Invariants:
 //! 1. The recent events have no gap, and belong to the present state.
@@ -69,7 +67,6 @@ impl std::error::Error for WatchError {
     }
 }
 
-/// Why a part of the history is not available.
 pub(super) enum Absent {
     /// It is compacted, up to this revision.
     Compacted(i64),
@@ -78,7 +75,6 @@ pub(super) enum Absent {
     Error(KvError),
 }
 
-/// Whether a call may read the engine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EngineAccess {
     Read,
@@ -86,11 +82,10 @@ pub(super) enum EngineAccess {
 }
 
 /// Reads a part of the history from the engine, for one stream. This takes about a millisecond, so
-/// it belongs on another thread than the one that runs the streams.
+/// keep it off the thread that runs the streams.
 pub struct HistoryRead {
     pub(super) watchable: Arc<WatchableStore>,
     pub(super) from: i64,
-    /// Whether the stream needs the previous values, too.
     pub(super) prev_kv: bool,
 }
 
@@ -131,7 +126,6 @@ impl std::fmt::Debug for HistoryRead {
     }
 }
 
-/// The history.
 #[derive(Default)]
 pub(crate) struct EventLog {
     inner: Mutex<Inner>,
@@ -265,13 +259,11 @@ impl Inner {
         }
     }
 
-    /// The recent events that include a revision.
     fn recent(&self, from: i64) -> Option<Arc<Events>> {
         let at = self.recent.partition_point(|part| part.last() < from);
         self.recent.get(at).filter(|part| covers(part, from)).map(Arc::clone)
     }
 
-    /// The older events that include a revision.
     fn older(&self, from: i64) -> Option<Arc<Events>> {
         self.older.iter().find(|part| covers(part, from)).map(Arc::clone)
     }

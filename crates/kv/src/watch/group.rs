@@ -1,6 +1,4 @@
-//! Watchers that wait for the same revision.
-//!
-//! Finds the watchers of an event: those of a single key by the key, the others by their ranges.
+//! Watchers that wait for the same revision, indexed by key and by range.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +6,10 @@ use bytes::Bytes;
 
 use super::interval_tree::IntervalTree;
 
-/// What a watcher watches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Watched {
-    /// One key.
     One(Bytes),
-    /// From a key up to, but not including, the end; `None` means no end.
+    /// The end is exclusive; `None` means no end.
     Span(Bytes, Option<Bytes>),
 }
 
@@ -27,7 +23,6 @@ impl Watched {
         }
     }
 
-    /// The bytes of its keys.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Watched::One(key) => key.len(),
@@ -36,7 +31,7 @@ impl Watched {
     }
 }
 
-/// Watchers that wait for the same revision, by their positions in the stream.
+/// Watchers are identified by their positions in the stream.
 #[derive(Default, Debug)]
 pub(super) struct WatcherGroup {
     ones: BTreeMap<Bytes, Vec<usize>>,
@@ -46,7 +41,6 @@ pub(super) struct WatcherGroup {
 }
 
 impl WatcherGroup {
-    /// An empty group with this ID.
     pub(super) fn new(id: u64) -> WatcherGroup {
         WatcherGroup { id, ..WatcherGroup::default() }
     }
@@ -56,7 +50,6 @@ impl WatcherGroup {
         self.id
     }
 
-    /// The watchers in it.
     pub(super) fn watchers(&self) -> impl Iterator<Item = usize> + '_ {
         self.ones.values().flatten().copied().chain(self.spans.watchers())
     }
@@ -101,7 +94,6 @@ impl WatcherGroup {
         self.spans.sort();
     }
 
-    /// Calls `hit` with each watcher that watches a key.
     pub(super) fn find(&self, key: &[u8], hit: &mut impl FnMut(usize)) {
         if let Some(watchers) = self.ones.get(key) {
             watchers.iter().copied().for_each(&mut *hit);

@@ -1,11 +1,9 @@
 //! Finds the key ranges that contain a key.
 //!
-//! This does not visit every range: they are sorted by their starts, and each part of the order
-//! records how far its ranges extend.
+//! Ranges are sorted by their starts, and each part of the order records how far its ranges extend.
 
 use bytes::Bytes;
 
-/// A range of keys, and its watcher.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Span {
     start: Bytes,
@@ -14,7 +12,6 @@ struct Span {
     watcher: usize,
 }
 
-/// Ranges of keys.
 #[derive(Default, Debug)]
 pub(super) struct IntervalTree {
     spans: Vec<Span>,
@@ -48,7 +45,7 @@ impl IntervalTree {
         self.is_sorted = false;
     }
 
-    /// Sorts what was added. Call this before a search.
+    /// Call this before a search.
     pub(super) fn sort(&mut self) {
         if std::mem::replace(&mut self.is_sorted, true) {
             return;
@@ -73,7 +70,6 @@ impl IntervalTree {
         Some(furthest)
     }
 
-    /// Calls `hit` with the watcher of each range that contains the key.
     pub(super) fn find(&self, key: &[u8], hit: &mut impl FnMut(usize)) {
         debug_assert!(self.is_sorted, "spans: a search comes after the sort");
         self.search(0, self.spans.len(), key, hit);

@@ -22,7 +22,6 @@ impl std::fmt::Debug for RangeWatch {
 }
 
 impl RangeWatch {
-    /// Waits for changes of the keys from `start` up to, but not including, `end`.
     pub(crate) fn over(watchable: Arc<WatchableStore>, start: &Bytes, end: &Bytes) -> RangeWatch {
         let watched = Watched::Span(start.clone(), Some(end.clone()));
         let registration = StreamRegistration::new(watchable);

@@ -1,11 +1,7 @@
-//! Registers the watch streams and wakes them.
+//! Registers the watch streams and wakes them, at most once per batch.
 //!
-//! Wakes each stream once if a batch has changed something that it watches, however many commands
-//! the batch has. Also lets the store know what to keep for watchers. If no stream sleeps, a batch
-//! costs one atomic store and one load.
-//!
-//! A stream that sleeps skips what it does not watch: when it wakes, it gets the revision up to
-//! which nothing concerned it.
+//! If no stream sleeps, a batch costs one atomic store and one load. A stream that wakes gets the
+//! revision up to which nothing concerned it, and skips to there.
 //!
 //! Invariants:
 //! 1. A sleeping stream is woken by the next batch that changes something that it watches.
@@ -27,7 +23,6 @@ use crate::store::{Interest, Store};
 /// Looking up a key costs about a tenth of waking a stream that then searches itself.
 const ROWS_FOR_EACH: usize = 16;
 
-/// The watch streams of this store.
 pub(crate) struct StreamRegistry {
     /// The newest revision for which there are events.
     last_closed: AtomicI64,
@@ -48,7 +43,6 @@ struct Slots {
     woken: Vec<Waker>,
     /// Which stream watches what.
     wakeup: Wakeup,
-    /// How many streams sleep.
     asleep: usize,
     /// The revision up to which batches were searched for sleeping streams.
     looked: i64,
@@ -102,12 +96,10 @@ impl StreamRegistry {
         }
     }
 
-    /// The newest revision for which there are events.
     pub(crate) fn last_closed(&self) -> i64 {
         self.last_closed.load(Ordering::SeqCst)
     }
 
-    /// Identifies the watched state.
     pub(crate) fn generation(&self) -> u64 {
         self.generation.load(Ordering::SeqCst)
     }
@@ -170,7 +162,6 @@ impl StreamRegistry {
         self.slots().woken = woken;
     }
 
-    /// What the store must keep for watchers.
     pub(crate) fn interest(&self) -> Interest {
         Interest {
             events: 0 < self.streams.load(Ordering::SeqCst),
@@ -201,7 +192,6 @@ impl StreamRegistry {
 }
 
 impl Slots {
-    /// Finds the streams that watch something in the batches after a revision, and wakes them.
     fn look(&mut self, store: &Store, since: i64, last_closed: i64) {
         let batches = store.closed_batches();
         let start = batches.partition_point(|batch| batch.revision <= since);
@@ -272,12 +262,10 @@ impl StreamRegistration {
         }
     }
 
-    /// Whether the stream has requested previous values.
     pub(crate) fn wants_prev_kv(&self) -> bool {
         self.wants_prev_kv
     }
 
-    /// Reports the stream's progress.
     pub(crate) fn report(&self, next: i64, watchers: usize, behind: usize) {
         self.with_slot(|slot| {
             slot.next = next;
@@ -286,12 +274,10 @@ impl StreamRegistration {
         });
     }
 
-    /// Registers what the stream watches.
     pub(crate) fn watch(&self, watched: &Watched) {
         self.watchable.registry.slots().wakeup.add(watched, self.slot);
     }
 
-    /// Ends such registrations.
     pub(crate) fn unwatch<'w>(&self, watched: impl IntoIterator<Item = &'w Watched>) {
         let mut slots = self.watchable.registry.slots();
         for watched in watched {
@@ -299,8 +285,7 @@ impl StreamRegistration {
         }
     }
 
-    /// Puts the stream to sleep: the next batch that changes something that it watches wakes the
-    /// waker. Returns whether the stream sleeps. It does not if there are revisions after `seen`.
+    /// Returns whether the stream sleeps. It does not if there are revisions after `seen`.
     pub(crate) fn sleep(&self, waker: &Waker, seen: i64) -> bool {
         self.fall_asleep(waker, Some(seen))
     }
@@ -373,11 +358,8 @@ impl Drop for StreamRegistration {
     }
 }
 
-/// Lets the store know what watchers want. Two concurrent calls are harmless, because both read the
-/// present state under the store's lock.
-///
-/// If the state machine has panicked during a command, this does nothing: there will be no more
-/// events.
+/// Concurrent calls are harmless, because each reads the present state under the store's lock. Does
+/// nothing after the state machine has panicked: there will be no more events.
 fn tell_store(watchable: &WatchableStore) {
     if let Some(mut store) = watchable.lock.write_if_sound() {
         store.set_interest(watchable.registry.interest());

@@ -1,7 +1,4 @@
-//! Events for one watcher, divided into responses.
-//!
-//! Decides where a response may end. Bytes are not copied: a response is a list of slices of
-//! buffers that all watchers share.
+//! Divides one watcher's events into responses, which are slices of shared buffers.
 //!
 //! Invariants:
 //! 1. The events of one revision are in one response, unless the watcher has requested fragments.

@@ -1,13 +1,11 @@
-//! The watchers of one stream: decides what is sent, and when.
+//! The watchers of one stream, as a sans-I/O component.
 //!
-//! This is a sans-I/O component without thread, clock, socket or event queue. [`WatchStream::step`]
-//! returns what to send next. It looks for events only after the caller has taken the last ones, so
-//! an idle stream costs nothing but its watchers' cursors.
+//! [`WatchStream::step`] looks for events only after the caller has taken the last ones, so an idle
+//! stream costs nothing but its watchers' cursors.
 //!
-//! Watchers are grouped by the revision that they wait for. A step reads a part of the history for
-//! one group, returns the events for each of its watchers, and moves the group to the next
-//! revision. Groups that reach the same revision are merged. The oldest and the newest group take
-//! turns, so that a new watcher does not wait for those that lag.
+//! Watchers are grouped by the revision that they wait for. A step advances one group, and groups
+//! that meet are merged. The oldest and the newest group take turns, so that a new watcher does not
+//! wait for those that lag.
 //!
 //! Invariants:
 //! 1. A watcher receives each event that it watches for once, in revision order.
@@ -176,7 +174,6 @@ enum Quiet {
 }
 
 impl WatchStream {
-    /// A stream without watchers.
     pub(crate) fn over(watchable: Arc<WatchableStore>) -> WatchStream {
         let registration = StreamRegistration::new(Arc::clone(&watchable));
         WatchStream {
@@ -279,7 +276,6 @@ impl WatchStream {
         Ok(id)
     }
 
-    /// The ID of the group that waits for a revision.
     fn group_at(&mut self, next: i64) -> u64 {
         let WatchStream { groups, standing, next_group, .. } = self;
         let group = groups.entry(next).or_insert_with(|| {
@@ -357,7 +353,7 @@ impl WatchStream {
     }
 
     /// Requests a progress report for all watchers, once all of them have received everything.
-    /// There is none for a stream without watchers, or with one that starts in the future.
+    /// There is none for a stream without watchers, or with a watcher that starts in the future.
     pub fn ask_progress(&mut self) {
         self.progress_asked |= !self.is_empty();
     }
@@ -496,8 +492,7 @@ impl WatchStream {
         self.groups.insert(next, group);
     }
 
-    /// Queues the events of the revisions from `from` to `through` for the watchers of a group.
-    /// Lowers `through` if there are too many.
+    /// Queues a group's events. Lowers `through` if there are too many.
     fn hand_out(
         &mut self,
         group: &mut WatcherGroup,
@@ -588,7 +583,6 @@ impl WatchStream {
         self.outbox.push_back(WatchOutput::Compacted { id, compact_revision });
     }
 
-    /// Takes the next queued output.
     fn pop(&mut self) -> Option<WatchStep> {
         let output = self.outbox.pop_front()?;
         if let WatchOutput::Compacted { id, .. } = &output {
@@ -628,7 +622,7 @@ impl Drop for WatchStream {
     }
 }
 
-/// The keys of a request. An empty key stands for the smallest one.
+/// An empty key stands for the smallest one.
 fn watched(request: &WatchRequest) -> Result<Watched, WatchRefusal> {
     let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
     match Interval::new(&key, &request.range_end) {
@@ -642,7 +636,7 @@ fn watched(request: &WatchRequest) -> Result<Watched, WatchRefusal> {
     }
 }
 
-/// Copies a key, because a small slice would keep the receive buffer in memory.
+/// A small slice would keep the receive buffer in memory.
 fn copy(bytes: &Bytes) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }

@@ -1,12 +1,8 @@
-//! Finds the streams to wake when a key changes.
+//! Finds the streams to wake when a key changes. The result may include too many streams, but never
+//! too few.
 //!
-//! The result may include a stream that does not watch the key, which costs that stream one look,
-//! but never lacks one that does. Which watcher receives an event is decided later, by the stream
-//! (`group.rs`).
-//!
-//! A stream that watches a single key is registered under that key, and every other under a prefix
-//! that its whole range has in common. Prefixes have only a few lengths. So a key takes few
-//! lookups, however many streams there are and whatever they watch.
+//! A single key is registered under itself, and a range under a prefix that all its keys share.
+//! Prefixes have only a few lengths, so a key takes few lookups, however many streams there are.
 //!
 //! Invariants:
 //! 1. A key in a watched range begins with the prefix under which the range is registered.
@@ -47,7 +43,6 @@ struct Sleepers {
 }
 
 impl Wakeup {
-    /// Registers what a stream watches.
     pub(super) fn add(&mut self, watched: &Watched, slot: usize) {
         let sleepers = match watched {
             Watched::One(key) => self.ones.entry(key.clone()).or_default(),

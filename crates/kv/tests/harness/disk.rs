@@ -24,7 +24,6 @@ impl Disk {
         Disk { file: Arc::new(Mutex::new(file)) }
     }
 
-    /// The file as a crash would leave it.
     pub(crate) fn crashed(&self) -> Disk {
         Disk::of(self.file.lock().expect("no test panics with the lock").synced.clone())
     }

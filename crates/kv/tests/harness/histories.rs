@@ -1,6 +1,5 @@
-//! Random histories from a seed. A store is changed, restarted after crashes, and copied to another
-//! one. The copy is interrupted, loses chunks, crashes in between, and sometimes starts with a
-//! store that has diverged. At each point, the content must be exactly what was written.
+//! Random histories in which a store is changed, crashed and copied, with interruptions, lost
+//! chunks and diverged senders. The content must always be exactly what was written.
 
 use bytes::{Bytes, BytesMut};
 
@@ -8,16 +7,11 @@ use super::disk::Disk;
 use super::{CHUNK, Content, Subject, record};
 use jangada_kv::{COMMAND_VERSION, Command, Restoration, RestoreError, SnapshotStream};
 
-/// How many steps a history has.
 const STEPS: usize = 12;
 
 /// After this many changes during a copy, the source stops changing.
 const INTERRUPTIONS_MAX: usize = 5;
 
-/// Runs the history of a seed.
-///
-/// # Panics
-/// If the content is not what was written.
 pub(crate) fn run(seed: u64) {
     let (mut from, mut to) = (Disk::default(), Disk::default());
     let mut source = Subject::open(Some(&from));
@@ -63,8 +57,7 @@ fn restarted(mut subject: Subject, disk: &mut Disk) -> Subject {
     again
 }
 
-/// Copies the state of one store to another, through all kinds of interruptions. Returns the other
-/// store, with what it did afterwards.
+/// Returns the target, after an interrupted copy and further changes.
 fn copied(source: &mut Subject, mut target: Subject, to: &mut Disk) -> Subject {
     let mut interruptions = 0;
     let mut restoration = target.machine.restore();
@@ -151,7 +144,6 @@ fn diverge(source: &mut Subject, target: &mut Subject, restoration: &mut Restora
     target.push(restoration, &chunks[..given]);
 }
 
-/// A put of another value, in place of a put.
 fn mistaken(payload: &Bytes) -> Option<Bytes> {
     let Ok(Command::Put(mut put)) = Command::decode(payload, COMMAND_VERSION) else { return None };
     put.value = Bytes::from_static(b"mistaken");

@@ -1,5 +1,4 @@
-//! A state machine with its disk and its clock, for tests of the store, and random histories in
-//! which it is restarted, copied and interrupted.
+//! A state machine with its disk and its clock, and random histories for it.
 
 pub(crate) mod disk;
 pub(crate) mod histories;
@@ -32,7 +31,6 @@ pub(crate) struct Subject {
     pub(crate) payloads: Vec<Bytes>,
 }
 
-/// What two state machines with the same content have in common.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Content {
     pub(crate) revision: i64,
@@ -107,7 +105,6 @@ impl Subject {
         self.dice % sides
     }
 
-    /// Changes of all kinds.
     pub(crate) fn work(&mut self, commands: usize) {
         for _ in 0..commands {
             let key = format!("key {}", self.roll(40));
@@ -166,7 +163,6 @@ impl Subject {
         self.apply(&command);
     }
 
-    /// Adds, changes or removes a user or a role at random.
     fn change_auth(&mut self) {
         let (name, role) = (format!("u{}", self.roll(4)), format!("r{}", self.roll(3)));
         let auth = self.machine.reader().read().auth().clone();
@@ -193,14 +189,14 @@ impl Subject {
         self.apply(&Command::Auth(command));
     }
 
-    /// One turn of the engine, whose clock runs fast.
+    /// The engine's clock runs fast.
     pub(crate) fn step(&mut self) -> StepResult {
         self.machine.log_durable(self.index);
         self.now_ms += 100;
         self.machine.engine_step(self.now_ms).expect("the disk is well")
     }
 
-    /// The same before the log is synced: it does not hold the latest entries durably.
+    /// A step while the latest entries are not yet durable in the log.
     pub(crate) fn turn_without_log(&mut self) -> StepResult {
         self.now_ms += 100;
         self.machine.engine_step(self.now_ms).expect("the disk is well")
@@ -251,7 +247,6 @@ impl Subject {
         chunks
     }
 
-    /// Pushes chunks to a restoration, and lets the engine work.
     pub(crate) fn push(&mut self, restoration: &mut Restoration, chunks: &[Bytes]) {
         for chunk in chunks {
             restoration.push(chunk).expect("the chunk follows");
@@ -260,12 +255,11 @@ impl Subject {
         }
     }
 
-    /// Installs the received state, and continues from there.
     pub(crate) fn finish(&mut self, restoration: &mut Restoration) {
         self.try_finish(restoration).expect("all is there");
     }
 
-    /// The same with a state that may be rejected, which leaves the state machine unchanged.
+    /// A rejected state leaves the state machine unchanged.
     pub(crate) fn try_finish(&mut self, restoration: &mut Restoration) -> Result<(), RestoreError> {
         let (applied, record) = restoration.end().expect("the end has come");
         restoration.finish(applied, record)?;

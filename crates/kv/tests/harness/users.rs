@@ -96,7 +96,6 @@ fn is_refused(bug: &str) -> bool {
     }
 }
 
-/// Everything that must be rejected is rejected.
 pub(crate) fn what_is_not_permitted_is_refused() {
     let permitted: Vec<&str> = REFUSED.into_iter().filter(|bug| !is_refused(bug)).collect();
     assert!(permitted.is_empty(), "permitted: {permitted:?}");

@@ -1,6 +1,5 @@
-//! Random histories with watchers. A store is changed, compacted, restarted, and gets the state of
-//! another one. Watchers of all kinds start at any revision and read now and then. What each of
-//! them receives is compared with what was done.
+//! Random histories with watchers, across compactions, restarts and snapshots. What each watcher
+//! receives is compared with what was done.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,10 +16,8 @@ use jangada_kv::{
 use super::Subject;
 use super::disk::Disk;
 
-/// How many steps a history has.
 const STEPS: usize = 120;
 
-/// What an event shows of a key: create revision, mod revision, version and value.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) key: Bytes,
@@ -38,7 +35,6 @@ pub(crate) struct Event {
     pub(crate) previous: Option<Seen>,
 }
 
-/// A simple record of what was done.
 #[derive(Clone, Default)]
 struct Model {
     keys: BTreeMap<Bytes, Seen>,
@@ -68,7 +64,6 @@ impl Model {
     }
 }
 
-/// A watcher, and what it was sent.
 struct Watcher {
     request: WatchRequest,
     /// The first revision that it may receive.
@@ -99,7 +94,6 @@ enum Reading {
     Done(HistoryPart),
 }
 
-/// Records that a stream was woken.
 #[derive(Default)]
 struct Woken(AtomicBool);
 
@@ -109,10 +103,6 @@ impl Wake for Woken {
     }
 }
 
-/// Runs the history of a seed, on a store with an engine or without one.
-///
-/// # Panics
-/// If a watcher receives something that was not done, or misses something that was.
 pub(crate) fn run(seed: u64, with_engine: bool) {
     let disk = Disk::default();
     let mut subject = Subject::open(with_engine.then_some(&disk));
@@ -244,7 +234,7 @@ impl Run {
         }
     }
 
-    /// The store gets the state of another one that has continued without it.
+    /// The store gets the state of another store that has continued without it.
     fn overtaken(&mut self, with_engine: bool) {
         let disk = Disk::default();
         let mut other = Subject::open(with_engine.then_some(&disk));

@@ -28,7 +28,6 @@ enum Step {
     Hash(i64),
 }
 
-/// One state machine, and what a node would store in addition.
 struct Subject {
     machine: WriteHandle,
     disk: Option<Disk>,
@@ -196,7 +195,6 @@ fn lessors(model: &Model, step: Step) -> Step {
     }
 }
 
-/// Ends all batches, and writes everything to the engine.
 fn settle(subjects: &mut [Subject; 2]) {
     for subject in subjects {
         subject.end_batch();

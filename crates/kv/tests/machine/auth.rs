@@ -1,5 +1,4 @@
-//! The auth commands: etcd's checks and its auth revision, row by row; their encoding; and that a
-//! restart and a snapshot restore everything.
+//! The auth commands: etcd's checks, the auth revision, encoding, restarts and snapshots.
 
 use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::{
@@ -53,8 +52,7 @@ pub(crate) fn auth(line: &str) -> AuthCommand {
     }
 }
 
-/// Runs commands one after the other, and compares the result of each and how much the auth
-/// revision rises.
+/// Compares each command's result, and how much it raises the auth revision.
 #[track_caller]
 fn check(lines: &[(&str, Result<u64, KvError>)]) -> Auth {
     let mut subject = Subject::open(None);
@@ -271,7 +269,6 @@ fn users_from_elsewhere_get_a_key_once() {
     assert_eq!((again, key(&subject)), (Err(KvError::UserEmpty), drawn));
 }
 
-/// Every auth command.
 const LINES: [&str; 13] = [
     "enable",
     "disable",

@@ -1,5 +1,4 @@
-//! The permissions of users: a table of etcd's rules, each row as a command that is applied or as a
-//! read that is checked.
+//! etcd's rules for permissions, as a table of commands and reads.
 
 use bytes::Bytes;
 use jangada_kv::auth::{Access, AuthInfo};
@@ -83,7 +82,6 @@ fn txn(compare: Vec<Compare>, success: Vec<RequestOp>, failure: Vec<RequestOp>) 
     TxnRequest { compare, success, failure }
 }
 
-/// What a row expects.
 type Expected = Result<(), KvError>;
 
 const DENIED: Expected = Err(KvError::PermissionDenied);

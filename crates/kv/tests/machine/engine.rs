@@ -46,7 +46,6 @@ impl Subject {
         assert_eq!(outcome.reply.result, Ok(CommandResponse::Compact));
     }
 
-    /// Lets the engine write everything. Its clock runs fast.
     fn settle(&mut self) {
         self.machine.log_durable(self.index);
         let mut now_ms = 0;
@@ -278,7 +277,6 @@ fn a_full_disk_is_waited_for() {
     }
 }
 
-/// A transaction that reads an old version and writes.
 fn read_old_and_write(key: &str, revision: i64) -> Command {
     let range = RangeRequest {
         key: Bytes::copy_from_slice(key.as_bytes()),

@@ -16,8 +16,7 @@ fn a_compaction_at_revision_0_is_not_taken_for_the_newest_revision() {
     assert_eq!((hash.compact_revision, hash.hash_revision), (0, 3));
 }
 
-/// A member that has removed the rows of a compaction has the same hash as one that has not, and as
-/// one that computed it earlier.
+/// The hash does not depend on whether a member has removed the compacted rows.
 #[test]
 fn the_hash_at_a_compacted_revision_is_the_one_from_before() {
     let disk = Disk::default();

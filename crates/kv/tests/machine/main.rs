@@ -1,5 +1,4 @@
-//! The state machine through its public interface: compared with a naive model, rule by rule, and
-//! with its engine.
+//! The state machine through its public interface.
 
 #[path = "../harness/mod.rs"]
 #[allow(dead_code, reason = "each test binary uses a part of it")]

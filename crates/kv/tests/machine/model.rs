@@ -1,5 +1,4 @@
-//! The store in its simplest form, without regard to speed: a copy of all keys for every revision,
-//! and the list of all rows ever written.
+//! A naive store: a copy of all keys for every revision, and all rows ever written.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,10 +36,8 @@ pub(crate) struct Model {
     index: u64,
 }
 
-/// The term of every entry.
 pub(crate) const TERM: u64 = 1;
 
-/// A command in progress.
 struct Work {
     main: i64,
     sub: i64,
@@ -189,7 +186,6 @@ impl Model {
         if known { Ok(()) } else { Err(KvError::LeaseNotFound) }
     }
 
-    /// The keys that hold a lease.
     pub(crate) fn keys_of(&self, id: i64) -> Vec<Vec<u8>> {
         let held = self.newest().iter().filter(|(_, kv)| kv.lease == id);
         held.map(|(key, _)| key.clone()).collect()
@@ -465,7 +461,6 @@ fn select(keys: &Keys, range: &RangeRequest) -> RangeResponse {
     RangeResponse { kvs, more, count }
 }
 
-/// The row's protobuf message.
 fn message(row: &Row) -> Vec<u8> {
     let mut bytes = Vec::new();
     let number = |bytes: &mut Vec<u8>, mut number: u64| {

@@ -30,7 +30,6 @@ fn watchers_of_a_store_in_memory_see_what_was_done() {
     }
 }
 
-/// The output of a stream in short.
 #[derive(Debug, PartialEq)]
 enum Sent {
     Events(i64, Vec<Event>),
@@ -288,7 +287,6 @@ fn progress_is_said_when_all_is_sent_and_not_of_the_future() {
     assert_eq!(seen.last(), Some(&Sent::Progress(None, 4)));
 }
 
-/// Counts how often a stream is woken.
 #[derive(Default)]
 struct Count(AtomicUsize);
 

@@ -1,6 +1,5 @@
-//! The consensus module of a leader, with the inputs that one replicated batch causes. Their order
-//! and the flushes are those of `jangada::Member`: an iteration that proposes, one for each
-//! follower's response, and one in which the leader's own disk is done.
+//! A leader's consensus module, with the inputs of one replicated batch. Their order and the
+//! flushes are those of `jangada::Member`.
 
 use std::collections::VecDeque;
 
@@ -19,7 +18,6 @@ pub(crate) struct Leader {
     followers: Vec<NodeId>,
     credits: Vec<SendCredit>,
     written: WriteNumber,
-    /// The last index whose entry a state machine has received.
     applied: Index,
 }
 
@@ -44,7 +42,6 @@ impl Leader {
         leader
     }
 
-    /// Simulates an election in which all members vote for it, until its first entry is committed.
     fn win(&mut self) {
         let mut inputs = VecDeque::from([Input::Timer(Timer::Election)]);
         while let Some(input) = inputs.pop_front() {
@@ -131,7 +128,6 @@ impl Leader {
     }
 }
 
-/// The vote that a message requests, if it does.
 fn vote(message: Message) -> Option<Message> {
     match message {
         Message::PreVoteRequest(request) => {

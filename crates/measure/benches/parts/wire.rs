@@ -30,7 +30,6 @@ const LIMITS: Limits = Limits {
     client_ping_interval_min: Duration::ZERO,
 };
 
-/// What a client sends to make this many puts.
 fn calls(count: u32, put: &PutRequest) -> Vec<u8> {
     let mut sent = Vec::new();
     frames::write_settings(&mut sent, &[]);
@@ -47,8 +46,7 @@ fn calls(count: u32, put: &PutRequest) -> Vec<u8> {
     sent
 }
 
-/// The header fields of a call. The first call adds them to the tables of both sides, and later
-/// calls refer to them by index.
+/// The first call adds its fields to the header table, and later calls refer to them by index.
 fn head(is_first: bool) -> Vec<u8> {
     // The indexes of the names in the static table (RFC 7541, appendix A), or zero.
     let fields = [
@@ -105,8 +103,7 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Serves a connection on which this many puts arrive. Each of them is decoded and gets an empty
-/// response.
+/// Each put is decoded and gets an empty response.
 pub(crate) fn serve(count: u32, put: &PutRequest) {
     let answer = async |_: Arc<Parts>, body: Incoming| -> ServerResponse<Full<Bytes>> {
         let body = body.collect().await.expect("it is there").to_bytes();

@@ -1,7 +1,5 @@
-//! What a member knows about one peer from their handshakes.
-//!
-//! It decides whether the peer still has its original data directory, and whether the process is a
-//! copy of another one. Both the transport and the simulator keep one of these for each peer.
+//! What a member knows about one peer from their handshakes: whether it still has its original data
+//! directory, and whether its process is a copy. The transport and the simulator both use this.
 
 use std::net::SocketAddr;
 
@@ -31,7 +29,7 @@ impl KnownPeer {
         self.incarnation
     }
 
-    /// Expects this incarnation from now on; with `None`, the first one that the peer reports.
+    /// Expects this incarnation from now on; with `None`, the first that the peer reports.
     pub fn expect(&mut self, incarnation: Option<u64>) {
         self.incarnation = incarnation;
     }

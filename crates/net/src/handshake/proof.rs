@@ -26,25 +26,19 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use super::RecordError;
 use super::record::{finish, split_record_of, start_with};
 
-/// The first bytes of a challenge.
 const CHALLENGE_MAGIC: [u8; 8] = *b"jangada+";
 
-/// The first bytes of a proof.
 const PROOF_MAGIC: [u8; 8] = *b"jangada=";
 
-/// The size of a public key and of a random number in bytes.
 const KEY_BYTES: usize = 32;
 
-/// The size of a signature in bytes.
 const SIGNATURE_BYTES: usize = 64;
 
 /// The bytes of a record in addition to its fields: magic, length, checksum.
 const FRAME_BYTES: usize = 14;
 
-/// The size of a challenge in bytes.
 const CHALLENGE_BYTES: usize = FRAME_BYTES + 2 * KEY_BYTES + SIGNATURE_BYTES;
 
-/// The size of a proof in bytes.
 const PROOF_BYTES: usize = FRAME_BYTES + SIGNATURE_BYTES;
 
 /// The prefix of every signed statement, so that signatures for other purposes are not accepted.
@@ -124,7 +118,6 @@ impl PeerKey {
         self.public
     }
 
-    /// The fields for the dialer's hello.
     pub(crate) fn offer(&self) -> Offer {
         Offer { key: self.public, number: random() }
     }
@@ -136,7 +129,6 @@ impl PeerKey {
         Challenge { key, number, signature }
     }
 
-    /// The dialer's response to a challenge.
     pub(crate) fn prove(&self, hello: &[u8], challenge: &Challenge) -> Bytes {
         let signature = self.sign(&statement(Side::Dialer, hello, challenge.key, challenge.number));
         let mut out = start_with(PROOF_MAGIC, PROOF_BYTES);
@@ -159,7 +151,6 @@ pub struct Offer {
 }
 
 impl Offer {
-    /// The size of an offer in bytes.
     pub(super) const BYTES: usize = 2 * KEY_BYTES;
 
     pub(super) fn put(&self, out: &mut BytesMut) {
@@ -167,7 +158,7 @@ impl Offer {
         out.put_slice(&self.number);
     }
 
-    /// Decodes an offer, if there is one. A key of zeros means none.
+    /// A key of zeros means no offer.
     pub(super) fn decode(mut fields: &[u8]) -> Option<Offer> {
         if fields.len() < Offer::BYTES {
             return None;
@@ -199,7 +190,7 @@ impl Challenge {
         finish(out)
     }
 
-    /// Splits a challenge off the received bytes; `None` when more bytes are needed.
+    /// `None` when more bytes are needed.
     pub(crate) fn decode(bytes: &mut BytesMut) -> Result<Option<Challenge>, RecordError> {
         let Some(mut fields) = split_record_of(CHALLENGE_MAGIC, bytes, CHALLENGE_BYTES)? else {
             return Ok(None);
@@ -208,14 +199,12 @@ impl Challenge {
         Ok(Some(Challenge { key, number, signature: take(&mut fields) }))
     }
 
-    /// Whether the acceptor has proven the key in the challenge.
     pub(crate) fn is_proven(&self, hello: &[u8]) -> bool {
         let statement = statement(Side::Acceptor, hello, self.key, self.number);
         is_signed(self.key, &statement, &self.signature)
     }
 
-    /// Splits the dialer's proof off the received bytes. Returns whether the dialer has proven
-    /// `key`; `None` when more bytes are needed.
+    /// Consumes the proof and returns whether it proves `key`; `None` when more bytes are needed.
     pub(crate) fn is_met(
         &self,
         hello: &[u8],
@@ -231,7 +220,6 @@ impl Challenge {
     }
 }
 
-/// The side that signs.
 #[derive(Clone, Copy, Debug)]
 enum Side {
     Dialer = 1,

@@ -237,8 +237,8 @@ pub(crate) fn put_addresses(addresses: &[String]) -> BytesMut {
     out
 }
 
-/// Decodes the output of [`put_addresses`]; `None` if it is invalid. Addresses must not contain
-/// control characters, because they appear in logs.
+/// `None` if the bytes are invalid. Addresses appear in logs, so they must not contain control
+/// characters.
 pub(crate) fn addresses_in(mut bytes: &[u8]) -> Option<Vec<String>> {
     if HELLO_ADDRESSES_BYTES_MAX < bytes.len() {
         return None;
@@ -325,7 +325,6 @@ fn start(capacity: usize) -> BytesMut {
     start_with(MAGIC, capacity)
 }
 
-/// Like [`start`], with other magic bytes.
 pub(crate) fn start_with(magic: [u8; 8], capacity: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(capacity);
     out.put_slice(&magic);
@@ -341,13 +340,11 @@ pub(crate) fn finish(mut out: BytesMut) -> Bytes {
     out.freeze()
 }
 
-/// Splits a record of at least `bytes_min` off `bytes`. Returns its content between length and
-/// checksum.
+/// Returns the record's content between length and checksum.
 fn split_record(bytes: &mut BytesMut, bytes_min: usize) -> Result<Option<Bytes>, RecordError> {
     split_record_of(MAGIC, bytes, bytes_min)
 }
 
-/// Like [`split_record`], with other magic bytes.
 pub(crate) fn split_record_of(
     wanted: [u8; 8],
     bytes: &mut BytesMut,
@@ -385,7 +382,7 @@ fn cut(sentence: &str) -> &str {
     &sentence[..end]
 }
 
-/// Sanitises a reason from the other side for the log, so that it cannot forge another log line.
+/// Keeps a reason from the other side from forging a log line.
 fn clean(sentence: &[u8]) -> String {
     let sentence = String::from_utf8_lossy(&sentence[..sentence.len().min(SENTENCE_BYTES_MAX)]);
     sentence.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()

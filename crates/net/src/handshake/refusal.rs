@@ -1,5 +1,5 @@
-//! Why a connection is rejected: a code for programs, and a reason for the logs of both sides. The
-//! reason names both members, so that it makes sense in either log.
+//! Why a connection is rejected. The reason names both members, so that it makes sense in either
+//! log.
 
 use std::net::SocketAddr;
 
@@ -241,7 +241,6 @@ impl Refusal {
         }
     }
 
-    /// The rejection that an acceptor sent.
     pub(crate) fn from_reply(reply: &Reply) -> Refusal {
         let code = RefusalCode::of(reply.code);
         if reply.sentence.is_empty() {
@@ -252,7 +251,6 @@ impl Refusal {
         Refusal { code, sentence: reply.sentence.clone() }
     }
 
-    /// The rejection of an invalid handshake record.
     pub(crate) fn record(error: RecordError) -> Refusal {
         Refusal {
             code: RefusalCode::Malformed,
@@ -260,7 +258,6 @@ impl Refusal {
         }
     }
 
-    /// The rejection of an invalid message.
     pub(crate) fn message(from: NodeId, to: NodeId, error: DecodeError) -> Refusal {
         let remedy = match error {
             DecodeError::Term(_) => {

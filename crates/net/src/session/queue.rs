@@ -1,5 +1,5 @@
-//! The send queue of one connection. Headers and small payloads are copied together, large payloads
-//! are kept by reference. All of it is sent with vectored writes.
+//! The send queue of one connection, for vectored writes. Small payloads are copied, and large ones
+//! kept by reference.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -10,8 +10,7 @@ use super::PushError;
 use crate::PeerMessage;
 use crate::wire::{self, EncodeError};
 
-/// Payloads up to this size are copied after the header, instead of becoming a slice. Below it, the
-/// copy is cheaper than a reference count and another slice for the kernel.
+/// Up to this size, a copy is cheaper than a reference count and another slice for the kernel.
 const COPY_BYTES_MAX: usize = 1 << 10;
 
 /// The minimum memory allocated for headers at a time: enough for about fifty.

@@ -24,7 +24,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// reason has arrived.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Accepts connections, for ever.
 pub(super) async fn listen(shared: Rc<Shared>, listener: TcpListener, secured: bool) {
     loop {
         match listener.accept().await {
@@ -39,7 +38,6 @@ pub(super) async fn listen(shared: Rc<Shared>, listener: TcpListener, secured: b
     }
 }
 
-/// Serves one incoming connection, from its first byte to its end.
 async fn open(
     shared: Rc<Shared>,
     stream: TcpStream,
@@ -110,7 +108,7 @@ async fn serve(shared: Rc<Shared>, mut stream: impl Duplex, address: SocketAddr,
     }
 }
 
-/// Checks the hello and responds to it. `None` when the connection must be closed.
+/// `None` when the connection must be closed.
 async fn shake_hands(
     shared: &Rc<Shared>,
     stream: &mut impl Duplex,
@@ -176,8 +174,7 @@ async fn shake_hands(
     }
 }
 
-/// Delivers the peer's messages until the connection ends. Returns the reason if it ends because of
-/// an invalid message.
+/// Returns the reason if an invalid message ends the connection.
 async fn read(
     shared: &Shared,
     stream: &mut impl Duplex,

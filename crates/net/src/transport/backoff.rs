@@ -1,9 +1,8 @@
-//! Exponential backoff with jitter for connection attempts. The first attempt is immediate. Jitter
-//! keeps members from reconnecting at the same moment after a network failure.
+//! Exponential backoff. Jitter keeps members from reconnecting at the same moment after a network
+//! failure.
 
 use std::time::Duration;
 
-/// The backoff of one connection.
 #[derive(Debug)]
 pub(super) struct Backoff {
     min: Duration,
@@ -17,13 +16,11 @@ impl Backoff {
         Backoff { min, max, next: Duration::ZERO }
     }
 
-    /// Makes the next attempt immediate.
     pub(super) fn reset(&mut self) {
         self.next = Duration::ZERO;
     }
 
-    /// The pause before the next attempt. `jitter` is between 0 and 1, and shortens the pause by up
-    /// to half.
+    /// `jitter` is between 0 and 1, and shortens the pause by up to half.
     pub(super) fn pause(&mut self, jitter: f64) -> Duration {
         let pause = self.next.mul_f64(1.0 - jitter.clamp(0.0, 1.0) / 2.0);
         self.next = (self.next * 2).clamp(self.min, self.max.max(self.min));

@@ -22,7 +22,6 @@ use crate::security::{host_of, is_secured, not_secured, socket_to};
 use crate::session::{Outgoing, SendQueue};
 use crate::{ConnectionClass, host_port};
 
-/// Why an attempt to connect failed.
 pub(super) enum Failure {
     Unreachable(ErrorKind),
     Unresolved,
@@ -38,14 +37,12 @@ struct Unmet {
     tried: Vec<(String, DownReason)>,
 }
 
-/// A connection after its handshake.
 struct Connected {
     peer_identity: PeerIdentity,
     link: Rc<Link>,
     session: Outgoing,
 }
 
-/// Keeps the connection of one class to a peer open, for as long as the peer is known.
 pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: ConnectionClass) {
     let mut backoff = Backoff::new(shared.limits.backoff_min, shared.limits.backoff_max);
     loop {
@@ -87,8 +84,8 @@ pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: Con
     }
 }
 
-/// The attempt that decides whether a peer with a broken control connection counts as down. It does
-/// if the attempt fails or takes too long. In the latter case, the attempt continues.
+/// Redials a broken control connection. The peer counts as down if this fails or takes too long. A
+/// slow attempt continues.
 async fn confirm_down(
     shared: &Shared,
     peer: NodeId,
@@ -133,7 +130,6 @@ async fn connect(
     Err(unmet)
 }
 
-/// Connects to an address, with TLS if its scheme requires it.
 pub(super) async fn open(shared: &Shared, address: &str) -> Result<Link, Failure> {
     let insecure = |error| Failure::insecure(address, &error);
     let secured = match (&shared.security, is_secured(address)) {
@@ -162,7 +158,6 @@ pub(super) async fn open(shared: &Shared, address: &str) -> Result<Link, Failure
     })
 }
 
-/// Writes the whole queue.
 pub(super) async fn write_all(link: &Link, queue: &mut SendQueue) -> std::io::Result<()> {
     socket::write(link, queue)?;
     while !queue.is_empty() || link.is_pending() {

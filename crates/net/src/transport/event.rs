@@ -9,8 +9,7 @@ use crate::{ConnectionClass, PeerMessage};
 /// An event that the transport reports to its owner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TransportEvent {
-    /// A message arrived. Messages of one connection class arrive in the order in which they were
-    /// sent.
+    /// A message arrived. Messages of one connection class keep their order.
     Received {
         /// The member that sent it.
         from: NodeId,

@@ -1,7 +1,6 @@
-//! A dialled connection: a socket, in plain text or with TLS.
+//! A dialled connection, in plain text or with TLS.
 //!
-//! It has the methods of a socket that the transport uses. Secured bytes that the socket does not
-//! accept wait here, at most one buffer of them ([`Link::is_pending`]).
+//! At most one buffer of secured bytes waits here for the socket ([`Link::is_pending`]).
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -12,7 +11,6 @@ use tokio::net::TcpStream;
 
 use crate::security::Secured;
 
-/// A dialled connection.
 pub(super) struct Link {
     stream: TcpStream,
     secured: Option<RefCell<Box<dyn Secured>>>,
@@ -22,11 +20,7 @@ pub(super) struct Link {
 struct Raw<'a>(&'a TcpStream);
 
 impl Link {
-    /// Does the TLS handshake, if required.
-    ///
-    /// # Errors
-    /// The connection broke, or one side rejected the other's certificate
-    /// ([`ErrorKind::InvalidData`]).
+    /// Fails with [`ErrorKind::InvalidData`] if one side rejects the other's certificate.
     pub(super) async fn open(
         stream: TcpStream,
         secured: Option<Box<dyn Secured>>,
@@ -59,7 +53,7 @@ impl Link {
         }
     }
 
-    /// The other side's address; `None` if the connection is broken.
+    /// `None` if the connection is broken.
     pub(super) fn peer_address(&self) -> Option<SocketAddr> {
         self.stream.peer_addr().ok()
     }
@@ -69,10 +63,6 @@ impl Link {
         self.secured.as_ref().is_some_and(|secured| secured.borrow().wants_write())
     }
 
-    /// Writes pending bytes, as far as the socket accepts them.
-    ///
-    /// # Errors
-    /// The connection is broken.
     pub(super) fn flush(&self) -> io::Result<()> {
         let Some(secured) = &self.secured else { return Ok(()) };
         let mut secured = secured.borrow_mut();
@@ -112,7 +102,6 @@ impl Link {
         }
     }
 
-    /// Waits until one of the operations in `interest` is possible.
     pub(super) async fn ready(&self, interest: Interest) -> io::Result<Ready> {
         if interest.is_readable()
             && let Some(secured) = &self.secured

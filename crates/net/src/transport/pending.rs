@@ -19,7 +19,6 @@ pub(super) struct Pending<T> {
 #[derive(Debug)]
 struct Connection<T> {
     address: IpAddr,
-    /// Whether the address belongs to a known peer.
     is_of_peer: bool,
     number: u64,
     task: T,

@@ -1,12 +1,10 @@
 //! Finds out which member responds at an address.
 //!
-//! Members move, so the member list may contain addresses at which no member or another one
-//! responds. This module probes the addresses with which a member was started (seeds), and those
-//! that a peer advertises instead of the listed ones. It does not trust the responses: the peer is
-//! then dialled there, and the handshake checks its member ID and incarnation.
+//! Members move, so this module probes the seeds and the addresses that a peer advertises instead
+//! of the listed ones. It does not trust the responses: the peer is then dialled there, and the
+//! handshake checks its member ID and incarnation.
 //!
-//! New members are found in the same way: an unknown dialer is a member if a peer's member list
-//! contains it.
+//! An unknown dialer is a member if a peer's member list contains it.
 
 use std::io::ErrorKind;
 use std::rc::Rc;
@@ -23,7 +21,6 @@ use crate::handshake::{PublicKey, RECORD_BYTES_MAX, Refusal, RefusalCode, Reply}
 use crate::session::SendQueue;
 use crate::{MemberList, join};
 
-/// Probes addresses, forever.
 pub(super) async fn probe_addresses(shared: Rc<Shared>) {
     loop {
         sleep(shared.limits.backoff_max).await;
@@ -50,7 +47,7 @@ pub(super) async fn probe_addresses(shared: Rc<Shared>) {
     }
 }
 
-/// Asks `address` for its member. Returns the response, and the key that the member has proven.
+/// Returns the response, and the key that the member has proven.
 async fn probe(shared: &Shared, address: &str) -> Option<(Reply, Option<PublicKey>)> {
     let link = open(shared, address).await.ok()?;
     let mut session = shared.probing();
@@ -66,7 +63,6 @@ async fn probe(shared: &Shared, address: &str) -> Option<(Reply, Option<PublicKe
     }
 }
 
-/// Requests the member list from the member at `address`.
 async fn ask(shared: &Shared, address: &str) -> Option<MemberList> {
     let link = open(shared, address).await.ok()?;
     let mut queue = SendQueue::new(RECORD_BYTES_MAX);
@@ -82,7 +78,7 @@ async fn ask(shared: &Shared, address: &str) -> Option<MemberList> {
     None
 }
 
-/// Waits for received bytes and reads them; `None` at the end of the connection.
+/// `None` at the end of the connection.
 async fn read(link: &Link) -> Option<Vec<u8>> {
     let mut bytes = [0; RECORD_BYTES_MAX];
     loop {

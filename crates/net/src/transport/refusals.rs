@@ -1,5 +1,4 @@
-//! Remembers recently reported rejections, so that a peer that dials every second does not fill the
-//! log with the same message.
+//! Remembers reported rejections, so that a peer that keeps dialling does not fill the log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +11,6 @@ use crate::handshake::RefusalCode;
 /// The most remembered rejections. Beyond this, all are forgotten, so some are repeated early.
 const REMEMBERED_MAX: usize = 256;
 
-/// Identifies a rejection: the peer, the side that rejected, and the reason.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Occasion {
     pub(super) peer: Option<NodeId>,
@@ -20,7 +18,6 @@ pub(super) struct Occasion {
     pub(super) code: RefusalCode,
 }
 
-/// The side that rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum By {
     Us,

@@ -40,10 +40,6 @@ pub(super) fn is_closed_by_peer(stream: &impl AsFd) -> bool {
 /// this exceeds the buffer of a socket.
 const SLICES_MAX: usize = 128;
 
-/// Writes queued bytes until the queue is empty or the socket is full.
-///
-/// # Errors
-/// The connection is broken.
 pub(super) fn write(link: &Link, queue: &mut SendQueue) -> std::io::Result<()> {
     while !queue.is_empty() {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];

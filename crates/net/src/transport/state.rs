@@ -1,6 +1,5 @@
-//! The state that the tasks of one transport share: peers, open connections and metrics.
-//!
-//! It is borrowed only within a method, and never while an event is delivered.
+//! The state that the tasks of one transport share. It is borrowed only within a method, and never
+//! while an event is delivered.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,14 +30,12 @@ use crate::{
     ConnectionClass, MemberInfo, MemberList, PeerMessage, Security, host_port, is_secured, join,
 };
 
-/// The transport, as seen by its tasks.
 pub(super) struct Shared {
     pub(super) identity: Identity,
     pub(super) group: u64,
     pub(super) limits: TransportLimits,
     pub(super) security: Option<Arc<dyn Security>>,
     pub(super) key: Option<Arc<PeerKey>>,
-    /// See [`Proof::is_demanded`](super::Proof::is_demanded).
     is_proof_demanded: bool,
     /// See [`Transport::believe_terms_up_to`](super::Transport::believe_terms_up_to).
     pub(super) term_max: Cell<Term>,
@@ -62,9 +59,7 @@ const MOVE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const PROBES_MAX: usize = 64;
 
 struct State {
-    /// This member's addresses.
     own: Advertised,
-    /// Addresses of some members, in any order.
     seeds: Vec<String>,
     peers: BTreeMap<NodeId, PeerState>,
     removed: BTreeSet<NodeId>,
@@ -80,7 +75,6 @@ struct State {
     ending: Option<Refusal>,
     /// Connections on which something was queued since the last flush.
     dirty: Vec<(NodeId, ConnectionClass)>,
-    /// Incoming connections without a completed handshake.
     pending: Pending<Connection>,
     /// The tasks that belong to no peer.
     tasks: Vec<AbortHandle>,
@@ -138,7 +132,6 @@ struct OpenConnection {
     condition: Condition,
     /// Whether the connection is in [`State::dirty`].
     dirty: bool,
-    /// Wakes the connection's task.
     wake: Rc<Notify>,
 }
 
@@ -150,7 +143,6 @@ impl OpenConnection {
     }
 }
 
-/// The condition of an open connection, for its task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
     /// The socket has accepted all bytes.
@@ -161,7 +153,6 @@ pub(super) enum Condition {
     Failed,
 }
 
-/// An incoming connection's number and task.
 struct Connection {
     number: u64,
     task: AbortHandle,
@@ -210,14 +201,12 @@ impl Shared {
         self.state.borrow_mut().tasks.push(task);
     }
 
-    /// Adds a peer and dials it.
     pub(super) fn add_peer(self: &Rc<Self>, peer: Peer) {
         if peer.id != self.identity.member {
             self.add(peer, PeerStanding::Named);
         }
     }
 
-    /// Replaces the list of peers.
     pub(super) fn set_peers(self: &Rc<Self>, peers: Vec<Peer>, removed: Vec<NodeId>) {
         let mut news = Vec::new();
         {
@@ -262,7 +251,6 @@ impl Shared {
         self.state.borrow_mut().member_list = Some(member_list);
     }
 
-    /// The response to a member list request with these addresses.
     pub(super) fn member_list_for(&self, addresses: &[String]) -> Option<MemberList> {
         let state = self.state.borrow();
         let mut member_list = state.member_list.as_ref()?.for_requester(addresses);
@@ -343,8 +331,7 @@ impl Shared {
         up.filter_map(|peer| peer.seen_at.clone()).take(PROBES_MAX).collect()
     }
 
-    /// Processes a peer's member list. Unknown members that have dialled and are listed become
-    /// guests.
+    /// Unknown dialers that a peer's member list contains become guests.
     pub(super) fn introduced(self: &Rc<Self>, member_list: MemberList) {
         if member_list.cluster != self.identity.cluster {
             return;
@@ -375,7 +362,6 @@ impl Shared {
         std::mem::take(&mut state.have_keys_changed).then(|| state.keys.clone())
     }
 
-    /// See [`Transport::replace`](super::Transport::replace).
     pub(super) fn replace(&self, listed: u32) {
         let mut state = self.state.borrow_mut();
         let before = std::mem::replace(&mut state.own.replaces, listed);
@@ -384,8 +370,8 @@ impl Shared {
         }
     }
 
-    /// The addresses to probe now. These are addresses to which peers have moved. While a peer is
-    /// down, they include the seeds at which no other member is known to respond.
+    /// The addresses to which peers have moved and, while a peer is down, the seeds at which no
+    /// other member is known to respond.
     pub(super) fn to_probe(&self) -> Vec<String> {
         let mut state = self.state.borrow_mut();
         let State { peers, seeds, own, .. } = &mut *state;
@@ -586,17 +572,14 @@ impl Shared {
         peer.write(class);
     }
 
-    /// The condition of an open connection. A missing one has failed.
+    /// A missing connection counts as failed.
     pub(super) fn condition(&self, id: NodeId, class: ConnectionClass) -> Condition {
         let state = self.state.borrow();
         let open = state.peers.get(&id).and_then(|peer| peer.open[class as usize].as_ref());
         open.map_or(Condition::Failed, |open| open.condition)
     }
 
-    /// Processes bytes that the acceptor sent on an open connection.
-    ///
-    /// # Errors
-    /// The acceptor closes the connection.
+    /// Fails if the acceptor closes the connection.
     pub(super) fn received_on(
         &self,
         id: NodeId,
@@ -727,7 +710,6 @@ impl Shared {
         Ok(wake)
     }
 
-    /// A dialled connection broke.
     pub(super) fn lost(&self, peer: NodeId, class: ConnectionClass, farewell: Option<&Refusal>) {
         if let Some(known) = self.state.borrow_mut().peers.get_mut(&peer) {
             known.open[class as usize] = None;
@@ -807,7 +789,7 @@ impl Shared {
         }
     }
 
-    /// Starts the task of an incoming connection. `task` creates it from the connection's number.
+    /// `task` receives the connection's number.
     pub(super) fn accepted<F: Future<Output = ()> + 'static>(
         &self,
         address: IpAddr,
@@ -897,7 +879,6 @@ impl Shared {
         self.state.borrow_mut().pending.take(number);
     }
 
-    /// Messages of a peer were delivered.
     pub(super) fn delivered(&self, from: NodeId, messages: u64, bytes: u64) {
         if let Some(peer) = self.state.borrow_mut().peers.get_mut(&from) {
             peer.stats.received_messages += messages;
@@ -905,7 +886,6 @@ impl Shared {
         }
     }
 
-    /// An incoming connection has ended.
     pub(super) fn ended(
         &self,
         peer_identity: PeerIdentity,
@@ -956,7 +936,7 @@ impl State {
         self.peers.values().filter(|peer| peer.standing == PeerStanding::Guest).count()
     }
 
-    /// Whether this is the member's key. True if its key is unknown.
+    /// Also true if the member's key is unknown.
     fn is_proven(&self, id: NodeId, key: Option<PublicKey>) -> bool {
         self.keys.get(&id).is_none_or(|known| key == Some(*known))
     }
@@ -993,8 +973,7 @@ impl PeerState {
         self.shown.replace(&self.addresses)
     }
 
-    /// Writes a connection's queue, as far as the socket accepts it. Wakes the connection's task if
-    /// something is left.
+    /// Wakes the connection's task if the socket does not accept everything.
     fn write(&mut self, class: ConnectionClass) {
         let Some(open) = &mut self.open[class as usize] else {
             return;

@@ -44,10 +44,6 @@ pub fn fits(change: &MemberChange) -> bool {
         && bytes + 2 * 8 * lists <= MEMBERSHIP_BYTES_MAX
 }
 
-/// Encodes the fixed part of a request or response.
-///
-/// # Errors
-/// If its membership exceeds a limit.
 pub(super) fn encode(message: &PeerMessage) -> Result<Bytes, EncodeError> {
     let mut out = BytesMut::with_capacity(256);
     match message {
@@ -122,7 +118,6 @@ fn put_answer(response: &AdminResponse, out: &mut BytesMut) -> Result<(), Encode
     Ok(())
 }
 
-/// Decodes a request.
 pub(super) fn ask(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     let (boot_id, number) = (fields.u64()?, fields.u64()?);
     let (choice, detail) = (fields.u8()?, fields.u8()?);
@@ -159,7 +154,6 @@ pub(super) fn ask(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     Ok(PeerMessage::AdminRequest { boot_id, number, request })
 }
 
-/// Decodes a response.
 pub(super) fn answer(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     let (boot_id, number) = (fields.u64()?, fields.u64()?);
     let (choice, detail) = (fields.u8()?, fields.u8()?);

@@ -62,9 +62,8 @@ pub(super) fn head_crc(head: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head[..HEADER_BYTES - 4]), &head[HEADER_BYTES..])
 }
 
-/// Decodes one complete message of `group`, including its header. Entries and proposals share the
-/// memory of `bytes`. Each is verified against its own checksum, and entries against the log IDs in
-/// the range.
+/// Decodes and verifies one complete message of `group`, including its header. Entries and
+/// proposals share the memory of `bytes`.
 ///
 /// # Errors
 /// What is wrong with the bytes.
@@ -351,7 +350,6 @@ impl Fields<'_> {
         Ok(u64::from_le_bytes(self.take()?))
     }
 
-    /// All remaining bytes.
     pub(super) fn rest(&mut self) -> &[u8] {
         std::mem::take(&mut self.0)
     }

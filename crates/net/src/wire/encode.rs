@@ -343,7 +343,7 @@ impl<'a> Names<'a> {
         Names { log_id, more: &range.term_starts }
     }
 
-    /// The next entry's log ID. The caller stops at the end of the range.
+    /// The caller must stop at the end of the range.
     pub(super) fn next(&mut self) -> LogId {
         self.log_id.index = Index(self.log_id.index.0 + 1);
         if let Some((start, rest)) = self.more.split_first()

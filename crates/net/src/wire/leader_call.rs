@@ -1,5 +1,4 @@
-//! The codec of leader calls and their responses. They consist of the fixed part only. The
-//! applications define the content.
+//! The codec of leader calls and their responses, which have only a fixed part.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -14,7 +13,6 @@ pub const LEADER_CALL_BYTES_MAX: usize = 256 << 10;
 const ANSWERED: u8 = 0;
 const REFUSED: u8 = 1;
 
-/// The length of the fixed part.
 pub(super) fn fixed_bytes(message: &PeerMessage) -> Result<usize, EncodeError> {
     let (head, bytes) = match message {
         PeerMessage::LeaderCall { bytes, .. } => (16, bytes.len()),
@@ -26,7 +24,6 @@ pub(super) fn fixed_bytes(message: &PeerMessage) -> Result<usize, EncodeError> {
     if LEADER_CALL_BYTES_MAX < bytes { Err(EncodeError::Payload(bytes)) } else { Ok(head + bytes) }
 }
 
-/// Appends the fixed part.
 pub(super) fn put(message: &PeerMessage, out: &mut BytesMut) {
     match message {
         PeerMessage::LeaderCall { boot_id, number, bytes } => {
@@ -58,13 +55,11 @@ fn rest(fields: &mut Fields<'_>) -> Result<Bytes, DecodeError> {
     Ok(Bytes::copy_from_slice(rest))
 }
 
-/// Decodes a request.
 pub(super) fn leader_call(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     let (boot_id, number) = (fields.u64()?, fields.u64()?);
     Ok(PeerMessage::LeaderCall { boot_id, number, bytes: rest(fields)? })
 }
 
-/// Decodes a response.
 pub(super) fn leader_call_response(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     let (boot_id, number) = (fields.u64()?, fields.u64()?);
     let (choice, reason) = (fields.u8()?, fields.u8()?);

@@ -29,7 +29,6 @@ pub(super) fn kind_of(message: &SnapshotMessage) -> u8 {
     }
 }
 
-/// The length of the fixed part.
 pub(super) fn fixed_bytes(message: &SnapshotMessage) -> Result<usize, EncodeError> {
     Ok(match message {
         SnapshotMessage::Wanted { .. } => 8,

@@ -1,10 +1,8 @@
 //! Converts messages between protocol versions.
 //!
-//! There is only one version so far. To test the conversion before a second one exists, tests and
-//! simulations (feature `next-wire`) have another version that differs: type numbers are 64 higher,
-//! and the bytes of the group are reversed. Neither version's decoder accepts the other's bytes. No
-//! build uses this version by default: the [`Identity`](crate::handshake::Identity) says which
-//! versions are supported.
+//! There is only one version so far. To test the conversion, the feature `next-wire` adds an
+//! incompatible one: type numbers are 64 higher, and the bytes of the group are reversed. It is
+//! used only if the [`Identity`](crate::handshake::Identity) supports it.
 
 use bytes::{Bytes, BytesMut};
 

@@ -23,7 +23,6 @@ pub(crate) fn frame(index: u64, payload: &[u8]) -> Entry {
     builder.stamp(LogId { index: Index(index), term: Term(3) }, 1_700_000_000_000)
 }
 
-/// An append of entries after `prev` with these payloads.
 pub(crate) fn append(prev: u64, payloads: &[Vec<u8>]) -> PeerMessage {
     let entries: Vec<Entry> =
         (prev + 1..).zip(payloads).map(|(index, payload)| frame(index, payload)).collect();

@@ -1,5 +1,5 @@
-//! Everything that a program other than a member may send on a connection: handshake records and
-//! messages in any order, generated or recorded, intact, corrupt or truncated; and random bytes.
+//! Everything that a non-member may send: handshake records and messages, intact or corrupted and
+//! in any order, and random bytes.
 
 use std::io::IoSlice;
 use std::sync::{Arc, LazyLock};
@@ -153,7 +153,6 @@ fn said() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// Everything that such a program sends on one connection.
 pub(crate) fn script() -> impl Strategy<Value = Vec<Vec<u8>>> {
     prop::collection::vec(said(), 1..6)
 }

@@ -22,7 +22,6 @@ pub(crate) const CLUSTER: u64 = 0xC1;
 /// Far longer than any test needs. It only ends a test that hangs.
 const HANG: Duration = Duration::from_secs(60);
 
-/// Runs a test in one thread.
 pub(crate) fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -34,7 +33,6 @@ pub(crate) fn run(test: impl Future<Output = ()>) {
     }));
 }
 
-/// A listener on a port that the system chooses.
 pub(crate) fn listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
     let address = listener.local_addr().expect("a bound socket has an address");
@@ -62,7 +60,6 @@ pub(crate) fn config(member: u64, peers: Vec<Peer>) -> TransportConfig {
     }
 }
 
-/// A transport and all its events.
 pub(crate) struct Member {
     pub transport: Transport,
     events: Rc<RefCell<Vec<TransportEvent>>>,
@@ -83,24 +80,20 @@ impl Member {
         Member { transport, events, news }
     }
 
-    /// All events so far.
     pub(crate) fn events(&self) -> Vec<TransportEvent> {
         self.events.borrow().clone()
     }
 
-    /// Waits until the events satisfy `condition`.
     pub(crate) async fn until(&self, condition: impl Fn(&[TransportEvent]) -> bool) {
         while !condition(&self.events.borrow()) {
             self.news.notified().await;
         }
     }
 
-    /// Waits until `event` was reported `times` times.
     pub(crate) async fn until_told(&self, event: TransportEvent, times: usize) {
         self.until(|events| times <= events.iter().filter(|told| **told == event).count()).await;
     }
 
-    /// Waits until all connections to `peer` were opened `times` times.
     pub(crate) async fn until_open(&self, peer: u64, times: usize) {
         let peer = NodeId(peer);
         for class in ConnectionClass::ALL {
@@ -108,7 +101,6 @@ impl Member {
         }
     }
 
-    /// Waits until `peer` was reported down `times` times.
     pub(crate) async fn until_down(&self, peer: u64, times: usize) {
         self.until(|events| times <= downs(events, peer)).await;
     }
@@ -127,7 +119,6 @@ impl Member {
         find(&self.events.borrow()).expect("it was just found")
     }
 
-    /// The messages from `peer` on `class`, in order.
     pub(crate) fn received(&self, peer: u64, class: ConnectionClass) -> Vec<PeerMessage> {
         let events = self.events.borrow();
         let messages = events.iter().filter_map(|event| match event {
@@ -137,7 +128,6 @@ impl Member {
         messages.filter(|message| message.class() == class).cloned().collect()
     }
 
-    /// Waits until `count` messages from `peer` on `class` have arrived. Returns them.
     pub(crate) async fn until_received(
         &self,
         peer: u64,
@@ -157,7 +147,6 @@ impl Member {
     }
 }
 
-/// How often `peer` was reported down.
 pub(crate) fn downs(events: &[TransportEvent], peer: u64) -> usize {
     let down = |event: &&TransportEvent| match event {
         TransportEvent::Down { peer: told, .. } => told.0 == peer,

@@ -16,7 +16,7 @@ enum Mode {
     Close,
 }
 
-/// The proxy. Its tasks end with the test's runtime.
+/// Its tasks end with the test's runtime.
 pub(crate) struct Proxy {
     address: SocketAddr,
     mode: Rc<Cell<Mode>>,
@@ -25,7 +25,6 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// A proxy in front of `target`, on a port that the system chooses.
     pub(crate) async fn start(target: SocketAddr) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a free port");
         let proxy = Proxy {
@@ -60,7 +59,6 @@ impl Proxy {
         self.target.set(target);
     }
 
-    /// Relays new connections.
     pub(crate) fn relay(&self) {
         self.mode.set(Mode::Relay);
     }

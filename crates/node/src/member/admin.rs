@@ -1,8 +1,5 @@
-//! Requests of operators to the leader: membership changes and leadership transfers.
-//!
-//! Responsible for sending each request to the leader, once, from any member, and for one response:
-//! the outcome, or that it is unknown. Not responsible for carrying out requests: see
-//! [`super::membership`] and [`super::transfer`].
+//! Sends each request of an operator to the leader, once, and returns one response.
+//! [`super::membership`] and [`super::transfer`] carry the requests out.
 
 use jangada_net::{AdminError, AdminRequest, AdminResponse, PeerMessage};
 use jangada_raft::{Configuration, Index, NodeId};
@@ -171,7 +168,6 @@ impl From<AdminError> for TransferError {
     }
 }
 
-/// The caller of a request to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum AdminCaller {
     Own(RequestId),
@@ -198,7 +194,6 @@ pub(super) struct Handed {
 pub(super) type AdminRequests = LeaderRequests<Arrived, Handed>;
 
 impl<M: StateMachine> Member<M> {
-    /// An operator of this member sends a request.
     pub(super) fn admin_request(&mut self, request_id: RequestId, request: AdminRequest) {
         if let AdminRequest::ChangeMembers { change, .. } = &request
             && !jangada_net::wire::fits(change)
@@ -213,7 +208,6 @@ impl<M: StateMachine> Member<M> {
         self.admin_request_arrived(AdminCaller::Own(request_id), request);
     }
 
-    /// A request arrived, from this member or from a peer.
     pub(super) fn admin_request_arrived(&mut self, caller: AdminCaller, request: AdminRequest) {
         if ADMIN_REQUESTS_MAX <= self.admin_requests.len() + self.transfers.len() {
             self.tell(caller, &request, AdminResponse::Refused(AdminError::Busy));
@@ -223,7 +217,6 @@ impl<M: StateMachine> Member<M> {
         self.admin_requests.wait(Arrived { caller, request, expires_us }, expires_us);
     }
 
-    /// Passes waiting requests to the present leader.
     pub(super) fn send_admin_requests(&mut self) {
         for (arrived, _) in self.admin_requests.take_waiting() {
             let Some(leader) = self.leader() else {
@@ -284,7 +277,6 @@ impl<M: StateMachine> Member<M> {
         self.admin_requests.insert_sent(request_id, Sent { request, leader, in_doubt_us });
     }
 
-    /// The leader has responded to a request of this member's operators.
     pub(super) fn admin_response_arrived(
         &mut self,
         request_id: RequestId,

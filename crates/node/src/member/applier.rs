@@ -1,12 +1,8 @@
-//! The state machine, and the applied state that the node keeps with it.
-//!
-//! Responsible for applying entries, for the running hash over their effects, and for the applied
-//! state ([`AppliedState`]), which the state machine stores with each batch. Not responsible for
-//! when something is applied ([`super::applying`]), nor for how snapshots travel
-//! ([`super::snapshots`]).
+//! The state machine, with the running hash and the [`AppliedState`] that it stores with each
+//! batch.
 //!
 //! An applier knows neither peers nor clients nor the log, so that it can run apart from its
-//! member.
+//! member. [`super::applying`] decides when entries are applied.
 //!
 //! Invariants:
 //! 1. Entries are applied in order, each once.
@@ -25,12 +21,10 @@ use crate::machine::{ApplyResult, StateMachine};
 use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState};
 
-/// See the module's documentation.
 pub(super) struct Applier<M: StateMachine> {
     machine: M,
     state: AppliedState,
     hashes: RecentHashes,
-    /// The results of the batch that is being applied.
     results: Vec<ApplyResult<M::Reply>>,
     /// Up to where the state machine may persist its state (invariant 2).
     log_safe: Index,
@@ -49,12 +43,10 @@ impl<M: StateMachine> Applier<M> {
         &self.machine
     }
 
-    /// The applied state.
     pub(super) fn state(&self) -> &AppliedState {
         &self.state
     }
 
-    /// The last applied entry.
     pub(super) fn applied(&self) -> Index {
         self.state.applied.index
     }
@@ -77,8 +69,7 @@ impl<M: StateMachine> Applier<M> {
             || self.machine.is_essential(builder.version(), builder.payload())
     }
 
-    /// Applies the next entries, and passes on the reply to each command. [`Applier::end_batch`]
-    /// must follow.
+    /// [`Applier::end_batch`] must follow.
     pub(super) fn apply(&mut self, entries: &[Entry], mut reply: impl FnMut(ProposalId, M::Reply)) {
         let is_command = |entry: &&Entry| entry.kind() == EntryType::Command;
         let commands = entries.iter().filter(is_command).count();
@@ -105,13 +96,12 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Adopts the members of a configuration entry. Returns the previous membership.
+    /// Returns the previous membership.
     pub(super) fn configure(&mut self, next: Configuration) -> Arc<Membership> {
         let membership = Arc::new(self.state.membership.followed_by(next));
         std::mem::replace(&mut self.state.membership, membership)
     }
 
-    /// Adopts the cluster version of an entry.
     pub(super) fn raise_version(&mut self, version: u16) {
         self.state.version = self.state.version.max(version);
     }
@@ -143,7 +133,6 @@ impl<M: StateMachine> Applier<M> {
 
     // ---- snapshots ----
 
-    /// Which snapshots the state machine supports.
     pub(super) fn offers(&self) -> SnapshotSupport {
         self.machine.snapshots()
     }
@@ -154,7 +143,7 @@ impl<M: StateMachine> Applier<M> {
         UnsavedState { applied, record, state: WholeState::of(&self.machine) }
     }
 
-    /// A view of the state for a snapshot transfer. `resume` is where an earlier transfer broke.
+    /// `resume` is where an earlier snapshot transfer broke.
     pub(super) fn view(
         &mut self,
         resume: Option<&[u8]>,
@@ -169,7 +158,6 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Where a snapshot is staged.
     pub(super) fn stage(&mut self) -> Result<Box<dyn SnapshotStage>, SnapshotError> {
         self.machine.stage()
     }
@@ -198,7 +186,6 @@ impl<M: StateMachine> Applier<M> {
 /// is asked again a second later.
 const RECENT_MAX: usize = 4096;
 
-/// The running hash as of each of the newest entries.
 #[derive(Debug)]
 struct RecentHashes {
     hashes: VecDeque<u64>,
@@ -210,7 +197,6 @@ impl RecentHashes {
         RecentHashes { hashes: VecDeque::from([hash]), last: applied }
     }
 
-    /// The next entry was applied.
     fn push(&mut self, hash: u64) {
         self.last = self.last.next();
         if self.hashes.len() == RECENT_MAX {

@@ -19,14 +19,12 @@ pub(super) struct WriteStall {
     has_transferred: bool,
 }
 
-/// The progress of applying.
 #[derive(Debug, Default)]
 pub(super) struct Applying {
     /// Whether the last step has left entries that can be applied at once.
     has_more: bool,
     /// Whether entries are being read back from the log.
     pub(super) is_reading: bool,
-    /// Set during a write stall.
     pub(super) write_stall: Option<WriteStall>,
 }
 
@@ -71,7 +69,6 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::Read(read));
     }
 
-    /// The log has returned entries to apply.
     pub(super) fn log_read_to_apply(&mut self, entries: Vec<Entry>) {
         assert!(self.applying.is_reading, "the log answers what it was asked");
         self.applying.is_reading = false;

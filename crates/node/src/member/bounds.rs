@@ -1,6 +1,5 @@
-//! How full a member's queues, windows and buffers are, next to their limits.
-//!
-//! Responsible for measuring only. Each limit is enforced where its queue is filled.
+//! Measures how full a member's queues, windows and buffers are. Each limit is enforced where its
+//! queue is filled.
 
 use super::Member;
 use super::log::GATED_MESSAGES_MAX;
@@ -41,7 +40,8 @@ impl<M: StateMachine> Member<M> {
         let unmet = self.identities.unmet.values().map(Vec::len).max().unwrap_or(0);
         let bound = |name, held, max, overshoot| Bound { name, held, max, overshoot };
         let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
-        // One for each interval in which a command can wait, and one that is being filled.
+        // One for each interval in which a command can wait, and one for the interval that is being
+        // filled.
         let deadlines_max = self.options.leader_wait_us.div_ceil(DEADLINE_STEP_US) + 1;
         [
             bound(

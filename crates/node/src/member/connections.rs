@@ -1,11 +1,8 @@
-//! Since when this member is connected to each peer.
+//! Since when this member is connected to each peer. Only operators' tools act on this, never
+//! consensus.
 //!
-//! Responsible for telling a peer that takes part from one that only looks connected. The system of
-//! a process that hangs keeps its connections open. Followers send one another nothing, but every
-//! healthy follower answers the leader's heartbeats. To a leader, therefore, a peer counts as
-//! connected only while it answers.
-//!
-//! Not responsible for what follows from it: an operator's tool decides that, never consensus.
+//! A process that hangs keeps its connections open. So a leader counts a peer as connected only
+//! while it answers heartbeats. Followers cannot tell, because they send one another nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +46,6 @@ impl Connections {
         }
     }
 
-    /// A message of the peer arrived.
     pub(super) fn heard(&mut self, peer: NodeId, now_us: u64) {
         let Some(connection) = self.open.get_mut(&peer) else { return };
         connection.heard_us = now_us;
@@ -58,8 +54,8 @@ impl Connections {
         }
     }
 
-    /// Updates which peers answer. Called in each step after the events. A new leader knows nothing
-    /// about its peers before they answer its first heartbeat.
+    /// Called in each step after the events. A new leader knows nothing about its peers before they
+    /// answer its first heartbeat.
     pub(super) fn tick(&mut self, now_us: u64, leads: bool, election_timeout_us: u64) {
         let is_new = leads && !self.leads;
         self.leads = leads;

@@ -62,7 +62,6 @@ enum Done {
     Aborted,
 }
 
-/// What the member knows about its log's disk.
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
     /// When `stalled_us` was last updated.
@@ -109,7 +108,6 @@ impl<M: StateMachine> Member<M> {
         self.options.election_timeout_us <= self.disk.stalled_us
     }
 
-    /// Whether this member is the only voter.
     fn is_only_voter(&self) -> bool {
         let configuration = self.raft.configuration();
         configuration.voters == [self.id] && !configuration.is_joint()
@@ -137,12 +135,10 @@ impl<M: StateMachine> Member<M> {
         self.disk.elections_skipped = 0;
     }
 
-    /// The application reports disk space.
     pub(super) fn space_reported(&mut self, report: SpaceReport) {
         self.disk.report = report;
     }
 
-    /// The log is short of space, or has space again.
     pub(super) fn log_space(&mut self, is_full: bool) {
         let leads = self.raft.role() == RoleKind::Leader;
         if is_full && !self.disk.is_full && leads {
@@ -156,7 +152,6 @@ impl<M: StateMachine> Member<M> {
         self.disk.progressed();
     }
 
-    /// Updates the age of the oldest incomplete write, and reacts to a stall.
     pub(super) fn tick_disk(&mut self) {
         let now_us = self.now.monotonic_us;
         let since_us = now_us - std::mem::replace(&mut self.disk.looked_us, now_us);

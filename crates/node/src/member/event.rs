@@ -305,7 +305,7 @@ pub struct Peers {
 pub enum StopReason {
     /// It was removed from the cluster.
     Removed(NodeId),
-    /// Its data directory is not the one that it had before.
+    /// Its data directory has been replaced.
     Wiped {
         /// This member.
         id: NodeId,
@@ -379,7 +379,7 @@ pub enum ProposeError {
     TooLarge,
     /// Not every member supports the command's version. It was not applied.
     UnsupportedVersion,
-    /// The disk of the leader's log is nearly full, and the command is not one that frees space
+    /// The disk of the leader's log is nearly full, and the command does not free space
     /// ([`StateMachine::is_essential`](crate::StateMachine::is_essential)). It was not applied.
     NoSpace,
     /// This member is quarantined: its state differs from the majority's. The command was not

@@ -1,18 +1,13 @@
 //! The running hash, which the members compare all the time.
 //!
-//! Every entry that a member applies is chained into a hash, with its effects. Members with the
-//! same hash at the same index have done the same. A member with another hash has a state of its
-//! own: a bit was flipped, or the state machine is not deterministic. The leader asks every member,
-//! itself included, for the hash at an index of its choice, and compares the hashes.
+//! Every applied entry is chained into a hash, with its effects. The leader compares all members'
+//! hashes at one index. A difference means a flipped bit, or a state machine that is not
+//! deterministic.
 //!
-//! If a majority of the voters agrees, a member with another hash is *quarantined*. It serves no
-//! reads and accepts no proposals. It neither votes nor campaigns nor leads, and a leader first
-//! transfers leadership. Another member's snapshot replaces its state. The quarantine is part of
-//! the metadata in the member's log, so it survives a restart. If no majority agrees, it is unknown
-//! which state is right, and the member alerts the operator.
-//!
-//! Responsible for requesting, returning and comparing hashes, and for the quarantine. Not
-//! responsible for the snapshot that ends it.
+//! A member that differs from a majority of the voters is *quarantined* until a snapshot replaces
+//! its state. It serves no clients and neither votes nor campaigns nor leads; a leader first
+//! transfers leadership. The log's metadata keeps the quarantine across a restart. If no majority
+//! agrees, the member alerts the operator.
 //!
 //! Invariants:
 //! 1. Only hashes at equal indexes are compared.
@@ -52,20 +47,20 @@ struct Round {
     answers: BTreeMap<NodeId, u64>,
 }
 
-/// The result of a comparison.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Verdict {
     /// Responses are missing, and no member is known to be wrong.
     Open,
-    /// All members have the same hash.
     Equal,
     /// A majority has the hash `right`, and the members in `diverged` do not.
-    Diverged { right: u64, diverged: Vec<NodeId> },
+    Diverged {
+        right: u64,
+        diverged: Vec<NodeId>,
+    },
     /// The hashes differ, and the missing responses cannot give any of them a majority.
     Split,
 }
 
-/// The comparison of hashes.
 #[derive(Debug, Default)]
 pub(super) struct Hashes {
     /// Requests that wait until their index is applied, and who sent them.
@@ -90,7 +85,7 @@ impl Hashes {
     }
 }
 
-/// Evaluates the responses so far. `members` are all members that were asked.
+/// `members` are all members that were asked.
 fn compare(answers: &BTreeMap<NodeId, u64>, voters: &[NodeId], members: &[NodeId]) -> Verdict {
     let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
     for voter in voters {
@@ -128,7 +123,6 @@ impl<M: StateMachine> Member<M> {
         self.hashes.quarantine.is_some()
     }
 
-    /// Another member requests the hash at an index.
     pub(super) fn hash_asked(&mut self, from: NodeId, index: Index) {
         if let Some(hash) = self.applier.hash_at(index) {
             self.send(from, PeerMessage::HashResponse { index, hash });
@@ -159,7 +153,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// A member has returned its hash to the leader.
     pub(super) fn hash_answered(&mut self, from: NodeId, index: Index, hash: u64) {
         if self.raft.role() != RoleKind::Leader {
             return;
@@ -228,7 +221,6 @@ impl<M: StateMachine> Member<M> {
         self.hashes.split = None;
     }
 
-    /// Requests and returns hashes, and decides comparisons that have waited long enough.
     pub(super) fn tick_hashes(&mut self) {
         self.answer_hashes();
         if self.raft.role() != RoleKind::Leader {

@@ -1,9 +1,7 @@
 //! Leader calls: requests of a member's application to the leader's application.
 //!
-//! Responsible for sending each call to one leader, once, from any member, and for returning one
-//! result: the response or an error. Not responsible for the contents, which belong to the
-//! applications. Calls must be safe to repeat: if the leader may be lost, the caller does not learn
-//! whether its call was received.
+//! Each call is sent to one leader, once, and has one result. Calls must be safe to repeat: if the
+//! leader may be lost, the caller does not learn whether its call was received.
 //!
 //! Invariant: an application receives calls only while its member leads, and with the term.
 
@@ -16,8 +14,8 @@ use super::requests::{LeaderRequests, Sent};
 use super::{Effect, Member, RequestId};
 use crate::machine::StateMachine;
 
-/// Limits the unanswered calls of this member's application. An application asks about many things
-/// in one call, so a few calls are in flight. This many are if the leader does not respond.
+/// An application asks about many things in one call, so it reaches this limit only if the leader
+/// does not respond.
 pub(super) const LEADER_CALLS_MAX: usize = 1024;
 
 /// Why a leader call has no response.
@@ -93,11 +91,9 @@ pub struct LeaderCall {
     pub bytes: Bytes,
 }
 
-/// The calls of this member's application.
 pub(super) type LeaderCalls = LeaderRequests<(RequestId, Bytes), ()>;
 
 impl<M: StateMachine> Member<M> {
-    /// This member's application makes a call.
     pub(super) fn call_leader(&mut self, request_id: RequestId, bytes: Bytes) {
         if LEADER_CALL_BYTES_MAX < bytes.len() {
             return self.leader_responded(request_id, Err(LeaderCallError::TooLarge));
@@ -109,7 +105,6 @@ impl<M: StateMachine> Member<M> {
         self.leader_calls.wait((request_id, bytes), expires_us);
     }
 
-    /// Sends the waiting calls to the present leader.
     pub(super) fn send_leader_calls(&mut self) {
         let Some(leader) = self.leader() else { return };
         for ((request_id, bytes), _) in self.leader_calls.take_waiting() {
@@ -153,7 +148,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The leader's application has responded to a call of this member's.
     pub(super) fn leader_response_arrived(
         &mut self,
         request_id: RequestId,

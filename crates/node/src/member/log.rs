@@ -1,9 +1,7 @@
-//! What the member requests from its log.
+//! Requests to the log.
 //!
-//! One batch is in flight at a time. Whatever the consensus module wants to write in the meantime
-//! is merged into the next one, so that one sync serves all writes that were queued during the last
-//! one (group commit). Messages that promise durability wait here for the write that they depend
-//! on.
+//! One batch is in flight at a time. Later writes are merged into the next one and share its sync
+//! (group commit). Messages that promise durability wait here for their write.
 
 use std::collections::VecDeque;
 
@@ -78,11 +76,10 @@ pub struct LogPurge {
     pub needed: Option<(Index, u64)>,
 }
 
-/// Limits the messages that wait for a write. They are votes and vote requests, a few for each
-/// election. A disk that has stalled for hundreds of elections needs no more.
+/// These are votes and vote requests, a few for each election, so the limit covers a disk stall of
+/// hundreds of elections.
 pub(super) const GATED_MESSAGES_MAX: usize = 1024;
 
-/// Merged writes that the log has not received yet.
 #[derive(Debug)]
 struct Pending {
     number: WriteNumber,
@@ -120,7 +117,6 @@ impl Writer {
         }
     }
 
-    /// Queues a write of the consensus module. The member already has its entries in memory.
     pub(super) fn queue(&mut self, write: &Write) {
         assert!(self.number_last < write.number, "writes are numbered upwards");
         self.number_last = write.number;
@@ -146,7 +142,6 @@ impl Writer {
         };
     }
 
-    /// Queues new metadata of this member for the next batch.
     pub(super) fn queue_metadata(&mut self, metadata: Bytes) {
         self.metadata = Some(metadata);
         if self.pending.is_none() {
@@ -160,12 +155,11 @@ impl Writer {
         self.outstanding.map(|written| written.last)
     }
 
-    /// Whether metadata waits for a batch.
     pub(super) fn has_metadata(&self) -> bool {
         self.metadata.is_some()
     }
 
-    /// Keeps a message until the write `after` is durable. Returns it if that is so already.
+    /// Returns the message if the write `after` is durable already.
     pub(super) fn gate(
         &mut self,
         after: WriteNumber,
@@ -183,8 +177,8 @@ impl Writer {
         None
     }
 
-    /// The next batch, if there is something to write and no batch is in flight. `entries` returns
-    /// the entries after an index, and `last` is the log's last entry.
+    /// `None` if there is nothing to write or a batch is in flight. `entries` returns the entries
+    /// after an index, and `last` is the log's last entry.
     pub(super) fn next(
         &mut self,
         last: LogId,
@@ -203,7 +197,7 @@ impl Writer {
         Some(LogBatch { number, last, hard_state, metadata, reset, after, entries })
     }
 
-    /// The batch in flight is durable. Returns the messages that waited for it.
+    /// Returns the messages that waited for the batch.
     pub(super) fn written(
         &mut self,
         written: LogWritten,
@@ -218,12 +212,10 @@ impl Writer {
         })
     }
 
-    /// How many messages wait for a write.
     pub(super) fn gated(&self) -> usize {
         self.gated.len()
     }
 
-    /// Whether a batch is in flight.
     pub(super) fn is_writing(&self) -> bool {
         self.outstanding.is_some()
     }

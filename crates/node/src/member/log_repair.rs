@@ -1,14 +1,10 @@
 //! Repairs a corrupted log: other members return the corrupted entries by log ID.
 //!
-//! Responsible for requesting entries whose log IDs are still known, for passing them to the log,
-//! for giving them up if no member has them, and for responding to such requests. Not responsible
-//! for entries that are lost without a trace, from which the consensus module recovers
-//! ([`jangada_raft::InitialState::recovering`]), nor for detecting either, which the driver does
-//! when it opens the log.
+//! The driver detects corruption when it opens the log. The consensus module recovers from entries
+//! that are lost without a trace ([`jangada_raft::InitialState::recovering`]).
 //!
-//! Until all its entries are intact, the member takes no part in consensus, as if it had not
-//! started yet. If it voted or acknowledged entries, an entry could count as stored here although
-//! it can no longer be read.
+//! Until all its entries are intact, the member takes no part in consensus. Otherwise, an
+//! unreadable entry could count as stored here.
 //!
 //! Invariants:
 //! 1. While entries are missing, the consensus module neither receives nor sends anything.
@@ -25,18 +21,18 @@ use super::{Effect, LogRead, LogReader, Member};
 use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
 
-/// How often a member with missing entries asks the next peer (microseconds).
+/// How often the next peer is asked for missing entries.
 const ASK_US: u64 = 200_000;
 
-/// After this time without progress, entries are given up if the peers that respond do not have
-/// them (microseconds). Peers that are still missing by then may not come back soon.
+/// After this time without progress, entries that no responding peer has are given up. The other
+/// peers may not come back soon.
 const GIVE_UP_US: u64 = 30_000_000;
 
 /// How often every peer is asked before entries are given up that one of them has purged. They are
 /// in its snapshots, and a peer that does not respond may be gone for good.
 const PURGED_REQUESTS_MAX: usize = 2;
 
-/// Limits the bytes of entries in one response, unless it holds a single entry.
+/// A single entry may exceed this.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 
 /// A command to repair a corrupted log.
@@ -62,10 +58,8 @@ pub enum RepairResult {
     Recovered,
 }
 
-/// The state of a repair.
 pub(super) struct LogRepair {
     start: InitialState,
-    /// The entries that are missing.
     missing: Vec<LogId>,
     /// The peers that have sent messages as a leader, at most the connected ones. The members may
     /// have changed while this one was away, and all that it knows may be gone.
@@ -79,7 +73,6 @@ pub(super) struct LogRepair {
     asked_last: Option<NodeId>,
     ask_us: u64,
     progress_us: u64,
-    /// Whether the log is carrying out a command.
     working: bool,
 }
 
@@ -113,19 +106,16 @@ impl LogRepair {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Whether entries of the log are missing, so that this member takes no part in consensus.
     pub(super) fn is_repairing(&self) -> bool {
         self.repair.is_some()
     }
 
-    /// A peer has sent a message as a leader.
     pub(super) fn hears_leader(&mut self, peer: NodeId) {
         if let Some(repair) = &mut self.repair {
             repair.leaders.insert(peer);
         }
     }
 
-    /// Asks the next peer for the missing entries.
     pub(super) fn tick_repair(&mut self) {
         let now_us = self.now.monotonic_us;
         let Some(repair) = &mut self.repair else { return };
@@ -157,7 +147,6 @@ impl<M: StateMachine> Member<M> {
         self.send(peer, PeerMessage::EntriesRequest { first, last });
     }
 
-    /// Whether the log is carrying out a repair command.
     pub(super) fn is_being_repaired(&self) -> bool {
         self.repair.as_ref().is_some_and(|repair| repair.working)
     }
@@ -190,7 +179,6 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::Repair(RepairCommand::Repair(entries)));
     }
 
-    /// The log has carried out a repair command.
     pub(super) fn log_repaired(&mut self, result: RepairResult) {
         let now_us = self.now.monotonic_us;
         let Some(repair) = &mut self.repair else {
@@ -228,7 +216,6 @@ impl<M: StateMachine> Member<M> {
 
     // ---- for other members ----
 
-    /// A peer requests entries by log ID.
     pub(super) fn entries_wanted(&mut self, from: NodeId, first: LogId, last: Index) {
         if self.repair.as_ref().is_some_and(|repair| repair.working) {
             // The log may soon end before them. The peer repeats its request.
@@ -254,7 +241,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The log has returned the entries for a peer.
     pub(super) fn entries_read(&mut self, peer: NodeId, entries: Vec<Entry>) {
         let Some(first) = self.replication.entries_for.remove(&peer) else { return };
         let same = entries.first().is_some_and(|entry| entry.log_id() == first);

@@ -1,15 +1,11 @@
-//! The membership of the cluster, as this member changes, applies and remembers it.
-//!
-//! Responsible for changing the membership as the leader, and for reporting the result; for the
-//! present and the removed members in the applied state; for telling the driver which peers to
-//! connect to; and for noticing that this member was removed. Not responsible for the meaning of a
-//! configuration, which belongs to the consensus module.
+//! Changes, applies and remembers the membership, and tells the driver which peers to connect to.
+//! The meaning of a configuration belongs to the consensus module.
 //!
 //! Invariants:
-//! 1. A change is complete when the entry that holds it is committed and applied.
+//! 1. A change is complete when its entry is committed and applied.
 //! 2. The membership in the applied state is that of the last applied configuration entry.
-//! 3. A member stops only when it is certainly no member any more: a committed entry says so, or a
-//!    peer that has applied one.
+//! 3. A member stops only when its removal is certain: a committed entry says so, or a peer that
+//!    has applied one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +25,6 @@ use crate::machine::StateMachine;
 /// quorum checks at most, and the last of them take their time.
 const DEPARTING_TIMEOUTS: u64 = 3;
 
-/// A change that this member carries out as the leader.
 #[derive(Debug)]
 struct PendingChange {
     caller: AdminCaller,
@@ -45,14 +40,12 @@ struct DepartingPeer {
     until_us: u64,
 }
 
-/// The consensus module's response to a change.
 #[derive(Debug)]
 pub(super) enum Configured {
     As(LogId),
     Refused(ChangeMembershipError),
 }
 
-/// The membership of the cluster, as this member sees it.
 #[derive(Debug, Default)]
 pub(super) struct Members {
     /// The configuration in force. Shared with each status.
@@ -61,7 +54,6 @@ pub(super) struct Members {
     peers_told: Peers,
     /// The last applied entry that may have changed the membership.
     pub(super) index: Index,
-    /// Removed members that may not know of their removal yet.
     departing: BTreeMap<NodeId, DepartingPeer>,
     /// On the leader: the change in progress.
     change: Option<PendingChange>,
@@ -81,8 +73,7 @@ impl Members {
     }
 }
 
-/// Whether the change that has led to this configuration is complete. New voters may still have to
-/// catch up, but all voters that the change removes must be gone.
+/// New voters may still have to catch up, but all voters that the change removes must be gone.
 fn is_done(configuration: &Configuration) -> bool {
     let Configuration { voters, pending_voters, .. } = configuration;
     !configuration.is_joint()
@@ -90,8 +81,7 @@ fn is_done(configuration: &Configuration) -> bool {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Changes the membership as the leader. If the change begins, the caller gets its response
-    /// later.
+    /// If the change begins, the caller gets its response later.
     pub(super) fn change_members(
         &mut self,
         caller: AdminCaller,
@@ -124,7 +114,6 @@ impl<M: StateMachine> Member<M> {
         Ok(())
     }
 
-    /// The consensus module has put a configuration into the log, or has rejected it.
     pub(super) fn configured(&mut self, configured: Configured) {
         // The final configuration follows the joint one, and completes the change.
         if let (Configured::As(log_id), Some(change)) = (&configured, &mut self.members.change) {
@@ -189,7 +178,6 @@ impl<M: StateMachine> Member<M> {
         self.members_changed();
     }
 
-    /// Tells the driver which peers to connect to, if they have changed.
     pub(super) fn members_changed(&mut self) {
         self.know_configuration();
         let peers = self.peers();
@@ -269,9 +257,8 @@ impl<M: StateMachine> Member<M> {
         self.end(stop_reason);
     }
 
-    /// Stops this member if an applied entry has removed it. A leader transfers leadership first,
-    /// and a caller that requested the removal here gets its response first. The other members get
-    /// an election timeout to receive what they still need from this member.
+    /// A leader transfers leadership first, and a caller that requested the removal here gets its
+    /// response. The other members get an election timeout to receive what they still need.
     pub(super) fn end_if_removed(&mut self) {
         if !self.applier.state().membership.removed().contains(&self.id) {
             return;
@@ -292,7 +279,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// When the next removed member is disconnected, or this one stops.
     pub(super) fn membership_next_us(&self) -> Option<u64> {
         let lingering = self.members.departing.values().map(|departing| departing.until_us).min();
         let late_us = |us: u64| {
@@ -302,7 +288,6 @@ impl<M: StateMachine> Member<M> {
         [lingering, ends].into_iter().flatten().min()
     }
 
-    /// Disconnects members that were removed some time ago.
     pub(super) fn expire_membership(&mut self) {
         let now_us = self.now.monotonic_us;
         let is_over = |departing: &DepartingPeer| departing.until_us <= now_us;

@@ -1,14 +1,8 @@
-//! A member of the cluster as a sans-I/O component. It joins the four parts of Raft (consensus
-//! module, log, state machine, transport), without threads, clocks, sockets or randomness of its
-//! own.
+//! A cluster member as a sans-I/O component that joins the consensus module, log, state machine and
+//! transport. The consensus module makes the decisions of figure 2 in the paper.
 //!
-//! A driver passes events to the member ([`Event`]) and carries out its effects ([`Effect`]). The
-//! networked runtime, the in-process runtime and the simulator all drive this same code.
-//!
-//! Responsible for attaching payloads to the log IDs that the consensus module assigns, for
-//! batching, for tracking the proposals and reads of clients, for applying committed entries, and
-//! for purging the log. Not responsible for the decisions of figure 2 in the paper: the consensus
-//! module makes them.
+//! A driver (either runtime, or the simulator) passes in each [`Event`] and carries out each
+//! [`Effect`].
 //!
 //! Invariants:
 //! 1. An entry enters the log only under the log ID that the consensus module assigned to it.
@@ -141,9 +135,8 @@ impl<M: StateMachine> Member<M> {
         self.apply_committed(effects);
     }
 
-    /// The first half of a step: everything except applying. A command may take long to apply, so a
-    /// driver carries out the effects of this half first. The log's disk and the followers, which
-    /// learn the commit index here, then work in parallel.
+    /// The first half of a step: everything except applying, which may take long. A driver carries
+    /// out these effects first, so that the disk and the followers work in parallel.
     pub(crate) fn take(
         &mut self,
         now: Now,
@@ -225,7 +218,6 @@ impl<M: StateMachine> Member<M> {
         self.id
     }
 
-    /// The limits and intervals that it was started with.
     pub(crate) fn options(&self) -> &Options {
         &self.options
     }
@@ -332,7 +324,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Queues this member's metadata, which becomes durable with the next batch of the log.
+    /// The metadata becomes durable with the next batch.
     fn queue_metadata(&mut self) {
         let peer_incarnations = self.identities.known.clone();
         let metadata = MemberMetadata { peer_incarnations, quarantine: self.hashes.quarantine() };
@@ -357,8 +349,7 @@ impl<M: StateMachine> Member<M> {
         self.input(Input::Timer(timer));
     }
 
-    /// Whether the log's disk and the state machine allow this member to lead. A leader that needs
-    /// a snapshot could neither apply entries nor serve requests.
+    /// A leader that needs a snapshot could neither apply entries nor serve requests.
     fn may_lead(&self) -> bool {
         !self.is_stalled() && !self.is_quarantined() && !self.needs_snapshot()
     }
@@ -375,7 +366,7 @@ impl<M: StateMachine> Member<M> {
         self.outputs = outputs;
     }
 
-    /// Carries out one output. It never steps the module again, so send credits are only collected.
+    /// Never steps the module again, so send credits are only collected.
     fn output(&mut self, output: Output) {
         match output {
             Output::Write(write) => self.write(&write),
@@ -414,7 +405,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The consensus module has created an entry of its own.
     fn stamp_own(&mut self, log_id: LogId, kind: EntryType, version: u16, payload: &[u8]) {
         let builder = entry_builder(self.group, kind, version, ProposalId::default(), payload);
         let time_ms = self.cluster_time();
@@ -446,7 +436,7 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::SoftStateChanged(soft_state));
     }
 
-    /// The time to stamp on an entry, which never falls below that of earlier entries.
+    /// Never falls below the time of earlier entries.
     fn cluster_time(&mut self) -> u64 {
         self.time.next(self.now)
     }

@@ -86,10 +86,7 @@ impl Default for Options {
 const UNLIMITED: u64 = 1 << 56;
 
 impl Options {
-    /// Checks the options, and limits the unlimited ones.
-    ///
-    /// # Errors
-    /// If the options cannot work. The error names the remedy.
+    /// Also caps the unlimited options.
     pub(super) fn checked(self) -> Result<Options, StartError> {
         let (heartbeat_us, timeout_us) = (self.heartbeat_interval_us, self.election_timeout_us);
         let positive = [

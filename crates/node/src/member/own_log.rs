@@ -11,16 +11,12 @@ use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
 use crate::snapshot::SnapshotSupport;
 
-/// How often the member checks whether the log can be purged (microseconds). The log grows by the
-/// entries of this interval more than necessary, and purging is cheap.
+/// Purging is cheap, and the log holds one interval of entries more than necessary.
 pub(super) const PURGE_INTERVAL_US: u64 = 1_000_000;
 
-/// This member's own log.
 #[derive(Debug)]
 pub(super) struct OwnLog {
-    /// The newest entries, in memory.
     pub(super) entry_cache: EntryCache,
-    /// Writes in flight, and those that wait.
     pub(super) writer: Writer,
     /// Whether each batch is durable as soon as the driver has it.
     pub(super) writes_at_once: bool,
@@ -33,7 +29,6 @@ pub(super) struct OwnLog {
 }
 
 impl OwnLog {
-    /// A recovered log with the entries after `begins` up to `last`.
     pub(super) fn new(last_purged: LogId, last: LogId, hard_state: HardState, now: Now) -> OwnLog {
         OwnLog {
             entry_cache: EntryCache::new(last),
@@ -54,8 +49,6 @@ impl OwnLog {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Puts the entries of this step into the log under the log IDs that the consensus module
-    /// assigned.
     pub(super) fn write(&mut self, write: &Write) {
         if let Some(range) = &write.range {
             if write.reset.is_some() {
@@ -149,7 +142,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Drops durable and applied entries from memory.
     pub(super) fn shrink_tail(&mut self) {
         let releasable = self.releasable();
         self.log.entry_cache.shrink(self.options.entry_cache_bytes_max, releasable);
@@ -171,9 +163,9 @@ impl<M: StateMachine> Member<M> {
         self.applier.log_is_safe(self.raft.durable_index().min(self.raft.commit_index()));
     }
 
-    /// Purges the log up to the last index that the state machine has persisted, even if a follower
-    /// lags: that follower receives a snapshot. Without snapshot support, nothing is purged, since
-    /// a state machine can only be rebuilt from the log, here or on another member.
+    /// Purges up to the last index that the state machine has persisted; a lagging follower then
+    /// receives a snapshot. Without snapshot support nothing is purged, since only the log can
+    /// rebuild a state machine.
     pub(super) fn purge_log(&mut self) {
         if self.now.monotonic_us < self.log.purged_at_us {
             return;

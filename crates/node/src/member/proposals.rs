@@ -1,8 +1,5 @@
-//! Commands of this member's clients, and those that other members forward.
-//!
-//! Responsible for submitting, forwarding and holding commands, so that each is put into a log at
-//! most once (member invariant 3), and for telling clients about commands that are not applied
-//! here. Not responsible for applying: see [`super::applying`].
+//! Submits, forwards and holds commands, so that each is put into a log at most once (member
+//! invariant 3). For applying, see [`super::applying`].
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +10,6 @@ use jangada_raft::{Input, LogId, LogIdRange, NodeId, RejectReason, RoleKind, Ter
 use super::{Effect, Member, ProposeError};
 use crate::machine::StateMachine;
 
-/// A command on its way into the leader's log.
 #[derive(Debug)]
 pub(super) struct Submission {
     pub(super) builder: EntryBuilder,
@@ -25,7 +21,6 @@ pub(super) struct Submission {
 }
 
 impl Submission {
-    /// A command of this member, for any leader.
     pub(super) fn own(builder: EntryBuilder) -> Submission {
         Submission { builder, from: None, term: None }
     }
@@ -35,7 +30,6 @@ impl Submission {
     }
 }
 
-/// Commands on their way into the leader's log, and the deadlines of their clients.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
     /// Commands that arrived in this step.
@@ -54,7 +48,6 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    /// The entries connection to this peer is open.
     pub(super) fn connection_up(&mut self, peer: NodeId) {
         self.connection_awaited.take_if(|leader| *leader == peer);
     }
@@ -102,7 +95,6 @@ impl HeldCommands {
         self.queue.push_back((submission, since_us));
     }
 
-    /// Takes the oldest command if it meets a condition.
     fn pop_if(&mut self, passes: impl FnOnce(&Submission, u64) -> bool) -> Option<Submission> {
         self.queue.front().filter(|(submission, since_us)| passes(submission, *since_us))?;
         let (submission, _) = self.queue.pop_front()?;
@@ -111,30 +103,26 @@ impl HeldCommands {
         Some(submission)
     }
 
-    /// Empties the queue.
     pub(super) fn take(&mut self) -> Vec<Submission> {
         let HeldCommands { queue, .. } = std::mem::take(self);
         queue.into_iter().map(|(submission, _)| submission).collect()
     }
 }
 
-/// Limits the bytes of entries that a leader keeps in memory because they are not durable here or
-/// not applied. Beyond that, commands wait before the log. This is twice the default limit for
-/// uncommitted entries: a disk or a state machine that lags by more will not catch up by itself.
+/// Limits the entries in a leader's memory that are not durable or not applied; further commands
+/// wait. It is twice the default limit for uncommitted entries: a disk or state machine that lags
+/// more will not catch up.
 pub(super) const UNSETTLED_BYTES_MAX: u64 = 128 << 20;
 
-/// Limits the commands in one message to the leader, and those that one message rejects. The codec
-/// accepts no more.
+/// The codec accepts no more in one forwarding or rejecting message.
 const FORWARD_PROPOSALS_MAX: usize = 4096;
 const _: () = assert!(FORWARD_PROPOSALS_MAX <= jangada_net::wire::PROPOSALS_MAX);
 
-/// Limits the bytes of commands in one message to the leader, unless it holds a single one. A full
-/// connection rejects the whole message, so a message must be small compared with the connection's
-/// buffer.
+/// A full connection rejects the whole message, so it must be small compared with the connection's
+/// buffer. A single command may exceed this.
 const FORWARD_BYTES_MAX: u64 = 1 << 20;
 
-/// The times at which unanswered commands are in doubt are rounded up to multiples of this
-/// (microseconds). A few dozen of them then cover all commands in flight.
+/// Deadlines are rounded up to multiples of this, so that a few dozen cover all commands in flight.
 pub(super) const DEADLINE_STEP_US: u64 = 250_000;
 
 fn proposal_of(builder: EntryBuilder) -> Proposal {
@@ -147,7 +135,6 @@ fn builder_of(group: u64, proposal: Proposal) -> EntryBuilder {
     entry_builder(group, kind, version, proposal_id, &payload)
 }
 
-/// An entry without a log ID, with a copy of the payload.
 pub(super) fn entry_builder(
     group: u64,
     kind: EntryType,
@@ -172,9 +159,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// None of these commands has left this member. They wait for the connection to the leader, as
-    /// they would wait for a leader: a member that has just started hears the leader before it can
-    /// send to it.
+    /// These commands never left this member, so they wait for the connection. A member that has
+    /// just started receives from the leader before it can send to it.
     pub(super) fn not_forwarded(&mut self, leader: NodeId, proposals: Vec<Proposal>) {
         self.proposals.connection_awaited = Some(leader);
         let mut refused = Vec::new();
@@ -184,7 +170,6 @@ impl<M: StateMachine> Member<M> {
         self.refuse_all(refused, ProposeError::Busy, ForwardRefusal::Busy);
     }
 
-    /// Submits commands that have waited for a leader, or for room in its log, before newer ones.
     fn submit_held(&mut self) {
         if self.raft.role() == RoleKind::Leader {
             return self.submit_what_fits();
@@ -201,8 +186,8 @@ impl<M: StateMachine> Member<M> {
         self.proposals.submissions.splice(0..0, held);
     }
 
-    /// On the leader: submits as many commands as the log has room for, in order. The rest waits,
-    /// so that clients slow down to the pace of the disks instead of being rejected.
+    /// The rest waits, so that clients slow down to the pace of the disks instead of being
+    /// rejected.
     fn submit_what_fits(&mut self) {
         let mut room = self.room_bytes();
         let arrived: u64 = self.proposals.submissions.iter().map(Submission::bytes).sum();
@@ -247,7 +232,6 @@ impl<M: StateMachine> Member<M> {
         self.options.limits.uncommitted_bytes_max.saturating_sub(self.raft.uncommitted_bytes())
     }
 
-    /// When commands are in doubt, and when held ones can continue or have waited too long.
     pub(super) fn proposals_next_us(&self) -> Option<u64> {
         let Proposals { in_doubt, deadlines, .. } = &self.proposals;
         let in_doubt = [in_doubt, deadlines].into_iter().filter_map(VecDeque::front);
@@ -262,7 +246,6 @@ impl<M: StateMachine> Member<M> {
         Some(if can_go_on { self.now.monotonic_us } else { since_us + self.options.leader_wait_us })
     }
 
-    /// Submits the commands that have waited, and those that arrived in this step.
     pub(super) fn tick_proposals(&mut self) {
         self.submit_held();
         self.raise_version();
@@ -306,7 +289,6 @@ impl<M: StateMachine> Member<M> {
         self.refuse_all::<Vec<_>>(refused, reason, refusal);
     }
 
-    /// Rejects commands for a term in which this member does not lead.
     fn drop_out_of_term(&mut self) {
         let soft_state = self.raft.soft_state();
         let leads = |term: Term| soft_state.role == RoleKind::Leader && soft_state.term == term;
@@ -321,7 +303,6 @@ impl<M: StateMachine> Member<M> {
         });
     }
 
-    /// Stamps the commands of this step with the log IDs that the consensus module assigned.
     pub(super) fn stamp(&mut self, range: &LogIdRange) {
         let time_ms = self.cluster_time();
         let mut submissions = std::mem::take(&mut self.proposals.submissions);
@@ -373,7 +354,6 @@ impl<M: StateMachine> Member<M> {
         self.send_refusals(refused_to, refusal);
     }
 
-    /// The consensus module has rejected the commands of this step.
     pub(super) fn refuse(&mut self, refused: RejectReason) {
         let mut submissions = std::mem::take(&mut self.proposals.submissions);
         let (reason, refusal) = match refused {
@@ -418,7 +398,6 @@ impl<M: StateMachine> Member<M> {
         self.send_refusals(refused_to, refusal);
     }
 
-    /// Tells members that have forwarded commands which of them are rejected.
     fn send_refusals(
         &mut self,
         refused_to: BTreeMap<(NodeId, u64), Vec<u64>>,
@@ -432,7 +411,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Sends commands to the leader, in messages of limited size.
     pub(super) fn forward(&mut self, leader: NodeId, proposals: Vec<Proposal>) {
         let mut part = Vec::new();
         let mut bytes = 0;
@@ -451,7 +429,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Holds a command at the end of the queue. Returns it if the queue is full.
+    /// Returns the command if the queue is full.
     fn hold(&mut self, submission: Submission) -> Option<Submission> {
         let bytes = submission.bytes();
         if self.options.held_bytes_max < self.proposals.held.bytes + bytes {
@@ -482,7 +460,6 @@ impl<M: StateMachine> Member<M> {
         self.proposals.in_doubt.push_back((sequence_max, at));
     }
 
-    /// Fails commands that have waited too long.
     pub(super) fn expire_proposals(&mut self) {
         let (now_us, wait_us) = (self.now.monotonic_us, self.options.leader_wait_us);
         if let Some(sequence_max) = self.proposals.take_in_doubt(now_us) {

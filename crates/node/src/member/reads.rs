@@ -1,10 +1,8 @@
-//! Linearizable reads: which batch waits for which read round, and the read indexes that the leader
-//! returns to followers.
+//! Linearizable reads.
 //!
-//! Reads come in batches: all reads that arrive at a member between two of its steps wait together.
-//! On the leader, a batch waits for a read round (thesis section 6.4). On a follower, all waiting
-//! batches request one read index from the leader. Either way, a batch never joins a round that was
-//! opened before the batch arrived. Reads change nothing, so they are simply repeated after a
+//! Reads that arrive between two steps form a batch. On the leader, a batch waits for a read round
+//! (thesis §6.4). On a follower, all waiting batches request one read index. A batch never joins a
+//! round that was opened before it arrived. Reads change nothing, so they are repeated after a
 //! leader change.
 
 use std::collections::VecDeque;
@@ -34,7 +32,6 @@ pub(super) enum ReadIndexCaller {
     Peer { peer: NodeId, number: u64 },
 }
 
-/// The read index request of a follower in flight.
 #[derive(Debug)]
 struct ReadIndexRequest {
     number: u64,
@@ -42,7 +39,6 @@ struct ReadIndexRequest {
     batches: Vec<Waiting>,
 }
 
-/// The linearizable reads that wait.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     /// Batches without a read index request.
@@ -51,23 +47,19 @@ pub(super) struct Reads {
     rounds: VecDeque<(ReadRound, ReadIndexCaller)>,
     /// On a follower: the request to the leader.
     request: Option<ReadIndexRequest>,
-    /// The number of the last request.
     request_last: u64,
     /// Batches with a known read index, which waits to be applied.
     ready: Vec<(Index, Waiting)>,
     /// The consensus module's response to the read that it was just given.
     pub(super) outcome: Option<Output>,
-    /// How long a batch waits at most.
     wait_us: u64,
-    /// How long to wait for a response before a request is repeated.
     retry_us: u64,
 }
 
 impl Reads {
-    /// `boot_id` names this run of the process and must never have been used before. The numbers of
-    /// the requests begin at a value derived from it. Otherwise, a late response to an earlier
-    /// process could pass for one to this process, and confirm a round that was over before the
-    /// read began.
+    /// `boot_id` must never have been used before, since request numbers derive from it. Otherwise,
+    /// a late response to an earlier process could confirm a round that was over before the read
+    /// began.
     pub(super) fn new(boot_id: u64, options: &Options) -> Reads {
         Reads {
             request_last: mix(boot_id, 0),
@@ -93,7 +85,7 @@ impl Reads {
         self.rounds.push_back((round, caller));
     }
 
-    /// Puts all batches that have arrived into one request to the leader, and returns its number.
+    /// Puts all new batches into one request, and returns its number.
     pub(super) fn ask(&mut self, now_us: u64) -> u64 {
         assert!(self.request.is_none(), "one request at a time");
         self.request_last = self.request_last.wrapping_add(1);
@@ -103,12 +95,10 @@ impl Reads {
         self.request_last
     }
 
-    /// The leader has responded. A late response to an earlier request is ignored, since its
-    /// batches have been requested again.
+    /// Ignores a late response, since its batches have been requested again.
     ///
-    /// A member that does not lead has no index to return. It is not asked again at once: the two
-    /// members would exchange the same two messages as fast as they can. When this member learns of
-    /// another leader, it requests all batches again.
+    /// A member that does not lead returns no index. Asking it again at once would be a busy loop.
+    /// All batches are requested again when another leader is known.
     pub(super) fn answered(&mut self, number: u64, index: Option<Index>) {
         let Some(index) = index else { return };
         let Some(request) = self.request.take_if(|request| request.number == number) else {
@@ -145,7 +135,6 @@ impl Reads {
         tell
     }
 
-    /// Whether the leader's response is overdue.
     fn is_answer_late(&self, now_us: u64) -> bool {
         self.request.as_ref().is_some_and(|request| request.sent_us + self.retry_us <= now_us)
     }
@@ -157,7 +146,6 @@ impl Reads {
         }
     }
 
-    /// Takes the batches that may run once everything up to `applied` is applied.
     fn take_runnable(&mut self, applied: Index, mut run: impl FnMut(ReadBatch)) {
         self.ready.retain(|(index, waiting)| {
             let waits = applied < *index;
@@ -174,7 +162,6 @@ impl Reads {
         retry.into_iter().chain(expiry).min()
     }
 
-    /// When the oldest waiting batch arrived.
     fn oldest_us(&self) -> Option<u64> {
         let rounds = self.rounds.iter().filter_map(|(_, caller)| match caller {
             ReadIndexCaller::Local(waiting) => Some(waiting),
@@ -186,7 +173,6 @@ impl Reads {
         all.map(|waiting| waiting.since_us).min()
     }
 
-    /// Takes the batches that meet a condition.
     fn take_waiting(
         &mut self,
         is_taken: impl Fn(&Waiting) -> bool,
@@ -211,8 +197,7 @@ impl Reads {
     }
 }
 
-/// How long a follower waits at least before it repeats a read index request (microseconds); the
-/// same as in etcd.
+/// The minimum before a read index request is repeated, as in etcd.
 const READ_RETRY_US: u64 = 500_000;
 
 impl<M: StateMachine> Member<M> {
@@ -257,7 +242,6 @@ impl<M: StateMachine> Member<M> {
         self.reads.take_runnable(self.applier.applied(), run);
     }
 
-    /// Fails the batches for which no leader has confirmed its leadership in time.
     pub(super) fn expire_reads(&mut self) {
         if self.reads.is_idle() {
             return;

@@ -1,6 +1,4 @@
-//! Messages from peers, and the identities that peers report.
-//!
-//! Responsible for member invariant 4, and for passing each message to the part that handles it.
+//! Dispatches messages from peers, and checks their identities (member invariant 4).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,15 +12,14 @@ use super::{Effect, Member, ProposeError, RequestId, StopReason};
 use crate::applied_state::{PeerIncarnations, members_of};
 use crate::machine::StateMachine;
 
-/// Limits the messages kept from a peer while its incarnation ID is being persisted. A handful
-/// arrive in those milliseconds, and the protocol repeats what exceeds the limit.
+/// Limits the messages kept while a peer's incarnation ID is being persisted. Only a handful
+/// arrive, and the protocol repeats any excess.
 pub(super) const UNMET_MESSAGES_MAX: usize = 256;
 
 /// Limits the peers that are remembered in addition to those in the configuration: as many as a
 /// cluster replaces while one member lags.
 pub(super) const PEER_INCARNATIONS_MAX: usize = 512;
 
-/// Which data directories this member takes its peers' messages from.
 #[derive(Debug, Default)]
 pub(super) struct Identities {
     /// The incarnation that each peer first reported.

@@ -62,7 +62,6 @@ impl<W, S> LeaderRequests<W, S> {
         &mut self.sent
     }
 
-    /// Takes the sent requests of which this is true.
     pub(super) fn take_sent(&mut self, is_taken: impl Fn(&Sent<S>) -> bool) -> Vec<(RequestId, S)> {
         let taken = self.sent.iter().filter(|(_, sent)| is_taken(sent));
         let request_ids: Vec<RequestId> = taken.map(|(request_id, _)| *request_id).collect();
@@ -71,7 +70,6 @@ impl<W, S> LeaderRequests<W, S> {
         request_ids.into_iter().filter_map(remove).collect()
     }
 
-    /// Takes the requests for which no leader was found in time.
     pub(super) fn take_expired(&mut self, now_us: u64) -> Vec<W> {
         let is_late = |(_, expires_us): &&(W, u64)| *expires_us <= now_us;
         let late = self.waiting.iter().take_while(is_late).count();

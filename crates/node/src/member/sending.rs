@@ -1,9 +1,4 @@
-//! Sends entries: uses the send credits of the consensus module, with entries from memory or from
-//! the log.
-//!
-//! Responsible for attaching to each append exactly the entries of its range, and for when
-//! followers learn a commit index that no entries carry. Not responsible for what is sent to whom,
-//! which the consensus module decides.
+//! Sends entries from memory or from the log, as the consensus module's send credits allow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,17 +9,13 @@ use jangada_raft::{Index, Input, LogId, NodeId, SendCredit};
 use super::{Effect, LogRead, LogReader, Member};
 use crate::machine::StateMachine;
 
-/// Entries that follow one another within this time carry the commit index, in microseconds. No
-/// follower waits longer for it.
+/// The longest that a commit index waits for entries to carry it.
 const PIGGYBACK_WAIT_US: u64 = 2_000;
 
-/// Decides when followers learn the commit index while there are no entries for them.
-///
-/// Sending it at once costs as many messages as the entries themselves. If a client makes one
-/// request after the other, the next entries are sent so soon that they can carry the commit index.
+/// Delays the commit index, since sending it at once would double the messages. If a client makes
+/// one request after the other, the next entries carry it.
 #[derive(Debug, Default)]
 pub(super) struct CommitPiggyback {
-    /// When entries were last sent.
     entries_us: u64,
     /// Whether other entries were sent shortly before them.
     in_a_row: bool,
@@ -59,7 +50,6 @@ impl CommitPiggyback {
     }
 }
 
-/// The replication of this member's log to its peers.
 #[derive(Debug, Default)]
 pub(super) struct Replication {
     pub(super) piggyback: CommitPiggyback,
@@ -76,7 +66,6 @@ pub(super) struct Replication {
 }
 
 impl Replication {
-    /// The peer's credit is no longer valid.
     pub(super) fn forget(&mut self, peer: NodeId) {
         self.reading.remove(&peer);
     }
@@ -119,7 +108,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Uses a credit, or has its entries read from the log. Returns whether entries were sent.
+    /// Returns whether entries were sent. They may have to be read from the log first.
     pub(super) fn send_credit(&mut self, credit: SendCredit) -> bool {
         if credit.range.is_empty() {
             self.send_append(&credit, Vec::new());

@@ -233,10 +233,9 @@ impl<M: StateMachine> Member<M> {
         Ok(member)
     }
 
-    /// For a log that is durable at once, such as one in memory. The driver carries out each
-    /// [`Effect::Write`](crate::Effect::Write) before any later effect, and reports no
-    /// [`Event::LogWritten`](crate::Event::LogWritten). From an entry to its acknowledgement, a
-    /// member then needs one step instead of two.
+    /// For a log that is durable at once, such as one in memory; saves a step for each
+    /// acknowledgement. The driver carries out each [`Effect::Write`](crate::Effect::Write) before
+    /// any later effect, and reports no [`Event::LogWritten`](crate::Event::LogWritten).
     #[must_use]
     pub fn writing_at_once(mut self) -> Member<M> {
         self.log.writes_at_once = true;
@@ -244,7 +243,6 @@ impl<M: StateMachine> Member<M> {
     }
 }
 
-/// The applied state of the state machine, or of the state that was saved for it.
 fn recovered<M: StateMachine>(
     machine: &mut M,
     saved: Option<&SavedState>,
@@ -261,8 +259,7 @@ fn recovered<M: StateMachine>(
     Ok((applied_state, SnapshotSaver::default()))
 }
 
-/// Checks that the member may start, and that the log and the state machine match. Returns the
-/// entry that a snapshot must cover at least before anything can be applied.
+/// Returns the entry that a snapshot must cover before anything can be applied.
 fn check(
     start: &MemberStart,
     applied_state: &AppliedState,
@@ -287,9 +284,8 @@ fn check(
     Ok(is_needed.then_some(begins.index))
 }
 
-/// Whether other members could return what this member's disk has lost, as far as it knows. A
-/// server that joined begins with an empty configuration. It learns the other members from entries
-/// in its log, or later.
+/// A server that joined begins with an empty configuration, and learns the other members from its
+/// log, or later.
 fn has_peers(start: &MemberStart, applied_state: &AppliedState) -> bool {
     let newest = start.configurations.last().map(|(_, newest)| newest);
     let known =

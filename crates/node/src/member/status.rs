@@ -11,14 +11,12 @@ use crate::machine::StateMachine;
 use crate::metadata::Quarantine;
 use crate::snapshot::SnapshotSupport;
 
-/// A problem of a member that runs nevertheless. The program that starts the member should report
-/// it.
+/// A problem that does not prevent the start, but should be reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum StartupWarning {
-    /// The state machine persists its state and supports no snapshots. The log is never purged. If
-    /// it ever loses its first entries, by corruption or with an incomplete backup, no new member
-    /// can catch up.
+    /// The state machine persists its state and supports no snapshots, so the log is never purged.
+    /// If the log ever loses its first entries, no new member can catch up.
     NoSnapshots,
     /// The log has lost its first entries, and new members cannot catch up.
     NewMembersCannotCatchUp {

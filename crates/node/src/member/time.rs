@@ -1,14 +1,12 @@
 //! The cluster time, which a leader stamps on entries.
 //!
-//! State machines have no other clock, and sessions expire by it. It therefore never falls. Once a
-//! member has seen a stamped time, it advances that time towards its wall clock, at between seven
-//! and nine eighths of the pace of its own monotonic clock. A leader whose wall clock is an hour
-//! ahead thus ends no session with its first entry. If the cluster time itself is an hour ahead, it
-//! does not stand still.
+//! It never falls, since state machines have no other clock and sessions expire by it. A member
+//! advances the last stamped time towards its wall clock, at seven to nine eighths of the pace of
+//! its monotonic clock. A leader whose wall clock is an hour ahead thus ends no session at once,
+//! and a cluster time that is ahead does not stand still.
 
 use super::Now;
 
-/// The cluster time as one member knows it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClusterTime {
     /// The highest time stamped on an entry of the log (milliseconds since the Unix epoch).
@@ -22,13 +20,11 @@ pub(super) struct ClusterTime {
 const ANCHORED_US: u64 = 1_000_000;
 
 impl ClusterTime {
-    /// `latest_ms` is the time of the log's last entry, which an earlier process stamped or
-    /// received.
+    /// `latest_ms` is the time of the log's last entry.
     pub(super) fn new(latest_ms: u64) -> ClusterTime {
         ClusterTime { latest_ms, anchor: None }
     }
 
-    /// An entry with this time has entered the log.
     pub(super) fn saw(&mut self, time_ms: u64, now: Now) {
         self.latest_ms = self.latest_ms.max(time_ms);
         let is_over = |(then_ms, at_us): (u64, u64)| {
@@ -40,7 +36,6 @@ impl ClusterTime {
         }
     }
 
-    /// The time for the next entry.
     pub(super) fn next(&mut self, now: Now) -> u64 {
         let time_ms = match self.anchor {
             None => now.wall_ms,
@@ -54,7 +49,6 @@ impl ClusterTime {
     }
 }
 
-/// An eighth of the time since `since_us`, in milliseconds.
 fn eighth_ms(since_us: u64, now: Now) -> u64 {
     (now.monotonic_us - since_us) / 8_000
 }

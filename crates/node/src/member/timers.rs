@@ -1,7 +1,4 @@
-//! The deadlines of the consensus module's timers.
-//!
-//! The module has no clock and no randomness. It asks the member to reset a timer, and the member
-//! draws and keeps the deadline. Deadlines depend on the member's own monotonic clock alone.
+//! The deadlines of the consensus module's timers. They depend on the monotonic clock alone.
 
 use jangada_raft::Timer;
 
@@ -15,11 +12,10 @@ pub struct Now {
     pub wall_ms: u64,
 }
 
-/// The range of the election timeout after the connection to the leader broke (microseconds). It is
-/// long enough for the followers not to collide, and too short for clients to notice.
+/// The election timeout after the connection to the leader broke: long enough for followers not to
+/// collide, too short for clients to notice.
 const FAST_ELECTION_US: std::ops::Range<u64> = 1_000..10_000;
 
-/// The deadlines of a member.
 #[derive(Debug)]
 pub(super) struct Timers {
     heartbeat_interval_us: u64,
@@ -41,11 +37,11 @@ const ALL: [Timer; 6] = [
 ];
 
 impl Timers {
-    /// The timers of a member that has just started. None runs until the module resets it.
+    /// No timer runs until the module resets it.
     ///
-    /// The member knows no leader yet, and a pre-vote disturbs no other member. The first election
-    /// therefore comes after one to three heartbeat intervals. That is enough for a leader to send
-    /// a heartbeat, and lets a new cluster serve at once.
+    /// A pre-vote disturbs no other member, so the first election comes after one to three
+    /// heartbeat intervals. An existing leader can send a heartbeat by then, and a new cluster
+    /// serves at once.
     pub(super) fn new(
         heartbeat_interval_us: u64,
         election_timeout_us: u64,
@@ -73,7 +69,6 @@ impl Timers {
         *self.place(timer) = Some(now.monotonic_us + after);
     }
 
-    /// Takes the next timer that is due, if one is.
     pub(super) fn due(&mut self, now: Now) -> Option<Timer> {
         let at = (0..ALL.len())
             .filter(|at| self.deadlines[*at].is_some_and(|deadline| deadline <= now.monotonic_us))
@@ -82,7 +77,6 @@ impl Timers {
         Some(ALL[at])
     }
 
-    /// When the next timer is due, in microseconds of the monotonic clock.
     pub(super) fn next_us(&self) -> Option<u64> {
         self.deadlines.iter().flatten().copied().min()
     }

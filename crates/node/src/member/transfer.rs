@@ -1,8 +1,5 @@
-//! Leadership transfers (thesis section 3.10), requested by an operator, or because the member is
-//! about to stop.
-//!
-//! Responsible for reporting the result to the caller. Not responsible for how leadership passes
-//! on, which belongs to the consensus module.
+//! Starts leadership transfers (thesis §3.10), for an operator or before a shutdown, and reports
+//! their results.
 
 use jangada_net::{AdminError, AdminRequest, AdminResponse};
 use jangada_raft::{Input, NodeId, TransferAborted};
@@ -11,16 +8,13 @@ use super::admin::AdminCaller;
 use super::{Effect, Member};
 use crate::machine::StateMachine;
 
-/// A transfer that this member carries out as the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct PendingTransfer {
     caller: AdminCaller,
     to: Option<NodeId>,
-    /// When the outcome is in doubt.
     in_doubt_us: u64,
 }
 
-/// Transfers of leadership that this member carries out.
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     pending: Vec<PendingTransfer>,
@@ -31,7 +25,6 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    /// How many callers wait.
     pub(super) fn len(&self) -> usize {
         self.pending.len()
     }
@@ -44,7 +37,6 @@ impl Transfers {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Transfers leadership as the leader.
     pub(super) fn transfer_leadership(&mut self, caller: AdminCaller, to: Option<NodeId>) {
         // The module gives the transfer one election timeout, and the next leader needs as much to
         // send a heartbeat.
@@ -70,7 +62,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The member is about to stop, and tries to transfer leadership first.
     pub(super) fn leave_leadership(&mut self) {
         let deadline_us = self.now.monotonic_us + self.options.election_timeout_us;
         self.transfers.leaving_leadership_us.get_or_insert(deadline_us);
@@ -79,7 +70,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Reports the outcome of transfers at the end of each step.
     pub(super) fn settle_transfers(&mut self) {
         let is_idle =
             self.transfers.pending.is_empty() && self.transfers.leaving_leadership_us.is_none();

@@ -1,9 +1,8 @@
-//! The cluster version: a feature level that every member supports. It gates commands and formats
-//! that some members would not understand.
+//! The cluster version: a feature level that every member supports. It gates new commands and
+//! formats.
 //!
-//! Responsible for raising it, by an entry, as soon as all members of the configuration support
-//! more, and for tracking what peers support. It never falls, since data that was written in the
-//! meantime may need it.
+//! An entry raises it as soon as all members support more. It never falls, since data written in
+//! the meantime may need it.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +18,10 @@ use crate::machine::StateMachine;
 /// understand raises it by one. It is used only once the cluster version has reached that level.
 pub const FEATURE_LEVEL: u16 = 1;
 
-/// The version of the entry's payload.
 const PAYLOAD_VERSION: u16 = 1;
 
-/// The feature levels of the members.
 #[derive(Debug)]
 pub(super) struct Levels {
-    /// The level of this program.
     pub(super) own: u16,
     /// The level that each peer reported in its last handshake.
     peers: BTreeMap<NodeId, u16>,
@@ -40,7 +36,6 @@ impl Levels {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// A peer supports versions up to this one.
     pub(super) fn level_shown(&mut self, peer: NodeId, level: u16) {
         // Only peers that count are recorded, so their number is limited.
         if self.identities.known.of(peer).is_some() {
@@ -75,7 +70,6 @@ impl<M: StateMachine> Member<M> {
         self.proposals.submissions.push(Submission::own(builder));
     }
 
-    /// Applies an entry that raises the cluster version.
     pub(super) fn apply_version(&mut self, entry: &Entry) {
         let version = decode_version(entry.payload()).expect("a version is two bytes");
         self.applier.raise_version(version);

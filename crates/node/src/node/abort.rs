@@ -4,15 +4,13 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-/// The disk or the state machine has failed. After a failed write or sync, nothing is known about
-/// the file, so the write is never retried.
+/// After a failed write or sync, nothing is known about the file, so the write is never retried.
 pub(super) fn broken(error: &impl Display) -> ! {
     tracing::error!(target: "jangada::fatal", "{error}");
     eprintln!("jangada: {error}");
     std::process::abort()
 }
 
-/// The disk has not finished a write for this long.
 pub(super) fn stuck(stalled: Duration) -> ! {
     broken(&format!(
         "the log's disk has not finished a write for {} seconds, so the process stops instead of \
@@ -21,8 +19,7 @@ pub(super) fn stuck(stalled: Duration) -> ! {
     ))
 }
 
-/// Held by the threads that write and purge the log. A panic there means a broken invariant or a
-/// broken disk. Without the thread, the member would continue to run, but would respond to no
+/// Held by the log's threads. After a panic there, the member would keep running but respond to no
 /// client.
 pub(super) struct StopOnPanic;
 

@@ -44,25 +44,22 @@ use crate::handle::Handle;
 use crate::machine::StateMachine;
 use crate::member::{Peers, Status};
 
-/// The file in the log's directory that holds the overruled addresses, one a line.
+/// A file in the log's directory, with one address a line.
 const OVERRULED: &str = "overruled-addresses";
 
-/// The first line of that file.
 const OVERRULED_HEADER: &str = "jangada addresses 1";
 
-/// The file in the log's directory that holds the unconfirmed addresses, those of one start a line.
-/// Earlier versions ignore it.
+/// A file in the log's directory, with the addresses of one start a line. Earlier versions ignore
+/// it.
 const UNCONFIRMED: &str = "unconfirmed-addresses";
 
-/// The first line of that file.
 const UNCONFIRMED_HEADER: &str = "jangada unconfirmed addresses 1";
 
-/// The most moves that are remembered while none is confirmed. The leader corrects the list within
-/// seconds, and a member rarely moves so often without a leader.
+/// The leader corrects the list within seconds, and a member rarely moves this often without a
+/// leader.
 const UNCONFIRMED_MAX: usize = 16;
 
-/// The first pause before a correction is tried again: a leader is found within it, and a change of
-/// the members ends.
+/// Long enough to find a leader, or to finish a membership change.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
 /// The longest pause: two members may keep listing one address for long.
@@ -106,14 +103,14 @@ fn sorted(addresses: &[String]) -> Vec<String> {
 }
 
 impl OwnAddresses {
-    /// What the disk holds. A file that cannot be read holds nothing.
+    /// A file that cannot be read counts as empty.
     fn load<D: Disk>(disk: &D) -> OwnAddresses {
         let overruled = lines::load(disk, OVERRULED, OVERRULED_HEADER);
         let unconfirmed = lines::load(disk, UNCONFIRMED, UNCONFIRMED_HEADER);
         OwnAddresses { overruled, unconfirmed, ..OwnAddresses::default() }
     }
 
-    /// Saves what the next start has to know. A crash leaves each file as it was or as it is to be.
+    /// Saves what the next start has to know, each file atomically.
     ///
     /// # Errors
     /// If the disk is full or fails.
@@ -123,8 +120,8 @@ impl OwnAddresses {
         lines::save(disk, UNCONFIRMED, UNCONFIRMED_HEADER, &self.unconfirmed)
     }
 
-    /// The member starts with these addresses and this list. What was overruled before no longer
-    /// matters if the member is started with other addresses, or with those of the list.
+    /// Forgets what was overruled if the member starts with other addresses, or with the listed
+    /// ones.
     pub(super) fn started(mut self, advertised: &[String], listed: &[String]) -> OwnAddresses {
         [self.advertised, self.listed] = [advertised, listed].map(sorted);
         self.logged.clone_from(&self.listed);
@@ -148,10 +145,7 @@ impl OwnAddresses {
         self
     }
 
-    /// As [`OwnAddresses::started`], with what the disk holds.
-    ///
-    /// # Errors
-    /// The disk fails. A full one is no reason not to start.
+    /// A full disk does not prevent the start.
     pub(super) fn open<D: Disk>(
         advertised: &[String],
         listed: &[String],
@@ -239,7 +233,6 @@ impl OwnAddresses {
         &self.advertised
     }
 
-    /// The addresses at which peers look for this member.
     pub(super) fn current(&self) -> &[String] {
         if self.advertised.is_empty() { &self.listed } else { &self.advertised }
     }
@@ -255,7 +248,6 @@ pub struct Move {
 }
 
 impl Move {
-    /// Whether this replaces what a member list has for `member`.
     fn is_due(&self, member: NodeId, list: &BTreeMap<NodeId, Vec<String>>) -> bool {
         list.get(&member).is_some_and(|listed| checksum_of(listed) == self.replaces)
     }
@@ -361,7 +353,6 @@ fn correction(configuration: &Configuration, mut moved: Corrections) -> Option<M
     (!change.addresses.is_empty()).then_some(change)
 }
 
-/// Corrects the member list until the member stops.
 pub(super) async fn correct_list<M: StateMachine>(handle: Handle<M>, moves: &Moves) {
     let mut pause = RETRY_MIN;
     loop {
@@ -394,12 +385,11 @@ mod tests {
         vec![address.to_owned()]
     }
 
-    /// A member that runs on a disk with these flags and this list.
     fn start(flags: &str, listed: &str, disk: &MemoryDisk) -> OwnAddresses {
         OwnAddresses::open(&at(flags), &at(listed), disk).expect("a sound disk")
     }
 
-    /// The list changes. Gives whether the flags replace the new one.
+    /// Changes the list, and returns whether the flags replace it.
     fn lists(own: &mut OwnAddresses, listed: &str, disk: &MemoryDisk) -> bool {
         if own.update(&at(listed)) {
             own.save(disk).expect("a sound disk");

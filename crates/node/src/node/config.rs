@@ -54,15 +54,13 @@ pub struct Config {
     pub seeds: Vec<String>,
     /// How the member starts if it has no log yet.
     pub initial_cluster_state: InitialClusterState,
-    /// Forces a new cluster: gives up all other members for good, and continues with this one as
-    /// the only voter, with the contents of its log. For an operator whose cluster has lost its
-    /// majority and will not get it back. The other members must never run again with their old
-    /// data. Nothing changes for a member that is alone already.
+    /// Makes this member the only voter, with the contents of its log, after a permanent quorum
+    /// loss. The other members must never run again with their old data. Nothing changes for a
+    /// member that is alone already.
     pub force_new_cluster: bool,
-    /// The addresses at which this member asks others to find it. If empty, its addresses in
-    /// `members`. If the log lists other addresses for this member, the newer ones count. These are
-    /// newer if they differ from the log's when the member starts, until the log's are changed. The
-    /// log is then corrected.
+    /// The addresses at which others should find this member; if empty, its addresses in `members`.
+    /// If the log lists others, the newer ones count and the log is corrected. These are newer if
+    /// they differ from the log's at the start, until the log's are changed.
     pub advertised: Vec<String>,
     /// The log's directory, which is created if it is missing.
     pub log_directory: PathBuf,
@@ -103,9 +101,8 @@ impl std::fmt::Debug for Config {
 }
 
 impl Config {
-    /// A member of a new cluster, with defaults for everything but its ID, the addresses of the
-    /// members (each `host:port`), and the directory of its log. Give the clusters of different
-    /// applications different IDs ([`Config::cluster`]), so that their members reject one another.
+    /// A member of a new cluster, with default options. Each address is `host:port`. Give different
+    /// clusters different IDs ([`Config::cluster`]), so that their members reject one another.
     pub fn new(
         id: NodeId,
         members: impl IntoIterator<Item = (NodeId, String)>,
@@ -181,13 +178,12 @@ impl Config {
         self.transport_limits.check()
     }
 
-    /// This member's own entry among the given members.
     pub(super) fn own_addresses(&self) -> impl Iterator<Item = &String> {
         let own = self.members.iter().filter(|member| member.id == self.id);
         own.flat_map(|member| &member.addresses)
     }
 
-    /// Where this member tells others to find it. Empty if it was given no address.
+    /// Empty if the member was given no address.
     pub(super) fn advertised_addresses(&self) -> Vec<String> {
         match self.advertised.is_empty() {
             true => self.own_addresses().cloned().collect(),
@@ -195,7 +191,6 @@ impl Config {
         }
     }
 
-    /// Where other members may be found.
     pub(super) fn seed_addresses(&self) -> Vec<String> {
         let own = self.advertised_addresses();
         let given = self.members.iter().filter(|member| member.id != self.id);
@@ -205,7 +200,6 @@ impl Config {
         seeds.into_iter().cloned().collect()
     }
 
-    /// The first configuration of a new log.
     pub(super) fn first_configuration(&self) -> Configuration {
         match self.initial_cluster_state {
             InitialClusterState::Bootstrap => Configuration {

@@ -1,8 +1,5 @@
-//! The event thread: runs the member's loop next to its connections and clients.
-//!
-//! Responsible for passing events to the member, and for carrying out its effects. The transport
-//! runs on this thread, the log and snapshots on threads of their own. Not responsible for any
-//! decision.
+//! The event thread runs the member's loop and the transport. The log and snapshots have threads of
+//! their own.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -103,8 +100,7 @@ impl<M: StateMachine> Opened<M> {
     }
 }
 
-/// Runs the member's loop. One iteration handles all events since the last one. Other tasks of the
-/// event thread that are ready run first, so batches form by themselves under load.
+/// Other ready tasks run before each iteration, so batches form by themselves under load.
 async fn run_loop<M: StateMachine>(
     mut driver: Driver<M>,
     clock: &Clock,
@@ -116,8 +112,8 @@ async fn run_loop<M: StateMachine>(
     let mut metrics_at = Instant::now();
     loop {
         io.transport.believe_terms_up_to(driver.member().raft().accepted_term_max());
-        // Most iterations postpone the deadline. The alarm is only reset to earlier times. If it
-        // rings too early, it is set again.
+        // Most iterations postpone the deadline, so the alarm is only moved earlier. If it rings
+        // too early, it is set again.
         let deadline = clock.instant(driver.member().next_step_us());
         if deadline < armed {
             armed = deadline;
@@ -180,15 +176,12 @@ async fn others_first() {
     .await;
 }
 
-/// How long a stopping member stays to tell its peers the reason. They dial again at once. If a
-/// peer does not come within a few round trips, only this member's own log messages tell the
-/// reason.
+/// How long a stopping member stays to tell its peers the reason. They redial at once, so a few
+/// round trips suffice.
 const FAREWELL: Duration = Duration::from_millis(500);
 
-/// How often the peers' counters are copied into the metrics.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Passes on an event of the transport.
 fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: TransportEvent) {
     match event {
         TransportEvent::Moved { peer, advertised: Advertised { addresses, replaces } } => {
@@ -237,7 +230,6 @@ fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: Tr
     }
 }
 
-/// The I/O of a networked member.
 struct Network {
     transport: Transport,
     jobs: mpsc::Sender<Job>,

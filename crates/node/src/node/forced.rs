@@ -1,31 +1,21 @@
-//! Forces a new cluster: a member whose cluster has lost its majority for good becomes the only
-//! voter.
+//! Forces a new cluster: after a permanent quorum loss, one member becomes the only voter. Only an
+//! operator can know that the others will never come back.
 //!
-//! Responsible for the entry that makes it so, which goes into the log before the member runs. Not
-//! responsible for who may order it: only an operator can know that the other members will never
-//! come back.
-//!
-//! No entry of the log is dropped. Committed entries are lost if they have not reached this member.
-//! Entries that have reached it and were not committed are committed now. That is better than
-//! dropping them: an entry that this member holds may have been acknowledged. From the new entry
-//! on, this member alone decides ([`Configuration::forced`]). When it applies the entry, the others
-//! count as removed.
-//!
-//! The entry is written once: a member that is alone already stays as it is.
+//! The entry ([`Configuration::forced`]) is written before the member runs, unless it is alone
+//! already. Once it is applied, the others count as removed. Committed entries that have not
+//! reached this member are lost. Its uncommitted entries are committed, since they may have been
+//! acknowledged.
 //!
 //! # A term that no elections explain
 //!
-//! A program that posed as a member may have raised the cluster's term so far that hardly any terms
-//! are left. No leader can then be elected. A member that continues alone takes its term back to
-//! that of its last entry ([`take_term_back`]). Raft forbids that for two reasons, and neither
-//! applies:
+//! An impostor may have raised the term so far that no leader can be elected. The member then takes
+//! its term back to that of its last entry ([`take_term_back`]). Raft forbids that for two reasons,
+//! and neither applies:
 //!
-//! - *The member could vote twice in one term, or for two leaders.* It is the only voter from now
-//!   on. The members that it may have voted for are given up and count as removed.
-//! - *Two entries could get the same log ID.* The other members may hold entries of the terms that
-//!   come again. The log therefore gets a new incarnation ID. The members that were given up know
-//!   the old one, and reject this member as it rejects them, should they run again against all
-//!   advice.
+//! - *The member could vote twice in one term.* It is now the only voter, and any member that it
+//!   voted for counts as removed.
+//! - *Two entries could get the same log ID.* The log gets a new incarnation ID, so this member and
+//!   the former ones reject one another.
 
 use std::time::Duration;
 
@@ -125,10 +115,9 @@ impl std::error::Error for ForceError {
     }
 }
 
-/// How long to wait for a response of the other members. A running one responds at once.
+/// A running member responds at once.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// How to find out whether other members are running.
 pub(super) struct Others<'a> {
     /// Addresses to try in addition to those in the log.
     pub(super) seeds: Vec<String>,
@@ -136,7 +125,6 @@ pub(super) struct Others<'a> {
 }
 
 impl Others<'_> {
-    /// Whether any of the other members responds.
     pub(super) fn answer(&self, own: NodeId, known: &Configuration, cluster: u64) -> bool {
         let (ours, theirs): (Vec<_>, Vec<_>) =
             known.addresses.iter().partition(|(member, _)| **member == own);
@@ -230,11 +218,7 @@ fn take_term_back<D: Disk + Clone>(
     Ok(())
 }
 
-/// Lists the new addresses of `own` if it is the only member, since no other member needs to find
-/// it there first. Returns whether it did.
-///
-/// # Errors
-/// The log cannot be written, or has no space for this.
+/// Lists the new addresses of `own` if it is the only member. Returns whether it did.
 pub(super) fn move_alone<D: Disk>(
     own: NodeId,
     addresses: &OwnAddresses,

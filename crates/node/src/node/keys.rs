@@ -29,13 +29,8 @@ const OWN_BYTES_MAX: u64 = 1 << 10;
 
 const PEERS: &str = "known-peers";
 
-/// The first line of the peers' keys.
 const HEADER: &str = "jangada known peers 1";
 
-/// Reads this member's key, or creates one.
-///
-/// # Errors
-/// If the disk is full or fails, or the file holds no key.
 pub(super) fn own<D: Disk>(disk: &D) -> io::Result<PeerKey> {
     let file = match disk.open(OWN) {
         Err(error) if error.kind() == ErrorKind::NotFound => return make(disk),
@@ -60,8 +55,7 @@ fn make<D: Disk>(disk: &D) -> io::Result<PeerKey> {
     Ok(key)
 }
 
-/// The keys of the known peers. Lines that cannot be decoded are skipped, and their peers count as
-/// new.
+/// Lines that cannot be decoded are skipped, and their peers count as new.
 pub(super) fn load<D: Disk>(disk: &D) -> BTreeMap<NodeId, PublicKey> {
     let peer = |line: String| {
         let (id, key) = line.split_once(' ')?;
@@ -70,7 +64,6 @@ pub(super) fn load<D: Disk>(disk: &D) -> BTreeMap<NodeId, PublicKey> {
     lines::load(disk, PEERS, HEADER).into_iter().filter_map(peer).collect()
 }
 
-/// Saves the keys of the peers. A crash leaves the old file or the new one.
 pub(crate) fn save<D: Disk>(disk: &D, keys: &BTreeMap<NodeId, PublicKey>) -> io::Result<()> {
     let lines: Vec<String> = keys.iter().map(|(id, key)| format!("{id} {key}")).collect();
     lines::save(disk, PEERS, HEADER, &lines)

@@ -4,11 +4,10 @@ use std::io::{self, ErrorKind};
 
 use jangada_wal::{Disk, File};
 
-/// Limits the size of a file that is read: more than the members of any cluster need.
+/// More than the members of any cluster need.
 const BYTES_MAX: u64 = 64 << 10;
 
-/// Reads the lines after the header. A file that cannot be read, or has another header, counts as
-/// empty.
+/// A file that cannot be read, or has another header, counts as empty.
 pub(super) fn load<D: Disk>(disk: &D, name: &str, header: &str) -> Vec<String> {
     let read = || -> io::Result<String> {
         let file = disk.open(name)?;
@@ -38,7 +37,7 @@ pub(super) fn save<D: Disk>(
     write(disk, name, text.as_bytes())
 }
 
-/// Replaces a file in one step: it is first written under another name.
+/// Replaces a file atomically.
 pub(super) fn write<D: Disk>(disk: &D, name: &str, bytes: &[u8]) -> io::Result<()> {
     let unfinished = &format!("{name}-unfinished");
     remove(disk, unfinished)?;

@@ -1,7 +1,7 @@
-//! The log thread: owns the log, and does nothing but write, sync, read and purge it.
+//! The log thread writes, syncs, reads and purges the log.
 //!
-//! A second thread preallocates segments, so that no write waits for one. A full disk is no
-//! failure: the batch waits, nothing is acknowledged, and the thread tries again each second.
+//! A second thread preallocates segments, so that no write waits for one. On a full disk, the batch
+//! waits unacknowledged and is retried each second.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +21,6 @@ use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::member::{Event, LogBatch, LogPurge, LogRead, LogWritten, RepairCommand};
 
-/// A request to the log thread.
 pub(super) enum Job {
     Write(LogBatch),
     Read(LogRead),
@@ -29,16 +28,15 @@ pub(super) enum Job {
     Repair(RepairCommand),
 }
 
-/// How long the log waits before it tries a full disk again.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
 /// A full disk may also hold the text log, which must not grow by a line for each retry.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often it checks, in the meantime, whether the member must stop.
+/// How often a log that waits for space checks whether the member must stop.
 const STOP_POLL: Duration = Duration::from_millis(20);
 
-/// Starts the thread. It ends once the sender is dropped and all jobs are done.
+/// The thread ends once the sender is dropped and all jobs are done.
 pub(super) fn start<M: StateMachine>(
     wal: Wal<FileDisk>,
     disk: FileDisk,
@@ -67,14 +65,13 @@ pub(super) fn start<M: StateMachine>(
     Ok((jobs, handle))
 }
 
-/// The thread that preallocates segments.
 struct Background {
     preallocations: mpsc::Sender<Preallocation>,
     prepared: mpsc::Receiver<Prepared>,
     thread: JoinHandle<()>,
 }
 
-/// Starts the thread that preallocates segments. It ends with the log thread.
+/// The thread preallocates segments, and ends with the log thread.
 fn start_background_thread(disk: FileDisk) -> Result<Background, NodeError> {
     let (preallocations, to_run) = mpsc::channel::<Preallocation>();
     let (done, prepared) = mpsc::channel();
@@ -174,11 +171,11 @@ impl<M: StateMachine> LogThread<M> {
         }
     }
 
-    /// Persists a batch, however long the disk stays full. If the member must stop before that, it
-    /// stops without the batch, of which nothing was acknowledged.
+    /// Waits for space if necessary. A member that must stop drops the batch, which was not
+    /// acknowledged.
     fn write(&mut self, batch: &LogBatch) {
         let metrics = Arc::clone(&self.metrics);
-        // The time that the disk needs, without the time in which the log waits for space.
+        // Excludes the time spent waiting for space.
         let mut took = Duration::ZERO;
         let append = |wal: &mut Wal<FileDisk>| {
             let began = Instant::now();
@@ -197,9 +194,8 @@ impl<M: StateMachine> LogThread<M> {
         self.shared.push(Event::LogWritten(LogWritten { number, last }));
     }
 
-    /// Does something with the log, however long its disk stays full. Returns `None` if the member
-    /// must stop before that. Jobs that need no space continue, since a purge may free the missing
-    /// space.
+    /// Returns `None` if the member must stop first. Jobs that need no space continue, since a
+    /// purge may free some.
     fn until_there_is_space<T>(
         &mut self,
         mut act: impl FnMut(&mut Wal<FileDisk>) -> Result<T, WalError>,
@@ -253,7 +249,6 @@ impl<M: StateMachine> LogThread<M> {
         self.tell_space(self.wal.space());
     }
 
-    /// Tells the member when the log runs short of space, and when it has space again.
     fn tell_space(&mut self, space: Space) {
         let is_full = space == Space::Reserve;
         if std::mem::replace(&mut self.is_full, is_full) == is_full {

@@ -1,4 +1,4 @@
-//! Metrics of a networked member, which its threads write and its owner reads.
+//! Metrics of a networked member.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64};

@@ -1,9 +1,6 @@
-//! Opens a member: recovers its log, checks that log and state machine belong to it, and joins
-//! them.
+//! Opens a member: recovers its log, and checks that log and state machine belong to it.
 //!
-//! Responsible for everything that happens on the disk before the member runs: the identity, the
-//! count of starts, the keys, and the entry that forces a new cluster ([`super::forced`]). Nothing
-//! is sent or accepted before [`Opened::run`].
+//! Nothing is sent or accepted before [`Opened::run`].
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -180,8 +177,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     })
 }
 
-/// The member that recognised this data directory as a copy. It does not matter to a member that
-/// continues alone, since no other member is left that could hold more.
+/// Ignored for a member that continues alone, since no other member is left that could hold more.
 fn copy_seen_by(config: &Config, disk: &FileDisk) -> Result<Option<NodeId>, NodeError> {
     let boots = Boots::load(disk).map_err(|error| disk_failed(config, error))?;
     Ok(boots.and_then(|boots| boots.copy_seen_by).filter(|_| !config.force_new_cluster))
@@ -192,8 +188,8 @@ fn count_boot(config: &Config, disk: &FileDisk, clock: &Clock) -> Result<Option<
     Boots::count(disk, random()?, time_s).map_err(|error| disk_failed(config, error))
 }
 
-/// This member's key, and those of its peers. A full disk does not prevent a start. A member that
-/// has no key yet proves nothing, and demands no proof, until its next start.
+/// A full disk does not prevent a start: a member without a key neither gives nor demands proof
+/// until its next start.
 fn proof(config: &Config, disk: &FileDisk) -> Result<Option<Proof>, NodeError> {
     let key = match keys::own(disk) {
         Ok(key) => Arc::new(key),
@@ -247,8 +243,7 @@ fn open_log(
         if config.force_new_cluster {
             return Err(NodeError::Force(ForceError::NoLog));
         }
-        // Creates nothing: the next start would find an empty log, which looks like one that was
-        // reset.
+        // Creates nothing: the next start would find an empty log, which looks like a reset log.
         if applied_state.applied != LogId::default() {
             return Err(StartError::NoLog { applied: applied_state.applied }.into());
         }
@@ -311,7 +306,6 @@ pub fn own_list_entry<D: Disk>(
     }
 }
 
-/// Makes this member the only one, if the operator forces a new cluster.
 fn force(
     config: &Config,
     mut wal: Wal<FileDisk>,

@@ -1,9 +1,7 @@
-//! The peers that a networked member connects to.
+//! The peers that a member connects to, both in the transport and in the simulator.
 //!
-//! Responsible for joining the members and addresses in the log with those that the member was
-//! started with. The latter fill the gaps of the log. Where the two differ, see
-//! [`super::addresses`]. Not responsible for deciding who is a member, nor for connecting: the
-//! transport and the simulator both follow this module.
+//! The members and addresses given at the start fill the gaps of the log. Where the two differ, see
+//! [`super::addresses`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,7 +58,6 @@ impl Directory {
         Directory { id, given, initial_cluster_state, own, newest, membership: Arc::default() }
     }
 
-    /// All peers to connect to.
     pub(super) fn peers(&self, latest: &Peers) -> Vec<Peer> {
         let mut all: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         // Until its log contains its own addition, a new member replays older configurations. It
@@ -78,7 +75,6 @@ impl Directory {
         all.into_iter().map(|(id, addresses)| Peer { id, addresses }).collect()
     }
 
-    /// The member list for a new server.
     fn member_list(&self, latest: &Peers) -> MemberList {
         let configuration = latest.membership.configuration();
         let mut ids: Vec<NodeId> = members_of(configuration).collect();
@@ -160,7 +156,6 @@ mod tests {
         vec![address.to_owned()]
     }
 
-    /// The member list as of an index, with this address for member 1.
     fn list(index: u64, address: &str) -> Peers {
         let configuration = Configuration {
             addresses: [(NodeId(1), at(address))].into(),

@@ -1,8 +1,7 @@
-//! The snapshot thread: reads views, has chunks staged, and writes and saves states, so that
-//! neither the event thread nor the log waits for this.
+//! The snapshot thread reads views, stages chunks and saves states, so that neither the event
+//! thread nor the log waits.
 //!
-//! Several pieces of work alternate, so that a transfer that waits for its disk does not delay the
-//! others.
+//! Pieces of work alternate, so that a slow transfer does not delay the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
@@ -24,20 +23,17 @@ use crate::member::{Event, SnapshotWork};
 use crate::saved::{SavedState, UnsavedState};
 use crate::snapshot::StepResult;
 
-/// A request to the snapshot thread.
 pub(super) enum SnapshotJob {
     Work(SnapshotWork),
     Save(UnsavedState),
     /// The next start needs to know these addresses of this member.
     SaveAddresses(OwnAddresses),
-    /// A new peer appeared, or one was removed.
     SaveKeys(BTreeMap<NodeId, PublicKey>),
 }
 
-/// How long the thread waits before it saves a state again after the disk was full.
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
-/// Starts the thread. It ends once the sender is dropped, even if work is in progress.
+/// The thread ends once the sender is dropped, even if work is in progress.
 pub(super) fn start<M: StateMachine, D: Disk>(
     disk: D,
     shared: Arc<Shared<M>>,
@@ -91,7 +87,6 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
         }
     }
 
-    /// Continues each piece of work that is due.
     fn step(&mut self) {
         for _ in 0..self.works.len() {
             let (at, mut work) = self.works.pop_front().expect("as many as there were");

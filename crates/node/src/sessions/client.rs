@@ -12,8 +12,8 @@ use crate::handle::{Handle, block_on};
 use crate::machine::StateMachine;
 use crate::member::ProposeError;
 
-/// Limits the commands of a session in flight. A further one waits until the oldest has its reply
-/// or is dropped. By default, a state machine stores more replies than this.
+/// Limits a session's commands in flight. By default, a state machine stores more replies than
+/// this.
 const WINDOW: u64 = 32;
 
 /// Why a command of a session has no reply.
@@ -30,7 +30,7 @@ pub enum SessionError {
         /// Whether the command may have been applied, or may yet be, once.
         in_doubt: bool,
     },
-    /// The leader's disk is nearly full, and the command is not one that frees space.
+    /// The leader's disk is nearly full, and the command frees no space.
     NoSpace {
         /// Whether the command may have been applied, or may yet be, once.
         in_doubt: bool,
@@ -93,11 +93,11 @@ impl<R> std::fmt::Debug for SessionAnswer<'_, R> {
     }
 }
 
-/// A session. Its commands are applied exactly once, whatever fails in between, as long as the
-/// session lasts. It expires if it is not used for long: see [`Session::keep_alive`].
+/// Applies commands exactly once, as long as the session lasts. An unused session expires: see
+/// [`Session::keep_alive`].
 ///
-/// Works with any async runtime, or without one. Before a command is repeated, a linearizable read
-/// waits for a leader, so no timer is needed.
+/// Works with any async runtime, or without one: retries wait for a linearizable read instead of a
+/// timer.
 pub struct Session<M: StateMachine<Reply: StoredReply>> {
     handles: Vec<Handle<Sessions<M>>>,
     /// The handle that is used first.
@@ -106,14 +106,12 @@ pub struct Session<M: StateMachine<Reply: StoredReply>> {
     window: Mutex<Window>,
 }
 
-/// The session's commands in flight.
 #[derive(Debug, Default)]
 struct Window {
     serial_last: u64,
     answered_up_to: u64,
     /// Commands that have their reply although an earlier one does not.
     answered_beyond: BTreeSet<u64>,
-    /// The tasks that wait for room.
     wakers: Vec<Waker>,
 }
 
@@ -166,7 +164,6 @@ impl<R> Future for SessionAnswer<'_, R> {
     }
 }
 
-/// The result of repeating a command until there was a reply.
 struct Repeated<R> {
     reply: Result<SessionReply<R>, SessionError>,
     /// Whether an attempt before the last one may have been applied.
@@ -208,12 +205,9 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
         Session { handles: handles.into_iter().collect(), ..self }
     }
 
-    /// Proposes a command, and repeats it until it has its reply: through leader changes, broken
-    /// connections and lost responses. The command is applied exactly once if there is a reply, and
-    /// at most once if not.
-    ///
-    /// The command is in flight once the future is polled. If the future is dropped before it is
-    /// ready, the command may have been applied once, may still be, or never will be.
+    /// Proposes a command, and repeats it until it has its reply. It is applied exactly once if
+    /// there is a reply, and at most once if not, or if the future is dropped. The command is in
+    /// flight once the future is polled.
     pub fn propose<'a>(&'a self, command: &'a [u8]) -> SessionAnswer<'a, M::Reply> {
         self.propose_version(command, 1)
     }
@@ -244,8 +238,7 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
         }))
     }
 
-    /// Uses the session, so that it does not expire. Call this now and then if nothing is proposed
-    /// for long.
+    /// Keeps an idle session from expiring. Call it periodically.
     pub fn keep_alive(&self) -> SessionAnswer<'_, ()> {
         SessionAnswer(Box::pin(async move {
             let make = || SessionCommand::KeepAlive(self.id);
@@ -284,7 +277,6 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
     }
 }
 
-/// Proposes a command until the state machine has replied.
 async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
     handles: &[Handle<Sessions<M>>],
     at: &AtomicUsize,
@@ -320,9 +312,8 @@ async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
         if let Some(reply) = reply {
             return Repeated { reply, in_doubt };
         }
-        // Another member may be in a better position. It completes a read once there is a leader,
-        // and not before, so that attempts do not follow one another without a pause. The result of
-        // the read does not matter.
+        // Another member may do better. The read only paces the attempts: it completes once there
+        // is a leader.
         at.fetch_add(1, Ordering::Relaxed);
         if let Some(handle) = running(handles, at) {
             let _ = handle.read_barrier().await;

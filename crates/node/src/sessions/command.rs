@@ -109,7 +109,6 @@ impl<'a> SessionCommand<'a> {
     }
 }
 
-/// Takes a little-endian word off the front.
 pub(super) fn word(rest: &mut &[u8]) -> Option<u64> {
     let (word, after) = rest.split_first_chunk::<8>()?;
     *rest = after;

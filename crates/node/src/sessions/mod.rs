@@ -1,20 +1,14 @@
-//! Exactly-once semantics: sessions for any state machine (thesis section 6.3).
+//! Exactly-once semantics: sessions for any state machine (thesis §6.3).
 //!
-//! A client whose proposal ends in doubt cannot tell whether it was applied. If the client proposes
-//! it again, it may be applied twice. A session prevents this. Each command names its client's
-//! session and a serial number, and the state machine stores its replies. A repeated command gets
-//! the stored reply. [`Sessions`] adds that storage to your state machine. [`Session`] is the
-//! client, which repeats a command until it has the reply.
-//!
-//! Responsible for which command is applied. Not responsible for the order of a client's commands,
-//! of which several may be in flight at a time, nor for commands without a session
-//! ([`SessionCommand::Plain`]), which are applied as often as the log contains them.
+//! A proposal that ends in doubt and is repeated could be applied twice. Each command therefore
+//! names its session and a serial number, and a repeated one gets the stored reply. [`Sessions`]
+//! wraps the state machine, and [`Session`] is the client. Commands in flight at the same time are
+//! not ordered, and [`SessionCommand::Plain`] is not deduplicated.
 //!
 //! Invariants, in addition to those of the table:
 //! 1. A command of a session is applied at most once, and never after the session has ended.
-//! 2. The table is stored with the state that it belongs to, in the same transaction and in the
-//!    same snapshot. Otherwise, a command could be applied again, or get the reply to one that
-//!    never happened.
+//! 2. The table is stored in the same transaction and snapshot as the state. Otherwise, a command
+//!    could be applied again, or get the reply to a command that never happened.
 //! 3. There is no clock here: sessions expire by the time stamped on the entries.
 
 mod client;
@@ -214,10 +208,8 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
         }
     }
 
-    /// Lets the inner state machine apply its part of a command, with the same log ID and time.
-    ///
     /// Applies one command at a time: whether the next one is applied may depend on this reply, and
-    /// must not depend on how a member groups its entries.
+    /// must not depend on batching.
     fn apply_within(&mut self, entry: &Entry, command: &[u8]) -> ApplyResult<M::Reply> {
         let header = entry.header();
         let mut buffer = EntryBuilder::buffer(command.len());
@@ -237,7 +229,6 @@ fn refused<R>(refusal: SessionRefusal, expired: u64) -> ApplyResult<SessionReply
     ApplyResult { reply: SessionReply::Refused(refusal), digest: mix(refusal as u64, expired) }
 }
 
-/// The record for the inner state machine: the node's record and the table.
 fn extend(metadata: &[u8], table: &Table) -> Bytes {
     let mut bytes = BytesMut::with_capacity(8 + metadata.len() + table.bytes());
     bytes.put_u32_le(MARK);
@@ -264,7 +255,6 @@ fn divide(marked: &[u8]) -> Result<(&[u8], &[u8]), SessionsError> {
 }
 
 impl<M: StateMachine> Sessions<M> {
-    /// Appends the length of the table, and the table.
     fn save_table(&self, out: &mut Vec<u8>) {
         let mut table = BytesMut::new();
         self.table.encode(&mut table);

@@ -8,9 +8,8 @@ pub trait StoredReply: Clone + Send + 'static {
     /// Appends the encoded reply.
     fn store(&self, bytes: &mut BytesMut);
 
-    /// Decodes exactly what [`StoredReply::store`] wrote; `None` for anything else. Earlier
-    /// versions of the program may have stored other bytes. If a client repeats a command whose
-    /// reply cannot be decoded, it learns that the reply was not stored.
+    /// Decodes what [`StoredReply::store`] wrote; `None` for anything else, such as an earlier
+    /// version's encoding. The client then learns that the reply was not stored.
     fn restore(bytes: &Bytes) -> Option<Self>;
 }
 

@@ -1,11 +1,8 @@
-//! Sessions in the snapshots of a state machine that streams its own.
+//! Sessions in streamed snapshots.
 //!
-//! The table of the view is sent as a chunk before those of the inner state machine. A resumed
-//! transfer begins with the table again, since its view may be newer. The first byte of a chunk
-//! tells the two kinds apart. The first byte of a resume token tells whether the inner state
-//! machine has created it.
-//!
-//! The inner state machine has one byte less of [`CHUNK_BYTES_MAX`](crate::CHUNK_BYTES_MAX) and of
+//! The table is sent as the first chunk, also in a resumed transfer, whose view may be newer. The
+//! first byte of each chunk and resume token marks its kind, so the inner state machine has one
+//! byte less of [`CHUNK_BYTES_MAX`](crate::CHUNK_BYTES_MAX) and
 //! [`RESUME_BYTES_MAX`](crate::RESUME_BYTES_MAX).
 
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -92,7 +89,6 @@ pub(super) fn lock(staged: &Staged) -> MutexGuard<'_, Option<Table>> {
     staged.lock().expect("nothing panics while the staged table is held")
 }
 
-/// A stage for a snapshot with sessions.
 pub(super) struct Stage {
     machine: Box<dyn SnapshotStage>,
     limits: SessionLimits,

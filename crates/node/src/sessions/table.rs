@@ -1,12 +1,8 @@
 //! The open sessions, and the stored replies.
 //!
-//! Responsible for which sessions exist, which replies are stored, and when both are dropped. Not
-//! responsible for the state machine that gave the replies.
-//!
 //! Invariants:
-//! 1. The contents of the table follow from the commands of the log alone: their order, their
-//!    indexes and the cluster time stamped on them. The grouping into batches and the member's
-//!    clock change nothing.
+//! 1. The table follows from the log alone: the commands' order, indexes and cluster time. Batching
+//!    and the member's clock change nothing.
 //! 2. It never exceeds its limits.
 //! 3. A reply is stored until its client has acknowledged it, or the session ends.
 
@@ -18,8 +14,8 @@ use jangada_raft::Index;
 use super::command::{SessionId, word};
 use crate::applied_state::mix;
 
-/// The limits of sessions. They belong to the state machine as its code does: they must be the same
-/// on every member, for the whole life of the cluster.
+/// The limits of sessions. They must be the same on every member, for the whole life of the
+/// cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionLimits {
     /// The most sessions. When another one is opened, the least recently used one ends. By default
@@ -68,7 +64,6 @@ impl SessionLimits {
         0 < self.sessions_max && 0 < self.replies_max && largest <= self.table_bytes_max as u128
     }
 
-    /// Identifies the limits.
     pub(super) fn fingerprint(&self) -> u64 {
         let words = [
             self.sessions_max as u64,
@@ -80,7 +75,6 @@ impl SessionLimits {
     }
 }
 
-/// The version of the table's encoding.
 const VERSION: u16 = 1;
 
 /// The bytes of an empty table: version, limits, number of sessions.
@@ -95,7 +89,6 @@ const REPLY_BYTES: usize = 8 + 4;
 /// The length that stands for a reply that was not stored.
 const NOT_KEPT: u32 = u32::MAX;
 
-/// The reply to a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Stored {
     Kept(Bytes),
@@ -112,7 +105,6 @@ impl Stored {
     }
 }
 
-/// A session that is open.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Open {
     /// The last entry that used the session, and its cluster time.
@@ -130,10 +122,8 @@ impl Open {
     }
 }
 
-/// What to do with a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
-    /// The command is new: it is applied, and its reply is stored.
     Apply,
     /// The command was applied before.
     Again(Stored),
@@ -145,7 +135,6 @@ pub(super) enum Verdict {
     Unknown,
 }
 
-/// The sessions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Table {
     limits: SessionLimits,
@@ -177,8 +166,7 @@ impl Table {
         self.bytes
     }
 
-    /// Ends the sessions that have not been used for too long at the cluster time `now_ms`. Returns
-    /// a digest of their IDs; 0 if there are none.
+    /// `now_ms` is the cluster time. Returns a digest of the expired IDs; 0 if there are none.
     pub(super) fn expire(&mut self, now_ms: u64) -> u64 {
         let mut digest = 0;
         while let Some((_, session)) = self.by_use.first() {
@@ -193,7 +181,7 @@ impl Table {
         digest
     }
 
-    /// Opens a session. Returns a digest of the sessions that ended to make room.
+    /// Returns a digest of the sessions that ended to make room.
     pub(super) fn open(&mut self, session: SessionId, now_ms: u64) -> u64 {
         let mut digest = 0;
         if self.sessions.len() == self.limits.sessions_max {
@@ -214,7 +202,7 @@ impl Table {
         self.fit(digest)
     }
 
-    /// Ends a session. Returns false if it does not exist.
+    /// Returns false if the session does not exist.
     pub(super) fn close(&mut self, session: SessionId) -> bool {
         let Some(open) = self.sessions.remove(&session) else { return false };
         self.bytes -= open.bytes();
@@ -223,7 +211,7 @@ impl Table {
         true
     }
 
-    /// The entry at `index` uses the session. Returns false if the session does not exist.
+    /// Returns false if the session does not exist.
     pub(super) fn touch(&mut self, session: SessionId, index: Index, now_ms: u64) -> bool {
         let Some(open) = self.sessions.get_mut(&session) else { return false };
         self.by_use.remove(&(open.used_at, session));
@@ -232,7 +220,7 @@ impl Table {
         true
     }
 
-    /// Decides what to do with a command, and drops the replies that its client has acknowledged.
+    /// Also drops the replies that the client has acknowledged.
     pub(super) fn check(
         &mut self,
         session: SessionId,
@@ -261,8 +249,7 @@ impl Table {
         Verdict::Apply
     }
 
-    /// Stores the reply of a command that the verdict let pass. Returns a digest of the sessions
-    /// that ended to make room.
+    /// Returns a digest of the sessions that ended to make room.
     pub(super) fn store(&mut self, session: SessionId, serial: u64, reply: Bytes) -> u64 {
         let open = self.sessions.get_mut(&session).expect("its command was just judged");
         let fits = open.reply_bytes + reply.len() <= self.limits.session_bytes_max;
@@ -283,7 +270,6 @@ impl Table {
         digest
     }
 
-    /// Ends the least recently used session, and returns its ID.
     fn close_oldest(&mut self) -> u64 {
         let (_, session) = *self.by_use.first().expect("a full table has a session");
         self.close(session);
@@ -292,7 +278,6 @@ impl Table {
 
     // ---- encoding, for the state machine and for snapshots ----
 
-    /// Appends the encoded table.
     pub(super) fn encode(&self, bytes: &mut BytesMut) {
         let start = bytes.len();
         bytes.put_u16_le(VERSION);
@@ -318,10 +303,6 @@ impl Table {
         assert!(bytes.len() - start == self.bytes, "table invariant 2: its size is known");
     }
 
-    /// Decodes a table.
-    ///
-    /// # Errors
-    /// If the bytes are not a table of a known version, or were stored with other limits.
     pub(super) fn decode(limits: SessionLimits, bytes: &[u8]) -> Result<Table, SessionsError> {
         let corrupted = SessionsError::Corrupted;
         let (version, mut rest) = bytes.split_first_chunk::<2>().ok_or(corrupted)?;

@@ -1,5 +1,4 @@
-//! State machines that remember every command. One persists its state and streams snapshots, the
-//! other persists nothing.
+//! State machines that remember every command.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -31,19 +30,16 @@ impl Kept {
         self.0.lock().expect("nothing panics under the lock")
     }
 
-    /// Loses the disk.
     pub(crate) fn wipe(&self) {
         *self.lock() = Durable::default();
     }
 }
 
-/// A state machine for these tests.
 pub(crate) trait Remembers: StateMachine<Reply = usize> {
     fn open(kept: Kept) -> Self;
     fn rows(&self) -> &[Bytes];
 }
 
-/// Persists its state.
 pub(crate) struct Streamed {
     kept: Kept,
     rows: Vec<Bytes>,
@@ -209,7 +205,6 @@ impl SnapshotStage for Stage {
     }
 }
 
-/// Persists nothing.
 #[derive(Default)]
 pub(crate) struct Whole {
     rows: Vec<Bytes>,

@@ -1,5 +1,5 @@
-//! Members that the test steps together: it provides their clock, their network and their disks. A
-//! crash can end a process at any of its effects. Its disks remain.
+//! A cluster whose clock, network and disks the test provides. A process can crash at any effect;
+//! its disks remain.
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
@@ -26,7 +26,6 @@ pub(crate) struct Disks {
     pub(crate) machine: Kept,
 }
 
-/// A running member.
 pub(crate) struct Process<M: Remembers> {
     pub(crate) member: Member<M>,
     wal: Wal<MemoryDisk>,
@@ -36,7 +35,7 @@ pub(crate) struct Process<M: Remembers> {
     unsaved: VecDeque<(u64, UnsavedState)>,
 }
 
-/// How long it takes to save a state (microseconds): long enough for more entries to be applied.
+/// Long enough for more entries to be applied in the meantime.
 const SAVING_US: u64 = 20_000;
 
 pub(crate) struct Cluster<M: Remembers> {
@@ -50,9 +49,7 @@ pub(crate) struct Cluster<M: Remembers> {
     pub(crate) no_snapshots: BTreeSet<(u64, u64)>,
     /// A process that crashes after this many more effects.
     pub(crate) dies: Option<(u64, usize)>,
-    /// How many chunks were delivered to each member.
     pub(crate) chunks: BTreeMap<u64, usize>,
-    /// How long it takes to read a chunk (microseconds).
     pub(crate) read_us: u64,
     proposed: u64,
     pub(crate) doubtful: BTreeMap<u64, u64>,
@@ -89,7 +86,6 @@ impl<M: Remembers> Cluster<M> {
         cluster
     }
 
-    /// Starts a member on its disks.
     pub(crate) fn start(&mut self, id: u64) -> Result<(), StartError> {
         self.lives += 1;
         let disks = self.disks[&id].clone();
@@ -177,8 +173,7 @@ impl<M: Remembers> Cluster<M> {
         self.running.iter().filter(leads).max_by_key(term).map(|(id, _)| *id)
     }
 
-    /// Proposes commands on the leader, one after the other, and waits until the leader has applied
-    /// each.
+    /// Waits until the leader has applied each command.
     pub(crate) fn propose(&mut self, count: u64) {
         for _ in 0..count {
             self.until("there is a leader", |cluster| cluster.leader().is_some());
@@ -195,8 +190,7 @@ impl<M: Remembers> Cluster<M> {
         }
     }
 
-    /// Proposes a command on a leader without contact to other members, and waits until it is in
-    /// that leader's log.
+    /// Puts a command into the log of an isolated leader.
     pub(crate) fn propose_unheard(&mut self, leader: u64) {
         let last = self.member(leader).status().last;
         self.propose_on(leader);
@@ -233,7 +227,6 @@ impl<M: Remembers> Cluster<M> {
         assert_eq!(hashes.len(), 1, "all have the same running hash");
     }
 
-    /// Lets time pass until a condition holds.
     pub(crate) fn until(&mut self, what: &str, holds: impl Fn(&Cluster<M>) -> bool) {
         let end_us = self.now_us + 60_000_000;
         while !holds(self) {
@@ -242,7 +235,6 @@ impl<M: Remembers> Cluster<M> {
         }
     }
 
-    /// Lets so many microseconds pass.
     pub(crate) fn pass(&mut self, microseconds: u64) {
         let end_us = self.now_us + microseconds;
         while self.now_us < end_us {
@@ -292,7 +284,6 @@ impl<M: Remembers> Cluster<M> {
         process.events.push(Event::Received { from: NodeId(from), message });
     }
 
-    /// Steps a member if it has something to do.
     fn step(&mut self, id: u64) -> bool {
         let now = Now { monotonic_us: self.now_us, wall_ms: 0 };
         let mut worked = false;
@@ -391,7 +382,6 @@ impl<M: Remembers> Cluster<M> {
         process.events.push(event);
     }
 
-    /// The bytes of a member's log.
     pub(crate) fn log_bytes(&self, id: u64) -> u64 {
         self.running[&id].wal.bytes()
     }

@@ -13,8 +13,8 @@ use crate::single_member::{
     Disk, Harness, Journal, PROCESS, THREE, TWO, append, at, heartbeat, matched, raft,
 };
 
-/// A read index that an earlier process of the member has requested arrives at the present one. Its
-/// client came after the round of that index, so the read must not use it (etcd #20418 in kind).
+/// The read began after the round that the earlier process requested, so it must not use that index
+/// (etcd #20418 in kind).
 pub(crate) fn a_response_to_an_earlier_process_completes_no_read() {
     let question = |boot_id| {
         let mut harness = Harness::start_as(boot_id, MemoryLog::default(), LogIdRange::default());
@@ -38,8 +38,7 @@ pub(crate) fn a_response_to_an_earlier_process_completes_no_read() {
     );
 }
 
-/// A leader reads entries back for a peer. Before it has them, the peer reports that it lacks
-/// earlier ones, too. What was read must not be sent in their place (LogCabin #160).
+/// During the read, the peer reports that it lacks earlier entries, too (LogCabin #160).
 pub(crate) fn entries_read_for_one_place_are_not_sent_for_another() {
     let entries: Vec<Entry> = (1..=10)
         .map(|index| {
@@ -112,8 +111,8 @@ pub(crate) fn a_durable_entry_can_be_overwritten_before_it_is_committed() {
     assert_eq!(harness.log_durable(), 2);
 }
 
-/// The state machine has applied three entries, and persisted the effects of the first. If the
-/// process ended now, it would need the other entries from the log (etcd #10219 in kind).
+/// Three entries are applied and only the first is persisted. After a crash, the others are needed
+/// from the log (etcd #10219 in kind).
 pub(crate) fn the_log_is_purged_up_to_the_persisted_state() {
     let machine = Journal { durable: 1, has_snapshots: true, ..Journal::default() };
     let (log, range) = (MemoryLog::default(), LogIdRange::empty(LogId::default()));
@@ -126,9 +125,8 @@ pub(crate) fn the_log_is_purged_up_to_the_persisted_state() {
     assert!(harness.purges.iter().all(|purge| purge.up_to == at(1, 1)), "{:?}", harness.purges);
 }
 
-/// A member that may have lost entries asks which ones it must hold. A deposed leader would name
-/// too few. The response therefore waits for a read round that other members confirm, and that
-/// began after the request (thesis §6.4).
+/// A deposed leader would name too few entries, so the response waits for a read round that began
+/// after the request (thesis §6.4).
 pub(crate) fn a_leader_names_the_recovery_target_once_its_leadership_is_confirmed() {
     let mut harness = Harness::leader();
     let recovering = Some(RecoveryNonce(5));

@@ -33,7 +33,6 @@ pub(crate) fn done(index: u64) -> AdminResponse {
     AdminResponse::Changed { index: Index(index), configuration }
 }
 
-/// The numbers of the requests that were sent to `leader`.
 pub(crate) fn put_to(harness: &Harness, leader: NodeId) -> Vec<u64> {
     let numbers = harness.sent_to(leader).filter_map(|message| match message {
         PeerMessage::AdminRequest { boot_id, number, .. } => {
@@ -45,8 +44,8 @@ pub(crate) fn put_to(harness: &Harness, leader: NodeId) -> Vec<u64> {
     numbers.collect()
 }
 
-/// A request is sent to one leader. If that leader is lost, the next one does not receive it: the
-/// change may have been made (etcd clients).
+/// The next leader must not receive the request, since the lost one may have made the change (etcd
+/// clients).
 pub(crate) fn an_admin_request_waits_for_a_leader_and_is_sent_once() {
     let mut harness = Harness::new();
     harness.step([change(1, &[SELF, TWO])]);
@@ -58,7 +57,6 @@ pub(crate) fn an_admin_request_waits_for_a_leader_and_is_sent_once() {
     );
     harness.step([heartbeat(TWO, 1, 0)]);
     assert_eq!(put_to(&harness, TWO), [1]);
-    // The leader is lost. The next one does not receive the request, and the outcome is unknown.
     harness.step([Event::ConnectionLost(TWO), Event::PeerDown(TWO), heartbeat(THREE, 2, 0)]);
     harness.sleep_until(Options::default().election_timeout_us + 100_000, THREE, 2);
     assert_eq!(harness.observed, [Observed::Changed(1, Some(ChangeError::InDoubt))]);
@@ -68,7 +66,6 @@ pub(crate) fn an_admin_request_waits_for_a_leader_and_is_sent_once() {
     assert_eq!(harness.observed.len(), 1);
 }
 
-/// The caller gets one response, once the member that it asked has applied the change.
 pub(crate) fn a_membership_change_completes_once_it_is_applied_locally() {
     let mut harness = Harness::follower();
     harness.step([change(7, &[SELF, TWO])]);
@@ -81,8 +78,7 @@ pub(crate) fn a_membership_change_completes_once_it_is_applied_locally() {
     assert_eq!(harness.configurations, [Configuration::of_voters([SELF, TWO])]);
 }
 
-/// A change is complete with its final configuration. The members that it removed are disconnected
-/// after a while.
+/// Removed members are disconnected only after a while.
 pub(crate) fn the_leader_responds_once_the_change_is_final_and_disconnects_removed_members() {
     let mut harness = Harness::leader();
     let request =
@@ -142,7 +138,7 @@ pub(crate) fn a_change_based_on_an_outdated_membership_is_rejected() {
     assert_eq!(harness.observed, [Observed::Changed(1, None)]);
     harness.observed.clear();
 
-    // It would bring back a member that the first change removed, or remove one that it added.
+    // It would bring back a member that the first change removed, or remove a member that it added.
     harness.step([of(2, &[SELF, TWO, NodeId(7)])]);
     assert_eq!(harness.observed, [Observed::Changed(2, Some(ChangeError::Conflict))]);
     harness.observed.clear();

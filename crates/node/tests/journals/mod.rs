@@ -7,7 +7,6 @@ use std::path::Path;
 
 use jangada::{ApplyResult, Config, Entry, Node, NodeError, NodeId, ProposeError, StateMachine};
 
-/// Remembers every command, in order.
 #[derive(Default)]
 pub(crate) struct Journal(Vec<Vec<u8>>);
 
@@ -21,7 +20,6 @@ impl StateMachine for Journal {
     }
 }
 
-/// Members with addresses on ports that the system chooses.
 pub(crate) fn places(count: u64) -> Vec<(NodeId, String)> {
     let listeners: Vec<TcpListener> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("loopback has ports")).collect();

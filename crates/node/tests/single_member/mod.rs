@@ -1,4 +1,4 @@
-//! A single member, which the test drives: the test provides its log, its clock and its two peers.
+//! A single member whose log, clock and two peers the test provides.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,6 @@ pub(crate) const THREE: NodeId = NodeId(3);
 /// The boot ID of the process under test.
 pub(crate) const PROCESS: u64 = 77;
 
-/// Remembers every command, and how far the log is durable.
 #[derive(Default)]
 pub(crate) struct Journal {
     pub(crate) commands: Vec<Vec<u8>>,
@@ -32,7 +31,6 @@ pub(crate) struct Journal {
     pub(crate) has_snapshots: bool,
     pub(crate) record: Option<Bytes>,
     pub(crate) log_durable: Arc<Mutex<u64>>,
-    /// Whether it stalls writes.
     pub(crate) is_write_stalled: Arc<AtomicBool>,
 }
 
@@ -80,7 +78,6 @@ pub(crate) enum Disk {
     Stalled,
 }
 
-/// A member that the test drives.
 pub(crate) struct Harness {
     pub(crate) member: Member<Journal>,
     pub(crate) log: MemoryLog,
@@ -184,12 +181,10 @@ impl Harness {
         Harness::start_as(PROCESS, log, range)
     }
 
-    /// As `start`, with this boot ID.
     pub(crate) fn start_as(boot_id: u64, log: MemoryLog, range: LogIdRange) -> Harness {
         Harness::start_with(boot_id, log, range, Journal::default())
     }
 
-    /// As `start_as`, with this state machine.
     pub(crate) fn start_with(
         boot_id: u64,
         log: MemoryLog,
@@ -367,7 +362,6 @@ impl Harness {
         self.observed.push(observed);
     }
 
-    /// Completes the writes in flight, and returns their events.
     pub(crate) fn write(&mut self) -> Vec<Event> {
         let written = |batch: LogBatch| {
             self.log.append(&batch).expect("in memory");
@@ -376,7 +370,6 @@ impl Harness {
         self.unwritten.drain(..).map(written).collect()
     }
 
-    /// Completes the first read in flight.
     pub(crate) fn read(&mut self) -> Event {
         let read = self.unread.remove(0);
         let entries = self.log.read(&read).expect("in memory");

@@ -1,8 +1,7 @@
-//! Members, their disks and the network between them, in memory, for the tests.
+//! An in-memory driver of the consensus module, with disks and a network.
 //!
-//! This is the driver of the consensus module: it stores the writes, holds back messages that wait
-//! for a write, uses the send credits, and carries messages. Nothing happens by itself. The test
-//! decides which message is delivered, which write completes and which timer fires.
+//! Nothing happens by itself. The test decides which message is delivered, which write completes
+//! and which timer fires.
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
 pub(crate) mod schedule;
@@ -15,7 +14,6 @@ use jangada_raft::{
     WriteNumber,
 };
 
-/// The size of every entry, in bytes.
 pub(crate) const ENTRY_BYTES: u64 = 10;
 
 /// The state that survives a crash.
@@ -30,7 +28,6 @@ pub(crate) struct Disk {
     pub(crate) applied: Index,
     /// The configuration at `start`; by default the cluster's first.
     pub(crate) base: Option<Configuration>,
-    /// The configurations among the entries, by index.
     pub(crate) configurations: Vec<(Index, Configuration)>,
     /// The newest snapshot that the state machine has installed.
     pub(crate) snapshot: Snapshot,
@@ -40,7 +37,6 @@ pub(crate) struct Disk {
     pub(crate) former: VecDeque<Former>,
 }
 
-/// A snapshot's last entry, and the configuration in force there.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) last: LogId,
@@ -56,7 +52,6 @@ pub(crate) struct Pending {
     pub(crate) number: WriteNumber,
     pub(crate) hard_state: HardState,
     pub(crate) range: Option<LogIdRange>,
-    /// The configurations among the range's entries, by index.
     pub(crate) configurations: Vec<(Index, Configuration)>,
     /// The configuration at the start of the log, if the log is reset.
     pub(crate) reset: Option<Configuration>,
@@ -64,7 +59,6 @@ pub(crate) struct Pending {
     pub(crate) last: LogId,
 }
 
-/// One member: the module, its disk, and what its driver keeps for it.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     /// `None` while it is down.
@@ -78,18 +72,15 @@ pub(crate) struct Member {
     pub(crate) completed: VecDeque<(WriteNumber, LogId)>,
 }
 
-/// What the members did in response to an input.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     /// An output of the module, except send credits.
     Output(NodeId, Output),
     /// A member became a candidate in this term, with this configuration.
     Stands(NodeId, Term, Configuration),
-    /// A message was put on the network.
     Sent(NodeId, NodeId, Message),
 }
 
-/// A cluster.
 pub(crate) struct Cluster {
     pub(crate) members: BTreeMap<NodeId, Member>,
     pub(crate) network: BTreeMap<(NodeId, NodeId), VecDeque<Message>>,
@@ -97,14 +88,12 @@ pub(crate) struct Cluster {
     pub(crate) limits: Limits,
     /// The events since the test last took them.
     pub(crate) events: Vec<Event>,
-    /// Whether the driver uses send credits.
     pub(crate) honours_credits: bool,
     /// The links that lose all messages.
     pub(crate) cut: BTreeSet<(NodeId, NodeId)>,
     /// The requested snapshots in progress. For each sender and receiver: the sender's term, and
     /// its applied state at the time of the request.
     pub(crate) transfers: BTreeMap<(NodeId, NodeId), (Term, Snapshot)>,
-    /// The nonce of the last recovery.
     pub(crate) recoveries: u64,
 }
 
@@ -217,7 +206,6 @@ impl Cluster {
         cluster
     }
 
-    /// Starts or restarts a member from a disk.
     pub(crate) fn start(&mut self, id: NodeId, disk: Disk) {
         let raft = Raft::new(InitialState {
             id,
@@ -252,7 +240,7 @@ impl Cluster {
         self.members[&id].raft.is_some()
     }
 
-    /// Steps one member and carries out its outputs. Does not flush.
+    /// Does not flush.
     pub(crate) fn step(&mut self, id: NodeId, input: Input) {
         let member = self.members.get_mut(&id).expect("a known member");
         let Some(raft) = member.raft.as_mut() else { return };
@@ -343,12 +331,10 @@ impl Cluster {
         }
     }
 
-    /// Removes the first message of a link.
     pub(crate) fn take(&mut self, from: NodeId, to: NodeId) -> Option<Message> {
         self.network.get_mut(&(from, to))?.pop_front()
     }
 
-    /// Completes the oldest pending write of a member, if any.
     pub(crate) fn persist(&mut self, id: NodeId) -> bool {
         let member = self.members.get_mut(&id).expect("a known member");
         !member.pending.is_empty() && self.persist_merged(id, 1)
@@ -421,9 +407,9 @@ impl Cluster {
         self.start(id, disk);
     }
 
-    /// Undoes the last `writes` writes to a stopped member's log, or as many as the disk remembers.
-    /// Term and vote stay. If the state machine has applied other entries than the log now holds,
-    /// the log is reset to start after the state machine's last one.
+    /// Undoes up to `writes` writes to a stopped member's log; term and vote stay. If the state
+    /// machine has applied other entries than the log now holds, the log is reset to start after
+    /// them.
     pub(crate) fn corrupt(&mut self, id: NodeId, writes: usize) {
         let configuration = self.configuration.clone();
         let member = self.members.get_mut(&id).expect("a known member");
@@ -467,9 +453,8 @@ impl Cluster {
         disk.recovering = Some(RecoveryNonce(0));
     }
 
-    /// Installs the snapshot in progress from one member to another: the given one, or one of
-    /// everything that the sender has applied. Returns whether it was installed; otherwise it has
-    /// failed.
+    /// Installs the given snapshot, or else the sender's applied state. Returns whether it was
+    /// installed; otherwise it has failed.
     pub(crate) fn deliver_snapshot(
         &mut self,
         from: NodeId,
@@ -491,7 +476,6 @@ impl Cluster {
         true
     }
 
-    /// The snapshot in progress is lost.
     pub(crate) fn fail_snapshot(&mut self, from: NodeId, to: NodeId) -> bool {
         if self.transfers.remove(&(from, to)).is_none() {
             return false;
@@ -510,7 +494,6 @@ impl Cluster {
         }
     }
 
-    /// A snapshot of what a member has applied.
     pub(crate) fn snapshot(&self, id: NodeId) -> Option<Snapshot> {
         let raft = self.members[&id].raft.as_ref()?;
         let applied = raft.commit_index().min(raft.durable_index());

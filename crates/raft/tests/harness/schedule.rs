@@ -1,6 +1,5 @@
-//! Random schedules for a cluster: steps, losses, crashes, late or merged completions, purges and
-//! elections in any order. Every new fact is checked against all earlier ones. Then the faults stop
-//! for a connected majority, which must recover.
+//! Random schedules of steps and faults. Every new fact is checked against all earlier ones. Then
+//! the faults stop for a connected majority, which must recover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,9 +10,8 @@ use jangada_raft::{
 
 use super::{Cluster, Disk, Event, Member};
 
-/// The source of all decisions. First come the given bytes, one per decision, which a fuzzer can
-/// change. Then follows a small generator (xorshift64*), so that a schedule is reproducible
-/// everywhere.
+/// Decisions come from the given bytes, which a fuzzer can change, and then from xorshift64*, which
+/// is reproducible everywhere.
 pub(crate) struct Random {
     bytes: VecDeque<u8>,
     state: u64,
@@ -55,7 +53,6 @@ pub(crate) struct Facts {
     committed: BTreeMap<Index, (Term, Term)>,
     /// For each waiting read: the member, its round, and the commit index at its arrival.
     reads: Vec<(NodeId, ReadRound, Index)>,
-    /// The committed configurations.
     configurations: BTreeMap<Index, Configuration>,
     /// Members that their leader asked to campaign, with the term of that election.
     summoned: BTreeSet<(NodeId, Term)>,
@@ -113,7 +110,6 @@ impl Facts {
         self.committed.keys().next_back().copied().unwrap_or_default()
     }
 
-    /// Checks a member's outputs against the known facts, and adds new ones.
     fn observe(&mut self, cluster: &mut Cluster, id: NodeId) {
         for event in std::mem::take(&mut cluster.events) {
             let (member, output) = match event {
@@ -210,13 +206,12 @@ impl Facts {
     }
 }
 
-/// Runs one schedule. Returns the facts, so that a test can check that something happened.
+/// Returns the facts, so that a test can check that something happened.
 pub(crate) fn run(random: Random, configuration: &Configuration, steps: u64) -> Facts {
     run_with_joiners(random, configuration, 0, steps)
 }
 
-/// Runs one schedule in which the membership changes as well, with `joiners` more members that may
-/// join.
+/// The membership changes as well, and `joiners` more members may join.
 pub(crate) fn run_with_joiners(
     mut random: Random,
     configuration: &Configuration,
@@ -328,7 +323,6 @@ fn act(cluster: &mut Cluster, random: &mut Random, faults: &mut Faults, id: Node
     }
 }
 
-/// A random membership.
 fn draw_change(cluster: &Cluster, random: &mut Random) -> MemberChange {
     let mut change = MemberChange::default();
     for id in cluster.members.keys() {
@@ -430,13 +424,11 @@ fn purge(cluster: &mut Cluster, random: &mut Random, faults: &Faults, id: NodeId
     cluster.purge(id, Index(start.0 + 1 + random.below(bound.0 - start.0)));
 }
 
-/// In how many rounds of timers a majority must recover.
 const ROUNDS_MAX: usize = 200;
 
-/// Stops the faults for a majority whose members all reach one another. A leader must emerge, and
-/// every entry of its log must be committed. Every member of the majority must commit them, unless
-/// a member outside it leads, since not all of them may hear that one. The members outside are
-/// down, or linked to only some of the others, in one or both directions.
+/// Stops the faults for a connected majority; the other members are down or partly linked. A leader
+/// must emerge and commit its whole log. So must every member of the majority, unless the leader is
+/// outside it and may not reach them all.
 fn heal(cluster: &mut Cluster, random: &mut Random, facts: &mut Facts) {
     let apart = draw_apart(cluster, random);
     if !is_sound(cluster, &apart) {

@@ -1,13 +1,9 @@
 //! Fair queue for password hashing.
 //!
-//! A hash takes a processor for tens of milliseconds, and any unauthenticated client can cause one.
-//! So the queue is fair at three levels: by address, then by user name, then by connection. A
-//! client that keeps trying passwords delays others by its own share only, however many requests it
-//! has waiting.
-//!
-//! A client can invent user names and open connections without limit. Other clients behind the same
-//! address, such as a NAT gateway, still get half of the permits: those for users who have logged
-//! in from there before.
+//! A hash takes tens of milliseconds, and any unauthenticated client can cause one. So the queue is
+//! fair by address, then by user name, then by connection. Since a client can invent names and
+//! connections, users who have logged in from the same address before (behind a NAT gateway, say)
+//! get half of its permits.
 //!
 //! Invariants:
 //! 1. The number of hashes in progress never exceeds the number of permits.
@@ -22,8 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// The most requests that wait. Four processors need about fifteen seconds to hash as many, which
-/// is longer than most clients wait for a login.
+/// Four processors hash this many in about fifteen seconds, longer than most clients wait.
 const WAITING_MAX: usize = 1024;
 
 /// How many pairs of user and login address are remembered; new ones overwrite old ones. Takes 32
@@ -33,7 +28,6 @@ const REMEMBERED_MAX: usize = 4096;
 /// A request's group at each level, outermost first.
 type Path = [u64; 4];
 
-/// Distributes the permits for hashing.
 #[derive(Debug)]
 pub(super) struct HashQueue {
     state: Mutex<State>,
@@ -49,7 +43,7 @@ struct State {
     remembered: Vec<u64>,
 }
 
-/// Permission to hash one password. Passed on to the next request on drop.
+/// Passes to the next request on drop.
 #[derive(Debug)]
 pub(super) struct HashPermit(Option<Arc<HashQueue>>);
 
@@ -70,7 +64,6 @@ impl HashQueue {
         Arc::new(HashQueue { state: Mutex::new(state), hasher: RandomState::new() })
     }
 
-    /// Remembers that the user has logged in from this address.
     pub(super) fn remember(&self, remote: Option<&SocketAddr>, user: &str) {
         let (place, hash) = self.place(address(remote), user);
         self.lock().remembered[place] = hash;
@@ -118,7 +111,6 @@ impl HashQueue {
         [address, is_remembered.into(), hash, port.into()]
     }
 
-    /// Gives the permit to the next request, or keeps it if none waits.
     fn pass_on(self: Arc<HashQueue>) {
         let mut state = self.lock();
         while let Some(waiter) = state.waiting.pop() {
@@ -154,7 +146,6 @@ impl Drop for HashPermit {
     }
 }
 
-/// The queue is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Full;
 
@@ -217,7 +208,6 @@ impl Group {
         }
     }
 
-    /// Removes requests whose clients have disconnected.
     fn drop_closed(&mut self) {
         self.waiters.retain(|waiter| !waiter.is_closed());
         self.groups.iter_mut().for_each(|(_, group)| group.drop_closed());

@@ -1,9 +1,5 @@
-//! Authentication and authorisation of requests.
-//!
-//! Responsible for tokens, client certificates and passwords, and for authorising requests that
-//! need no command. The store defines users, roles and permissions (`jangada_kv::auth`), and
-//! authorises each command when it is applied. Not responsible for the Auth service
-//! (`grpc/auth.rs`).
+//! Authentication, and authorisation of requests that need no command. The store
+//! (`jangada_kv::auth`) authorises each command when it is applied.
 //!
 //! Invariants:
 //! 1. While authentication is enabled, a client's command carries its user, so that every member
@@ -34,7 +30,6 @@ use passwords::Passwords;
 pub(crate) use passwords::{Requester, without_randomness};
 use simple::{SimpleTokens, TokenError};
 
-/// What identifies a request's user.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Credentials<'a> {
     pub(crate) headers: &'a HeaderMap,
@@ -66,23 +61,20 @@ impl<'a> Credentials<'a> {
         OwnedCredentials { headers: self.headers.clone(), common_name }
     }
 
-    /// Credentials of a connection. `common_name` comes from its verified client certificate, if it
-    /// has one.
+    /// `common_name` comes from the verified client certificate.
     pub(crate) fn new(headers: &'a HeaderMap, common_name: Option<&'a str>) -> Credentials<'a> {
         Credentials { headers, common_name, remote: None }
     }
 
-    /// Adds the client's address.
     pub(crate) fn from(self, remote: Option<&'a SocketAddr>) -> Credentials<'a> {
         Credentials { remote, ..self }
     }
 
-    /// Credentials from a certificate; a token in the metadata takes precedence.
+    /// A token in the metadata takes precedence.
     pub(crate) fn of_certificate(headers: &'a HeaderMap, common_name: &'a str) -> Credentials<'a> {
         Credentials::new(headers, Some(common_name))
     }
 
-    /// Credentials from the metadata alone.
     pub(crate) fn of_metadata(headers: &'a HeaderMap) -> Credentials<'a> {
         Credentials::new(headers, None)
     }
@@ -127,12 +119,11 @@ enum Needs {
     Nothing,
     /// An authenticated user.
     Known,
-    /// A user with the role `root`.
     Root,
 }
 
-/// The requirement of each method, as in etcd. Requirements that depend on the message are checked
-/// by the handler, or when the command is applied.
+/// As in etcd. Requirements that depend on the message are checked by the handler, or when the
+/// command is applied.
 fn needs(method: Method) -> Needs {
     use Method as M;
     match method {
@@ -205,11 +196,8 @@ impl Guard {
         Guard { tokens, passwords, certificates: settings.certificates }
     }
 
-    /// The request's user; `None` while authentication is disabled. A request without credentials
-    /// is [anonymous](AuthInfo::anonymous).
-    ///
-    /// # Errors
-    /// [`ApiError::InvalidAuthToken`].
+    /// `None` while authentication is disabled. A request without credentials is
+    /// [anonymous](AuthInfo::anonymous).
     pub(crate) async fn caller<B: MemberApi>(
         &self,
         api: &B,
@@ -218,8 +206,7 @@ impl Guard {
         if !api.store().is_auth_enabled() {
             return Ok(None);
         }
-        // Rare, and larger than the rest. Boxed, so that the future of every other call stays
-        // small.
+        // Boxed, so that this rare case does not enlarge every call's future.
         Box::pin(self.identify(api, credentials)).await
     }
 
@@ -255,11 +242,8 @@ impl Guard {
         }
     }
 
-    /// Waits until this member can tell the age of a token.
-    ///
-    /// # Errors
-    /// No leader that knows the time is available. The token may be valid, so the error does not
-    /// call it invalid.
+    /// Waits until this member can tell the age of a token. Without a leader the token may still be
+    /// valid, so the error does not call it invalid.
     pub(crate) async fn know_time<B: MemberApi>(&self, api: &B) -> Result<(), ApiError> {
         match self.tokens {
             Tokens::Simple(_) => Ok(api.know_time().await?),
@@ -310,12 +294,8 @@ impl Guard {
         read == Err(TokenError::Expired)
     }
 
-    /// Issues a token for a user whose password was verified at this `generation`. Also returns the
-    /// store's revision.
-    ///
-    /// # Errors
-    /// Why there is no token. Reading the user and issuing the token happen in one view of the
-    /// state.
+    /// `generation` is the one at which the password was verified. Reads the user and issues the
+    /// token in one view of the state, and also returns the store's revision.
     pub(crate) fn issue<B: MemberApi>(
         &self,
         api: &B,
@@ -339,10 +319,7 @@ impl Guard {
         Ok((token, guard.revision()))
     }
 
-    /// Checks what a method requires of its user, before the message is examined.
-    ///
-    /// # Errors
-    /// [`ApiError::InvalidAuthToken`], and those of [`jangada_kv::ReadGuard::permit`].
+    /// Runs before the message is examined.
     pub(crate) async fn check_method<B: MemberApi>(
         &self,
         api: &B,
@@ -372,12 +349,8 @@ impl Guard {
         Ok(())
     }
 
-    /// Authenticates a message's sender, before the message takes memory to receive or time to
-    /// decode.
-    ///
-    /// # Errors
-    /// [`ApiError::InvalidAuthToken`]; [`ApiError::UserEmpty`] for a large message without
-    /// credentials.
+    /// Runs before the message takes memory to receive or time to decode. A large message without
+    /// credentials fails with [`ApiError::UserEmpty`].
     pub(crate) async fn check_sender<B: MemberApi>(
         &self,
         api: &B,
@@ -397,10 +370,6 @@ impl Guard {
         }
     }
 
-    /// Authorises a read, or another request that needs no command.
-    ///
-    /// # Errors
-    /// [`ApiError::InvalidAuthToken`], and those of [`jangada_kv::ReadGuard::permit`].
     pub(crate) async fn authorize<B: MemberApi>(
         &self,
         api: &B,
@@ -426,12 +395,8 @@ impl Guard {
         Ok((Some(auth_info), Authorized(api.store().auth_version())))
     }
 
-    /// Adds the user to a client's command while authentication is enabled (invariant 1). Otherwise
-    /// marks the command as a client's. Authentication may be enabled by the time the command is
-    /// applied, and without the mark it would be taken for a member's own.
-    ///
-    /// # Errors
-    /// [`ApiError::InvalidAuthToken`].
+    /// Adds the user to the command (invariant 1), or else marks it as a client's. Otherwise it
+    /// would pass for a member's own if authentication is enabled before it is applied.
     pub(crate) async fn add_auth_info<B: MemberApi>(
         &self,
         api: &B,

@@ -15,7 +15,6 @@ use super::{Credentials, Guard, OwnedCredentials};
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 
-/// The user of an open call.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenCall {
     credentials: OwnedCredentials,
@@ -35,10 +34,6 @@ impl OpenCall {
         }
     }
 
-    /// Authorises a call at its beginning.
-    ///
-    /// # Errors
-    /// As of [`Guard::authorize`].
     pub(crate) async fn begin<B: MemberApi>(
         guard: &Guard,
         api: &B,
@@ -61,12 +56,8 @@ impl OpenCall {
         self.version = version;
     }
 
-    /// Authorises something new on the open call, with the token's current state. Does not wait for
-    /// a read index, because a stream cannot. A client whose token is not known here yet logs in
-    /// again.
-    ///
-    /// # Errors
-    /// As of [`Guard::authorize`].
+    /// Authorises something new on the open call. A stream cannot wait for a read index, so a
+    /// client whose token is not known here yet logs in again.
     pub(crate) fn permit_new<B: MemberApi>(
         &mut self,
         guard: &Guard,
@@ -82,10 +73,8 @@ impl OpenCall {
         Ok(())
     }
 
-    /// The user according to the current state; `None` while authentication is disabled.
-    ///
-    /// # Errors
-    /// The user was deleted or has another password: the call has to end, whatever it does.
+    /// `None` while authentication is disabled. Fails if the user was deleted or has another
+    /// password; the call must then end.
     pub(crate) fn identify<B: MemberApi>(
         &mut self,
         guard: &Guard,
@@ -117,10 +106,6 @@ impl OpenCall {
         Ok(Some(auth_info))
     }
 
-    /// Authorises the call again if anything has changed.
-    ///
-    /// # Errors
-    /// The status with which the call has to end.
     pub(crate) fn check<B: MemberApi>(
         &mut self,
         guard: &Guard,

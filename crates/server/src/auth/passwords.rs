@@ -1,7 +1,5 @@
-//! Password hashing with bcrypt, away from the threads that serve requests.
-//!
-//! Responsible for computing and comparing hashes. A hash is slow on purpose: some fifty
-//! milliseconds at the default cost. `hash_queue.rs` decides the order.
+//! Password hashing with bcrypt. A hash takes some fifty milliseconds by default, so it runs away
+//! from the threads that serve requests.
 //!
 //! Invariants:
 //! 1. A login takes the same time whether or not the user exists or has a password.
@@ -22,17 +20,15 @@ use crate::member_api::MemberApi;
 /// bcrypt ignores further bytes of a password.
 const PASSWORD_BYTES_MAX: usize = 72;
 
-/// The error for longer passwords: the text of Go's library, which etcd returns.
+/// The text of Go's library, which etcd returns.
 const TOO_LONG: &str = "bcrypt: password length exceeds 72 bytes";
 
-/// Computes and compares hashes.
 #[derive(Debug)]
 pub(crate) struct Passwords {
     cost: u32,
     queue: Arc<HashQueue>,
 }
 
-/// The client for whom a hash is computed, for the queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Requester<'a> {
     pub(crate) remote: Option<&'a SocketAddr>,
@@ -40,16 +36,10 @@ pub(crate) struct Requester<'a> {
 }
 
 impl Passwords {
-    /// Computes hashes of this cost, at most `at_once` at a time.
     pub(super) fn new(cost: u32, at_once: usize) -> Passwords {
         Passwords { cost, queue: HashQueue::new(at_once) }
     }
 
-    /// Hashes a new password.
-    ///
-    /// # Errors
-    /// The password is longer than bcrypt supports; the system's random source fails;
-    /// [`ApiError::TooManyRequests`].
     pub(crate) async fn hash<B: MemberApi>(
         &self,
         api: &B,
@@ -64,10 +54,7 @@ impl Passwords {
         self.work(api, requester, move || hashed(&password, cost, salt)).await?
     }
 
-    /// Whether the password matches the hash; `None` is a user that does not exist.
-    ///
-    /// # Errors
-    /// [`ApiError::TooManyRequests`].
+    /// A hash of `None` stands for a user that does not exist.
     pub(crate) async fn is_right<B: MemberApi>(
         &self,
         api: &B,
@@ -102,7 +89,6 @@ impl Passwords {
     }
 }
 
-/// Random salt, so that equal passwords have different hashes.
 type Salt = [u8; 16];
 
 fn hashed(password: &str, cost: u32, salt: Salt) -> Result<PasswordHash, Status> {
@@ -125,7 +111,6 @@ fn matches(password: &str, hash: Option<&PasswordHash>, cost: u32) -> bool {
     }
 }
 
-/// The error when the operating system's random source fails.
 pub(crate) fn without_randomness(error: std::io::Error) -> Status {
     Status::unavailable(format!("the system's random source failed: {error}"))
 }

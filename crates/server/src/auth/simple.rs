@@ -1,12 +1,11 @@
 //! etcd's simple tokens, in a form that every member can verify and that survives restarts.
 //!
-//! Responsible for their encoding and lifetime. A token contains a user name and its creation time,
-//! and is signed with a key in the replicated state. No member stores it. As in etcd, its lifetime
-//! starts again with each use; each member counts only the uses that it has seen itself.
+//! A token holds a user name and its creation time, signed with a key in the replicated state. As
+//! in etcd, each use restarts its lifetime; a member counts only the uses that it has seen.
 //!
 //! Invariants:
-//! 1. A token becomes invalid when authentication is disabled, because its key goes with that, and
-//!    when the user's password changes.
+//! 1. A token becomes invalid when authentication is disabled, which drops the key, and when the
+//!    user's password changes.
 //! 2. The memory for uses is bounded.
 
 use std::collections::HashMap;
@@ -28,17 +27,15 @@ const HEAD_BYTES: usize = 1 + 8 + 8;
 /// Length of the tag, in bytes: HMAC-SHA-256, truncated to half as RFC 2104 allows.
 const TAG_BYTES: usize = 16;
 
-/// The longest token, in characters. User names are short, and headers have a limit of their own.
+/// User names are short, and headers have a limit of their own.
 const TOKEN_CHARACTERS_MAX: usize = 8 << 10;
 
 /// How many tokens' uses are remembered. The lifetime of any further token counts from its
 /// creation.
 const USES_MAX: usize = 1 << 16;
 
-/// Identifies a token.
 type Tag = [u8; TAG_BYTES];
 
-/// Why a token is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TokenError {
     /// It was not signed with this key, or its user has changed since.
@@ -47,7 +44,6 @@ pub(super) enum TokenError {
     Expired,
 }
 
-/// Issues and verifies tokens.
 #[derive(Debug)]
 pub(super) struct SimpleTokens {
     ttl_ms: u64,
@@ -61,7 +57,7 @@ impl SimpleTokens {
         SimpleTokens { ttl_ms, uses: Mutex::default() }
     }
 
-    /// Issues a token; `None` if the user does not exist or authentication was never enabled.
+    /// `None` if the user does not exist or authentication was never enabled.
     pub(super) fn issue(&self, auth: &Auth, now_ms: u64, user: &str) -> Option<String> {
         let generation = auth.users().get(user)?.generation;
         let mut token = Vec::with_capacity(HEAD_BYTES + user.len() + TAG_BYTES);
@@ -74,11 +70,7 @@ impl SimpleTokens {
         Some(BASE64.encode(token))
     }
 
-    /// Verifies a token and returns its user. As in etcd, the current auth revision decides what
-    /// the user may do.
-    ///
-    /// # Errors
-    /// Why the token is rejected.
+    /// As in etcd, the current auth revision decides what the user may do.
     pub(super) fn read(
         &self,
         auth: &Auth,
@@ -92,7 +84,7 @@ impl SimpleTokens {
         Ok(AuthInfo { user, revision: auth.revision() })
     }
 
-    /// Whether a token was created or used recently enough. Records this use.
+    /// Also records this use.
     fn is_fresh(&self, tag: Tag, made_ms: u64, now_ms: u64) -> bool {
         let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = |at_ms: u64| now_ms <= at_ms.saturating_add(self.ttl_ms);
@@ -141,7 +133,6 @@ mod tests {
     use jangada_kv::auth::{AuthCommand, PasswordHash, TOKEN_KEY_BYTES, TokenKey};
     use jangada_kv::{COMMAND_VERSION, Command, CommittedCommand, Options, WriteHandle};
 
-    /// The state after these commands.
     fn state(commands: Vec<AuthCommand>) -> Auth {
         let mut machine = WriteHandle::open(None, Options::default()).expect("memory opens");
         for (index, command) in (1..).zip(commands) {

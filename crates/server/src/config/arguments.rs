@@ -1,8 +1,7 @@
 //! Parses the command line as Go's flag package does.
 //!
-//! Flags have one or two dashes, and values follow as `--flag=value` or `--flag value`. A boolean
-//! flag without a value is true; a value must follow after `=`. If a flag is repeated, the last one
-//! wins. `--` ends the flags.
+//! Flags have one or two dashes. A value follows `=` or, except for booleans, a space. The last of
+//! repeated flags wins, and `--` ends the flags.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,7 +10,6 @@ use super::error::ConfigError;
 use super::setting::Kind;
 use super::table;
 
-/// A parsed command line.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Arguments {
     /// The flags with their values.
@@ -20,11 +18,6 @@ pub(super) struct Arguments {
     pub action: Option<&'static str>,
 }
 
-/// Parses the words after the program's name.
-///
-/// # Errors
-///
-/// An unknown flag, a flag without its value, a word that is no flag, or a word that is not UTF-8.
 pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Arguments, ConfigError> {
     let mut words = words.into_iter().map(|word| {
         word.into_string()

@@ -35,10 +35,6 @@ fn bad(problem: String) -> ConfigError {
 
 impl InitialCluster {
     /// Parses `name=url,name=url`. A repeated name has several URLs.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError::InitialCluster`] or [`ConfigError::UnusableUrl`].
     pub(super) fn parse(text: &str, token: &str) -> Result<InitialCluster, ConfigError> {
         let mut by_name: BTreeMap<&str, Vec<Url>> = BTreeMap::new();
         let mut seen = BTreeSet::new();
@@ -74,10 +70,6 @@ impl InitialCluster {
     }
 
     /// The member with this name, if its URLs equal the advertised ones.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError::NameNotInCluster`] or [`ConfigError::PeerUrlsDiffer`].
     pub(super) fn own(&self, name: &str, advertised: &[Url]) -> Result<&Member, ConfigError> {
         let member = self.members.iter().find(|member| member.name == name).ok_or_else(|| {
             ConfigError::NameNotInCluster {
@@ -112,7 +104,6 @@ pub(crate) fn take(urls: &mut Vec<&Url>, url: &Url) -> bool {
     at.map(|at| urls.swap_remove(at)).is_some()
 }
 
-/// Checks that a peer URL has a host.
 pub(super) fn check_peer_url(name: &'static str, url: &Url) -> Result<(), ConfigError> {
     if !url.host().is_empty() {
         return Ok(());
@@ -121,8 +112,7 @@ pub(super) fn check_peer_url(name: &'static str, url: &Url) -> Result<(), Config
     Err(ConfigError::UnusableUrl { name, url: url.to_string(), problem })
 }
 
-/// Whether both lists are equivalent: by text, or else by address. So `localhost` equals
-/// `127.0.0.1`, as in etcd.
+/// Compares by text, or else by address, so `localhost` equals `127.0.0.1` as in etcd.
 pub(crate) fn same_places(left: &[Url], right: &[Url]) -> bool {
     left == right || (left.len() == right.len() && addresses(left) == addresses(right))
 }

@@ -1,6 +1,4 @@
 //! Parses `--auto-compaction-mode` and `--auto-compaction-retention` as etcd does.
-//!
-//! Not responsible for when to compact.
 
 use std::time::Duration;
 
@@ -20,10 +18,7 @@ pub enum AutoCompaction {
 const RETENTION: &str = "auto-compaction-retention";
 
 impl AutoCompaction {
-    /// The configured mode; `None` if automatic compaction is off, which is the default.
-    ///
-    /// # Errors
-    /// The retention is invalid in this mode.
+    /// `None` if automatic compaction is off.
     pub(super) fn from_settings(
         settings: &Settings,
     ) -> Result<Option<AutoCompaction>, ConfigError> {
@@ -47,7 +42,7 @@ impl AutoCompaction {
     }
 }
 
-/// Parses a number of revisions; `None` if the text is invalid.
+/// `None` if the text is invalid.
 fn revisions(text: &str) -> Option<Option<AutoCompaction>> {
     let kept = if text.is_empty() { 0 } else { text.parse::<i64>().ok()? };
     (0 <= kept).then(|| (0 < kept).then_some(AutoCompaction::Revision(kept)))

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::*;
 
-/// Parses a command line without environment variables.
 pub(super) fn config(line: &str) -> Result<Config, String> {
     config_with(line, &[])
 }

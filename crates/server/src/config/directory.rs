@@ -1,7 +1,7 @@
 //! Creates and locks a member's directories.
 //!
-//! Responsible for exclusive access by one process at a time. Both directories are locked: if the
-//! log is in a directory of its own, its lock alone would let two processes write to one store.
+//! Both are locked: the lock of a separate log directory alone would let two processes write to one
+//! store.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -11,8 +11,7 @@ use jangada::wal::{FileDisk, OpenError};
 use super::Config;
 use super::error::ConfigError;
 
-/// Marks a data directory while a snapshot is being restored into it. Its content is incomplete
-/// until then.
+/// Marks a data directory whose restore is incomplete.
 pub(crate) const RESTORING: &str = "restoring";
 
 /// A member's directories, locked until this is dropped.
@@ -24,8 +23,8 @@ pub struct Directories {
 }
 
 impl Config {
-    /// Creates the data directory and the log's directory if they do not exist, accessible only by
-    /// their owner, and locks them.
+    /// Locks the data and log directories, and creates missing ones with access for their owner
+    /// only.
     ///
     /// # Errors
     ///
@@ -45,11 +44,6 @@ impl Config {
         Ok(Directories { log: open("wal-dir", &self.wal_dir)?, _data: data })
     }
 
-    /// Rejects a data directory with an incomplete restore.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError::Directory`]
     pub(crate) fn check_restored(&self) -> Result<(), ConfigError> {
         if !self.data_dir.join(RESTORING).exists() {
             return Ok(());

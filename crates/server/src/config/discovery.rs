@@ -1,7 +1,5 @@
-//! DNS discovery of members and endpoints through SRV records (RFC 2782), as in etcd.
-//!
-//! Responsible for the queried names, for interpreting the records, and for finding this member
-//! among them. Not responsible for host addresses: the system resolver looks them up on connect.
+//! DNS discovery of members and endpoints through SRV records (RFC 2782), as in etcd. Host
+//! addresses are resolved on connect.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
@@ -83,7 +81,6 @@ impl std::fmt::Display for DiscoveryError {
 
 impl std::error::Error for DiscoveryError {}
 
-/// The target of an SRV record.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct SrvRecord {
     priority: u16,

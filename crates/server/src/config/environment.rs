@@ -12,7 +12,6 @@ pub fn variable_of(name: &str) -> String {
     format!("{PREFIX}{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Settings from the environment.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Environment {
     /// The settings with a non-empty variable, and their values.
@@ -22,7 +21,7 @@ pub(super) struct Environment {
     pub unknown: Vec<(String, Option<String>)>,
 }
 
-/// Parses the variables with etcd's prefix. An empty one counts as unset.
+/// An empty variable counts as unset.
 pub(super) fn parse(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
     let known: BTreeMap<String, &'static str> =
         table::all().map(|setting| (variable_of(setting.name), setting.name)).collect();

@@ -1,6 +1,4 @@
 //! Errors in the configuration, each with its remedy.
-//!
-//! Responsible for the texts alone. The neighbouring modules detect the errors.
 
 use std::fmt::{self, Display};
 use std::path::PathBuf;
@@ -11,9 +9,7 @@ use crate::config::discovery::DiscoveryError;
 
 use super::source::Source;
 
-/// Why the server cannot start with its settings.
-///
-/// Each variant's [`Display`] is a sentence. All of them are detected before anything is written.
+/// Why the server cannot start with its settings. These are detected before anything is written.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum ConfigError {

@@ -12,14 +12,8 @@ use super::source::Source;
 use super::table;
 use super::value::Value;
 
-/// The largest configuration file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Reads the file and validates each value.
-///
-/// # Errors
-///
-/// The file cannot be read, is no map, has an unknown key, or has an invalid value.
 pub(super) fn read(path: &Path) -> Result<BTreeMap<&'static str, Value>, ConfigError> {
     let unreadable = |error| ConfigError::FileUnreadable { path: path.to_owned(), error };
     let length = std::fs::metadata(path).map_err(unreadable)?.len();
@@ -209,8 +203,7 @@ mod tests {
         parse_text("name: [a, b]\n").expect_err("a member has one name");
     }
 
-    /// Found by the fuzz target `config`: a name with a DEL character was printed unescaped, which
-    /// is invalid in YAML.
+    /// An unescaped DEL character is invalid in YAML.
     #[test]
     fn a_printed_configuration_reads_back_with_any_characters() {
         for name in

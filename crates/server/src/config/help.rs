@@ -9,7 +9,6 @@ use super::source::Source;
 use super::table::{self, GROUPS};
 use super::value::Value;
 
-/// Jangada's own version.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The first line is etcd's, which tools parse. Jangada's version has its own line.
@@ -21,10 +20,9 @@ pub(super) fn version(reported: &str) -> String {
     )
 }
 
-/// Columns of the help text.
 const WIDTH: usize = 80;
 
-/// All flags by group. Ignored and rejected ones are listed only by name, at the end.
+/// Ignored and rejected flags are listed only by name.
 pub(super) fn help() -> String {
     let mut text = String::from(
         "Run one member of a replicated key-value store with the etcd v3 API.\n\n\
@@ -68,7 +66,6 @@ fn append_flag(text: &mut String, flag: &str, meaning: &str) {
     append(text, format_args!("  --{flag}\n    {meaning}\n"));
 }
 
-/// Appends the names of settings in this state, wrapped.
 fn append_names(text: &mut String, title: &str, wanted: impl Fn(State) -> bool) {
     let names = table::all().filter(|setting| wanted(setting.state)).map(|setting| setting.name);
     let mut line = String::from(" ");
@@ -118,7 +115,7 @@ fn yaml(kind: Kind, value: &Value) -> String {
     }
 }
 
-/// Quotes a string. JSON allows some unescaped characters that YAML does not.
+/// JSON allows some unescaped characters that YAML does not.
 fn quote(text: &str) -> String {
     let json = serde_json::to_string(text).expect("a text is always JSON");
     let mut quoted = String::with_capacity(json.len());

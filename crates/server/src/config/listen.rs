@@ -1,8 +1,6 @@
 //! Opens a member's listening sockets.
 //!
-//! Hosts have the same meaning as in Go, so that a member is reachable as an etcd with the same
-//! flags is. An unspecified address covers IPv4 and IPv6, and `localhost` means its IPv4 address if
-//! the host has one.
+//! As in Go and etcd, an unspecified address covers IPv4 and IPv6, and `localhost` prefers IPv4.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -88,7 +86,6 @@ impl Config {
     }
 }
 
-/// Checks that a listen URL has an IP address or `localhost`.
 pub(super) fn check(name: &'static str, url: &Url) -> Result<(), ConfigError> {
     let host = url.host();
     let problem = match url.socket_path() {
@@ -133,7 +130,7 @@ fn resolve(url: &Url) -> io::Result<SocketAddr> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host has no address"))
 }
 
-/// Binds to all IPv6 and IPv4 addresses, or only to IPv4 if the host has no IPv6.
+/// Falls back to IPv4 if the host has no IPv6.
 fn bind_everywhere(port: u16, reuse_port: bool) -> io::Result<Socket> {
     match bind_address(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port), reuse_port) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {

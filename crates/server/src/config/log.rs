@@ -1,9 +1,7 @@
-//! Log lines in etcd's format: JSON lines, or zap's console format.
+//! Writes `tracing` events in etcd's format: JSON lines, or zap's console format.
 //!
-//! Responsible for format, level and outputs. Events come from `tracing`. The order is `level`,
-//! `ts`, `caller` and `msg`, then the event's fields. Libraries log from `warn` on, so that the
-//! level `debug` stays readable. Each caller must keep secrets out of its events. This module adds
-//! members' names to their IDs.
+//! Libraries log from `warn` on, so that `debug` stays readable. Callers must keep secrets out of
+//! their events. This module adds members' names to their IDs.
 
 use std::cell::RefCell;
 use std::fmt::{self, Write as _};
@@ -209,7 +207,7 @@ fn level_name(metadata: &Metadata<'_>) -> &'static str {
     }
 }
 
-/// The folder, file and line, like zap's short caller. Skips the folder `src`, which says nothing.
+/// Like zap's short caller, but skips the folder `src`.
 fn caller(metadata: &Metadata<'_>) -> String {
     let path = metadata.file().unwrap_or("unknown");
     let mut parts = path.rsplit(['/', '\\']).filter(|part| *part != "src");
@@ -281,7 +279,6 @@ impl Visit for Fields {
 mod tests {
     use super::*;
 
-    /// Logs to a file and returns its lines.
     fn lines(format: LogFormat, log: impl FnOnce()) -> Vec<String> {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let path = folder.path().join("log");

@@ -318,10 +318,8 @@ impl Config {
         self.initial.own(&self.name, &self.advertise_peer_urls)
     }
 
-    /// This member's peer URLs, as `--initial-cluster` has them.
-    ///
-    /// Members without a configured name are all called "default", so this name may have the URLs
-    /// of several members. When this member joins a cluster, its URLs alone identify it.
+    /// This member's peer URLs in `--initial-cluster`. Unnamed members are all called "default", so
+    /// a joining member is identified by its URLs alone.
     ///
     /// # Errors
     ///
@@ -512,7 +510,7 @@ fn limits(settings: &Settings, warnings: &mut Vec<Warning>) -> Limits {
     }
 }
 
-/// The minimum interval; etcd's value.
+/// etcd's value.
 const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Clients parse each part as an integer.

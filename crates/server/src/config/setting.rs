@@ -1,7 +1,4 @@
-//! A row of the settings table.
-//!
-//! The table drives parsing, help and the printed configuration. So a setting is data, and only
-//! [`super::Config`] has code for single settings.
+//! A row of the settings table. Only [`super::Config`] has code for single settings.
 
 /// The type of a setting's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

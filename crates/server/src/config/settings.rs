@@ -88,8 +88,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Adds a value. As in etcd, a flag that differs from its environment variable is an error;
-    /// equal values are allowed.
+    /// As in etcd, a flag that differs from its environment variable is an error.
     fn take(&mut self, name: &'static str, text: &str, source: Source) -> Result<(), ConfigError> {
         let setting = table::find(name).expect("the readers return names of the table alone");
         let value = Value::parse(setting.kind, text).map_err(|expected| {
@@ -106,7 +105,6 @@ impl Settings {
         Ok(())
     }
 
-    /// Rejects settings that would be dangerous to ignore, and warns about ignored ones.
     fn validate(&mut self) -> Result<(), ConfigError> {
         for (name, (value, source)) in &self.values {
             let setting = table::find(name).expect("only names of the table are taken");

@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-/// The source of a setting's value. A flag takes precedence over the environment, and a
-/// configuration file replaces both.
+/// The source of a setting's value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Source {
     /// Not set.

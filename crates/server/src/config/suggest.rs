@@ -1,7 +1,7 @@
 //! Suggests a known name for a mistyped one.
 
-/// The longest name to compare, in bytes. No setting's name has half as many. A key in a file may
-/// have a megabyte, and the comparison's duration grows with its length.
+/// More than twice any setting's name. A key in a file may have a megabyte, and would take long to
+/// compare.
 const WRITTEN_BYTES_MAX: usize = 128;
 
 /// The candidate with the smallest edit distance, if at most a third of the letters differ. The
@@ -21,8 +21,7 @@ pub(super) fn nearest(
         .map(|(_, candidate)| candidate)
 }
 
-/// The edit distance: letters to insert, remove, replace, or swap with their neighbour. Computed
-/// row by row.
+/// The edit distance, in which swapping neighbours counts as one edit.
 fn distance(left: &[u8], right: &[u8]) -> usize {
     let mut above: Vec<usize> = Vec::new();
     let mut row: Vec<usize> = (0..=right.len()).collect();
@@ -46,8 +45,6 @@ fn distance(left: &[u8], right: &[u8]) -> usize {
 mod tests {
     use super::{WRITTEN_BYTES_MAX, distance, nearest};
 
-    /// Found by a fuzz target: a key of a megabyte in a configuration file was compared with the
-    /// name of every setting.
     #[test]
     fn a_name_that_is_far_too_long_is_near_none() {
         let name = "listen-client-urls";

@@ -20,7 +20,6 @@ pub(crate) fn append(line: &mut String, now: SystemTime) {
     line.push('Z');
 }
 
-/// As [`append`], for milliseconds since the Unix epoch.
 pub(crate) fn append_ms(line: &mut String, time_ms: u64) {
     append(line, SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms));
 }

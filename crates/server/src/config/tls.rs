@@ -1,7 +1,5 @@
-//! TLS settings, for clients and for peers.
-//!
-//! Responsible for parsing them, and for checking their combination and the URLs. `jangada-tls`
-//! applies them to connections. The files are read later, once the data directory exists.
+//! Parses and checks the TLS settings for clients and peers. The files are read later, once the
+//! data directory exists.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -49,7 +47,6 @@ pub struct TlsSide {
     pub check_origin: bool,
 }
 
-/// The names of the flags for clients or for peers.
 struct Names {
     certificate: &'static str,
     key: &'static str,
@@ -93,7 +90,6 @@ const PEER: Names = Names {
 };
 
 impl Tls {
-    /// Parses and validates the settings.
     pub(super) fn from_settings(
         settings: &Settings,
         warnings: &mut Vec<Warning>,

@@ -131,11 +131,7 @@ impl FromStr for Url {
     }
 }
 
-/// Parses URLs separated by commas, and sorts them as etcd does. An empty text is an empty list.
-///
-/// # Errors
-///
-/// Describes the first invalid URL.
+/// Sorts the URLs as etcd does. An empty text is an empty list.
 pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, UrlError> {
     if text.trim().is_empty() {
         return Ok(Vec::new());

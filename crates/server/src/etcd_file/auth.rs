@@ -12,10 +12,8 @@ use crate::proto::authpb;
 pub(crate) const ENABLED: &[u8] = b"authEnabled";
 pub(crate) const REVISION: &[u8] = b"authRevision";
 
-/// The entries of a bucket.
 pub(crate) type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// The entries of `auth`. A cluster that never had users has none.
 pub(crate) fn settings(auth: &Auth) -> Entries {
     if *auth == Auth::default() {
         return Vec::new();
@@ -25,7 +23,6 @@ pub(crate) fn settings(auth: &Auth) -> Entries {
     vec![(ENABLED.to_vec(), enabled), (REVISION.to_vec(), revision)]
 }
 
-/// The entries of `authRoles`.
 pub(crate) fn roles(auth: &Auth) -> Entries {
     let entry = |(name, role): (&String, &Role)| {
         let permission = |permission: &Permission| authpb::Permission {
@@ -45,7 +42,6 @@ pub(crate) fn roles(auth: &Auth) -> Entries {
     auth.roles().iter().map(entry).collect()
 }
 
-/// The entries of `authUsers`.
 pub(crate) fn users(auth: &Auth) -> Entries {
     let entry = |(name, user): (&String, &User)| {
         let row = authpb::User {
@@ -69,7 +65,6 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    /// Reads an entry of `auth`.
     pub(crate) fn setting(&mut self, key: &[u8], value: &[u8]) -> Result<(), SnapshotFileError> {
         match key {
             ENABLED => self.enabled = value == [1],
@@ -83,7 +78,6 @@ impl Found {
         Ok(())
     }
 
-    /// Reads an entry of `authUsers`.
     pub(crate) fn user(&mut self, value: &[u8]) -> Result<(), SnapshotFileError> {
         let row = authpb::User::decode(value).map_err(|_| bad("authUsers", "malformed user"))?;
         let name = name_of("authUsers", &row.name)?;
@@ -97,7 +91,6 @@ impl Found {
         Ok(())
     }
 
-    /// Reads an entry of `authRoles`.
     pub(crate) fn role(&mut self, value: &[u8]) -> Result<(), SnapshotFileError> {
         let row = authpb::Role::decode(value).map_err(|_| bad("authRoles", "malformed role"))?;
         let name = name_of("authRoles", &row.name)?;
@@ -114,8 +107,8 @@ impl Found {
         Ok(())
     }
 
-    /// Converts to the store's state, without a key for tokens: a copy of the file must not allow
-    /// anyone to forge a token. Old tokens become invalid, because all users count as new.
+    /// The state has no key for tokens, so that a copy of the file cannot be used to forge one. Old
+    /// tokens become invalid, because all users count as new.
     pub(crate) fn finish(mut self) -> Result<Auth, SnapshotFileError> {
         let Found { enabled, revision, .. } = self;
         for user in self.users.values_mut() {

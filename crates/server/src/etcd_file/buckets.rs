@@ -28,9 +28,7 @@ const SCHEMA: &[u8] = b"3.6.0";
 
 /// Receives buckets and their entries, both in order.
 pub(crate) trait Buckets<E> {
-    /// Begins a bucket.
     fn bucket(&mut self, name: &[u8]) -> Result<(), E>;
-    /// Adds an entry to the current bucket.
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), E>;
 }
 
@@ -55,7 +53,6 @@ pub(crate) struct LeaseRow {
     pub(crate) remaining: i64,
 }
 
-/// Writes all buckets.
 pub(crate) fn fill<E: From<EngineError>>(
     exported: &Exported,
     out: &mut dyn Buckets<E>,
@@ -135,8 +132,7 @@ pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
     Ok(hasher.hash)
 }
 
-/// The entries of the bucket `members`. Keys are IDs without leading zeros, so their order differs
-/// from the numeric one.
+/// Keys are IDs without leading zeros, so their order is not numeric.
 fn named(members: &[Member]) -> Vec<(Vec<u8>, String)> {
     let entry = |member: &Member| (name_of(member.id), member_json(member).to_string());
     let mut entries: Vec<_> = members.iter().map(entry).collect();
@@ -144,7 +140,7 @@ fn named(members: &[Member]) -> Vec<(Vec<u8>, String)> {
     entries
 }
 
-/// The entries of the bucket `alarm`: encoded messages as keys, with empty values.
+/// The encoded messages are the keys, and the values are empty.
 fn alarms(alarms: &[Alarm]) -> Vec<Vec<u8>> {
     let message = |alarm: &Alarm| {
         let kind = match alarm.kind {
@@ -159,7 +155,7 @@ fn alarms(alarms: &[Alarm]) -> Vec<Vec<u8>> {
     keys
 }
 
-/// The entries of the bucket `lease`. IDs are signed and sorted by their encoding.
+/// IDs are signed and sorted by their encoding.
 fn leases(leases: &[Lease]) -> Vec<([u8; 8], Vec<u8>)> {
     let entry = |lease: &Lease| {
         let Lease { uid, ttl, remaining } = *lease;
@@ -172,7 +168,6 @@ fn leases(leases: &[Lease]) -> Vec<([u8; 8], Vec<u8>)> {
     entries
 }
 
-/// A member's key: its ID in hexadecimal.
 fn name_of(id: u64) -> Vec<u8> {
     format!("{id:x}").into_bytes()
 }
@@ -218,8 +213,7 @@ pub(crate) fn revision_of(row_key: &[u8]) -> Option<i64> {
 mod tests {
     use super::*;
 
-    /// A member ID with a leading zero is a digit shorter. This once crashed the member during a
-    /// snapshot.
+    /// A member ID with a leading zero is a digit shorter.
     #[test]
     fn members_are_in_the_order_of_their_names_however_long_these_are() {
         let member = |id| Member {

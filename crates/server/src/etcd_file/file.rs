@@ -8,14 +8,12 @@ use jangada_bolt::{ReadError, Reader, Source};
 use jangada_kv::ImportError;
 use ring::digest::{Context, SHA256};
 
-/// Length of the checksum, in bytes.
 const SUM_BYTES: u64 = 32;
 
 /// The content's length is a multiple of this, in bytes. Any other file length means that a
 /// checksum follows.
 const SECTOR_BYTES: u64 = 512;
 
-/// Size of a read, in bytes.
 const READ_BYTES: usize = 1 << 20;
 
 /// Why a snapshot file cannot be read or restored.
@@ -118,18 +116,15 @@ impl From<ImportError> for SnapshotFileError {
     }
 }
 
-/// Whether to verify the checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Check {
     /// Fails without a valid checksum.
     Always,
     /// Fails only if there is an invalid checksum.
     IfThere,
-    /// Ignores the checksum.
     Never,
 }
 
-/// An open snapshot file.
 pub(crate) struct SnapshotFile {
     file: File,
     /// The content's length, in bytes.

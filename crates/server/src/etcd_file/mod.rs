@@ -1,9 +1,5 @@
-//! Snapshots in etcd's file format: a real etcd and its tools can read them, and Jangada can
-//! restore etcd's.
-//!
-//! Responsible for names and content of etcd's buckets. Not responsible for the file's pages
-//! (`jangada_bolt`), nor for the store (`jangada_kv`). `docs/snapshot-file.md` describes the
-//! layout.
+//! Snapshots in etcd's file format, which etcd and Jangada can both read. `docs/snapshot-file.md`
+//! describes the layout.
 
 pub(crate) mod auth;
 pub(crate) mod buckets;

@@ -10,20 +10,16 @@ use ring::digest::{Context, SHA256};
 use super::Exported;
 use super::buckets::{Buckets, fill};
 
-/// The size of a piece in bytes; etcd's.
+/// etcd's value.
 const PIECE_BYTES: usize = 32 << 10;
 
-/// A piece of a snapshot file.
 pub(crate) struct Piece {
-    /// Its data.
     pub(crate) bytes: Vec<u8>,
     /// How many bytes of the file follow, without its checksum.
     pub(crate) remaining: u64,
 }
 
-/// Why a file was not sent completely.
 pub(crate) enum SendError {
-    /// The storage engine cannot be read.
     Engine(EngineError),
     /// The receiver has stopped.
     Gone,
@@ -35,11 +31,7 @@ impl From<EngineError> for SendError {
     }
 }
 
-/// Passes the file's pieces to `take`, the last of which is the checksum. Stops if `take` returns
-/// false.
-///
-/// # Errors
-/// The storage engine cannot be read.
+/// The last piece is the checksum. Stops if `take` returns false.
 pub(crate) fn send(
     exported: &Exported,
     take: &mut dyn FnMut(Piece) -> bool,

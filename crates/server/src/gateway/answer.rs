@@ -19,10 +19,6 @@ use crate::backlog::Backlog;
 use crate::grpc::body::{Body, BodyError};
 use crate::grpc::framing::PREFIX_BYTES;
 
-/// Converts the single message of a response.
-///
-/// # Errors
-/// The status of a failed call.
 pub(super) async fn only(
     translator: &Translator,
     backlog: &Backlog,
@@ -42,7 +38,6 @@ pub(super) async fn only(
     translator.write(&described.output(), message, [""; 2]).await
 }
 
-/// The next complete message in the buffer.
 fn split_message(gathered: &mut BytesMut) -> Option<Bytes> {
     let prefix: &[u8; PREFIX_BYTES] = gathered.first_chunk()?;
     let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
@@ -53,7 +48,6 @@ fn split_message(gathered: &mut BytesMut) -> Option<Bytes> {
     Some(gathered.split_to(length).freeze())
 }
 
-/// The status in the trailers, if it is an error.
 fn failure_of(trailers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(trailers).filter(|status| status.code() != Code::Ok)
 }
@@ -71,7 +65,6 @@ pub(super) struct Lines {
     pending: Pending,
     /// The first line, read before the response began.
     ahead: Option<Bytes>,
-    /// The client's deadline.
     deadline: Option<Pin<Box<Sleep>>>,
     refusal: Refusal,
     errors: ErrorFormat,
@@ -79,11 +72,7 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    /// Converts a stream of responses. Waits for the first one, so that a call that fails at once
-    /// gets an HTTP error status.
-    ///
-    /// # Errors
-    /// The status of a failed call.
+    /// Waits for the first response, so that a call that fails at once gets an HTTP error status.
     pub(super) async fn begin(
         body: Body,
         described: &Described,

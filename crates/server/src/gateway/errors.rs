@@ -31,7 +31,6 @@ impl ErrorFormat {
         with_json(status_of(status.code()), body.to_string())
     }
 
-    /// The last line of a stream that failed.
     pub(super) fn line(self, status: &Status) -> Bytes {
         let (code, message, http) =
             (status.code() as i32, status.message(), status_of(status.code()));
@@ -64,7 +63,6 @@ impl ErrorFormat {
     }
 }
 
-/// The HTTP status of a gRPC code.
 pub(super) fn status_of(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,

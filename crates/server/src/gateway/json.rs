@@ -14,7 +14,6 @@ use super::Described;
 use crate::methods::Method;
 use crate::proto;
 
-/// The descriptors of all messages and methods.
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(proto::DESCRIPTORS).expect("the committed descriptors are complete")
 });
@@ -32,7 +31,6 @@ const KNOWN: DeserializeOptions = DeserializeOptions::new();
 /// Options for requests with unknown fields, which are ignored as in etcd.
 const UNKNOWN: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
-/// The descriptor of a method.
 pub(super) fn described(method: Method) -> Described {
     let row = method.description();
     let service = DESCRIPTORS.get_service_by_name(row.service);
@@ -40,10 +38,7 @@ pub(super) fn described(method: Method) -> Described {
     found.expect("the proto files have every method of the table")
 }
 
-/// Converts a JSON message to protobuf. As in etcd, `null` is an empty message.
-///
-/// # Errors
-/// The JSON is no such message.
+/// As in etcd, `null` is an empty message.
 pub(super) fn read(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     if json.trim_ascii() == b"null" {
         return Ok(Bytes::new());
@@ -103,10 +98,6 @@ fn check_names(kind: &MessageDescriptor, json: &Value) -> Result<(), Status> {
     Ok(())
 }
 
-/// Converts a protobuf message to JSON, and appends it.
-///
-/// # Errors
-/// The message is malformed.
 pub(super) fn write(
     kind: &MessageDescriptor,
     bytes: Bytes,

@@ -1,12 +1,8 @@
-//! The JSON gateway: each gRPC method as an HTTP path, as in etcd's gateway.
+//! The JSON gateway: each gRPC method as an HTTP path.
 //!
-//! Responsible for paths, JSON conversion, streams as lines, and HTTP status codes. The JSON format
-//! is that of etcd's gateway: names from the proto files, 64-bit numbers as strings, bytes in
-//! base64, default values omitted. Not responsible for the methods: each request becomes a gRPC
-//! call, which passes the same checks and metrics.
-//!
-//! The table [`paths::PATHS`] lists the methods. Descriptors ([`jangada_proto::DESCRIPTORS`]) drive
-//! the conversion, so a new method needs only a row there.
+//! The format is etcd's: names from the proto files, 64-bit numbers as strings, bytes in base64,
+//! default values omitted. Each request becomes a gRPC call, with the same checks and metrics.
+//! Descriptors drive the conversion, so a new method needs only a row in [`paths::PATHS`].
 
 mod answer;
 mod errors;
@@ -34,13 +30,11 @@ use request::{JsonMessages, Refused, Rest};
 use timeout::Deadline;
 use translate::Translator;
 
-/// A method's descriptor.
 type Described = MethodDescriptor;
 
 /// Prefix of HTTP headers that are passed on as gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// Handles one request.
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
     request: Request<axum::body::Body>,
@@ -66,13 +60,11 @@ pub(crate) async fn answer<B: MemberApi>(
     answer_post(context, method, sender, deadline, body, Rest::Read).await
 }
 
-/// The sender's metadata and address.
 struct Sender {
     metadata: HeaderMap,
     remote: Option<Remote>,
 }
 
-/// Handles a POST request with a JSON body.
 async fn answer_post<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -141,14 +133,12 @@ async fn answer_post<B: MemberApi>(
     }
 }
 
-/// The largest JSON message, in bytes. Base64 adds a third, and so do field names. More than twice
-/// the limit cannot be a valid request.
+/// Base64 adds a third, and so do field names, so no valid request exceeds twice the limit.
 fn message_bytes_max<B>(context: &Context<B>) -> usize {
     context.settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES).saturating_mul(2)
 }
 
-/// The gRPC metadata of a request: its token, and headers with the metadata prefix. As in etcd, a
-/// client's certificate does not identify a user here.
+/// As in etcd, a client's certificate does not identify a user here.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
@@ -168,7 +158,6 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     metadata
 }
 
-/// The error of a call that has exceeded its client's deadline.
 fn too_late() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }

@@ -59,10 +59,10 @@ pub(super) enum Rest {
     Leave,
 }
 
-/// How long to discard the rest of a rejected request: enough for a megabyte over a slow link.
+/// Enough for a megabyte over a slow link.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many bytes to scan for the end of a value before yielding to other tasks: about 0.1 ms.
+/// The scan yields to other tasks after this much, about 0.1 ms.
 const SCANNED_BYTES_MAX: usize = 64 << 10;
 
 /// The messages of a call, from consecutive JSON values.
@@ -87,7 +87,6 @@ pub(super) struct JsonMessages {
     reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
     /// Timeout for the rest of the current value.
     deadline: Option<Pin<Box<Sleep>>>,
-    /// Whether to stop reading.
     is_over: bool,
     refused: Refused,
     refusal: Refusal,
@@ -130,9 +129,6 @@ impl JsonMessages {
 
     /// Reads the first value, up to the size that is converted inline. Returns whether it is that
     /// small.
-    ///
-    /// # Errors
-    /// The value is no JSON.
     pub(super) async fn begin(&mut self) -> Result<bool, Status> {
         while self.value.is_none() && !self.is_over && self.gathered.len() <= INLINE_BYTES_MAX {
             self.value = match self.next_value(More::May) {
@@ -146,9 +142,6 @@ impl JsonMessages {
     }
 
     /// Reads the message of a call with a single request (invariant 2).
-    ///
-    /// # Errors
-    /// The value is no JSON or no such message.
     pub(super) async fn only(&mut self, rest: Rest) -> Result<(), Status> {
         let first = self.first_value().await?;
         self.is_over = true;
@@ -166,10 +159,7 @@ impl JsonMessages {
         Ok(())
     }
 
-    /// Reads the first message of a stream. Later ones are read as they arrive.
-    ///
-    /// # Errors
-    /// The value is no JSON or no such message, or the body is empty.
+    /// Reads the first message of a stream. An empty body is an error.
     pub(super) async fn first(&mut self) -> Result<(), Status> {
         let first = self.first_value().await?;
         let value = first.ok_or_else(|| {
@@ -179,8 +169,8 @@ impl JsonMessages {
         self.push(&message)
     }
 
-    /// Discards the rest of a rejected request. Closing a connection while its client still sends
-    /// resets it, and the client may then miss the response.
+    /// Closing a connection while its client still sends resets it, and the client may miss the
+    /// response.
     pub(super) async fn discard(mut self) {
         let mut left = self.limit;
         let discarding = async {
@@ -213,7 +203,7 @@ impl JsonMessages {
         std::future::poll_fn(|context| self.poll_more(context)).await
     }
 
-    /// Reads more of the body. Returns whether there was more.
+    /// Returns whether there was more.
     fn poll_more(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, Status>> {
         if self.extent.looked_at < self.gathered.len() {
             self.has_yielded = !self.has_yielded;
@@ -259,7 +249,6 @@ impl JsonMessages {
         Ok(())
     }
 
-    /// The next complete value in the buffer.
     fn next_value(&mut self, more: More) -> Option<Bytes> {
         let end = self.extent.find_end(&self.gathered, more)?;
         self.extent = Extent::default();
@@ -291,7 +280,6 @@ impl JsonMessages {
         Ok(())
     }
 
-    /// Reads until a message is ready or the body ends.
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
         loop {
             if let Some(message) = ready!(self.pending.poll(context)) {
@@ -334,15 +322,13 @@ impl Body for JsonMessages {
     }
 }
 
-/// Whether more data may follow.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum More {
     May,
     None,
 }
 
-/// Finds the end of the first JSON value in the buffer, and remembers how far it has scanned. The
-/// JSON parser validates the content.
+/// Finds the end of the first JSON value incrementally, without validating it.
 #[derive(Clone, Copy, Default)]
 struct Extent {
     looked_at: usize,
@@ -350,7 +336,6 @@ struct Extent {
     depth: usize,
 }
 
-/// The state of the scan.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum ScanState {
     #[default]
@@ -414,7 +399,6 @@ mod tests {
     use crate::methods::Method;
     use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 
-    /// A body that arrives in the given pieces.
     struct Pieces(VecDeque<Bytes>);
 
     impl Body for Pieces {

@@ -9,13 +9,8 @@ use tonic::Status;
 
 use super::too_late;
 
-/// The client's deadline, if it has set one.
 pub(super) type Deadline = Option<Pin<Box<Sleep>>>;
 
-/// Parses a request's deadline.
-///
-/// # Errors
-/// The header is malformed.
 pub(super) fn of(headers: &HeaderMap) -> Result<Deadline, Status> {
     let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
     let text = String::from_utf8_lossy(value.as_bytes());
@@ -24,7 +19,6 @@ pub(super) fn of(headers: &HeaderMap) -> Result<Deadline, Status> {
     Ok(Some(Box::pin(tokio::time::sleep(duration))))
 }
 
-/// Parses digits and a unit.
 fn parse(text: &str) -> Option<Duration> {
     let digits = text.strip_suffix(['H', 'M', 'S', 'm', 'u', 'n'])?;
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -42,10 +36,6 @@ fn parse(text: &str) -> Option<Duration> {
     })
 }
 
-/// The result of `work`, unless the deadline passes first.
-///
-/// # Errors
-/// Those of `work`, and [`too_late`].
 pub(super) async fn within<T>(
     deadline: Deadline,
     work: impl Future<Output = Result<T, Status>>,

@@ -14,7 +14,6 @@ use crate::member_api::MemberApi;
 
 type Work = Box<dyn FnOnce() -> Result<Bytes, Status> + Send>;
 
-/// A conversion in progress.
 type Translation = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
 /// Converts the messages of one connection. Clones share the same state.
@@ -30,7 +29,6 @@ impl Translator {
         }))
     }
 
-    /// Converts inline.
     #[cfg(test)]
     pub(super) fn inline() -> Translator {
         Translator(Arc::new(|_, work| Box::pin(async move { work() })))
@@ -60,7 +58,6 @@ impl Translator {
     }
 }
 
-/// The conversion that a stream waits for, if any.
 #[derive(Default)]
 pub(super) struct Pending(Option<Translation>);
 

@@ -1,13 +1,10 @@
 //! Calls over WebSocket, as in etcd's gateway: browsers cannot read an HTTP response while they
 //! still send the request.
 //!
-//! Responsible for the upgrade, and for mapping messages. Each message from the client is a piece
-//! of the body that a POST to the same path would have. Each line of the response is a message to
-//! the client. Not responsible for their content. The server closes the WebSocket at the end of the
-//! response.
+//! The client's messages form the body of a POST to the same path. Each line of the response is a
+//! message, and its end closes the WebSocket.
 //!
-//! A browser lets any page open a WebSocket to any host, so the server must check the origin here.
-//! For other requests, the browser checks it before it shows the response to a page.
+//! A browser lets any page open a WebSocket to any host, so here the server must check the origin.
 
 use std::pin::Pin;
 use std::task::{Context as Task, Poll};
@@ -35,16 +32,14 @@ use crate::methods::Method;
 /// The subprotocol with which browsers send a token: `Bearer`, followed by the token.
 const BEARER: &str = "Bearer";
 
-/// Size of reads from a WebSocket, in bytes: most messages are smaller.
+/// Most messages are smaller.
 const READ_BYTES: usize = 16 << 10;
 
-/// Whether a request asks for an upgrade to WebSocket.
 pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
     let upgrade = headers.get(header::UPGRADE);
     upgrade.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// Upgrades to WebSocket, and makes the call over it.
 pub(super) async fn open<B: MemberApi>(
     context: &Context<B>,
     method: Method,

@@ -1,7 +1,5 @@
-//! The Auth service: users, roles, permissions, tokens.
-//!
-//! Responsible for turning a request into a command, which contains a bcrypt hash and never a
-//! password, or into a linearizable read. Commands are authorised when they are applied.
+//! The Auth service. Commands contain a bcrypt hash and never a password, and are authorised when
+//! they are applied. Reads are linearizable.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -25,15 +23,13 @@ use crate::proto::etcdserverpb as pb;
 /// How often a login is retried because the user's password changed while it was verified.
 const LOGINS_MAX: usize = 8;
 
-/// The largest login request, in bytes. Any client may send one, and it stays in memory while it
-/// waits for its turn: a thousand of this size take 8 MB. No password is longer than 72 bytes, and
-/// longer user names get no token.
+/// Any client may queue logins, and a thousand of this size take 8 MB. Passwords have at most 72
+/// bytes, and longer user names get no token.
 const LOGIN_BYTES_MAX: usize = 8 << 10;
 
 /// etcd's error of a member that has only the public key for tokens.
 const NO_SIGNING: &str = "auth: token signing attempted with verify-only key";
 
-/// Handles a call of the service.
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -68,7 +64,6 @@ pub(crate) async fn answer<B: MemberApi>(
     }
 }
 
-/// The command for a request that changes users or roles.
 async fn command<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -143,7 +138,7 @@ fn enable<B: MemberApi>(context: &Context<B>) -> Result<AuthCommand, Status> {
     Ok(AuthCommand::Enable { key: TokenKey(key) })
 }
 
-/// Proposes a change. Returns the store's revision.
+/// Returns the store's revision.
 async fn change<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -162,8 +157,8 @@ fn hashed(text: &str) -> Result<PasswordHash, Status> {
     Ok(PasswordHash(hash.into()))
 }
 
-/// Hashes a new password. Rejects a client without permission first, so that it cannot cause
-/// useless work. Waits for a read index before that, in case this member lags.
+/// Checks permission first, so that a client cannot cause useless work. Waits for a read index
+/// before that, in case this member lags.
 async fn hash<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -190,9 +185,7 @@ fn permission(permission: authpb::Permission) -> Result<Permission, ApiError> {
     Ok(Permission { kind, key: permission.key, range_end: permission.range_end })
 }
 
-/// Issues a token for a user name and a password. Verifies the password after a read index, so that
-/// every member rejects an old password at once.
-///
+/// Verifies the password after a read index, so that every member rejects an old one at once.
 /// Neither the response nor its duration reveals whether the user exists or has a password.
 async fn authenticate<B: MemberApi>(
     context: &Context<B>,

@@ -1,7 +1,4 @@
-//! The Cluster service.
-//!
-//! Responsible for decoding requests and encoding responses. The member list is the one that this
-//! member has applied.
+//! The Cluster service. It reports the member list that this member has applied.
 
 use bytes::Bytes;
 use http::HeaderMap;
@@ -17,12 +14,10 @@ use crate::member_api::MemberApi;
 use crate::membership::{Change, Member, NewRole, Rules};
 use crate::proto::etcdserverpb as pb;
 
-/// Metadata of `MemberAdd` with which a client skips the catch-up phase of a new voter: with the
-/// value `skip`, the member votes at once. Until it has caught up with the log, the cluster may
-/// lack a quorum.
+/// Metadata of `MemberAdd`: with the value `skip`, a new voter votes at once. The cluster may lack
+/// a quorum until it has caught up.
 pub const CATCH_UP_METADATA: &str = "jangada-catch-up";
 
-/// Lists the members; linearizable if the request asks for that.
 pub(crate) async fn member_list<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -39,7 +34,7 @@ pub(crate) async fn member_list<B: MemberApi>(
     framing::encode(&pb::MemberListResponse { header: Some(header), members })
 }
 
-/// Adds a learner, or a voter, which is a learner until it has caught up with the log.
+/// A new voter is a learner until it has caught up.
 pub(crate) async fn member_add<B: MemberApi>(
     context: &Context<B>,
     metadata: &HeaderMap,
@@ -64,7 +59,7 @@ pub(crate) async fn member_add<B: MemberApi>(
     })
 }
 
-/// Removes a member for good: its ID is never used again.
+/// The ID is never used again.
 pub(crate) async fn member_remove<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::MemberRemoveRequest>,
@@ -74,7 +69,6 @@ pub(crate) async fn member_remove<B: MemberApi>(
     framing::encode(&pb::MemberRemoveResponse { header: Some(header), members })
 }
 
-/// Changes a member's peer URLs.
 pub(crate) async fn member_update<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::MemberUpdateRequest>,
@@ -86,7 +80,6 @@ pub(crate) async fn member_update<B: MemberApi>(
     framing::encode(&pb::MemberUpdateResponse { header: Some(header), members })
 }
 
-/// Promotes a learner that has caught up with the log.
 pub(crate) async fn member_promote<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::MemberPromoteRequest>,

@@ -57,7 +57,7 @@ pub(crate) async fn proclaim<B: MemberApi>(
     framing::encode(&pb::ProclaimResponse { header: Some(header(&context.api, revision)) })
 }
 
-/// Resigns from leadership. Succeeds even if the client has lost it already.
+/// Succeeds even if the client has lost leadership already.
 pub(crate) async fn resign<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -74,7 +74,6 @@ pub(crate) async fn resign<B: MemberApi>(
     framing::encode(&pb::ResignResponse { header: Some(header(&context.api, revision)) })
 }
 
-/// Returns the current leader.
 pub(crate) async fn leader<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,

@@ -1,7 +1,4 @@
-//! The encoded response to a range request, in one or several pieces.
-//!
-//! Responsible for encoding keys as they are read. A response of hundreds of megabytes is never
-//! copied or moved to a larger buffer.
+//! Encodes a range response as its keys are read, in pieces, so that a large one is never copied.
 //!
 //! Invariants:
 //! 1. The concatenated pieces equal the encoded message with its length prefix.
@@ -27,14 +24,12 @@ const FIRST_BYTES: usize = 512;
 /// A message with its length prefix.
 #[derive(Debug)]
 pub(crate) enum EncodedResponse {
-    /// In one piece.
     Whole(Bytes),
-    /// In several pieces.
     Pieces(VecDeque<Bytes>),
 }
 
 impl EncodedResponse {
-    /// The length of the message without the prefix, in bytes.
+    /// Excludes the prefix.
     pub(crate) fn message_bytes(&self) -> usize {
         let bytes = match self {
             EncodedResponse::Whole(bytes) => bytes.len(),
@@ -54,7 +49,7 @@ impl EncodedResponse {
         }
     }
 
-    /// The message in one piece, without the prefix.
+    /// Excludes the prefix.
     pub(crate) fn into_message(self) -> Bytes {
         let mut message = match self {
             EncodedResponse::Whole(bytes) => bytes,
@@ -105,7 +100,6 @@ pub(crate) struct RangeEncoder {
     first: BytesMut,
     rest: VecDeque<Bytes>,
     slices: usize,
-    /// The length of the message so far, in bytes.
     bytes: usize,
 }
 
@@ -119,15 +113,10 @@ impl RangeEncoder {
         RangeEncoder { first, rest: VecDeque::new(), slices: 0, bytes }
     }
 
-    /// The length of the message so far, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds a slice.
-    ///
-    /// # Errors
-    /// The message is too large for a length prefix.
     pub(crate) fn add(&mut self, slice: Vec<KeyValue>) -> Result<(), Status> {
         let sizes = slice.iter().map(|kv| kv.key.len() + kv.value.len() + KEY_VALUE_BYTES);
         let room = sizes.sum();
@@ -147,10 +136,6 @@ impl RangeEncoder {
         framing::prefix(self.bytes).map(drop)
     }
 
-    /// Completes the message.
-    ///
-    /// # Errors
-    /// As [`RangeEncoder::add`].
     pub(crate) fn finish(mut self, more: bool, count: i64) -> Result<EncodedResponse, Status> {
         let tail = pb::RangeResponse { more, count, ..Default::default() };
         let mut own = BytesMut::new();

@@ -1,8 +1,5 @@
-//! gRPC framing of unary calls over HTTP/2.
-//!
-//! Responsible for the five-byte prefix of a message and for the status after it. Messages are
-//! decoded from the receive buffer without a copy, and encoded once, including the prefix.
-//! `messages.rs` reads streams of requests.
+//! gRPC framing of unary calls. Messages are decoded without a copy, and encoded once, including
+//! the prefix. `messages.rs` reads streams.
 //!
 //! Invariants:
 //! 1. The buffer for a message never exceeds the limit, whatever the prefix says.
@@ -18,14 +15,9 @@ use tonic::Status;
 
 use crate::grpc::body::Body;
 
-/// Length of the prefix, in bytes: a compression flag and the length.
+/// A compression flag and the length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// Reads the single message of a request.
-///
-/// # Errors
-/// There is no message or more than one, it is larger than `limit` bytes or compressed, or the
-/// client has disconnected.
 pub(crate) async fn read_message<B>(mut body: B, limit: usize) -> Result<Bytes, Status>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
@@ -42,10 +34,6 @@ where
     gathered.message()
 }
 
-/// Reads the prefix of a message from a connection. Returns the message's length.
-///
-/// # Errors
-/// As of [`read_message`].
 pub(crate) async fn read_length(body: &mut Incoming, limit: usize) -> Result<usize, Status> {
     let prefix = body.take(PREFIX_BYTES).await.map_err(|error| broke_off(&error))?;
     match message_bytes(&prefix) {
@@ -58,10 +46,6 @@ pub(crate) async fn read_length(body: &mut Incoming, limit: usize) -> Result<usi
     }
 }
 
-/// Reads the rest of a request: one message of this length, which the connection buffers.
-///
-/// # Errors
-/// As of [`read_message`].
 pub(crate) async fn read_rest(body: &mut Incoming, length: usize) -> Result<Bytes, Status> {
     let message = body.take(length).await.map_err(|error| broke_off(&error))?;
     if message.len() < length {
@@ -72,10 +56,6 @@ pub(crate) async fn read_rest(body: &mut Incoming, length: usize) -> Result<Byte
     if more.is_empty() { Ok(message) } else { Err(several()) }
 }
 
-/// Checks a message's prefix.
-///
-/// # Errors
-/// The message is compressed, or longer than `limit`.
 pub(crate) fn check_prefix(flag: u8, length: usize, limit: usize) -> Result<(), Status> {
     if flag != 0 {
         return Err(Status::internal("grpc: compressed flag set with identity or empty encoding"));
@@ -104,7 +84,6 @@ pub(super) fn several() -> Status {
     Status::internal("the request has more than one message")
 }
 
-/// The buffered part of a message.
 #[derive(Default)]
 enum Gathered {
     #[default]
@@ -211,10 +190,6 @@ impl Buf for Steps {
     }
 }
 
-/// Decodes a message.
-///
-/// # Errors
-/// The message is malformed.
 pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     decode_from(&mut Steps { rest: bytes, left: usize::MAX, is_cut: false })
 }
@@ -224,10 +199,7 @@ fn decode_from<M: Message + Default>(steps: &mut Steps) -> Result<M, Status> {
         .map_err(|error| Status::internal(format!("grpc: error unmarshalling request: {error}")))
 }
 
-/// Decodes a message with few fields.
-///
-/// # Errors
-/// Returns the message if it has too many fields to decode inline.
+/// Returns the message as the error if it has too many fields to decode inline.
 pub(crate) fn decode_soon<M: Message + Default>(bytes: Bytes) -> Result<Result<M, Status>, Bytes> {
     // Each step takes at least one byte.
     let whole = if STEPS_MAX < bytes.len() { bytes.clone() } else { Bytes::new() };
@@ -236,19 +208,13 @@ pub(crate) fn decode_soon<M: Message + Default>(bytes: Bytes) -> Result<Result<M
     if steps.is_cut { Err(whole) } else { Ok(decoded) }
 }
 
-/// Decodes a request of a stream. No valid one has many fields.
-///
-/// # Errors
-/// As of [`decode`]; or there are too many fields.
+/// Rejects a message with many fields, which no valid request of a stream has.
 pub(crate) fn decode_of_stream<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     let problem = "the request has thousands of fields, most without a meaning; leave them out";
     decode_soon(bytes).unwrap_or_else(|_| Err(Status::resource_exhausted(problem)))
 }
 
 /// Encodes a message with its prefix.
-///
-/// # Errors
-/// The message is too large for a length prefix.
 pub(crate) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     let length = message.encoded_len();
     let prefix = prefix(length)?;
@@ -258,20 +224,12 @@ pub(crate) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     Ok(frame.freeze())
 }
 
-/// The prefix of a message with this length.
-///
-/// # Errors
-/// The message is too large for a length prefix.
 pub(crate) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES], Status> {
     check_length(length, u32::MAX as usize)?;
     let [.., a, b, c, d] = (length as u64).to_be_bytes();
     Ok([0, a, b, c, d])
 }
 
-/// Checks the length of a response.
-///
-/// # Errors
-/// The response is longer than `limit`.
 pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
     if length <= limit {
         return Ok(());
@@ -290,7 +248,6 @@ pub(crate) fn success(body: Body) -> Response<Body> {
     response
 }
 
-/// Converts to an HTTP response.
 pub(crate) fn response(answer: ServerResponse<Body>) -> Response<Body> {
     match answer {
         ServerResponse::Call(message) => success(Body::Message(message)),
@@ -315,7 +272,6 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
     trailers
 }
 
-/// A response with an error and no message.
 pub(crate) fn failure(status: Status) -> Response<Body> {
     let mut response = success(Body::Empty);
     response.headers_mut().extend(trailers(&status));
@@ -335,7 +291,6 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::PutRequest;
 
-    /// A body that arrives in the given pieces.
     struct Pieces(VecDeque<Bytes>);
 
     impl http_body::Body for Pieces {

@@ -3,7 +3,7 @@
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb::ResponseHeader;
 
-/// The header of a response at `revision`. The Cluster service uses 0, as in etcd.
+/// The Cluster service uses revision 0, as in etcd.
 pub(crate) fn header(api: &impl MemberApi, revision: i64) -> ResponseHeader {
     let status = api.status();
     ResponseHeader {

@@ -8,7 +8,6 @@ use super::{Received, framing};
 use crate::proto::health as pb;
 use pb::health_check_response::ServingStatus;
 
-/// Returns the state of a service.
 pub(crate) fn check(request: Received<pb::HealthCheckRequest>) -> Result<Bytes, Status> {
     if !request.message.service.is_empty() {
         return Err(Status::not_found("unknown service"));

@@ -1,8 +1,5 @@
-//! The KV service.
-//!
-//! Responsible for the order of checks, which is etcd's: first the request itself, then its size,
-//! then the cluster and the store. Linearizable reads wait for a read index. Serializable reads use
-//! this member's current state.
+//! The KV service. Checks run in etcd's order: the request itself, its size, then the cluster and
+//! the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +26,6 @@ use crate::proto::etcdserverpb as pb;
 /// request ID of ten) and the request's tag. The request's length field is counted separately.
 const WRAPPING_BYTES: usize = 2 + 1 + 10 + 1;
 
-/// Handles a range request.
 pub(crate) async fn range<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -95,12 +91,11 @@ fn is_long(store: &ReadHandle, range: &RangeRequest) -> bool {
 /// The most bytes of keys and values to encode inline: some hundred microseconds.
 const INLINE_BYTES_MAX: usize = 1 << 20;
 
-/// The most that a read-only transaction returns in bytes, unless the store holds more. Its ranges
-/// may overlap, so a small request could ask for any amount.
+/// Applies unless the store holds more. A transaction's ranges may overlap, so a small request
+/// could ask for any amount.
 const TXN_BYTES_MAX: u64 = 64 << 20;
 
-/// Encodes the response to a write, with `bytes` bytes of keys and values. Another thread encodes
-/// large ones.
+/// Another thread encodes responses with many `bytes` of keys and values.
 async fn encode<B: MemberApi, M: prost::Message>(
     context: &Context<B>,
     bytes: usize,
@@ -117,7 +112,6 @@ fn bytes_of(kvs: &[KeyValue]) -> usize {
     kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
 }
 
-/// The bytes of keys and values that a transaction returns.
 fn bytes_of_txn(response: &TxnResponse) -> usize {
     let bytes = response.responses.iter().map(|operation| match operation {
         ResponseOp::Range(response) => bytes_of(&response.kvs),
@@ -128,7 +122,6 @@ fn bytes_of_txn(response: &TxnResponse) -> usize {
     bytes.sum()
 }
 
-/// Encodes a range response with its prefix.
 fn encoded(
     (revision, response): (i64, Result<RangeResponse, KvError>),
     header: pb::ResponseHeader,
@@ -141,8 +134,7 @@ fn encoded(
 /// How often a read of the latest state is restarted because its revision was compacted meanwhile.
 const BEGINNINGS_MAX: usize = 8;
 
-/// Reads a large range in slices. Between them, the thread does other work, such as the member's
-/// heartbeats.
+/// Between slices, the thread does other work, such as heartbeats.
 async fn range_in_slices<B: MemberApi>(
     context: &Context<B>,
     range: RangeRequest,
@@ -180,7 +172,6 @@ async fn range_in_slices_once<B: MemberApi>(
     encoder.finish(slices.more(), slices.count())
 }
 
-/// Handles a put request.
 pub(crate) async fn put<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -207,7 +198,6 @@ pub(crate) async fn put<B: MemberApi>(
     framing::encode(&convert::put_response(response, header(&context.api, revision)))
 }
 
-/// Handles a delete request.
 pub(crate) async fn delete_range<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -232,7 +222,7 @@ pub(crate) async fn delete_range<B: MemberApi>(
     encode(context, bytes, move || convert::delete_response(response, header)).await
 }
 
-/// Handles a transaction. A read-only one needs no log entry.
+/// A read-only transaction needs no log entry.
 pub(crate) async fn txn<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -311,7 +301,6 @@ fn count_operations(metrics: &Metrics, response: &TxnResponse) {
     }
 }
 
-/// Compacts the history below a revision.
 pub(crate) async fn compact<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -325,12 +314,8 @@ pub(crate) async fn compact<B: MemberApi>(
     framing::encode(&pb::CompactionResponse { header: Some(header) })
 }
 
-/// Waits until a linearizable read may proceed. A serializable one uses this member's current
-/// state.
-///
-/// # Errors
-/// [`ApiError::Crashed`], so that no client sees an older revision than before; those of
-/// [`barrier`].
+/// Waits until a linearizable read may proceed. Fails with [`ApiError::Crashed`] if a client could
+/// see an older revision than before.
 pub(super) async fn before_read<B: MemberApi>(
     context: &Context<B>,
     serializable: bool,
@@ -355,7 +340,6 @@ pub(crate) async fn barrier<B: MemberApi>(context: &Context<B>) -> Result<(), Ap
     })
 }
 
-/// Proposes a client's command, with its user.
 pub(super) async fn propose_for<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -387,9 +371,8 @@ fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), Ap
     Ok(())
 }
 
-/// Rejects a write that exceeds the quota, and raises the alarm, with which every member rejects
-/// writes. This member's quota matters only here: the state machine obeys the alarm, which is
-/// replicated. A request that adds no data, such as a deletion, always fits.
+/// Rejects a write that exceeds the quota, and raises the alarm. The state machine obeys only the
+/// replicated alarm, not this member's quota. A request that adds no data always fits.
 pub(super) async fn check_quota<B: MemberApi>(
     context: &Context<B>,
     cost: u64,

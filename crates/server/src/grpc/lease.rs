@@ -1,7 +1,5 @@
-//! The Lease service.
-//!
-//! Responsible for its requests and responses, with etcd's order of checks. The store keeps the
-//! leases. The leader counts their TTL, and other members forward requests to it (`crate::lease`).
+//! The Lease service, with etcd's order of checks. The leader counts TTLs, and other members
+//! forward requests to it (`crate::lease`).
 
 use std::collections::BTreeSet;
 
@@ -31,7 +29,6 @@ const IDS_TRIED_MAX: usize = 8;
 /// The TTL in the response for a lease that does not exist.
 const GONE: i64 = -1;
 
-/// Grants a lease.
 pub(crate) async fn grant<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -78,7 +75,6 @@ pub(super) async fn granted<B: MemberApi>(
     }
 }
 
-/// Revokes a lease, and deletes its keys.
 pub(crate) async fn revoke<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -95,7 +91,6 @@ pub(crate) async fn revoke<B: MemberApi>(
     framing::encode(&pb::LeaseRevokeResponse { header: Some(header(&context.api, revision)) })
 }
 
-/// Returns the remaining TTL of a lease, and its keys if requested.
 pub(crate) async fn time_to_live<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -159,9 +154,8 @@ pub(crate) async fn leases<B: MemberApi>(
     })
 }
 
-/// Renews leases in the order of the requests, with a response to each. Requests that arrive
-/// together share one leader call, because some clients keep thousands of leases alive on one
-/// stream. With authentication enabled, a user who may not write a lease's keys cannot renew it.
+/// Responds in the order of the requests. Those that arrive together share one leader call, because
+/// a stream may keep thousands of leases alive.
 pub(crate) async fn keep_alive<B: MemberApi>(
     context: Context<B>,
     credentials: OwnedCredentials,
@@ -200,11 +194,8 @@ pub(crate) async fn keep_alive<B: MemberApi>(
     Ok(())
 }
 
-/// The leases whose keys the user may not write. The response for them is that of a lease that does
-/// not exist. An error would end the stream, on which the client keeps its other leases alive.
-///
-/// # Errors
-/// The user is invalid, whatever the lease.
+/// The leases whose keys the user may not write. They are reported as missing, since an error would
+/// end the stream and affect the client's other leases.
 async fn denied<B: MemberApi>(
     context: &Context<B>,
     auth_info: &AuthInfo,

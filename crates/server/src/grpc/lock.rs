@@ -19,7 +19,6 @@ use crate::proto::v3lockpb as pb;
 /// The error of etcd's client when the lease has expired while it waited.
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
-/// Waits for the lock until the client has it or cancels the call.
 pub(crate) async fn lock<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -40,7 +39,7 @@ pub(crate) async fn lock<B: MemberApi>(
     })
 }
 
-/// Deletes a lock's key, whichever client holds it, as in etcd.
+/// As in etcd, it does not matter which client holds the lock.
 pub(crate) async fn unlock<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,

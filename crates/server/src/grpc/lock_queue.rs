@@ -35,19 +35,15 @@ const SESSION_TTL: i64 = 60;
 /// The key of a client that waits for the lock or holds it.
 #[derive(Clone, Debug)]
 pub(super) struct LockWaiter {
-    /// The common prefix.
     pub(super) prefix: Bytes,
-    /// The key.
     pub(super) key: Bytes,
     /// Its create revision.
     pub(super) created: i64,
-    /// Its lease.
     pub(super) lease: i64,
     /// The revision at which it was written or found.
     pub(super) revision: i64,
 }
 
-/// The prefix for a name.
 pub(super) fn prefix_of(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
@@ -144,8 +140,8 @@ pub(super) fn check<B: MemberApi>(
     user.check(&context.guard, &context.api, access)
 }
 
-/// Finds a key by its create revision. Reads all keys under the prefix, of which there may be
-/// thousands. Also returns the revision of the read.
+/// Scans all keys under the prefix, perhaps thousands, for a create revision. Also returns the
+/// revision of the read.
 async fn find<B: MemberApi>(
     context: &Context<B>,
     range: &RangeRequest,
@@ -157,7 +153,7 @@ async fn find<B: MemberApi>(
     Ok((revision, response?.kvs.into_iter().next()))
 }
 
-/// The oldest key under a prefix: that of the holder. Also returns the revision of the read.
+/// The holder's key, and the revision of the read.
 pub(super) async fn first<B: MemberApi>(
     context: &Context<B>,
     prefix: &Bytes,
@@ -173,12 +169,9 @@ pub(super) async fn first<B: MemberApi>(
     find(context, &range).await
 }
 
-/// Waits until no key under the prefix is older. Returns whether the client's key still exists
-/// then; stops waiting if it is deleted. Each client waits for the key before its own, so that a
-/// release wakes one client and not thousands.
-///
-/// # Errors
-/// Also if the user loses the permission meanwhile.
+/// Waits until no key is older; returns false if the client's key is deleted, and fails if the user
+/// loses the permission. Each client waits for the key before its own, so that a release wakes only
+/// one.
 pub(super) async fn wait<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -213,20 +206,17 @@ pub(super) async fn wait<B: MemberApi>(
     }
 }
 
-/// Notifies of changed keys.
 pub(super) struct Changes<'a, B> {
     context: &'a Context<B>,
     of: Vec<jangada_kv::RangeWatch>,
 }
 
 impl<'a, B: MemberApi> Changes<'a, B> {
-    /// Under a prefix.
     pub(super) fn under(context: &'a Context<B>, prefix: &Bytes) -> Changes<'a, B> {
         let store = context.api.store();
         Changes { context, of: vec![jangada_kv::RangeWatch::new(store, prefix, &end_of(prefix))] }
     }
 
-    /// Of single keys.
     fn of_keys<const N: usize>(context: &'a Context<B>, keys: [&Bytes; N]) -> Changes<'a, B> {
         let store = context.api.store();
         let of = keys.map(|key| {
@@ -236,11 +226,7 @@ impl<'a, B: MemberApi> Changes<'a, B> {
         Changes { context, of: of.into() }
     }
 
-    /// Resolves once something may have changed since the revision `seen`, or the user must be
-    /// authorised again.
-    ///
-    /// # Errors
-    /// The member has stopped serving clients.
+    /// Resolves once something may have changed since `seen`, or the user must be authorised again.
     pub(super) async fn after(&self, seen: i64, user: &OpenCall) -> Result<(), ApiError> {
         let store = self.context.api.store();
         let mut ended = self.context.shutdown.watch();
@@ -261,7 +247,6 @@ impl<'a, B: MemberApi> Changes<'a, B> {
     }
 }
 
-/// The command that releases the lock or leaves the queue.
 fn giving_up(waiter: &LockWaiter) -> Command {
     let delete = DeleteRangeRequest { key: waiter.key.clone(), ..DeleteRangeRequest::default() };
     Command::Txn(TxnRequest {

@@ -56,8 +56,8 @@ pub(crate) fn status<B: MemberApi>(
     })
 }
 
-/// Lists, activates or deactivates alarms. Deactivating those of member 0 covers every member. As
-/// in etcd, an alarm without a type changes nothing.
+/// Deactivating the alarms of member 0 covers every member. As in etcd, an alarm without a type
+/// changes nothing.
 pub(crate) async fn alarm<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -144,7 +144,7 @@ fn raised<B: MemberApi>(
     (guard.revision(), alarms)
 }
 
-/// Transfers leadership to another voter. Only the leader accepts this.
+/// Only the leader accepts this.
 pub(crate) async fn move_leader<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::MoveLeaderRequest>,
@@ -192,8 +192,7 @@ pub(crate) async fn hash<B: MemberApi>(
     framing::encode(&pb::HashResponse { header: Some(header(&context.api, revision)), hash })
 }
 
-/// Frees space without blocking any request. The storage engine reuses the pages of removed rows by
-/// itself, once their removal is committed. So this only triggers a commit.
+/// Only triggers a commit, after which the storage engine reuses the pages of removed rows.
 pub(crate) fn defragment<B: MemberApi>(
     context: &Context<B>,
     _: Received<pb::DefragmentRequest>,
@@ -205,8 +204,8 @@ pub(crate) fn defragment<B: MemberApi>(
     framing::encode(&pb::DefragmentResponse { header: None })
 }
 
-/// Validates a downgrade request as etcd does. A valid target is rejected as well, since no other
-/// version could read this version's files. So no downgrade is ever in progress.
+/// Validates as etcd does, but also rejects a valid target, since no other version could read these
+/// files.
 pub(crate) async fn downgrade<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::DowngradeRequest>,
@@ -242,7 +241,6 @@ fn minor_of(version: &str) -> Option<(u32, u32)> {
     }
 }
 
-/// Converts to the protobuf type.
 fn alarm_type(kind: AlarmKind) -> pb::AlarmType {
     match kind {
         AlarmKind::NoSpace => pb::AlarmType::Nospace,

@@ -19,7 +19,6 @@ use crate::context;
 use crate::grpc::body::RequestBody;
 use crate::member_api::{MemberApi, Pause};
 
-/// A source of requests.
 pub(crate) trait Requests: Unpin {
     /// The next message without its prefix; `None` at the end of the stream.
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>>;
@@ -37,7 +36,6 @@ impl Requests for BoxStream<'static, Result<Bytes, Status>> {
     }
 }
 
-/// The messages of a request's body.
 pub(crate) fn of_body<B: MemberApi>(
     context: &context::Context<B>,
     body: RequestBody,
@@ -126,7 +124,6 @@ impl Requests for WireMessages {
     }
 }
 
-/// The messages of a request's body.
 pub(crate) struct Messages<B> {
     body: B,
     gathered: BytesMut,
@@ -135,7 +132,6 @@ pub(crate) struct Messages<B> {
 }
 
 impl<B> Messages<B> {
-    /// Reads messages of at most `limit` bytes.
     pub(crate) fn new(body: B, limit: usize) -> Messages<B> {
         Messages { body, gathered: BytesMut::new(), limit, ended: false }
     }

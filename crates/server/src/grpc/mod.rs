@@ -1,8 +1,5 @@
-//! The API over gRPC.
-//!
-//! Responsible for dispatching calls, for the checks that every call must pass, and for counting
-//! calls. Messages are framed here and not by tonic, because that saves a fifth of a call's
-//! processor time. The wire format is the same.
+//! Dispatches, checks and counts gRPC calls. Framing messages here instead of in tonic saves a
+//! fifth of a call's processor time.
 //!
 //! Invariants:
 //! 1. Every call of a known method is counted once when it starts and once when it ends, however it
@@ -60,7 +57,6 @@ use outgoing::Outgoing;
 use slow_call::TimedCall;
 use streams::{Ends, Inbound, Streaming};
 
-/// Handles one call.
 pub(crate) async fn answer<B: MemberApi>(
     context: &Context<B>,
     path: &str,
@@ -223,7 +219,6 @@ where
     Ok(stream_of(context, method, credentials, requests, call))
 }
 
-/// The response of a bidirectional call.
 fn stream_of<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -281,7 +276,6 @@ async fn answer_unary<B: MemberApi>(
     }
 }
 
-/// Handles the less frequent methods.
 async fn dispatch_other<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -401,8 +395,8 @@ pub(crate) struct Received<M> {
     bytes: usize,
 }
 
-/// Reads the request's message. If it arrives after the headers, the call is authorised again:
-/// permissions may have changed meanwhile.
+/// A message that arrives after the headers is authorised again, since permissions may have
+/// changed.
 async fn receive<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -427,7 +421,6 @@ async fn receive<B: MemberApi>(
     Ok(message)
 }
 
-/// Waits for the rest of a request's message.
 async fn wait_for_message<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -449,19 +442,14 @@ async fn wait_for_message<B: MemberApi>(
     }
 }
 
-/// The error for a message that exceeds [`MESSAGE_TIMEOUT`]. With another code, etcd's client would
-/// discard all leases that it renews on the stream.
+/// With another code, etcd's client would discard all leases that it renews on the stream.
 pub(crate) fn not_in_time() -> Status {
     let seconds = MESSAGE_TIMEOUT.as_secs();
     Status::unavailable(format!("the message did not arrive within {seconds} seconds; try again"))
 }
 
-/// Authenticates a message's sender before the message is received or decoded.
-///
-/// # Errors
-/// The token is invalid. Or there is no token, and the message is larger than an unauthenticated
-/// client needs. A small message is rejected by its handler, as in etcd. Rejected calls are
-/// counted.
+/// Rejects and counts a call with an invalid token, or a large message without one, before the
+/// message is received. A small message is rejected by its handler, as in etcd.
 pub(crate) async fn check_sender<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -476,13 +464,11 @@ pub(crate) async fn check_sender<B: MemberApi>(
     })
 }
 
-/// The largest message, in bytes.
 fn message_bytes_max<B>(context: &Context<B>) -> usize {
     context.settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
 }
 
-/// Decodes the request: inline if it has few fields, otherwise on another thread, within the
-/// client's admission limits.
+/// A message with many fields is decoded on another thread, within the client's admission limits.
 async fn decode<B: MemberApi, M: Message + Default + 'static>(
     context: &Context<B>,
     message: Bytes,
@@ -524,12 +510,9 @@ async fn check_call<B: MemberApi>(
     context.guard.check_method(&context.api, method, credentials).await
 }
 
-/// Whether the call waits until a restarted member has applied what was committed. Until then, its
-/// state may be too old to authorise requests.
-///
-/// # Errors
-/// [`ApiError::Crashed`] for calls that use this member's state alone: its revision could be lower
-/// than one that the client has seen.
+/// Whether the call waits until a restarted member has caught up, since its state may be too old to
+/// authorise requests. Calls that use only that state fail with [`ApiError::Crashed`]: the client
+/// may have seen a higher revision.
 fn waits_for_leader(status: member_api::Status, method: Method) -> Result<bool, ApiError> {
     use Method as M;
     let is_empty = status.applied_index == 0;
@@ -549,7 +532,6 @@ fn waits_for_leader(status: member_api::Status, method: Method) -> Result<bool, 
     })
 }
 
-/// Checks the metadata that every call may have.
 fn check_metadata<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -628,13 +610,11 @@ impl Call {
         }
     }
 
-    /// A successful response that stays open until the client cancels the call.
     fn standing(self, frame: Bytes, serving: Ended) -> Response<Body> {
         self.answered(frame.len() - framing::PREFIX_BYTES);
         framing::success(Body::OnceThenPending(OnceThenPending::new(frame, self, serving)))
     }
 
-    /// A successful response with a stream of messages.
     fn outgoing(self, messages: outgoing::Messages, serving: Ended) -> Response<Body> {
         framing::success(Body::Outgoing(Outgoing::new(messages, self, serving)))
     }
@@ -650,12 +630,10 @@ impl Call {
         self.sent(bytes);
     }
 
-    /// Counts a message from the client.
     fn received(&self) {
         self.metrics.calls.of(self.method).received.increment();
     }
 
-    /// Counts a message of `bytes` bytes to the client.
     fn sent(&self, bytes: usize) {
         self.metrics.calls.of(self.method).sent.increment();
         self.metrics.sent_bytes.add(bytes as u64);

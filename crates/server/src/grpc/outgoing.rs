@@ -1,7 +1,5 @@
-//! A response whose messages are produced by another task while it is sent.
-//!
-//! Responsible for the body: the messages, then the status. The channel is bounded, so its producer
-//! waits while the client does not read.
+//! A response whose messages another task produces. The channel is bounded, so the producer waits
+//! for the client.
 
 use std::task::{Context, Poll, ready};
 
@@ -12,7 +10,6 @@ use tonic::{Code, Status};
 use super::{Call, framing};
 use crate::shutdown::Ended;
 
-/// Messages from another task.
 pub(crate) struct Messages {
     /// Framed messages; an error ends the response.
     pub(crate) made: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>,
@@ -24,7 +21,6 @@ pub(crate) struct Messages {
 pub struct Outgoing {
     messages: Messages,
     call: Call,
-    /// Signals that the member has stopped serving clients.
     serving: Ended,
     ended: bool,
 }
@@ -35,7 +31,6 @@ impl Outgoing {
         Outgoing { messages, call, serving, ended: false }
     }
 
-    /// The next message, or the final status.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
         if self.ended {
             return Poll::Ready(None);

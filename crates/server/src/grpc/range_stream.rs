@@ -1,7 +1,5 @@
-//! Range requests with a stream of responses, all at one revision.
-//!
-//! Responsible for holding at most one slice of the response in memory. The last message has the
-//! header, the count and the field `more`.
+//! Range requests with a stream of responses, all at one revision. At most one slice is in memory.
+//! The last message has the header, the count and `more`.
 
 use std::pin::Pin;
 use std::task::{Context as Task, Poll};
@@ -23,10 +21,6 @@ use crate::grpc::body::{BodyError, StreamBody};
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
-/// Checks a request and starts the response.
-///
-/// # Errors
-/// The request cannot be streamed, or the errors of a range request.
 pub(crate) async fn range_stream<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -80,8 +74,7 @@ pub(crate) struct RangeStream<B> {
     user: OpenCall,
     key: Bytes,
     range_end: Bytes,
-    /// Whether to yield before the next slice, so that the thread can do other work, such as the
-    /// member's heartbeats.
+    /// Whether to yield before the next slice, so that heartbeats continue.
     pause: bool,
 }
 
@@ -92,7 +85,6 @@ enum Source {
 }
 
 impl<B: MemberApi> RangeStream<B> {
-    /// The next message; `None` after the last.
     fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let response = match &mut self.source {
             Source::Whole(response) => response.take().map(|response| *response),
@@ -110,7 +102,6 @@ impl<B: MemberApi> RangeStream<B> {
         framing::encode(&response).map(Some)
     }
 
-    /// Converts to the body of a call.
     pub(crate) fn into_body(self, call: Call) -> StreamBody {
         RangeBody { answer: self, call, done: false }.boxed_unsync()
     }

@@ -31,7 +31,6 @@ pub(super) struct TimedCall<'a> {
     has_ended: bool,
 }
 
-/// The kept part of a request.
 enum Kept {
     /// A put's key. The whole message would keep the connection's receive buffer alive until the
     /// put is applied.
@@ -105,7 +104,6 @@ fn first_field(message: &[u8]) -> &[u8] {
     rest.get(..length.min(KEY_BYTES_MAX)).unwrap_or_default()
 }
 
-/// A request as text.
 struct Described {
     text: String,
     /// etcd's name for a read; `None` for a command.
@@ -120,8 +118,8 @@ impl From<String> for Described {
 
 fn describe(method: Method, message: &Bytes) -> Described {
     fn read<M: Message + Default>(message: &Bytes) -> M {
-        // A malformed message was rejected, and is shown as empty. So is one that takes long to
-        // decode.
+        // A malformed message was rejected, and is shown as empty. So is a message that takes long
+        // to decode.
         framing::decode_soon(message.clone()).ok().and_then(Result::ok).unwrap_or_default()
     }
     let name = |name: String| request_text::of_name("name", &name);

@@ -1,8 +1,5 @@
-//! Streaming calls whose work is one future.
-//!
-//! Responsible for the order of responses and for the end of the call. The response body polls the
-//! future, so the work continues only as fast as the client reads, and ends with the call. Not
-//! responsible for framing (`messages.rs`) or for the content.
+//! Streaming calls whose work is one future. The response body polls it, so the work continues only
+//! as fast as the client reads, and ends with the call.
 //!
 //! Invariants:
 //! 1. At most [`ANSWERS_WAITING_MAX`] responses of a call wait for its client.
@@ -32,11 +29,9 @@ use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::shutdown::Ended;
 
-/// The most responses that wait: enough to send several at a time, and few enough that a client
-/// which does not read costs little.
+/// Enough to send several at a time, and cheap if the client does not read.
 const ANSWERS_WAITING_MAX: usize = 8;
 
-/// The requests of a call.
 pub(crate) struct Inbound<R> {
     requests: R,
     metrics: Arc<Metrics>,
@@ -48,19 +43,11 @@ impl<R: Requests> Inbound<R> {
         Inbound { requests, metrics: Arc::clone(&call.metrics), method: call.method }
     }
 
-    /// The next request; `None` at the end of the client's stream.
-    ///
-    /// # Errors
-    /// The message is too large, compressed, truncated or malformed, or the client has
-    /// disconnected.
+    /// `None` at the end of the client's stream.
     pub(crate) async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         std::future::poll_fn(|context| self.poll_next(context)).await
     }
 
-    /// The next request, if it has arrived already.
-    ///
-    /// # Errors
-    /// As [`Inbound::next`].
     pub(crate) async fn now<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         std::future::poll_fn(|context| {
             Poll::Ready(match self.poll_next(context) {
@@ -84,24 +71,19 @@ impl<R: Requests> Inbound<R> {
     }
 }
 
-/// Sends the responses of a call.
 #[derive(Clone)]
 pub(crate) struct Outbound {
     answers: mpsc::Sender<Bytes>,
 }
 
 impl Outbound {
-    /// Sends a response once the client has read enough of the earlier ones.
-    ///
-    /// # Errors
-    /// The message is too large, or the call has ended.
+    /// Waits until the client has read enough of the earlier responses.
     pub(crate) async fn send(&self, message: &impl Message) -> Result<(), Status> {
         let sent = self.answers.send(framing::encode(message)?).await;
         sent.map_err(|_| Status::cancelled("the call has ended"))
     }
 }
 
-/// The future that produces a call's responses.
 type Work = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
 /// Ready when the member has had no leader for too long.
@@ -109,7 +91,6 @@ type Lost = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Conditions that end a call from outside.
 pub(super) struct Ends {
-    /// Signals that the member has stopped serving clients.
     serving: Ended,
     /// For a client that requires a leader.
     lost: Option<Lost>,
@@ -134,7 +115,6 @@ impl Ends {
     }
 }
 
-/// The responses of a call, and the future that produces them.
 pub(super) struct Streaming {
     call: Call,
     work: Option<Work>,
@@ -144,8 +124,7 @@ pub(super) struct Streaming {
 }
 
 impl Streaming {
-    /// The response body of a call. `work` sends the responses, and its result is the call's
-    /// status.
+    /// The result of `work` is the call's status.
     pub(super) fn body<F>(call: Call, ends: Ends, work: impl FnOnce(Outbound) -> F) -> StreamBody
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,

@@ -1,8 +1,7 @@
-//! `/health`, `/livez` and `/readyz`.
+//! `/health`, `/livez` and `/readyz`, with etcd's bodies and reasons.
 //!
-//! Responsible for the checks of orchestrators: whether the member is alive (it can read its own
-//! store), and whether it is ready (it is connected to the cluster, and its data is intact). Bodies
-//! and reasons are etcd's.
+//! A member is alive if it can read its store, and ready if it is connected to the cluster and its
+//! data is intact.
 
 use axum::extract::State;
 use http::{Method, StatusCode, Uri};
@@ -15,14 +14,13 @@ use crate::errors::ApiError;
 use crate::member_api::{MemberApi, Startup};
 use crate::metrics::HEALTH_CHECKS;
 
-/// The response of `/health`, with its fields in etcd's order.
+/// The fields are in etcd's order.
 #[derive(Serialize)]
 struct HealthAnswer {
     health: &'static str,
     reason: String,
 }
 
-/// How recent the state read by a check must be.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Read {
     Linearizable,
@@ -89,7 +87,7 @@ async fn check_health<B: MemberApi>(
     check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))
 }
 
-/// Whether the member is alive. If not, it should be restarted.
+/// A member that fails this should be restarted.
 pub(super) async fn livez<B: MemberApi>(
     State(context): State<Context<B>>,
     method: Method,
@@ -98,7 +96,7 @@ pub(super) async fn livez<B: MemberApi>(
     checks(&context, method, &uri, "livez").await
 }
 
-/// Whether the member is ready. If not, it should receive no requests.
+/// A member that fails this should receive no requests.
 pub(super) async fn readyz<B: MemberApi>(
     State(context): State<Context<B>>,
     method: Method,

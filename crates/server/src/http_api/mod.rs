@@ -1,7 +1,5 @@
-//! The API over HTTP: health, metrics, version and the JSON gateway, on the same port as gRPC.
-//!
-//! Responsible for the paths, for checking host names and origins, and for error responses like
-//! those of Go's library. Except for the gateway, all endpoints are read-only.
+//! The API over HTTP: health, metrics, version and the JSON gateway. Errors look like those of Go's
+//! library. All but the gateway is read-only.
 
 mod health;
 
@@ -23,7 +21,6 @@ use crate::member_api::MemberApi;
 use crate::metrics;
 use crate::settings::Settings;
 
-/// The routes for metrics and health.
 fn metrics_paths<B: MemberApi>() -> Router<Context<B>> {
     Router::new()
         .route("/metrics", any(exposition::<B>))
@@ -35,12 +32,10 @@ fn metrics_paths<B: MemberApi>() -> Router<Context<B>> {
         .fallback(|| async { not_found() })
 }
 
-/// The routes of a metrics address.
 pub(crate) fn metrics_router<B: MemberApi>(context: Context<B>) -> Router {
     metrics_paths().with_state(context)
 }
 
-/// The routes of a client address.
 pub(crate) fn router<B: MemberApi>(context: Context<B>) -> Router {
     let with_gateway = context.settings.grpc_gateway;
     let router = metrics_paths().route("/version", any(version::<B>));
@@ -88,7 +83,7 @@ pub(crate) async fn answer(
     response.map(Body::Http)
 }
 
-/// The response of `/version`, with its fields in etcd's order.
+/// The fields are in etcd's order.
 #[derive(Serialize)]
 struct VersionAnswer<'a> {
     etcdserver: &'a str,
@@ -139,9 +134,8 @@ async fn exposition<B: MemberApi>(
     with_type(crate::prometheus::CONTENT_TYPE, body)
 }
 
-/// Whether the request's `Host` header is on the list; `*` allows all. This prevents DNS rebinding,
-/// by which a web page could reach the store through the browser (CVE-2018-5702). Over TLS, the
-/// browser has rejected the certificate already.
+/// Prevents DNS rebinding (CVE-2018-5702); `*` allows all hosts. Over TLS, the browser has rejected
+/// the certificate already.
 fn host_is_allowed<T>(request: &Request<T>, transport: Transport, list: &[String]) -> bool {
     if transport == Transport::Tls || list.is_empty() || list.iter().any(|host| host == "*") {
         return true;
@@ -156,7 +150,7 @@ fn host_is_allowed<T>(request: &Request<T>, transport: Transport, list: &[String
     list.iter().any(|allowed| allowed == host)
 }
 
-/// `host` of `host:port`; an IPv6 address keeps its brackets.
+/// An IPv6 address keeps its brackets.
 fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,

@@ -1,8 +1,7 @@
-//! JSON Web Tokens (RFC 7519) with etcd's claims: `username`, `revision`, `exp`.
+//! JSON Web Tokens (RFC 7519, `--auth-token jwt,...`) with etcd's claims: `username`, `revision`,
+//! `exp`.
 //!
-//! Responsible for parsing the option (`--auth-token jwt,...`), for the keys, and for issuing and
-//! verifying tokens. Members with the same keys accept each other's tokens, and tokens that other
-//! services have signed with these keys.
+//! A member accepts tokens that other members or services have signed with the same keys.
 
 mod algorithms;
 
@@ -18,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::duration::parse_duration;
 
-/// The default lifetime of a token; etcd's value.
+/// etcd's value.
 const TTL_DEFAULT: Duration = Duration::from_secs(5 * 60);
 
 /// Issues and verifies tokens. Clones share the keys.
@@ -109,7 +108,7 @@ impl Jwt {
         }
     }
 
-    /// Issues a token; `None` if this member has no key to sign with.
+    /// `None` if this member has no key to sign with.
     pub(crate) fn issue(&self, user: &str, revision: u64) -> Option<String> {
         let Inner { algorithm, ttl, signing, .. } = &*self.inner;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -118,7 +117,7 @@ impl Jwt {
         jsonwebtoken::encode(&Header::new(*algorithm), &claims, signing.as_ref()?).ok()
     }
 
-    /// Verifies a token and returns its user; `None` if it is invalid or has expired.
+    /// `None` if the token is invalid or has expired.
     pub(crate) fn read(&self, token: &[u8]) -> Option<AuthInfo> {
         let mut validation = Validation::new(self.inner.algorithm);
         validation.leeway = 0;
@@ -216,7 +215,6 @@ mod tests {
     use super::*;
     use std::path::PathBuf;
 
-    /// A temporary folder with a new key pair for the test.
     fn keys() -> (tempfile::TempDir, PathBuf, PathBuf) {
         let pair = rcgen::KeyPair::generate().expect("a key is made");
         let folder = tempfile::tempdir().expect("a folder is made");

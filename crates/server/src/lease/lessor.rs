@@ -1,16 +1,12 @@
-//! Counts down leases while this member leads.
+//! Counts down leases while this member leads, as a sans-I/O component. The driver proposes each
+//! returned command only in the term that it names.
 //!
-//! A sans-I/O component: it has no clock, task or lock of its own. Its driver passes in the time
-//! and the term in which this member leads, and gives it access to the store. The driver proposes
-//! the commands that the lessor returns, each only in the term that it names.
-//!
-//! A new leader counts each lease from the remaining TTL in the store, plus one election timeout.
-//! For that long, the previous leader may have confirmed renewals that the new one has not seen.
-//! Expired leases are revoked in batches, one after the other.
+//! A new leader counts from the remaining TTL in the store plus one election timeout, during which
+//! the previous leader may have confirmed renewals.
 //!
 //! Invariants:
 //! 1. The lessor counts only after this member has applied an entry of its own term. Until then,
-//!    the remaining TTLs in its store may be older than the previous leader's last checkpoint.
+//!    its store may lack the previous leader's last checkpoint.
 //! 2. A lease cannot be renewed once its expiry has been proposed: the renewal waits.
 //! 3. A renewal writes no log entry if the store has the lease's full TTL and no checkpoint in
 //!    flight would reduce that.
@@ -21,23 +17,21 @@ use std::time::Duration;
 
 use jangada_kv::{Lease, LeaseChange, LeaseCommand, LeaseUid, ReadHandle};
 
-/// The most leases that one entry revokes. With a key each, applying it takes about a millisecond,
-/// during which no other write is applied. The next batch waits until this one is committed, so
-/// that other writes can go in between.
+/// The most leases that one entry revokes. With a key each, this blocks other writes for about a
+/// millisecond. The next batch waits for the commit, so that they can go in between.
 pub const LEASES_ENDED_MAX: usize = 512;
 
 /// A batch takes no further lease once it has this many keys to delete: a lease may have many keys.
 pub const KEYS_ENDED_MAX: usize = 2048;
 
-/// How often the remaining TTL of long leases is checkpointed in the store, as with etcd's lease
-/// checkpoints. After a change of leader, a lease lives at most this much too long, and not its
-/// full TTL.
+/// How often the remaining TTL of long leases is checkpointed, as in etcd. A leader change extends
+/// a lease by at most this much.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// The most leases in one checkpoint entry: some 20 KB.
 pub const CHECKPOINTS_MAX: usize = 1024;
 
-/// How long to wait before a failed proposal is repeated (microseconds).
+/// The delay before a failed proposal is repeated.
 const AGAIN_AFTER_US: u64 = 500_000;
 
 const SECOND_US: u64 = 1_000_000;
@@ -72,7 +66,6 @@ pub struct Lessor {
     election_timeout_us: u64,
     checkpoint_interval_us: u64,
     leading: Option<Leading>,
-    /// The number of the last proposal.
     last_proposal: u64,
     /// Leases renewed, and leases expired, since the member started.
     renewed: u64,
@@ -95,7 +88,6 @@ struct Leading {
     checkpoints_in_flight: InFlight,
 }
 
-/// A lease and its deadline.
 #[derive(Clone, Debug)]
 struct CountedLease {
     lease: Lease,
@@ -260,7 +252,6 @@ impl Lessor {
         [due, checkpoint, short].into_iter().flatten().min()
     }
 
-    /// Handles a change of leadership.
     fn lead(&mut self, now_us: u64, leads_in: Option<u64>, store: &ReadHandle) {
         let Some(term) = leads_in else {
             self.leading = None;
@@ -393,8 +384,7 @@ impl Leading {
         Some(LeaseProposal { number, term, command: LeaseCommand::Expire { term, leases } })
     }
 
-    /// After a proposal of its expiry: proposes it again if the lease still exists. The lease stays
-    /// non-renewable, because the first proposal may still take effect.
+    /// The lease stays non-renewable, because the first proposal may still take effect.
     fn requeue_expiry(&mut self, id: i64) {
         if let Some(counted) = self.leases.get(&id)
             && counted.ending
@@ -403,7 +393,7 @@ impl Leading {
         }
     }
 
-    /// Proposes checkpoints: first of full TTLs that a renewal waits for, then of long leases.
+    /// Full TTLs that a renewal waits for come before long leases.
     fn propose_checkpoints(&mut self, now_us: u64, number: u64) -> Option<LeaseProposal> {
         if !self.checkpoints_in_flight.may_propose(now_us) {
             return None;

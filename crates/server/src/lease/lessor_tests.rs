@@ -47,7 +47,6 @@ impl World {
         lessor.step(self.now_us, Some(self.term), &store, &mut self.proposals);
     }
 
-    /// Advances the clock.
     fn after(&mut self, seconds: u64) {
         self.now_us += seconds * SECOND_US;
         self.step();

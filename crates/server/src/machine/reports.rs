@@ -1,7 +1,7 @@
-//! Log lines about applied commands: slow ones, and changes of users, roles and permissions.
+//! Logs slow commands, and changes of users, roles and permissions.
 //!
-//! After a restart, the member applies the commands since the storage engine's last commit again,
-//! and logs them again. `proposed-at` shows when a change was made.
+//! Commands that are replayed after a restart are logged again; `proposed-at` shows when a change
+//! was made.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,6 @@ use crate::slow::SlowRequests;
 pub(super) struct Timing<'a> {
     slow: &'a SlowRequests,
     began: Instant,
-    /// The number of commands started.
     begun: usize,
     /// The slow commands, by their position in the batch.
     found: Vec<(usize, Duration)>,
@@ -32,7 +31,6 @@ impl<'a> Timing<'a> {
         Timing { slow, began: Instant::now(), begun: 0, found: Vec::new() }
     }
 
-    /// Marks the start of the next command.
     pub(super) fn next(&mut self) {
         if 0 < self.begun {
             self.end();
@@ -48,7 +46,6 @@ impl<'a> Timing<'a> {
         }
     }
 
-    /// Logs the slow commands.
     pub(super) fn report(mut self, commands: &[Entry], outcomes: &[ApplyResult]) {
         if 0 < self.begun {
             self.end();
@@ -64,7 +61,7 @@ impl<'a> Timing<'a> {
     }
 }
 
-/// Logs each applied change of users, roles and permissions with etcd's texts.
+/// The texts are etcd's.
 pub(super) fn report_auth_changes(commands: &[Entry], outcomes: &[ApplyResult]) {
     for (command, outcome) in commands.iter().zip(outcomes) {
         let header = command.header();

@@ -6,8 +6,7 @@ use jangada_kv::{
     CHUNK_BYTES, EngineError, Restoration, RestoreError, RestoreState, SnapshotStream, WriteHandle,
 };
 
-/// How often to check whether the storage engine has caught up, in microseconds: about as long as
-/// some commits take.
+/// About as long as a few commits take.
 const ENGINE_WAIT_US: u64 = 2_000;
 
 /// Opens a view of the store's persisted state.

@@ -1,8 +1,5 @@
-//! Warns of certificates that expire soon: this member's own, for clients and for peers, and those
-//! of its trusted authorities.
-//!
-//! Responsible for the files that the flags name. The operating system's authorities are updated
-//! with the system, and are not checked.
+//! Warns of certificates that expire soon, in the files that the flags name. The operating system's
+//! authorities are updated with it, and are not checked.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,20 +10,17 @@ use jangada_tls::Expiry;
 use crate::Metrics;
 use crate::config::{Config, timestamp};
 
-/// How long before its expiry a certificate causes a warning, in seconds. Issuing a new one may
-/// take weeks.
+/// Issuing a new certificate may take weeks.
 const WARN_SECONDS: i64 = 30 * DAY_SECONDS;
 
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 
-/// How often the files are read for the metric. A renewed certificate ends an alert within this
-/// time.
+/// A renewed certificate ends an alert within this time.
 const READ_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// Repeats the warnings once a day.
 const READS_PER_WARNING: u64 = DAY_SECONDS as u64 / READ_INTERVAL.as_secs();
 
-/// The certificate files that the flags name, without duplicates.
 pub(super) fn files(config: &Config) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = Vec::new();
     for (side, name) in [(&config.tls.client, "client"), (&config.tls.peer, "peer")] {
@@ -41,7 +35,6 @@ pub(super) fn files(config: &Config) -> Vec<PathBuf> {
     files
 }
 
-/// Reads the files periodically, and warns of certificates that expire soon.
 pub(super) async fn watch(files: Vec<PathBuf>, metrics: Arc<Metrics>) {
     if files.is_empty() {
         return;

@@ -14,7 +14,6 @@ use crate::member_api::MemberApi;
 use crate::membership::Connection;
 use crate::shutdown::ShutdownSignal;
 
-/// How often the checks run.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to request the time from the leader, which decides when tokens expire. The member may

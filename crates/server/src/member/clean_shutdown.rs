@@ -1,9 +1,8 @@
-//! Records on disk that the store has persisted everything that this member has ever applied.
+//! Records that the store has persisted everything that this member has applied.
 //!
-//! A member applies entries, and returns their results to clients, before its storage engine has
-//! persisted them. After a crash it may therefore lack state that clients have seen, and only a
-//! leader can tell (`Startup::Crashed`). After a clean shutdown it lacks nothing, and serves
-//! serializable reads without a leader.
+//! Clients get results before they are persisted. After a crash, the member may lack state that
+//! they have seen, and only a leader can tell (`Startup::Crashed`). After a clean shutdown, it
+//! serves serializable reads without a leader.
 //!
 //! Invariants:
 //! 1. While the file contains the store's applied index, no entry after that index was ever
@@ -20,12 +19,10 @@ use crate::member_api::Startup;
 /// The file in the data directory: the applied index and its term, as text.
 const NAME: &str = "clean-shutdown";
 
-/// Content of the file.
 fn text(applied: LogId) -> String {
     format!("{} {}\n", applied.index.0, applied.term.0)
 }
 
-/// The record in a data directory.
 #[derive(Clone, Debug)]
 pub(crate) struct CleanShutdown {
     directory: PathBuf,
@@ -36,11 +33,8 @@ impl CleanShutdown {
         CleanShutdown { directory: directory.to_owned() }
     }
 
-    /// What a member with this applied index may lack. A member without a log has never served a
+    /// What a member with this applied index may lack. Without a log, it has never served a
     /// request.
-    ///
-    /// # Errors
-    /// The data directory cannot be read or written.
     pub(super) fn startup(&self, applied: LogId, has_log: bool) -> io::Result<Startup> {
         let is_new = applied == LogId::default();
         if !has_log && is_new {
@@ -58,10 +52,6 @@ impl CleanShutdown {
         })
     }
 
-    /// Writes and syncs the record.
-    ///
-    /// # Errors
-    /// The data directory cannot be written.
     pub(crate) fn write(&self, applied: LogId) -> io::Result<()> {
         let mut file = File::create(self.path())?;
         file.write_all(text(applied).as_bytes())?;
@@ -70,9 +60,6 @@ impl CleanShutdown {
     }
 
     /// Removes the record durably, before anything more is applied.
-    ///
-    /// # Errors
-    /// The data directory cannot be written.
     pub(super) fn remove(&self) -> io::Result<()> {
         match std::fs::remove_file(self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

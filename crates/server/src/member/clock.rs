@@ -1,11 +1,11 @@
 //! The cluster's time, as a member knows it.
 //!
-//! The leader stamps entries with the time. Between entries, a member continues by its own clock.
-//! An entry may be old when it arrives, especially after a restart. So a member also requests the
-//! time from the leader: before it first needs it, and periodically.
+//! Between the leader's stamped entries, a member continues by its own clock. An entry may be old
+//! when it arrives, so the member also requests the leader's time, before the first use and
+//! periodically.
 //!
 //! Invariants:
-//! 1. Members' wall clocks are never compared with each other: only the leader's time counts.
+//! 1. Members' wall clocks are never compared: only the leader's time counts.
 //! 2. Only an entry that this member has stamped as the leader sets the time back, and never below
 //!    what the entry allows: it was applied after the previous reading.
 
@@ -39,9 +39,8 @@ struct State {
 }
 
 impl ClusterClock {
-    /// The cluster's time in milliseconds since the Unix epoch, when the member's own clock shows
-    /// `now`. Must be called regularly: until the leader's time is known, an entry counts from the
-    /// first call that sees it.
+    /// Returns milliseconds since the Unix epoch. Must be called regularly: until the leader's time
+    /// is known, an entry counts from the first call that sees it.
     pub(super) fn time_ms(&self, entry: EntryTime, now: Duration) -> u64 {
         let mut state = self.state();
         let after = |time_ms: u64, then: Duration| {

@@ -1,13 +1,8 @@
 //! Automatic compaction, with etcd's two modes and rules.
 //!
-//! Responsible for the rule, which is a sans-I/O component, and for the task that runs it. The
-//! resulting compactions are proposed like a client's.
-//!
-//! *Periodic.* The current revision is recorded ten times per period, or per hour if the period is
-//! longer. After a whole period, the compactor compacts to the revision recorded at its beginning.
-//! It repeats this once per period, or once per hour if that is shorter. The history kept is up to
-//! a tenth longer than the period. *Revision.* Every five minutes, all but the configured number of
-//! latest revisions are compacted.
+//! *Periodic.* Compacts to the revision of a period ago, once per period or per hour, whichever is
+//! shorter. Revisions are recorded ten times as often, so up to a tenth more history is kept.
+//! *Revision.* Every five minutes, all but the latest revisions are compacted.
 //!
 //! Invariants:
 //! 1. Every member records revisions, and only the leader compacts. So a new leader knows the
@@ -29,14 +24,11 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 /// How many revisions are recorded per period.
 const NOTES: u32 = 10;
 
-/// How often the revision mode compacts.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// Decides when to compact, and to which revision.
 #[derive(Debug)]
 pub(super) struct Compactor {
     mode: Mode,
-    /// When the next step is due.
     due: Duration,
     /// The last compacted revision.
     last: i64,
@@ -85,7 +77,7 @@ impl Periodic {
 }
 
 impl Compactor {
-    /// `now` is the time since any fixed moment, and `revision` the current revision.
+    /// `now` is the time since any fixed moment.
     pub(super) fn new(settings: AutoCompaction, now: Duration, revision: i64) -> Compactor {
         let (mode, interval) = match settings {
             AutoCompaction::Periodic(period) => {
@@ -99,7 +91,6 @@ impl Compactor {
         Compactor { mode, due: now + interval, last: 0 }
     }
 
-    /// When [`Compactor::step`] has to be called next.
     pub(super) fn due(&self) -> Duration {
         self.due
     }
@@ -134,7 +125,6 @@ impl Compactor {
     }
 }
 
-/// Runs automatic compaction until the member stops.
 pub(super) async fn tick(settings: AutoCompaction, api: LocalMember) {
     let begin = Instant::now();
     let revision = || api.store().read().revision();

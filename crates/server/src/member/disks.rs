@@ -24,17 +24,15 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada::{Configuration, NodeId, SpaceReport};
 
-/// A member counts as full for this long after its last report. Reports are sent each second, so a
-/// few may be lost.
+/// Reports are sent each second, so a few may be lost.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Minimum time between two leadership transfers. A failed one takes an election timeout.
+/// A failed leadership transfer takes an election timeout.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Tag of a disk report among the leader calls (`docs/wire-format.md`). The others have 1 to 4.
 const TAG_DISK: u8 = 5;
 
-/// A member's report to the leader about its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct DiskReport {
     pub(super) is_full: bool,
@@ -53,7 +51,6 @@ impl DiskReport {
     }
 }
 
-/// The leader's response to a [`DiskReport`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct DiskResponse {
     /// The leader's applied index.
@@ -80,21 +77,18 @@ impl DiskResponse {
     }
 }
 
-/// The driver's observations.
 #[derive(Debug)]
 pub(super) struct DiskObservation<'a> {
     pub(super) own: u64,
     pub(super) leads: bool,
     /// Whether the disk of the log or of the storage engine is full.
     pub(super) is_full: bool,
-    /// Whether the storage engine's disk is full.
     pub(super) is_engine_full: bool,
     pub(super) configuration: &'a Configuration,
     /// Members that are not connected to this one.
     pub(super) disconnected: &'a [u64],
 }
 
-/// What the driver has to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct DiskActions {
     /// Log that this member's disk has become full (`true`) or has space again.
@@ -107,7 +101,6 @@ pub(super) struct DiskActions {
     pub(super) transfer_to: Option<u64>,
 }
 
-/// State of full disks, as one member knows it.
 #[derive(Debug, Default)]
 pub(super) struct Disks {
     is_full: bool,
@@ -125,7 +118,6 @@ pub(super) struct Disks {
 }
 
 impl Disks {
-    /// Whether this member's disk is full.
     pub(super) fn is_full(&self) -> bool {
         self.is_full
     }
@@ -144,7 +136,6 @@ impl Disks {
             && self.space == SpaceReport::default()
     }
 
-    /// The full members, as far as this member knows.
     pub(super) fn full(&self) -> Vec<u64> {
         self.full.keys().copied().collect()
     }
@@ -187,8 +178,7 @@ impl Disks {
         actions
     }
 
-    /// The next target of a transfer away from a full leader. Tries the voters in turn, because one
-    /// may lag.
+    /// Tries the voters in turn, because one may lag.
     fn successor(&mut self, now: Duration, observed: &DiskObservation<'_>) -> Option<u64> {
         let is_recent = |(_, at): (u64, Duration)| now < at + TRANSFER_INTERVAL;
         if !observed.is_full || self.transfer.is_some_and(is_recent) {
@@ -203,7 +193,7 @@ impl Disks {
         Some(to)
     }
 
-    /// On the leader: records a member's report. Returns whether its state has changed.
+    /// Returns whether the member's state has changed.
     pub(super) fn reported(&mut self, now: Duration, member: u64, report: DiskReport) -> bool {
         match report.is_full {
             true => self.full.insert(member, now).is_none(),
@@ -211,7 +201,7 @@ impl Disks {
         }
     }
 
-    /// Processes the leader's response to a report. `applied` is this member's own applied index.
+    /// `applied` is this member's own applied index.
     pub(super) fn responded(&mut self, sent: DiskReport, response: &DiskResponse, applied: u64) {
         self.is_reported &= sent.is_full;
         if !self.is_full {

@@ -1,8 +1,5 @@
-//! Joining an existing cluster: a member without data fetches the member list from the members that
-//! its flags name, and finds itself in it.
-//!
-//! Responsible for etcd's checks of `--initial-cluster` against that list, and for error messages
-//! that say how to resolve a difference.
+//! Joins an existing cluster: fetches the member list, finds this member in it, and checks
+//! `--initial-cluster` against it as etcd does.
 
 use std::time::Duration;
 
@@ -75,14 +72,9 @@ impl std::error::Error for JoinError {
     }
 }
 
-/// How long to wait for a member list that contains this member. A named member that lags learns of
-/// it within this time.
+/// A lagging member learns of this member's addition within this time.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Fetches the member list from the members that the flags name, and finds this member in it.
-///
-/// # Errors
-/// No member responds, or the cluster differs from the flags.
 pub(super) fn join(config: &Config, security: &dyn Security) -> Result<Start, RunError> {
     let own = config.own_urls()?;
     let others = config.initial.members.iter().flat_map(|member| &member.peer_urls);
@@ -110,9 +102,8 @@ pub(super) fn join(config: &Config, security: &dyn Security) -> Result<Start, Ru
     Ok(start)
 }
 
-/// Finds this member in the cluster's member list. The URLs for each member come from the flags. As
-/// in etcd, names are not compared, since several members may have the same. Unlike in etcd, the
-/// flags need not name all members, because others may have been added since.
+/// As in etcd, names are not compared, since members may share one. Unlike in etcd, the flags need
+/// not name all members, because others may have been added since. The URLs come from the flags.
 fn matched(config: &Config, member_list: MemberList) -> Result<Start, RunError> {
     let named = &config.initial.members;
     if member_list.members.len() < named.len() {

@@ -1,11 +1,8 @@
-//! Handles leader calls: requests from other members about leases, time, connectivity and full
-//! disks.
+//! Handles leader calls about leases, time, connectivity and full disks, and drives [`Lessor`] and
+//! [`Disks`](super::disks::Disks).
 //!
-//! Responsible for driving the sans-I/O components [`Lessor`] and [`Disks`](super::disks::Disks):
-//! their clock, proposals and reports. A request about leases is answered only after this member
-//! has confirmed its leadership in a round that began after the request arrived. Waiting requests
-//! share such a round. The clock and the task spawner are parameters: tokio's in the server,
-//! simulated ones in the simulator.
+//! A request about leases is answered only after this member has confirmed its leadership in a
+//! round that began after the request arrived. Waiting requests share a round.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -28,12 +25,10 @@ use crate::member_api::MemberApi;
 use crate::membership::Connectivity;
 use crate::metrics::Metrics;
 
-/// How often the lessor checks leadership and expired leases: a fifth of etcd's interval. A step is
-/// cheap, because it processes only leases that are due.
+/// A fifth of etcd's interval. A step is cheap, because it processes only leases that are due.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often the member checks whether its disk is full. One second is soon enough, because the log
-/// still has a reserve when it first reports a full disk.
+/// Soon enough, because the log still has a reserve when it first reports a full disk.
 const DISK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A future that runs concurrently with the lessor, on the same thread.
@@ -48,7 +43,6 @@ pub struct LessorDriver<T> {
     timer: T,
     /// The cluster's time, as this member knows it.
     time_ms: Box<dyn Fn() -> u64>,
-    /// Spawns a background task.
     spawn: Box<dyn Fn(BackgroundTask)>,
     lessor: RefCell<Lessor>,
     own: u64,
@@ -130,7 +124,6 @@ impl<T: Timer> LessorDriver<T> {
         u64::try_from(self.timer.now().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Checks this member's disks, and acts on the result.
     fn look_at_disks(self: &Rc<Self>) {
         let is_engine_full = self.store.is_short_of_space();
         let is_log_full = self.handle.with_status(|status| status.log_full);
@@ -185,7 +178,7 @@ impl<T: Timer> LessorDriver<T> {
         }
     }
 
-    /// Reports to the leader whether this member's disk is full. Lost reports are repeated.
+    /// Lost reports are repeated.
     async fn report_disk(self: Rc<Self>, report: DiskReport) {
         let Ok(response) = self.handle.call_leader(report.encode()).await else { return };
         if let Some(response) = DiskResponse::decode(&response) {
@@ -194,7 +187,6 @@ impl<T: Timer> LessorDriver<T> {
         }
     }
 
-    /// On the leader: processes another member's report.
     fn disk_reported(&self, from: LeaderCaller, report: DiskReport) -> DiskResponse {
         let applied = self.handle.with_status(|status| status.applied_state.applied.index.0);
         let mut disks = lock(&self.disks);
@@ -211,7 +203,6 @@ impl<T: Timer> LessorDriver<T> {
         DiskResponse { applied, full: disks.full() }
     }
 
-    /// Names and IDs of members, for log lines.
     fn names(&self, members: &[u64]) -> String {
         let published = self.store.read().members();
         let name = |id: &u64| {
@@ -262,7 +253,7 @@ impl<T: Timer> LessorDriver<T> {
         self.moved.notify_waiters();
     }
 
-    /// The response to a leader call; `None` if this member does not lead.
+    /// `None` if this member does not lead.
     async fn answer(self: &Rc<Self>, bytes: &[u8]) -> Option<Bytes> {
         if bytes == Connectivity::QUESTION {
             self.handle.read_barrier().await.ok()?;

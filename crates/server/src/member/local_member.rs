@@ -26,8 +26,7 @@ use crate::member_api::{MemberApi, Pause, Sizes, Startup, Status};
 use crate::membership::{self, Change, Connection, Connectivity, Member, Rules};
 use crate::prometheus::{Exposition, Kind};
 
-/// The runtime's clock, threads and randomness. The server uses tokio's. The simulator has its own,
-/// whose clock advances only from event to event.
+/// The runtime's clock, threads and randomness: tokio's, or the simulator's.
 pub trait Timer: Clone + Send + Sync + 'static {
     /// The output of `future`; `None` if it takes longer than `after`.
     fn within<F>(
@@ -93,7 +92,6 @@ impl<T> std::fmt::Debug for LocalMember<T> {
     }
 }
 
-/// State shared by all handles.
 struct Inner<T> {
     member: LocalMemberOptions,
     timer: T,
@@ -145,10 +143,6 @@ impl std::fmt::Debug for LocalMemberOptions {
     }
 }
 
-/// Locks the state of full disks.
-///
-/// # Panics
-/// If another thread has panicked while it held the lock.
 pub(super) fn lock(disks: &Mutex<Disks>) -> MutexGuard<'_, Disks> {
     disks.lock().expect("the rules about disks do not panic")
 }
@@ -202,12 +196,10 @@ impl<T: Timer> LocalMember<T> {
         &self.inner.member.metrics
     }
 
-    /// Whether requests would only time out, because this member has no space to follow the log.
     pub(super) fn is_cut_off(&self) -> bool {
         lock(&self.inner.disks).is_cut_off()
     }
 
-    /// The node's current status.
     pub(super) fn node_status(&self) -> jangada::Status {
         self.inner.member.handle.status()
     }
@@ -241,8 +233,7 @@ impl<T: Timer> LocalMember<T> {
         let first = handle.propose_buffer(buffer, COMMAND_VERSION);
         let proposed = async {
             match (first.await, again) {
-                // Rare, and larger than the rest. Boxed, so that the future of every other put
-                // stays small.
+                // Boxed, so that this rare case does not enlarge every put's future.
                 (Err(ProposeError::NoLeader), Some(copy)) if !is_late() => {
                     Box::pin(self.propose_again(copy, &waits_for_leader, &is_late)).await
                 }
@@ -275,8 +266,8 @@ impl<T: Timer> LocalMember<T> {
         answer
     }
 
-    /// Retries a proposal that the leader has rejected because it is transferring leadership. The
-    /// rejected proposal certainly does not take effect, so a retry cannot apply it twice.
+    /// A proposal rejected during a leadership transfer never takes effect, so a retry cannot apply
+    /// it twice.
     async fn propose_again(
         &self,
         buffer: BytesMut,
@@ -301,24 +292,20 @@ impl<T: Timer> LocalMember<T> {
 /// reached a log. So the timer of a write expires this much later.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(250);
 
-/// The most concurrent scans of the whole store: each takes a processor and keeps the storage
-/// engine from reusing pages. Further ones wait.
+/// Each scan of the whole store takes a processor and keeps the storage engine from reusing pages.
 const OFFLOADED_MAX: usize = 2;
 
-/// How often to check whether the storage engine has persisted an entry: a commit takes some
-/// milliseconds.
+/// A commit of the storage engine takes some milliseconds.
 const DURABLE_PAUSE: Duration = Duration::from_millis(5);
 
-/// How long to wait before a proposal is retried during a leadership transfer, which takes some
-/// milliseconds.
+/// A leadership transfer takes some milliseconds.
 const LEADER_PAUSE: Duration = Duration::from_millis(5);
 
 /// The most retries: together they last about an election timeout, the longest duration of a
 /// transfer.
 const AGAIN_MAX: usize = 200;
 
-/// How long to wait before a leader call about leases is retried: less than an election takes, and
-/// about as long as a leadership transfer.
+/// Shorter than an election, and about as long as a leadership transfer.
 const LESSOR_PAUSE: Duration = Duration::from_millis(20);
 
 /// How often to request the leader's time before the member relies on the times of entries.
@@ -329,7 +316,6 @@ const TIME_ASKED_MAX: usize = 5;
 const LEADER_TIMEOUTS: u32 = 2;
 
 impl<T: Timer> LocalMember<T> {
-    /// Fetches the cluster's time from the leader.
     pub(super) async fn learn_time(&self) -> Result<(), LeaderCallError> {
         let Inner { member, timer, clock, .. } = &*self.inner;
         let answer = member.handle.call_leader(LeaseInternalRequest::Time.encode()).await?;
@@ -340,8 +326,7 @@ impl<T: Timer> LocalMember<T> {
         Ok(())
     }
 
-    /// Sends a request about leases to the leader, and retries until it responds. The requests are
-    /// idempotent.
+    /// Retries until the leader responds; the requests are idempotent.
     async fn ask_lessor(
         &self,
         request: &LeaseInternalRequest,
@@ -372,13 +357,13 @@ impl<T: Timer> LocalMember<T> {
 /// How long to wait before a membership change is retried while another is in progress.
 const CHANGE_RETRY: Duration = Duration::from_millis(50);
 
-/// How many election timeouts the promotion of a learner may take. A promoted learner must complete
-/// a round of replication within one of them, and the leader checks once in each.
+/// In election timeouts. The learner must complete a round of replication within one, and the
+/// leader checks once in each.
 const PROMOTION_TIMEOUTS: u32 = 3;
 
 impl<T: Timer> LocalMember<T> {
-    /// The connections between members, as the leader sees them. Without a leader, as this member
-    /// sees them: the checks then reject a change that could not be committed anyway.
+    /// The leader's view. Without a leader, this member's view lets the checks reject a change that
+    /// could not be committed anyway.
     async fn connectivity(&self) -> Connectivity {
         let Inner { member, timer, .. } = &*self.inner;
         let LocalMemberOptions { handle, member_id, election_timeout, .. } = member;
@@ -399,8 +384,7 @@ impl<T: Timer> LocalMember<T> {
         membership::members_of(membership.configuration(), &published, |id| connectivity.to(id))
     }
 
-    /// Applies a membership change to the current configuration. This member's earlier changes come
-    /// first, and changes by other members are waited for.
+    /// Waits for earlier changes, from this member or others.
     async fn change(&self, change: &Change, rules: Rules) -> Result<(), ApiError> {
         let Inner { member, changing, timer, .. } = &*self.inner;
         let _permit = changing.lock().await;
@@ -444,9 +428,8 @@ impl<T: Timer> LocalMember<T> {
         Ok(())
     }
 
-    /// Proposes the steps of a change one after the other, each based on the previous one's result.
-    /// Returns the last result. The first step is not retried, because its checks do not stay valid
-    /// for long.
+    /// Each step is based on the previous one's result. The first is not retried, because its
+    /// checks do not stay valid for long.
     async fn take_steps(
         &self,
         before: &Configuration,
@@ -469,8 +452,7 @@ impl<T: Timer> LocalMember<T> {
         Ok(reached)
     }
 
-    /// Proposes one step based on the configuration `before`. Retries while another change is in
-    /// progress.
+    /// Retries while another change is in progress.
     async fn take_step(
         &self,
         before: &Configuration,
@@ -497,7 +479,7 @@ impl<T: Timer> LocalMember<T> {
         self.handle().change_members_if_match(ConfigurationTag::of(before), step).await
     }
 
-    /// Promotes a learner that has caught up with the log. Any other stays a learner.
+    /// A learner that has not caught up stays a learner.
     async fn promote(
         &self,
         before: &Configuration,
@@ -555,7 +537,7 @@ impl Step {
             ChangeError::NoLeader => ApiError::NoLeader,
             ChangeError::InvalidMembership => ApiError::MemberBadUrls,
             ChangeError::RemovedBefore => ApiError::MemberNotFound,
-            // A recovering member counts as little as one that has not started.
+            // A recovering member counts as little as a member that has not started.
             ChangeError::Recovering => ApiError::MemberNotEnoughStarted,
             ChangeError::Stopped => ApiError::Stopped,
             // Whatever else fails, the change may still take effect.

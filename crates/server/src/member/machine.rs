@@ -8,15 +8,12 @@ use jangada_kv::{EngineError, EngineThread, Options, WriteHandle};
 pub(super) use crate::machine::KvMachine;
 use crate::prometheus::Histogram;
 
-/// The storage engine's file in the data directory.
 pub(crate) const STORE_FILE: &str = "db";
 
-/// Opens the store in `directory`, and starts the thread that persists it. `commits` records the
-/// duration of each commit.
+/// Opens the store, and starts the thread that persists it.
 ///
-/// If the file is corrupted and `others` returns true, because other members have the state, it is
-/// moved aside. The member then starts with an empty store and receives a snapshot. Its log is
-/// intact, so it may vote meanwhile.
+/// A corrupted file is moved aside if `others` reports that other members have the state. The
+/// member then starts empty and receives a snapshot. Its log is intact, so it may vote meanwhile.
 pub(super) fn open(
     directory: &Path,
     options: Options,

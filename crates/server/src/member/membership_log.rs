@@ -1,14 +1,10 @@
-//! Log lines about members that are added, removed, promoted or updated.
-//!
-//! Responsible for the difference between two member lists. Each member logs every change that it
-//! applies, whichever member proposed it. The texts are etcd's.
+//! Logs every applied membership change, with etcd's texts.
 
 use super::local_member::LocalMember;
 use crate::config::MemberId;
 use crate::member_api::MemberApi;
 use crate::membership::Member;
 
-/// How a member has changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Change<'a> {
     Added(&'a Member),
@@ -17,7 +13,6 @@ enum Change<'a> {
     Moved(&'a Member),
 }
 
-/// Logs changes until the member stops.
 pub(super) async fn follow(api: LocalMember) {
     let mut watch = api.handle().watch_membership();
     let mut before = api.members();

@@ -1,15 +1,12 @@
-//! The life cycle of a member: from a validated configuration to a running server, and graceful
-//! shutdown.
+//! The life cycle of a member.
 //!
-//! Responsible for the order in which resources are opened and closed. The last opened is closed
-//! first. The order is: sockets, the log's lock, the store, the log, the transport, the API.
-//! Sockets come first, since a port in use is the most common mistake, and nothing has changed on
-//! disk by then.
+//! Resources open in this order and close in reverse: sockets, the log's lock, the store, the log,
+//! the transport, the API. Sockets come first, so that the most common mistake, a port in use,
+//! changes nothing on disk.
 //!
-//! Three threads do the work: this one runs the member's event loop, its peers and its clients; one
-//! writes the log; one runs the storage engine. A hand-off between threads costs more than most
-//! requests do on either side. Long work runs on further threads with a lower priority
-//! (`docs/adr/007-threads.md`).
+//! One thread runs the event loop, peers and clients, since a hand-off costs more than most
+//! requests. The log and the storage engine have one each. Long work runs on threads with a lower
+//! priority (`docs/adr/007-threads.md`).
 
 mod adopt;
 mod certificates;
@@ -151,8 +148,7 @@ impl From<std::io::Error> for RunError {
     }
 }
 
-/// Handles a violated invariant or a broken disk: logs the error and aborts the process before it
-/// can do harm.
+/// Aborts the process before a violated invariant or a broken disk can do harm.
 fn broken<T>(error: &dyn std::fmt::Display) -> T {
     tracing::error!(target: FATAL_TARGET, "{error}");
     eprintln!("jangada: {error}");
@@ -248,9 +244,8 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     };
     let api = LocalMember::new(member, TokioTimer);
     let service = ApiService::new(api.clone(), settings(&config), Arc::clone(&metrics));
-    // One thread accepts some 20,000 connections per second. It has the priority of the member's
-    // own thread: with a lower one, clients would wait long for a connection while the processors
-    // are busy.
+    // One thread accepts some 20,000 connections per second. It keeps the normal priority, or
+    // clients would wait long while the processors are busy.
     let accepting = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("jangada-accept")
@@ -277,13 +272,11 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     ended
 }
 
-/// Niceness of the threads that do long work for clients. The scheduler gives them about a tenth of
-/// a processor that the member's own threads compete for.
+/// Gives long work for clients about a tenth of a contended processor.
 #[cfg(target_os = "linux")]
 const CLIENT_THREAD_NICENESS: i32 = 10;
 
-/// Lowers the priority of the calling thread. Only Linux has priorities per thread; elsewhere this
-/// would affect the whole process.
+/// Only Linux has priorities per thread; elsewhere this would affect the whole process.
 fn let_member_go_first() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::nice(CLIENT_THREAD_NICENESS) {
@@ -366,13 +359,11 @@ fn settings(config: &Config) -> Settings {
     }
 }
 
-/// Commands up to this size, in bytes, are copied for a retry. A copy takes less than a
-/// microsecond, and a thousand of them little memory.
+/// Copying this much for a retry takes less than a microsecond, and little memory.
 const RETRY_BYTES_MAX: usize = 16 << 10;
 
-/// How long a graceful shutdown waits for requests in flight. They take milliseconds; only streams
-/// stay open for longer. Operators expect the process to exit within a second or two, including the
-/// storage engine's last commit.
+/// Requests in flight take milliseconds; only streams last longer. Operators expect an exit within
+/// a second or two, including the last commit.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Longer than any connection lives, and short enough not to overflow when added to a time.

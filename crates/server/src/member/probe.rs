@@ -1,7 +1,5 @@
-//! Measures the round-trip time to the other members.
-//!
-//! Responsible for etcd's metric `etcd_network_peer_round_trip_time_seconds`. Each probe uses a
-//! connection of its own, so that it measures the network and not the transport's send queue.
+//! Measures `etcd_network_peer_round_trip_time_seconds`. Each probe has its own connection, so that
+//! the transport's send queue does not count.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,14 +11,12 @@ use super::local_member::LocalMember;
 use crate::Metrics;
 use crate::member_api::MemberApi;
 
-/// How often each member is probed; etcd's value.
+/// etcd's value.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Timeout of one probe. A member that exceeds it counts as unreachable, and the metric ignores the
-/// probe.
+/// The metric ignores slower probes.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Probes all other members until the member stops.
 pub(super) async fn probe(api: LocalMember, security: Arc<dyn Security>, metrics: Arc<Metrics>) {
     let own = api.status().member_id;
     loop {

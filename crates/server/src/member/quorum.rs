@@ -1,9 +1,5 @@
 //! Decides when to log a lost quorum, unreachable members, and the end of either.
 //!
-//! Responsible for the rule alone, as a sans-I/O component: which members count as reachable,
-//! whether they form a quorum, and when a log line is due. The caller observes the connections,
-//! keeps the time and writes the log.
-//!
 //! Invariants:
 //! 1. Every member that cannot reach a quorum reports that, even if it still knows a leader. A
 //!    follower that is connected to its leader counts as having a quorum.
@@ -17,30 +13,25 @@ use std::time::Duration;
 use jangada::NodeId;
 use jangada::raft::Configuration;
 
-/// How long a condition must last before it is reported: longer than a member's restart.
+/// Longer than a member's restart.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// How often a persistent condition is reported again.
 const REPEAT: Duration = Duration::from_secs(60);
 
 /// How many election timeouts a reachable quorum may take to elect a leader. One or two are usual,
 /// and split votes add some.
 const ELECTIONS_MAX: u32 = 5;
 
-/// The member's observations.
 #[derive(Clone, Debug)]
 pub(super) struct Reach<'a> {
     pub(super) own: NodeId,
     pub(super) leader: Option<NodeId>,
     pub(super) configuration: &'a Configuration,
-    /// The other members that this one is connected to.
     pub(super) connected: &'a BTreeSet<NodeId>,
 }
 
-/// A condition that is worth a log line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
-    /// This member cannot reach a quorum.
     QuorumLost,
     /// A quorum is reachable but has elected no leader.
     NoLeader,
@@ -48,7 +39,6 @@ pub(super) enum Condition {
     MembersMissing,
 }
 
-/// One log line.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Report {
     /// The condition; `None` when writes are accepted again or all members are back.
@@ -62,7 +52,6 @@ pub(super) struct Report {
     pub(super) needed: usize,
 }
 
-/// Decides when a log line is due.
 #[derive(Debug)]
 pub(super) struct QuorumWatch {
     leader_patience: Duration,
@@ -170,7 +159,6 @@ fn majority(voters: &[NodeId]) -> usize {
 }
 
 impl Report {
-    /// The text of the log line, with members' names.
     pub(super) fn sentence(&self, name: impl Fn(NodeId) -> String) -> String {
         let names = |ids: &[NodeId]| {
             let mut names: Vec<_> = ids.iter().map(|id| name(*id)).collect();

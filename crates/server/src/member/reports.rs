@@ -1,7 +1,4 @@
-//! Log lines about problems with the cluster or with this member's disk.
-//!
-//! Responsible for passing the member's state to the rules (`quorum.rs`, `slow_disk.rs`), and for
-//! writing the log lines that they return.
+//! Writes the log lines that `quorum.rs` and `slow_disk.rs` decide on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,13 +16,11 @@ use crate::{Metrics, names};
 /// A candidate asks each voter at least every two election timeouts.
 const SILENT_TIMEOUTS: u32 = 3;
 
-/// Records the names that members have published, for log lines.
 pub(super) fn learn_names(store: &ReadHandle) {
     let members = store.read().members();
     names::learn(members.iter().map(|member| (member.id, &*member.name)));
 }
 
-/// What has been reported, and what is due.
 pub(super) struct Reports {
     quorum: QuorumWatch,
     disk: DiskReports,

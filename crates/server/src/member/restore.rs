@@ -1,16 +1,13 @@
-//! Restores a snapshot file, from Jangada or etcd, into the data directory of a new cluster's
-//! member.
+//! Restores a snapshot file, from Jangada or etcd, for a member of a new cluster.
 //!
-//! Every member of the new cluster is restored from the same file, with the same flags except for
-//! its own name and URLs. The restored state belongs to the first entry of a new log. The cluster
-//! then forms like any other.
+//! All members use the same file and flags, except for their own names and URLs. The state belongs
+//! to the first entry of a new log.
 //!
 //! Invariants:
-//! 1. Members that were restored from different files, or with different options, have different
-//!    running hashes, so the first comparison reveals it.
-//! 2. No other process writes to the directories meanwhile. Until the restore is complete, a marker
-//!    file prevents a member from starting with a part of the data. The next restore replaces an
-//!    incomplete one.
+//! 1. Members restored from different files or options have different running hashes, so the first
+//!    comparison reveals it.
+//! 2. No other process writes to the directories meanwhile. A marker file prevents a start until
+//!    the restore is complete. The next restore replaces an incomplete one.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -44,9 +41,8 @@ pub struct Restoration {
     pub snapshot: PathBuf,
     /// Whether to accept a file without a checksum, such as one copied from a data directory.
     pub skip_hash_check: bool,
-    /// How much to raise the revision. Everything before counts as compacted. So clients that know
-    /// revisions of the old cluster get an error, and do not take new revisions for old ones. With
-    /// 0, revisions and history stay.
+    /// How much to raise the revision. All earlier ones count as compacted, so that clients of the
+    /// old cluster get an error instead of confusing revisions. With 0, revisions and history stay.
     pub bump_revision: u64,
     /// Whether the new cluster is a standby for `jangada migrate`. This needs the revisions kept.
     pub standby: bool,
@@ -68,7 +64,6 @@ pub struct Restored {
     pub leases_recreated: usize,
 }
 
-/// The content of other buckets than that of the rows.
 #[derive(Default)]
 struct StoreMetadata {
     /// The last entry of the old log whose effects the file has.

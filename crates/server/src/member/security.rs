@@ -1,4 +1,4 @@
-//! TLS of a running member: opens its files and connects them with the listeners and the transport.
+//! TLS for a running member's listeners and transport.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSlice, Read, Write};
@@ -21,31 +21,27 @@ const FIXTURES: &str = "fixtures";
 /// Application protocols for clients over TLS (ALPN).
 const CLIENT_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// The most concurrent TLS handshakes of clients from one address. Enough for the clients behind a
-/// proxy that all reconnect, and processed within a quarter of a second.
+/// Per address: enough for the reconnecting clients of a proxy, and processed within a quarter of a
+/// second.
 const CLIENT_HANDSHAKES_MAX: usize = 256;
 
-/// The most concurrent TLS handshakes of members from one address. Each member has three
-/// connections to another one, and the transport allows 64 unauthenticated connections in total.
+/// Per address: each member has three connections to another, and the transport allows 64
+/// unauthenticated ones in total.
 const PEER_HANDSHAKES_MAX: usize = 16;
 
-/// Threads for client handshakes: a quarter of the processors. When all clients reconnect after a
-/// failure, the rest is left for their requests.
+/// A quarter of the processors, so that requests continue while all clients reconnect.
 fn client_threads() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).div_ceil(4)
 }
 
-/// The folder of self-signed certificates for clients or peers.
 fn fixtures(config: &Config, name: &str) -> PathBuf {
     config.data_dir.join(FIXTURES).join(name)
 }
 
-/// The path of the self-signed certificate for clients or peers.
 pub(super) fn self_signed_certificate(config: &Config, name: &str) -> PathBuf {
     fixtures(config, name).join(jangada_tls::SELF_SIGNED_CERTIFICATE)
 }
 
-/// Opens the TLS files for clients or peers.
 struct Files<'a> {
     config: &'a Config,
     side: &'a TlsSide,
@@ -73,8 +69,6 @@ impl<'a> Files<'a> {
         Ok(Files { config, side, own })
     }
 
-    /// Creates the acceptor of TLS connections, with `threads` handshake threads and a limit of
-    /// concurrent handshakes per address.
     fn acceptor(
         &self,
         spoken: &[&[u8]],
@@ -122,10 +116,7 @@ impl<'a> Files<'a> {
     }
 }
 
-/// The acceptor for clients; `None` if no URL uses TLS.
-///
-/// # Errors
-/// A file cannot be used.
+/// `None` if no URL uses TLS.
 pub(super) fn of_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, ConfigError> {
     let urls = [
         &*config.listen_client_urls,
@@ -164,10 +155,6 @@ fn certificates(pem: &str) -> BTreeSet<String> {
     bodies.map(|(body, _)| body.split_whitespace().collect()).collect()
 }
 
-/// Security of the connections between members.
-///
-/// # Errors
-/// A file cannot be used.
 pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError> {
     let urls = [&*config.listen_peer_urls];
     let open = || {
@@ -181,7 +168,6 @@ pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError
     open().map(|peers| Arc::new(peers) as Arc<dyn Security>).map_err(ConfigError::Tls)
 }
 
-/// Secures connections between members.
 #[derive(Debug)]
 struct Peers {
     acceptor: Option<Arc<Handshakes>>,

@@ -1,9 +1,8 @@
-//! Serves clients, from the first accepted connection to graceful shutdown.
+//! Serves clients until graceful shutdown.
 //!
-//! Responsible for the order of shutdown. A leader first transfers leadership, while it still
-//! serves. Then the member rejects new requests and completes those in flight. Then its event loop
-//! stops, and finally the storage engine. A second termination signal stops the process
-//! immediately, which log and storage engine tolerate at any time.
+//! A leader first transfers leadership, while it still serves. Then the member drains its requests,
+//! stops its event loop, and finally the storage engine. A second termination signal exits at once,
+//! which log and storage engine always tolerate.
 
 use std::ffi::OsStr;
 use std::io;
@@ -35,16 +34,13 @@ use crate::{ApiService, Metrics};
 /// Exit status after a second termination signal: requests in flight were not completed.
 const STOPPED_AT_ONCE: i32 = 1;
 
-/// The member's interfaces to clients and peers.
 pub(super) struct Outside {
     pub(super) listeners: Listeners,
     /// Accepts TLS connections, on listeners whose URLs use `https`.
     pub(super) acceptor: Option<Arc<Handshakes>>,
-    /// Secures the connections between members.
     pub(super) security: Arc<dyn PeerSecurity>,
     /// The runtime that accepts client connections.
     pub(super) accepting: Runtime,
-    /// Records a clean shutdown.
     pub(super) clean_shutdown: CleanShutdown,
 }
 
@@ -178,7 +174,6 @@ fn security_of(listener: &Listener, acceptor: Option<Arc<Handshakes>>) -> io::Re
     Ok(security)
 }
 
-/// Termination signals.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -193,7 +188,6 @@ impl Signals {
         Ok(Signals { terminate, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// Resolves at the next termination signal.
     async fn stop(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
@@ -202,8 +196,7 @@ impl Signals {
     }
 }
 
-/// Transfers leadership if this member leads, so that clients do not have to wait for an election.
-/// Waits for at most an election timeout.
+/// Transfers leadership to spare clients an election. Waits for at most an election timeout.
 async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) {
     let standing = handle.status().soft_state;
     if standing.role != jangada::raft::RoleKind::Leader {
@@ -217,7 +210,7 @@ async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Durat
     }
 }
 
-/// Maps the node's result to the server's. A removed member has stopped as intended.
+/// A removed member has stopped as intended.
 fn run_result(ended: Result<(), NodeError>) -> Result<(), RunError> {
     match ended {
         Ok(()) => {
@@ -238,12 +231,11 @@ async fn stopped(mut stopping: tokio::sync::watch::Receiver<bool>) {
     let _ = stopping.wait_for(|stop| *stop).await;
 }
 
-/// How long to wait before retrying to publish the member's attributes.
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 
-/// Publishes this member's name and client URLs in the store, as etcd does at startup. Then
-/// notifies the service manager that the member is ready. Without a leader it does so after a
-/// timeout, because the manager may start the other members only after this one.
+/// Publishes this member's name and client URLs, as etcd does, then notifies the service manager.
+/// Without a leader it notifies after a timeout, because the manager may start the other members
+/// only after this one.
 async fn publish(api: LocalMember, config: Config) {
     let (ready_timeout, supervisor) =
         (config.limits.ready_timeout, std::env::var_os("NOTIFY_SOCKET"));
@@ -281,8 +273,8 @@ async fn publish_until_known(api: LocalMember, config: Config) {
     tracing::info!("ready to serve client requests");
 }
 
-/// Notifies the service manager that this member is ready, through `sd_notify(3)`, as etcd does. A
-/// name that begins with `@` is an abstract socket address, which only Linux supports.
+/// Uses `sd_notify(3)`, as etcd does. A leading `@` means an abstract socket address, which only
+/// Linux supports.
 fn tell_ready(supervisor: &OsStr) -> io::Result<()> {
     let address = match supervisor.as_bytes().strip_prefix(b"@") {
         #[cfg(target_os = "linux")]

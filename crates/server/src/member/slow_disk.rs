@@ -12,8 +12,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Minimum time between two log lines, so that a disk that is slow for hours does not flood the
-/// log.
+/// Keeps a disk that is slow for hours from flooding the log.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The duration from which a sync is reported before it has ended. Most slow ones end earlier.
@@ -22,7 +21,6 @@ const STALLED: Duration = Duration::from_secs(5);
 /// While no sync takes longer than this, the current leader counts as the one before a slow sync.
 const STEADY: Duration = Duration::from_millis(100);
 
-/// The member's observations.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SlowDiskObservation {
     pub(super) own: u64,
@@ -31,16 +29,14 @@ pub(super) struct SlowDiskObservation {
     pub(super) writing: Duration,
     /// The number of slow syncs that have ended since the last check.
     pub(super) slow: u64,
-    /// The duration of the slowest of them.
     pub(super) slowest: Duration,
 }
 
-/// One log line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SlowDisk {
     /// The duration of the slowest sync, or of the current one so far.
     pub(super) took: Duration,
-    /// The number of slow syncs that ended; 0 if the line is about one that still lasts.
+    /// The number of slow syncs that ended; 0 if the line is about a sync that still lasts.
     pub(super) syncs: u64,
     pub(super) leadership: Leadership,
 }
@@ -50,13 +46,11 @@ pub(super) struct SlowDisk {
 pub(super) enum Leadership {
     /// This member still leads, or did not lead before.
     Unchanged,
-    /// Another member leads.
     MovedTo(u64),
     /// This member no longer leads, and knows of no other leader.
     Lost,
 }
 
-/// Decides when a log line is due.
 #[derive(Debug, Default)]
 pub(super) struct DiskReports {
     /// Whether this member led before the disk became slow.
@@ -102,7 +96,6 @@ impl DiskReports {
 }
 
 impl SlowDisk {
-    /// The text of the log line, with members' names.
     pub(super) fn sentence(&self, name: impl Fn(u64) -> String) -> String {
         let took = self.took.as_secs_f64();
         let mut sentence = match self.syncs {

@@ -1,7 +1,4 @@
-//! Decides when the alarm NOSPACE ends. A request that exceeds the quota raises it.
-//!
-//! Responsible for the rule alone, as a sans-I/O component. Its driver observes, and proposes the
-//! resulting command. Full disks are handled in [`super::disks`].
+//! Decides when the quota's NOSPACE alarm ends. Full disks are handled in [`super::disks`].
 //!
 //! Invariants:
 //! 1. A member disarms its own alarm. The leader disarms those of members that are disconnected.
@@ -11,7 +8,7 @@ use std::time::Duration;
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
 
-/// How long there must be enough space before the alarm ends, so that it does not flap.
+/// Keeps the alarm from flapping.
 const CALM: Duration = Duration::from_secs(60);
 
 /// There is enough space while less than this percentage of the quota is in use.

@@ -1,8 +1,5 @@
-//! The identity with which a member starts: from its data directory or, without data, from its
-//! flags.
-//!
-//! Responsible for the member's and the cluster's IDs and for the initial members. As in etcd, a
-//! member with data keeps its identity: flags that contradict it have no effect but a warning.
+//! The identity with which a member starts. As in etcd, the data directory takes precedence, and
+//! flags that contradict it only cause a warning.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,9 +16,7 @@ use crate::config::{ClusterId, ClusterState, Config, ConfigError, Member, Member
 /// A member's identity, and the members it knows at the start.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Start {
-    /// The cluster ID.
     pub(crate) cluster: u64,
-    /// This member's ID.
     pub(crate) member: u64,
     /// The members that the flags or the cluster name, with their peer URLs.
     pub(crate) members: Vec<MemberAddress>,
@@ -29,20 +24,15 @@ pub(crate) struct Start {
     pub(crate) seeds: Vec<String>,
     /// This member's peer URLs; empty if the flags do not set them.
     pub(crate) advertised: Vec<String>,
-    /// How the member starts if it has no log.
     pub(crate) initial_cluster_state: InitialClusterState,
     /// The other members' public keys, as far as the cluster has sent them.
     pub(crate) peer_keys: BTreeMap<NodeId, PublicKey>,
 }
 
-/// Whether the member has a log with its identity. Creates and locks nothing.
+/// Creates and locks nothing.
 ///
-/// A log can exist and be unused: after a rejected start, or if the process ended while it waited
-/// for the other members. In this case, flags that name a cluster take effect again, since they may
-/// have been corrected meanwhile.
-///
-/// # Errors
-/// The log's folder cannot be read.
+/// A rejected or interrupted first start can leave an unused log. Flags that name a cluster then
+/// take effect again, since they may have been corrected.
 pub fn has_log(config: &Config) -> Result<bool, RunError> {
     if !config.wal_dir.exists() {
         return Ok(false);
@@ -56,9 +46,8 @@ pub fn has_log(config: &Config) -> Result<bool, RunError> {
     Ok(Wal::exists(&disk)? && !(config.names_cluster && jangada::wal::is_unused(&disk)?))
 }
 
-/// Whether other members have the state of this one, whose store is corrupted. The newest
-/// configuration in its log decides, not the flags, which may be older. Without a log, it is
-/// unknown what else is lost, so the answer is no.
+/// The log's newest configuration decides, since the flags may be older. False without a log, since
+/// more may be lost.
 pub(super) fn others_hold_the_state(disk: &FileDisk, own: u64) -> bool {
     if !Wal::exists(disk).is_ok_and(|exists| exists) {
         return false;
@@ -73,10 +62,7 @@ pub(super) fn others_hold_the_state(disk: &FileDisk, own: u64) -> bool {
     })
 }
 
-/// Checks the flags that a member without data needs, before anything is created.
-///
-/// # Errors
-/// etcd's errors about `--initial-cluster`.
+/// Checks the flags of a member without data, with etcd's errors, before anything is created.
 pub(super) fn check_flags(config: &Config, has_log: bool) -> Result<(), ConfigError> {
     if has_log { Ok(()) } else { config.own_urls().map(|_| ()) }
 }
@@ -149,7 +135,6 @@ impl Start {
         })
     }
 
-    /// A member with the identity in its log.
     pub(super) fn of_log(config: &Config, found: Identity) -> Start {
         let flags = (config.initial.id.0, config.own().ok().map(|own| own.id.0));
         let differ = flags != (found.cluster, Some(found.member));

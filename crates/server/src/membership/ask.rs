@@ -1,5 +1,5 @@
-//! Translates a membership change into proposals for the consensus module, and its configuration
-//! into the member list for clients.
+//! Translates between clients' membership changes and lists, and the consensus module's
+//! configurations.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -41,8 +41,7 @@ pub fn check(change: &Change, own: u64, members: &[Member], rules: Rules) -> Res
     }
 }
 
-/// Requires at least one URL, all of them valid and different. etcd does not validate the URLs of
-/// an update, and crashes if it cannot use them.
+/// etcd does not validate the URLs of an update, and crashes if it cannot use them.
 fn check_urls(peer_urls: &[String]) -> Result<(), ApiError> {
     let usable = |url: &String| url.parse::<Url>().is_ok_and(|url| !url.host().is_empty());
     if peer_urls.is_empty() || !peer_urls.iter().all(usable) {
@@ -64,9 +63,8 @@ fn quorum_of(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// A new voter requires that the started ones are a quorum of the larger cluster, so that its
-/// quorum does not depend on the new member. A cluster that grows from one to two is the exception,
-/// because there is no other way.
+/// The started voters must be a quorum of the larger cluster. Growing from one to two is the
+/// unavoidable exception.
 fn check_started_to_add(members: &[Member]) -> Result<(), ApiError> {
     let started = voters(members).filter(is_started).count();
     let grown = voters(members).count() + 1;
@@ -206,9 +204,9 @@ fn check_promote(id: u64, members: &[Member], rules: Rules) -> Result<(), ApiErr
 mod tests {
     use super::*;
 
-    /// Members by ID: `s` is a started voter, `-` one that has not started, `l` a started learner.
-    /// Capital letters and `=` have been connected for long; `f` is a started voter that has
-    /// connected recently.
+    /// Members by ID: `s` is a started voter, `-` a voter that has not started, `l` a started
+    /// learner. Capital letters and `=` have been connected for long; `f` is a started voter that
+    /// has connected recently.
     fn members(text: &str) -> Vec<Member> {
         let member = |(position, letter): (usize, char)| {
             let id = position as u64 + 1;

@@ -1,9 +1,7 @@
-//! The connections between members, for the checks of a membership change.
+//! The leader call for the connections between members (`docs/wire-format.md`).
 //!
-//! Responsible for the encoding of this leader call (`docs/wire-format.md`). The leader's view is
-//! the best, because it exchanges messages with every member several times a second. Followers
-//! exchange none with each other, and the member that receives the change may have started just
-//! now.
+//! Membership checks use the leader's view: followers exchange no messages with each other, and the
+//! member that receives the change may have just started.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

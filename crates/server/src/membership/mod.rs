@@ -1,18 +1,15 @@
 //! Membership changes by clients, with etcd's checks and errors.
 //!
-//! Responsible for deciding whether a change may be proposed, based on the leader's view of the
-//! members, and for computing the new membership. The consensus module carries it out by joint
-//! consensus (§6), and alone guarantees safety. These checks only prevent changes that are safe and
-//! still leave the cluster without a quorum.
+//! Joint consensus (§6) guarantees safety. These checks only prevent changes that would leave the
+//! cluster without a quorum.
 //!
 //! Invariants:
 //! 1. An accepted change names members that exist, or IDs and URLs that do not exist yet.
 //! 2. The last voter is never removed, whatever the settings.
 //! 3. Clients see a new voter that is still catching up (thesis §4.2.1) as a voter, because they
 //!    asked for one.
-//! 4. After an accepted change, the connected voters are a quorum. There are two exceptions: the
-//!    change that gives a single voter its second, and any change with
-//!    `--strict-reconfig-check=false`.
+//! 4. After an accepted change, the connected voters are a quorum, except when a single voter gets
+//!    its second, or with `--strict-reconfig-check=false`.
 
 mod ask;
 mod checks;

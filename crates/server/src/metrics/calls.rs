@@ -1,7 +1,5 @@
-//! Metrics of gRPC calls, with the names of the Go interceptors that etcd uses.
-//!
-//! Every method is listed from the start with zeros, so that a rate over a method without calls is
-//! zero and not missing.
+//! Metrics of gRPC calls, named as by etcd's Go interceptors. All methods are listed from the
+//! start, so that unused ones have a rate of zero instead of none.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +32,6 @@ const CODE_NAMES: [&str; CODES] = [
     "Unauthenticated",
 ];
 
-/// Selects one of a method's counters.
 type Count = fn(&CallCounts) -> u64;
 
 /// The metrics of one method.
@@ -51,7 +48,7 @@ pub struct CallCounts {
     handling: Option<Histogram>,
 }
 
-/// The upper bounds of the duration buckets, in milliseconds: those of Go's library.
+/// The bucket bounds of Go's library.
 const HANDLING_MILLIS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
 
 /// The metrics of all methods.

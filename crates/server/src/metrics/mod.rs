@@ -1,8 +1,5 @@
-//! Metrics with etcd's names.
-//!
-//! Responsible for the API's own metrics, for handles through which other components report theirs,
-//! and for writing all of them when `/metrics` is scraped. The components behind the member add
-//! further metrics through [`MemberApi::expose`].
+//! Metrics with etcd's names. The member's components add theirs through handles, or through
+//! [`MemberApi::expose`].
 
 mod calls;
 mod certificates;

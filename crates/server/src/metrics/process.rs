@@ -1,6 +1,4 @@
-//! Metrics of this process from the operating system: memory, processor time, open files.
-//!
-//! Read from `/proc` on each scrape; omitted on systems without it.
+//! Process metrics, read from `/proc` on each scrape and omitted on systems without it.
 
 use crate::rlimit::open_files_limit;
 use std::sync::OnceLock;
@@ -9,10 +7,9 @@ use serde_json::{Value, json};
 
 use crate::prometheus::{Exposition, Kind};
 
-/// When this process started; cached, because finding out takes a while.
+/// Cached, because finding out takes a while.
 static STARTED: OnceLock<Option<f64>> = OnceLock::new();
 
-/// Writes the process's metrics.
 pub(super) fn expose(exposition: &mut Exposition) {
     let mut gauge = |name: &str, help: &str, value: Option<f64>| {
         if let Some(value) = value {
@@ -66,7 +63,7 @@ pub(crate) fn variables() -> Value {
     })
 }
 
-/// The number of open files, without the one that is open for counting.
+/// Excludes the file that is open for counting.
 fn open_files() -> Option<f64> {
     let entries = std::fs::read_dir("/proc/self/fd").ok()?;
     Some(entries.count().saturating_sub(1) as f64)
@@ -80,7 +77,7 @@ fn memory() -> Option<(f64, f64)> {
     Some((pages.next()?? * page_bytes, pages.next()?? * page_bytes))
 }
 
-/// The start time of this process, in seconds since the Unix epoch.
+/// In seconds since the Unix epoch.
 fn start_time() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     // The second field is the program's name in parentheses, which may contain anything. The start

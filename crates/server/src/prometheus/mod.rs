@@ -1,8 +1,7 @@
 //! The Prometheus text format, version 0.0.4.
 //!
-//! Responsible for the format of `/metrics`. It is written by hand because the names must equal
-//! etcd's. Some of etcd's counters end in `_total` and some do not, and some of its gauges do.
-//! Libraries for the newer format add or require this suffix.
+//! It is written by hand because libraries add or require the suffix `_total`, which etcd's names
+//! use inconsistently.
 
 mod value;
 
@@ -107,7 +106,6 @@ impl Family<'_> {
     }
 }
 
-/// A label's value, escaped for the format.
 struct Escaped<'a>(&'a str);
 
 impl Display for Escaped<'_> {

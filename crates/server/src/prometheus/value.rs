@@ -1,7 +1,4 @@
-//! Counters, gauges and histograms.
-//!
-//! Responsible for cheap writes from any thread: each takes one or two relaxed atomic additions.
-//! Not responsible for names and labels (`exposition.rs`).
+//! Counters, gauges and histograms. A write takes one or two relaxed atomic additions.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;

@@ -30,7 +30,6 @@ pub(crate) fn settings() -> Settings {
     Settings { auth, ..Settings::default() }
 }
 
-/// A client of a server, with or without a token.
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(crate) channel: Channel,

@@ -256,7 +256,6 @@ async fn a_stream_that_breaks_off_is_a_cancelled_call() {
     }
 }
 
-/// A stream of a channel's messages.
 fn tokio_stream<T: Send + 'static>(
     mut receiver: tokio::sync::mpsc::Receiver<T>,
 ) -> impl tonic::IntoStreamingRequest<Message = T> {

@@ -11,10 +11,8 @@ use crate::raw::{
 use crate::support::Server;
 use crate::watch_support::{Watching, on};
 
-/// `SETTINGS_MAX_CONCURRENT_STREAMS`.
 const MAX_CONCURRENT_STREAMS: u16 = 3;
 
-/// `REFUSED_STREAM`.
 const REFUSED_STREAM: u32 = 7;
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";

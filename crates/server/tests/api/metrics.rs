@@ -5,12 +5,10 @@ use jangada_server::proto::etcdserverpb as pb;
 use crate::support::{Server, assert_refused, bytes};
 use jangada_server::errors::ApiError;
 
-/// The type of a metric in the text.
 fn kind<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(&format!("# TYPE {name} ")))
 }
 
-/// The value of a sample in the text.
 fn sample<'a>(text: &'a str, sample: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(&format!("{sample} ")))
 }

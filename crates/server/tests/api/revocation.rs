@@ -32,8 +32,7 @@ async fn watching(server: &Server, client: &Client) -> Watching {
     stream.await.expect("the stream opens")
 }
 
-/// The status that ends an open call whose user was deleted or changed. With this code, etcd's
-/// clients log in again and resume.
+/// With this code, etcd's clients log in again and resume.
 #[track_caller]
 fn assert_ended<T: std::fmt::Debug>(answer: Result<T, Status>, error: E) {
     let status = answer.expect_err("it ends");
@@ -116,8 +115,7 @@ async fn end_of<T>(mut stream: Streaming<T>) -> Status {
     }
 }
 
-/// Enough keys that the response does not fit into the buffers of a connection whose client does
-/// not read.
+/// Enough keys that the response overflows a connection's buffers.
 async fn fill(root: &Client) {
     let mut kv = KvClient::new(root.channel.clone());
     for number in 0..400 {

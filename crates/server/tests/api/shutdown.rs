@@ -30,7 +30,6 @@ struct Open {
     waiting: JoinHandle<Result<(), Status>>,
 }
 
-/// A stream of requests from a channel.
 struct Given<T>(mpsc::UnboundedReceiver<T>);
 
 impl<T> tokio_stream::Stream for Given<T> {
@@ -79,7 +78,6 @@ impl Open {
         Open { watching, keeping_alive, _lease_ids: lease_ids, observing, waiting }
     }
 
-    /// Asserts that all calls have ended for this reason.
     async fn assert_ended(mut self, reason: ApiError) {
         assert_refused(self.watching.try_next().await.map(Response::new), reason);
         assert_refused(self.keeping_alive.message().await.map(Response::new), reason);
@@ -121,10 +119,8 @@ async fn a_member_that_is_set_aside_ends_its_streams_and_opens_none() {
     assert_refused(maintenance.snapshot(pb::SnapshotRequest {}).await, ApiError::Unhealthy);
     let request = pb::RangeRequest { key: bytes("a"), serializable: true, ..Default::default() };
     assert_refused(server.kv().await.range(request.clone()).await, ApiError::Corrupt);
-    // Operators can still see its status.
     maintenance.status(pb::StatusRequest {}).await.expect("it is answered");
 
-    // After its repair, it serves again.
     server.fake.script(|script| script.is_quarantined = false);
     server.shutdown.set_unhealthy(false);
     server.kv().await.range(request).await.expect("it is served");

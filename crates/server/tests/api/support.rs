@@ -25,10 +25,8 @@ use tonic::transport::Channel;
 /// The IDs of etcd's own default member, as a known result.
 pub(crate) const MEMBER_ID: u64 = 0x8e9e_05c5_2164_694d;
 
-/// The cluster ID of that member.
 pub(crate) const CLUSTER_ID: u64 = 0xcdf8_1819_4e3a_8c32;
 
-/// The member's term.
 pub(crate) const TERM: u64 = 7;
 
 /// A member that commits proposals at once.
@@ -42,7 +40,6 @@ struct Inner {
     machine: Mutex<(WriteHandle, u64)>,
     script: Mutex<Script>,
     members: Mutex<Vec<Member>>,
-    /// The completed membership changes.
     changes: Mutex<Vec<Change>>,
     /// Proposals wait while this is false.
     open: watch::Sender<bool>,
@@ -112,7 +109,6 @@ impl Fake {
         Fake { store, inner: Arc::new(inner) }
     }
 
-    /// Changes the member's behaviour from now on.
     pub(crate) fn script(&self, change: impl FnOnce(&mut Script)) {
         change(&mut self.inner.script.lock().expect("no test thread panics while it scripts"));
     }
@@ -126,17 +122,14 @@ impl Fake {
         change(&mut self.inner.members.lock().expect("no test thread panics while it changes"));
     }
 
-    /// The completed membership changes.
     pub(crate) fn changes(&self) -> Vec<Change> {
         self.inner.changes.lock().expect("no test thread panics while it looks").clone()
     }
 
-    /// Blocks or unblocks proposals.
     pub(crate) fn open(&self, open: bool) {
         self.inner.open.send_replace(open);
     }
 
-    /// Blocks password hashing.
     pub(crate) fn hold_hashes(&self) {
         self.inner.hashes.forget_permits(Semaphore::MAX_PERMITS);
     }
@@ -146,13 +139,11 @@ impl Fake {
         self.inner.hashes.add_permits(count);
     }
 
-    /// Applies a command during the next leader call about full disks.
     pub(crate) fn apply_meanwhile(&self, command: Command) {
         *self.inner.meanwhile.lock().expect("no test thread panics while it sets this") =
             Some(command);
     }
 
-    /// Resolves once `count` proposals have started to wait.
     pub(crate) async fn proposals_wait(&self, count: usize) {
         let mut waiting = self.inner.waiting.subscribe();
         let enough = waiting.wait_for(|waiting| count <= *waiting).await;
@@ -354,11 +345,9 @@ impl MemberApi for Fake {
     }
 }
 
-/// A server and its member.
 pub(crate) struct Server {
     pub(crate) fake: Fake,
     pub(crate) address: SocketAddr,
-    /// Signals when the member stops serving.
     pub(crate) shutdown: ShutdownSignal,
     stop: Option<oneshot::Sender<()>>,
     pub(crate) task: JoinHandle<()>,
@@ -391,7 +380,6 @@ impl Server {
         Server { fake, address, shutdown, stop: Some(stop), task }
     }
 
-    /// Starts a graceful shutdown.
     pub(crate) fn stop(&mut self) {
         let stop = self.stop.take().expect("a server is stopped once");
         stop.send(()).expect("the server waits to be stopped");
@@ -407,7 +395,6 @@ impl Server {
         KvClient::new(self.channel().await).max_decoding_message_size(usize::MAX)
     }
 
-    /// Sends one HTTP/1.1 request and reads its response.
     pub(crate) async fn http(&self, method: &str, path: &str, headers: &str) -> HttpAnswer {
         let mut stream = TcpStream::connect(self.address).await.expect("the server accepts");
         let host = if headers.contains("Host:") { "" } else { "Host: localhost\r\n" };
@@ -424,7 +411,6 @@ impl Server {
     }
 }
 
-/// A response over HTTP/1.1.
 #[derive(Debug)]
 pub(crate) struct HttpAnswer {
     pub(crate) status: u16,

@@ -249,8 +249,6 @@ async fn a_client_that_sends_no_more_still_sees_what_happens() {
     }
 }
 
-/// One stream does not read. It blocks neither writers nor other streams, and receives what it has
-/// missed once it reads.
 #[tokio::test]
 async fn a_watch_stream_that_does_not_read_delays_no_other() {
     let server = Server::start().await;

@@ -14,10 +14,8 @@ use tonic::{Request, Status, Streaming};
 
 use crate::support::{Server, bytes};
 
-/// Timeout after which a test fails.
 const HANG: Duration = Duration::from_secs(60);
 
-/// A stream of requests from a channel.
 struct Requests(mpsc::UnboundedReceiver<pb::WatchRequest>);
 
 impl Stream for Requests {
@@ -28,7 +26,6 @@ impl Stream for Requests {
     }
 }
 
-/// An open watch stream.
 pub(crate) struct Watching {
     requests: Option<mpsc::UnboundedSender<pb::WatchRequest>>,
     pub(crate) responses: Streaming<pb::WatchResponse>,
@@ -74,7 +71,6 @@ impl Watching {
         next.expect("something comes")
     }
 
-    /// Creates a watcher and returns the response.
     pub(crate) async fn create(&mut self, request: pb::WatchCreateRequest) -> pb::WatchResponse {
         self.ask(RequestUnion::CreateRequest(request));
         let response = self.next().await;
@@ -91,17 +87,14 @@ impl Watching {
     }
 }
 
-/// A watch on one key.
 pub(crate) fn on(key: &str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: bytes(key), ..pb::WatchCreateRequest::default() }
 }
 
-/// A watch on all keys.
 pub(crate) fn on_all() -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { range_end: bytes("\0"), ..on("") }
 }
 
-/// A short text for each event.
 pub(crate) fn in_short(events: &[Event]) -> Vec<String> {
     events.iter().map(in_short_one).collect()
 }

@@ -1,11 +1,8 @@
-//! The clients of the workload. They use all members, alone and in bursts, and continue when a
-//! response does not arrive.
+//! Decides when a client sends which request to which member. [`super::oracle`] checks the
+//! responses.
 //!
-//! This module decides when a client sends which request to which member. It forwards all events to
-//! the modules that check and count them. Without a response clients behave like etcd's client.
-//! They retry a request at another member if it was not accepted or changes nothing. If a write may
-//! have taken effect, most move on and some repeat it as a new request. [`super::oracle`] checks
-//! the responses.
+//! Like etcd's client, clients retry a request at another member if it was not accepted or changes
+//! nothing. If a write may have taken effect, most move on and some repeat it as a new request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,10 +27,9 @@ use super::users::{self, Change, PASSWORDS};
 use super::watchers::{Around, Watchers};
 use crate::store::StoreApplication;
 
-/// Delay before a client retries an unanswered request, in microseconds.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
-/// How long an impatient client waits for a response, in microseconds.
+/// How long an impatient client waits for a response.
 const PATIENCE_US: (u64, u64) = (500, 3_000_000);
 
 /// One call in this many is impatient.
@@ -50,13 +46,12 @@ const BURST_PERIOD_US: u64 = 1_000_000;
 const BURST_ONE_IN: u64 = 10;
 const BURST_US: (u64, u64) = (50_000, 300_000);
 
-/// The longest delay between requests during a burst, in microseconds.
+/// The longest delay between requests during a burst.
 const BURST_THINK_US: u64 = 10_000;
 
-/// How often a client sends the same request at most.
 const ATTEMPTS_MAX: u32 = 4;
 
-/// How long a fault counts as present after it happened, in microseconds.
+/// How long a fault counts as present after it happened.
 const ABOUT_US: u64 = 2_000_000;
 
 /// After this many applied commands the oracle drops the state that no pending request can see.
@@ -70,26 +65,22 @@ const PATIENCE_TOKENS: u64 = 1 << 40;
 const WATCH_TOKENS: u64 = 1 << 50;
 const KEEP_TOKENS: u64 = 1 << 60;
 
-/// The interval at which servers check the free space on their disks, in microseconds.
+/// How often servers check their free disk space.
 const SPACE_PERIOD_US: u64 = 1_000_000;
 
 /// The slot of requests that servers send themselves.
 const NO_CLIENT: u64 = u64::MAX;
 
-/// Labels the clients' random decisions, so that faults do not change them.
+/// Each kind of random decision has a label, so that faults do not change it.
 const LABEL: u64 = 0x636c_6965_6e74;
 
-/// Labels the decision whether clients use leases.
 const LEASE_LABEL: u64 = 0x6c65_6173_6573;
 
-/// Labels the decisions of watching clients.
 const WATCH_LABEL: u64 = 0x7761_7463_6865;
 
-/// Labels the decisions of lease clients, and of delays of the lessors.
 const KEEP_LABEL: u64 = 0x6b65_6570;
 const LESSOR_LABEL: u64 = 0x6c65_7373_6f72;
 
-/// Labels the decisions about users.
 const USER_LABEL: u64 = 0x0075_7365_7273;
 
 /// Authentication is enabled in one run of this many.
@@ -143,7 +134,6 @@ struct Client {
     again: Option<(Arc<Request>, u32)>,
 }
 
-/// A call in flight.
 #[derive(Clone, Debug)]
 struct Pending {
     place: u64,
@@ -363,7 +353,6 @@ impl Workload {
         self.call(world, place, member, request, ATTEMPTS_MAX, Credential::Nothing);
     }
 
-    /// Sends a client's request to a member.
     fn call(
         &mut self,
         world: &mut World<StoreApplication>,
@@ -445,7 +434,6 @@ impl Workload {
         self.pause(world, place, BACK_OFF_US);
     }
 
-    /// Handles a call that ends without a response.
     fn unanswered(&mut self, world: &mut World<StoreApplication>, id: CallId, outcome: Outcome) {
         let Some(pending) = self.pending.remove(&id) else { return };
         self.oracle.gave_up(id);
@@ -553,7 +541,6 @@ impl Workload {
         }
     }
 
-    /// Lets a watching client act.
     fn watch(&mut self, world: &mut World<StoreApplication>, place: u64) {
         if let Some((name, credential)) = self.watchers.needs_token(place as usize) {
             self.purse.refused(credential);
@@ -613,8 +600,8 @@ impl Workload {
         }
     }
 
-    /// The member that proposes the alarm of this one. A server proposes its alarm internally, even
-    /// as a learner. The API rejects requests at a learner, so its leader is used instead.
+    /// A server proposes its alarm internally, even as a learner. The API rejects requests at a
+    /// learner, so its leader is used instead.
     fn asked_for_space(world: &World<StoreApplication>, member: NodeId) -> NodeId {
         let Some(status) = world.status(member) else { return member };
         let Configuration { voters, outgoing, .. } = &*status.configuration;
@@ -622,7 +609,6 @@ impl Workload {
         if votes { member } else { status.soft_state.leader.unwrap_or(member) }
     }
 
-    /// Sometimes starts a burst, in which all clients send requests quickly.
     fn draw_burst(&mut self, world: &mut World<StoreApplication>) {
         if self.finished {
             return;

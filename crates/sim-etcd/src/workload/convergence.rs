@@ -15,13 +15,8 @@ use super::model::{HeldLease, Model};
 use super::users::{Grant, User, Users};
 use crate::store::StoreApplication;
 
-/// The number of past revisions to compare.
 const PAST_REVISIONS: i64 = 16;
 
-/// Compares the contents of all members with the model.
-///
-/// # Errors
-/// The first difference.
 pub(super) fn compare_members(
     world: &World<StoreApplication>,
     model: &Model,
@@ -82,7 +77,6 @@ pub(super) fn compare_members(
     Ok(())
 }
 
-/// A lease as a member stores it.
 fn held(lease: &Lease) -> (i64, HeldLease) {
     let Lease { uid, ttl, remaining } = *lease;
     (uid.id, HeldLease { granted: Index(uid.granted), ttl, remaining })
@@ -96,7 +90,6 @@ fn without_secrets(users: &Users) -> Users {
     users
 }
 
-/// The users as a member stores them.
 fn users_of(auth: &Auth) -> Users {
     let grant = |permission: &Permission| {
         let Permission { kind, key, range_end } = permission.clone();

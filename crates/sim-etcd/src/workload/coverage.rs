@@ -1,7 +1,5 @@
-//! Counts requests by member role, fault and result.
-//!
-//! It also reports combinations that never occurred. Without these counts, a workload that is too
-//! simple would go unnoticed.
+//! Counts requests by member role, fault and result. Combinations that never occurred reveal a
+//! workload that is too simple.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -75,7 +73,6 @@ const OTHERS: [(Outcome, &str); 6] = [
     (Outcome::Unreachable, "unreachable"),
 ];
 
-/// The number of the API's errors.
 const ERRORS: usize = ApiError::DeadlineExceeded as usize + 1;
 
 impl Outcome {
@@ -423,7 +420,6 @@ impl Features {
     }
 }
 
-/// The number of outcomes.
 const OUTCOMES: usize = ERRORS + OTHERS.len();
 
 /// The conditions during a request: each fault, and none.
@@ -438,7 +434,6 @@ pub struct Coverage {
     kinds: Vec<[u64; OUTCOMES]>,
     /// By request type, fault and role.
     places: Vec<[[u64; ROLES.len()]; WEATHERS]>,
-    /// Other counts, by name.
     seen: BTreeMap<&'static str, u64>,
 }
 
@@ -584,9 +579,8 @@ impl Coverage {
         calls.chain(self.seen.iter().map(|(name, count)| (*name, vec![("seen", *count)])))
     }
 
-    /// Lists what never occurred. These are features without a success, or without a rejection if
-    /// they cannot succeed. They also include types of requests that a role never received during a
-    /// fault that happened.
+    /// Lists features that never succeeded (or were never rejected, if they cannot succeed), and
+    /// request types that a role never received during a fault that happened.
     #[must_use]
     pub fn blind_spots(&self) -> Vec<String> {
         let mut spots = Vec::new();
@@ -644,7 +638,6 @@ where
     }
 }
 
-/// One line of outcomes: successes first, then the others that occurred.
 fn outcomes(f: &mut fmt::Formatter<'_>, name: &str, counts: &[u64; OUTCOMES]) -> fmt::Result {
     write!(f, "{name:34} {:>9}", counts[Outcome::Ok.place()])?;
     let mut gap = "  ";
@@ -659,7 +652,6 @@ fn outcomes(f: &mut fmt::Formatter<'_>, name: &str, counts: &[u64; OUTCOMES]) ->
 }
 
 impl fmt::Display for Coverage {
-    /// Prints the outcomes, then the roles and faults, then what never occurred.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{:34} {:>9}  not answered", "request", "answered")?;
         for kind in KINDS {

@@ -1,7 +1,5 @@
-//! The credentials of clients: none, a certificate's common name, or a token.
-//!
-//! It stores the clients' tokens and chooses the one to send: usually the newest of the user,
-//! sometimes an old or a forged one. [`super::users`] decides whether a token is valid.
+//! The credentials of clients: none, a certificate's common name, or a token, which is sometimes
+//! old or forged. [`super::users`] decides whether it is valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,8 +7,8 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderValue};
 use jangada_sim::choices::Choices;
 
-/// How long an unused token is valid, in milliseconds: the default. Runs are shorter, but a
-/// leader's wall clock may jump further.
+/// The default lifetime of an unused token. Runs are shorter, but a leader's wall clock may jump
+/// further.
 const TTL_MS: u64 = 300_000;
 
 /// How far a member's clock may be ahead of the last entry that it has applied, in milliseconds. No

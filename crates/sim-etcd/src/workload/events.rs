@@ -1,8 +1,7 @@
 //! The events of each revision, as watchers should receive them.
 //!
-//! The model records them while it applies the log's requests. It keeps all events of a run, which
-//! are some thousands, because a client may start to watch at any revision that some member still
-//! has.
+//! The model keeps all events of a run, because a watch may start at any revision that some member
+//! still has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +23,6 @@ pub struct Event {
 #[derive(Clone, Debug, Default)]
 pub struct Events {
     by_revision: BTreeMap<i64, Vec<Event>>,
-    /// Every revision that was compacted.
     compacted: BTreeSet<i64>,
 }
 

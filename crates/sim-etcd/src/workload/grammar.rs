@@ -1,8 +1,7 @@
 //! Generates valid and invalid requests of the whole API.
 //!
-//! It draws every option of a request independently, so that all combinations occur. Most requests
-//! are valid, because a store that rejects everything proves little. Useful revisions depend on the
-//! store's state, so the caller passes on the revisions in the last responses.
+//! Options are drawn independently, so that all combinations occur. Most requests are valid,
+//! because rejections prove little. The caller passes on the revisions of the last responses.
 
 use bytes::Bytes;
 use jangada_server::methods::Method;
@@ -15,8 +14,7 @@ use super::request::Request;
 use super::rules::{LEASE_TTL_MAX, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use super::users::Look;
 
-/// Short keys that are prefixes of one another, with the lowest and highest bytes, and one that is
-/// not valid UTF-8.
+/// Prefixes of one another, the lowest and highest bytes, and invalid UTF-8.
 const ODD_KEYS: [&[u8]; 12] = [
     b"a",
     b"aa",
@@ -32,14 +30,12 @@ const ODD_KEYS: [&[u8]; 12] = [
     b"\xc3(",
 ];
 
-/// The deepest nesting of transactions.
 const DEPTH_MAX: u64 = 3;
 
 /// Streaming methods, which do not support unary calls.
 const UNSERVED: [Method; 5] =
     [Method::Watch, Method::LeaseKeepAlive, Method::Observe, Method::Snapshot, Method::HealthWatch];
 
-/// Methods for which malformed messages are sent.
 const GARBLED: [Method; 5] =
     [Method::Range, Method::Put, Method::DeleteRange, Method::Txn, Method::Compact];
 
@@ -83,7 +79,6 @@ impl Default for Mixture {
 #[derive(Clone, Debug)]
 pub struct Grammar {
     mixture: Mixture,
-    /// The number of ordinary keys.
     plain_keys: u64,
     /// The store's revision in the last response.
     pub revision: i64,
@@ -96,7 +91,7 @@ pub struct Grammar {
     pub has_users: bool,
 }
 
-/// The lease IDs. There are only a few, so that leases are created and removed often.
+/// There are few IDs, so that leases are created and removed often.
 pub(super) const LEASES: [i64; 5] = [1, 2, 3, -1, 0x1234_5678];
 
 impl Grammar {
@@ -201,7 +196,6 @@ impl Grammar {
         }
     }
 
-    /// A request near the size limit, or a transaction near the limit of operations.
     fn oversized(&mut self, choices: &mut Choices) -> Request {
         match choices.below(8) {
             0 => {
@@ -227,7 +221,6 @@ impl Grammar {
             let key: &'static [u8] = ODD_KEYS[choices.below(ODD_KEYS.len() as u64) as usize];
             return Bytes::from_static(key);
         }
-        // Some keys are used more often than others.
         let bound = choices.between(1, self.plain_keys);
         format!("key-{:02}", choices.below(bound)).into()
     }
@@ -245,8 +238,6 @@ impl Grammar {
         value.into()
     }
 
-    /// The end of a single key, of all keys from this one on, of a prefix, of an interval, or of an
-    /// empty interval.
     fn range_end(&mut self, choices: &mut Choices, key: &Bytes) -> Bytes {
         match choices.below(10) {
             0..4 => Bytes::new(),
@@ -257,7 +248,6 @@ impl Grammar {
         }
     }
 
-    /// The newest revision, a past one, a compacted one, a future one, or an invalid number.
     fn any_revision(&mut self, choices: &mut Choices) -> i64 {
         let newest = self.revision;
         let kept = self.compacted.clamp(1, newest);
@@ -338,7 +328,6 @@ impl Grammar {
             2 => self.revision,
             _ => 1 + choices.below(self.revision as u64) as i64,
         };
-        // Usually uses an operand of the target's own type.
         let operand = if one_in(choices, 20) { below(choices, 6) } else { target };
         let target_union = match operand {
             0 => Some(TargetUnion::Version(number.min(5))),
@@ -401,7 +390,6 @@ impl Grammar {
         pb::TxnRequest { compare, success, failure }
     }
 
-    /// A transaction near the limit of operations, flat or with two levels.
     fn crowded_txn(&mut self, choices: &mut Choices) -> pb::TxnRequest {
         let count = TXN_OPS_MAX - 1 + choices.below(3) as usize;
         let puts = |count: usize| -> Vec<pb::RequestOp> {
@@ -435,12 +423,10 @@ fn below(choices: &mut Choices, count: u64) -> i32 {
     choices.below(count) as i32
 }
 
-/// A number that an enumeration with `count` values does not contain.
 fn unknown(choices: &mut Choices, count: i32) -> i32 {
     *choices.pick(&[count, -1, 77, i32::MAX])
 }
 
-/// The first key after all keys with this prefix.
 fn prefix_end(key: &Bytes) -> Bytes {
     let mut end = key.to_vec();
     while let Some(last) = end.pop() {
@@ -452,10 +438,9 @@ fn prefix_end(key: &Bytes) -> Bytes {
     Bytes::from_static(b"\0")
 }
 
-/// Removes the flags `ignore_value` and `ignore_lease` from transactions that would crash etcd. The
-/// store checks that such a put finds its key before the transaction begins. The transaction may
-/// still delete the key first. The rule against writing a key twice prevents that, except for
-/// deletions without an end, which the rule does not cover.
+/// Removes `ignore_value` and `ignore_lease` from transactions that would crash etcd. Such a put's
+/// key is checked before the transaction begins. A deletion without an end can still remove it
+/// first, because the rule against writing a key twice does not cover those.
 fn sparing(mut txn: pb::TxnRequest) -> pb::TxnRequest {
     fn deletes_without_end(txn: &pb::TxnRequest) -> bool {
         txn.success.iter().chain(&txn.failure).any(|op| match &op.request {

@@ -1,16 +1,10 @@
 //! Checks how long leases live.
 //!
-//! It checks the promises of the API: a client may rely on the remaining time in a response,
-//! counted from the moment of its request. A lease without keep-alives soon expires.
-//! [`super::model`] knows which leases exist at an entry of the log.
+//! A client may rely on the remaining time in a response, counted from its request. Times are
+//! simulated times. The checks allow for the drift of the lessor's clock.
 //!
-//! All times are simulated times. A lessor uses the clock of its own member, which may deviate from
-//! simulated time by some percent. The checks shorten promised times and extend deadlines by that
-//! much.
-//!
-//! 1. A lease does not expire before the promised time. Granting it, renewing it and querying its
-//!    remaining time are promises.
-//! 2. Only an existing lease can be renewed, and it then has the TTL that it was granted with.
+//! 1. A lease does not expire before the time promised by a grant, a renewal or a query.
+//! 2. Only an existing lease can be renewed, and it then has its granted TTL.
 //! 3. The remaining time in a response is no less than what was promised before.
 //! 4. Once faults stop, a lease expires within its TTL plus an election timeout plus two seconds.
 //!    This time starts when a member leads, or at the last renewal.
@@ -22,28 +16,25 @@ use jangada_raft::Index;
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::DRIFT;
 
-/// What is compared.
 const EARLY: &str = "leases never end early";
 const FENCED: &str = "leases are renewed while they are there";
 const LATE: &str = "leases without keep-alives expire";
 
-/// How long the removal of an expired lease may take, in microseconds. It covers a step of the
-/// lessor, a revocation that is repeated after half a second, and a round of the log.
+/// The time to remove an expired lease: a step of the lessor, a retry after half a second, and a
+/// round of the log.
 const SLACK_US: u64 = 2_000_000;
 
-/// The members' election timeout, by which a new leader extends leases, in microseconds.
+/// A new leader extends leases by this much.
 const ELECTION_TIMEOUT_US: u64 = 1_000_000;
 
 const SECOND_US: u64 = 1_000_000;
 
-/// A lease from its grant to its end.
 #[derive(Clone, Debug)]
 struct Life {
     granted: Index,
     ttl: i64,
     begun_us: u64,
     ended: Option<End>,
-    /// It must not expire before this time.
     promised_us: u64,
 }
 
@@ -82,15 +73,14 @@ pub struct LeaseChecker {
     lives: BTreeMap<i64, Vec<Life>>,
 }
 
-/// The shortest simulated time, in microseconds, in which the fastest clock counts this many
-/// seconds.
+/// The simulated time in which the fastest clock counts `seconds`.
 fn least_us(seconds: i64) -> u64 {
     let counted = u128::try_from(seconds).unwrap_or_default() * u128::from(SECOND_US);
     let passed = counted * u128::from(SECOND_US) / u128::from(SECOND_US + DRIFT);
     u64::try_from(passed).unwrap_or(u64::MAX)
 }
 
-/// The longest simulated time in which the slowest clock counts this many microseconds.
+/// The simulated time in which the slowest clock counts `counted_us`.
 fn most_us(counted_us: u64) -> u64 {
     let passed = u128::from(counted_us) * u128::from(SECOND_US) / u128::from(SECOND_US - DRIFT);
     u64::try_from(passed).unwrap_or(u64::MAX)
@@ -111,7 +101,6 @@ impl Life {
         self.begun_us < span.asked_us && self.ended.is_none_or(|end| span.told_us < end.at_us)
     }
 
-    /// Whether it did not expire before this time.
     fn keeps(&self, until_us: u64) -> bool {
         self.ended.is_none_or(|end| !end.expired || until_us <= end.at_us)
     }
@@ -200,7 +189,6 @@ impl LeaseChecker {
         self.promise(id, granted_ttl, ttl, span)
     }
 
-    /// Records the promise that a lease with the TTL `ttl` has `seconds` left.
     fn promise(&mut self, id: i64, ttl: i64, seconds: i64, span: Span) -> Result<(), Violation> {
         let until_us = span.asked_us.saturating_add(least_us(seconds));
         let lives = self.lives.entry(id).or_default();
@@ -220,7 +208,6 @@ impl LeaseChecker {
         }
     }
 
-    /// Checks a response that says that a lease does not exist.
     fn gone(&self, id: i64, span: Span) -> Result<(), Violation> {
         let life = self.lives.get(&id).into_iter().flatten().find(|life| life.fills(span));
         let Some(life) = life else { return Ok(()) };

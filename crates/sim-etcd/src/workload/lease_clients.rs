@@ -1,8 +1,5 @@
-//! Clients that keep leases alive through streams, some of them frequently and some rarely. They
-//! also query remaining times.
-//!
-//! This module decides when a client renews which lease, and which member it uses after it has lost
-//! its stream. [`super::lease_checker`] checks the responses.
+//! Clients that keep leases alive and query remaining times. [`super::lease_checker`] checks the
+//! responses.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,36 +21,29 @@ use super::service::{Answered, CLUSTER_ID, CallId, Ending, Refusal, Service, Str
 use super::users;
 use crate::store::StoreApplication;
 
-/// The most lease clients.
 const LEASE_CLIENTS_MAX: u64 = 4;
 
-/// The longest delay between two actions of a client, in microseconds. Each client has one of these
-/// values. The first keeps its lease alive, and the last usually loses it.
+/// Each client has one of these delays. The first keeps its lease alive, and the last usually loses
+/// it.
 const ACT_US_MAX: [u64; 3] = [400_000, 1_200_000, 4_000_000];
 
-/// The run waits at its end for leases with at most this TTL, in seconds. Others would take too
-/// long.
+/// In seconds. Waiting for longer leases at the end of a run would take too long.
 const AWAITED_TTL_MAX: i64 = 3;
 
-/// The interval of the lease checks during the calm phase, in microseconds.
 const LOOK_US: u64 = 100_000;
 
-/// A client with a keep-alive stream.
 #[derive(Clone, Debug, Default)]
 struct LeaseClient {
     act_us_max: u64,
-    /// The lease that it usually renews.
     favourite: i64,
-    /// The member that serves its stream, as a position among the members.
+    /// A position among the members.
     member: usize,
     call: Option<(CallId, NodeId)>,
     /// Its pending keep-alive requests with their times, in order.
     asked: VecDeque<(i64, u64)>,
-    /// Whether it currently reads no responses.
     stalls: bool,
 }
 
-/// A query of a lease's remaining time.
 #[derive(Clone, Debug)]
 struct SentRequest {
     member: NodeId,
@@ -72,7 +62,6 @@ struct SentRequest {
 pub struct LeaseClients {
     choices: Choices,
     lease_clients: Vec<LeaseClient>,
-    /// Whether clients authenticate for these queries.
     have_names: bool,
     asked: BTreeMap<CallId, SentRequest>,
     checker: LeaseChecker,
@@ -134,7 +123,6 @@ fn wrong(invariant: &'static str, seen: String) -> Violation {
     Violation { invariant, seen }
 }
 
-/// The errors for a client that may not see what it requests.
 const JUDGED: [Option<ApiError>; 4] = [
     Some(ApiError::UserEmpty),
     Some(ApiError::UserNotFound),
@@ -142,7 +130,6 @@ const JUDGED: [Option<ApiError>; 4] = [
     Some(ApiError::AuthOldRevision),
 ];
 
-/// What is compared.
 const ANSWER: &str = "lease responses match the model";
 
 impl LeaseClients {
@@ -305,7 +292,6 @@ impl LeaseClients {
         }
     }
 
-    /// Queries a lease's remaining time at a random member.
     fn ask(
         &mut self,
         world: &World<StoreApplication>,
@@ -486,7 +472,7 @@ impl LeaseClients {
     /// Checks during the calm phase that leases without keep-alives expire.
     ///
     /// # Errors
-    /// The first one that does not.
+    /// If a lease does not.
     pub fn look(
         &mut self,
         world: &World<StoreApplication>,

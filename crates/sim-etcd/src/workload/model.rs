@@ -1,10 +1,8 @@
 //! The expected responses of the store: a second, much simpler implementation.
 //!
-//! It implements every request on a store that holds the effects of the log up to some entry. It
-//! follows etcd's documentation and shares no code with `jangada_kv`. All versions of a key are in
-//! one list, and a read at a past moment searches that list. [`super::rules`] checks requests that
-//! are invalid for any store. [`super::oracle`] decides which moments a response may show, and
-//! checks the rest of its header.
+//! It follows etcd's documentation and shares no code with `jangada_kv`. Each key has one list of
+//! versions. [`super::rules`] rejects requests that are invalid for any store, and
+//! [`super::oracle`] decides which moments a response may show.
 //!
 //! 1. The moments have ascending indexes and revisions.
 //! 2. The lists contain all data that a stored moment needs.
@@ -30,7 +28,6 @@ use super::users::{Caller, Change, Needs, Users};
 use permissions::{Judge, looked_at};
 use view::View;
 
-/// The state of a key after one change.
 #[derive(Clone, PartialEq, Debug)]
 struct Version {
     revision: i64,
@@ -116,7 +113,6 @@ pub struct Model {
     alarms: Vec<Alarms>,
     /// The IDs of the existing leases, after each change.
     leases: Vec<BTreeSet<i64>>,
-    /// The details of the existing leases.
     held: BTreeMap<i64, HeldLease>,
     /// The users, after each change.
     users: Vec<Users>,
@@ -146,14 +142,13 @@ pub struct Carried {
 /// The minimum TTL of the simulated servers, in seconds.
 pub const LEASE_TTL_MIN: i64 = 2;
 
-/// Active alarms in the order of the API's list: by type, then by member.
+/// In the API's order: by type, then by member.
 type Alarms = BTreeSet<(i32, u64)>;
 
 fn header(revision: i64) -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() })
 }
 
-/// A response with a list of alarms.
 fn listed<'a>(moment: Moment, alarms: impl Iterator<Item = &'a (i32, u64)>) -> ApiResponse {
     let alarm = |(alarm, member_id): &(i32, u64)| {
         let (alarm, member_id) = (*alarm, *member_id);
@@ -163,7 +158,6 @@ fn listed<'a>(moment: Moment, alarms: impl Iterator<Item = &'a (i32, u64)>) -> A
     ApiResponse::Alarm(pb::AlarmResponse { header: header(moment.revision), alarms })
 }
 
-/// Whether a branch of the transaction contains a put.
 fn puts(txn: &pb::TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Op::RequestPut(_)) => true,
@@ -172,7 +166,6 @@ fn puts(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-/// Whether a key is in `[key, range_end)` according to the API's rules.
 pub(super) fn contains(start: &Bytes, end: &Bytes, key: &Bytes) -> bool {
     match end.as_ref() {
         b"" => key == start,
@@ -428,13 +421,12 @@ impl Model {
         !self.alarms[self.now().alarms].is_empty()
     }
 
-    /// Whether an active alarm for lack of space blocks puts.
     fn lacks_space(&self) -> bool {
         let nospace = i32::from(pb::AlarmType::Nospace);
         self.alarms[self.now().alarms].iter().any(|(kind, _)| *kind == nospace)
     }
 
-    /// Activates or clears an alarm; for all members if the member ID is 0.
+    /// Member ID 0 stands for all members.
     fn apply_alarm(&mut self, after: &mut Moment, alarm: &pb::AlarmRequest) -> ApiResponse {
         let mut alarms = self.alarms[after.alarms].clone();
         let named: Vec<(i32, u64)> = match alarm.action() {
@@ -510,7 +502,6 @@ impl Model {
         carried
     }
 
-    /// Stores a new set of leases.
     fn set_leases(&mut self, after: &mut Moment, leases: BTreeSet<i64>) {
         self.leases.push(leases);
         after.leases = self.leases.len() - 1;
@@ -535,7 +526,7 @@ impl Model {
         }))
     }
 
-    /// Ends a lease and deletes its keys. These are the keys whose last put named it.
+    /// Also deletes the keys whose last put named the lease.
     fn revoke_lease(&mut self, after: &mut Moment, id: i64) -> Option<HeldLease> {
         let before = *after;
         let mut leases = self.leases[after.leases].clone();
@@ -588,8 +579,7 @@ impl Model {
         Ok(ApiResponse::Txn(pb::TxnResponse { header: header(after.revision), ..response }))
     }
 
-    /// Executes a transaction. All conditions, including those of nested transactions, use the
-    /// state `before` the whole transaction.
+    /// All conditions, including nested ones, use the state `before` the whole transaction.
     fn run(&mut self, before: Moment, txn: &pb::TxnRequest, changed: &mut bool) -> pb::TxnResponse {
         let succeeded = self.view(before).all_hold(txn);
         let branch = if succeeded { &txn.success } else { &txn.failure };
@@ -626,7 +616,6 @@ impl Model {
         pb::TxnResponse { header: None, succeeded, responses }
     }
 
-    /// Changes a key in the revision after `before`.
     fn change(&mut self, before: Moment, key: &Bytes, kept: Option<KeyValue>) {
         let revision = before.revision + 1;
         let replaced = self.view(before).get(key, before.revision).cloned();

@@ -1,10 +1,6 @@
-//! Clients with a simple load while an operator works on the cluster. The rules below hold whatever
-//! the operator does.
+//! Clients with a simple load while an operator changes the membership through the API.
 //!
-//! This module contains the operator's work through the API: it adds, removes, replaces, promotes
-//! and moves members. It also checks what clients may expect meanwhile. The work on servers is in
-//! `world/staff.rs`, and the rule of service in `world/service.rs`. [`super::clients`] covers the
-//! whole API.
+//! The work on servers is in `world/staff.rs`, and the rule of service in `world/service.rs`.
 //!
 //! 1. A member never shows a lower revision than before, even after a restart.
 //! 2. At the end of the run the store contains every acknowledged write.
@@ -37,22 +33,19 @@ use crate::store::StoreApplication;
 use backups::Backup;
 use tokens::Tokens;
 
-/// The number of writing clients, each with one request in flight at a time.
+/// Each has one request in flight at a time.
 const WRITERS: u64 = 8;
 
-/// The longest delay between a response and the client's next request, in microseconds.
 const THINK_US: u64 = 400_000;
 
-/// Delay before a client tries another member, in microseconds.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
-/// The longest delay between two status requests, in microseconds.
 const STATUS_US: u64 = 200_000;
 
-/// How long a server waits before it publishes its name again, in microseconds.
+/// The delay before a server publishes its name again.
 const PUBLISH_US: u64 = 500_000;
 
-/// The interval at which servers check the free space on their disks, in microseconds.
+/// The interval of free space checks.
 const SPACE_US: u64 = 1_000_000;
 
 /// A pending move of a server happens in one of this many fault periods: after some seconds.
@@ -69,32 +62,24 @@ const CHANGE_TOKEN: u64 = STATUS_TOKEN + 3;
 const TOKEN_TOKEN: u64 = STATUS_TOKEN + 4;
 const PUBLISH_TOKENS: u64 = 1 << 41;
 
-/// Clients renew tokens in one run of this many.
 const TOKENS_ONE_IN: u64 = 3;
 
-/// Labels these clients' random decisions.
 const LABEL: u64 = 0x6f70_6572_6174;
 
-/// A request in flight.
 #[derive(Clone, Debug)]
 enum SentRequest {
-    /// A client writes its next number.
     Put {
         place: u64,
         key: Bytes,
         number: u64,
     },
-    /// Reads a member's status, or its local data.
     Status,
     Read,
-    /// A server proposes its name, or an alarm.
     Publish,
     Alarm,
-    /// The operator's membership change.
     Change(Change),
     /// A step towards enabling authentication.
     Step(Method),
-    /// A request for a new token.
     Token,
     /// A request with a token that was issued a moment ago.
     WithToken {
@@ -102,7 +87,6 @@ enum SentRequest {
     },
 }
 
-/// The operator's membership change.
 #[derive(Clone, Debug)]
 enum Change {
     Move {
@@ -114,15 +98,13 @@ enum Change {
     Other,
 }
 
-/// One writing client.
 #[derive(Clone, Copy, Debug, Default)]
 struct Writer {
-    /// The member that it uses, as a position among all members.
+    /// A position among all members.
     member: usize,
     /// How many of its writes are in doubt. After each it writes under another key, because that
     /// write may still take effect later.
     doubts: u64,
-    /// The last number that it wrote.
     written: u64,
 }
 
@@ -131,26 +113,19 @@ pub struct Operations {
     choices: Choices,
     service: Service,
     calls: u64,
-    /// The pending calls. Each has its member, its request, and the highest revision that the
-    /// member had shown.
+    /// Each call's member, its request, and the highest revision that the member had shown.
     pending: BTreeMap<CallId, (NodeId, SentRequest, i64)>,
     writers: Vec<Writer>,
-    /// The proposals of the pending calls.
     proposed: BTreeMap<CallId, ProposalId>,
     /// The acknowledged numbers of each key, by the entries that hold them.
     acknowledged: BTreeMap<Bytes, BTreeMap<Index, u64>>,
-    /// What the last forced cluster has kept of the old one.
     remains: Option<Remains>,
     /// Members whose new address is already listed, while their server has not restarted there.
     moves: Vec<(NodeId, String)>,
     backup: Option<Backup>,
-    /// How many backups were restored.
     restored: u64,
-    /// The highest revision that each member has shown.
     shown: BTreeMap<NodeId, i64>,
-    /// The processes that have published their server's name.
     published: BTreeSet<u64>,
-    /// How many addresses servers have received.
     servers: u64,
     answered: u64,
     wakes_at_us: u64,
@@ -195,7 +170,6 @@ fn key(place: u64, doubts: u64) -> Bytes {
     format!("writer-{place:02}-{doubts}").into()
 }
 
-/// The revision in the header of a response; 0 without a header.
 fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
@@ -229,12 +203,10 @@ impl Operations {
         called
     }
 
-    /// The highest revision that a member has shown.
     fn shown_by(&self, member: NodeId) -> i64 {
         self.shown.get(&member).copied().unwrap_or_default()
     }
 
-    /// Lets a server propose a command internally.
     fn propose(
         &mut self,
         world: &World<StoreApplication>,
@@ -280,7 +252,6 @@ impl Operations {
         self.elsewhere(world, place);
     }
 
-    /// Lets a client use another member, under another key.
     fn elsewhere(&mut self, world: &mut World<StoreApplication>, place: u64) {
         let writer = &mut self.writers[place as usize];
         writer.member += 1;
@@ -288,7 +259,6 @@ impl Operations {
         self.pause(world, place, BACK_OFF_US);
     }
 
-    /// Reads a member's status or its local data.
     fn look(&mut self, world: &mut World<StoreApplication>) {
         if self.finished {
             return;
@@ -335,8 +305,8 @@ impl Operations {
         }
     }
 
-    /// Drops the expectations that only the lost members could meet, because a new cluster was
-    /// forced. The revision may decrease.
+    /// Drops the expectations that only the lost members of a forced cluster could meet. The
+    /// revision may decrease.
     fn forget_lost(&mut self, remains: Remains) {
         for numbers in self.acknowledged.values_mut() {
             numbers.retain(|index, _| *index <= remains.last);
@@ -345,7 +315,6 @@ impl Operations {
         self.pending.values_mut().for_each(|(_, _, before)| *before = 0);
     }
 
-    /// Draws whether to take a backup, or to restore one in place of all members.
     fn back_up(&mut self, world: &mut World<StoreApplication>) {
         if !world.is_possible(Fault::BackupRestored) {
             return;
@@ -372,7 +341,6 @@ impl Operations {
         }
     }
 
-    /// Draws whether the operator changes the membership.
     fn may_change(&mut self, world: &mut World<StoreApplication>) {
         if self.finished {
             return;
@@ -513,7 +481,7 @@ impl Operations {
         Ok(())
     }
 
-    /// Checks a revision that a member has shown (rule 1).
+    /// Rule 1.
     fn shows(
         &mut self,
         world: &World<StoreApplication>,
@@ -532,7 +500,6 @@ impl Operations {
         Ok(())
     }
 
-    /// Handles a call that ends without a response.
     fn unanswered(&mut self, world: &mut World<StoreApplication>, id: CallId) {
         self.proposed.remove(&id);
         if let Some((_, SentRequest::Put { place, .. }, _)) = self.pending.remove(&id) {

@@ -1,20 +1,16 @@
-//! Checks every response as soon as it arrives. It compares it with a model to which it applies the
-//! log's commands in log order.
-//!
-//! It decides which moment of the store a response may show, compares the whole response with the
-//! model's, and checks the guarantees of errors.
+//! Checks every response on arrival against a model that applies the log's commands.
 //!
 //! 1. The response to a write equals the model's result for its entry. The entry occurs once, was
-//!    requested, and follows everything that was acknowledged before the request.
+//!    requested, and follows everything acknowledged before the request.
 //! 2. The response to a read equals the model's at an index that the member had applied. A
-//!    linearizable read shows everything that was acknowledged before the request. A serializable
-//!    one shows everything that this member has shown or acknowledged before, even before a crash.
+//!    linearizable read shows everything acknowledged before the request. A serializable one shows
+//!    everything that this member has shown or acknowledged, even before a crash.
 //! 3. A request never takes effect if it was rejected before it was proposed, or with an error that
 //!    guarantees this.
 //! 4. A request that is invalid for any store is rejected and has no effect.
-//! 5. A logged request runs with the permissions of its client. The entry names the client's user
-//!    according to some state that the member may have had. A credential that is invalid at the
-//!    time of the request has no effect.
+//! 5. A logged request runs with its client's permissions. The entry names the user according to
+//!    some state that the member may have had. A credential that is invalid at the time of the
+//!    request has no effect.
 //! 6. The work per response does not grow with the history. State that no pending request can see
 //!    is dropped.
 
@@ -39,10 +35,8 @@ use super::service::{Answered, CLUSTER_ID, CallId, Ordered, Refusal};
 use super::users::Caller;
 use answers::{decode, members_are_right, names_no_member, shown, without_full_disks};
 
-/// The invariant for responses.
 const NAME: &str = "every answer is the model's";
 
-/// A call in progress.
 struct Open {
     member: NodeId,
     request: Arc<Request>,
@@ -51,7 +45,7 @@ struct Open {
     rule: Result<(), ApiError>,
     /// The last acknowledged entry at the time of the request.
     acknowledged: Index,
-    /// The client's credential; `None` for a member's own proposals.
+    /// `None` for a member's own proposals.
     credential: Option<Credential>,
     /// The last entry that the process had shown.
     shown: Index,
@@ -60,14 +54,12 @@ struct Open {
     proposal_id: Option<ProposalId>,
 }
 
-/// A proposal whose command may still appear in the log.
 struct Proposal {
     call: CallId,
     request: Arc<Request>,
     acknowledged: Index,
     credential: Option<Credential>,
     shown: Index,
-    /// The user in the proposal.
     caller: Option<Caller>,
 }
 
@@ -122,7 +114,6 @@ pub struct Oracle {
     shown: BTreeMap<u64, Index>,
     /// The same for each process. A new process checks users against its own state.
     shown_by_process: BTreeMap<u64, Index>,
-    /// Commands that took effect although their client received no response.
     happened_unknown: u64,
 }
 
@@ -132,7 +123,6 @@ impl std::fmt::Debug for Oracle {
     }
 }
 
-/// The member to which a process belongs.
 fn member_of(boot_id: u64) -> u64 {
     boot_id >> 32
 }
@@ -304,7 +294,6 @@ impl Oracle {
         Ok(leased)
     }
 
-    /// Whether a credential has been invalid since this entry.
     fn is_void_since(&self, index: Index, credential: &Credential) -> bool {
         let moments = self.model.moments(index, self.model.now().index);
         moments.is_some_and(|mut moments| {
@@ -395,9 +384,8 @@ impl Oracle {
         require(error.code() as i32 == refusal.code, || "an error with another's code".to_owned())?;
         let kind = open.request.kind();
         match error {
-            // The request needs a leader, and the member found none in time, so it had no effect. A
-            // restarted member also asks the leader for the time before it issues or checks a
-            // token.
+            // The request had no effect. A restarted member also needs the leader, for the time,
+            // before it issues or checks a token.
             ApiError::NoLeader => {
                 let reads_clock = matches!(&*open.request, Request::Login(..))
                     || matches!(open.credential, Some(Credential::Token(_)));
@@ -429,9 +417,8 @@ impl Oracle {
             ApiError::NoSpace if open.applied.is_some() => {
                 self.refused_for_a_reason(open, error, answered)?;
             }
-            // There are three reasons. Too few members have free space for a quorum. A leader with
-            // a full disk finds no successor. Or this member cannot follow because its own disk is
-            // full.
+            // Too few members have space for a quorum, a leader with a full disk finds no
+            // successor, or this member's own disk is full.
             ApiError::NoSpace | ApiError::DiskFull => {
                 require(kind.is_logged(), || "a read is refused for want of space".to_owned())?;
                 require(!answered.full.is_empty(), || "every disk has space".to_owned())?;
@@ -439,7 +426,6 @@ impl Oracle {
                 self.refused_for_one_disk += u64::from(has_space && answered.full.len() == 1);
                 self.never_happened(open)?;
             }
-            // The leader has too many requests in progress.
             ApiError::TooManyRequests => {
                 require(kind.is_logged(), || "a read is refused as too much".to_owned())?;
                 self.never_happened(open)?;
@@ -612,8 +598,8 @@ impl Oracle {
         Ok(Some(Token { text, name, since, uses, made_ms }))
     }
 
-    /// Whether the member may have judged the client in this way before it processed the request.
-    /// It may have used any state between the request and the response.
+    /// Whether any state between the request and the response lets the member judge the client in
+    /// this way.
     fn could_be(&self, open: &Open, answered: &Answered, judged: Result<(), ApiError>) -> bool {
         let (Some(needs), Some(credential)) = (open.request.needs(), &open.credential) else {
             return true;
@@ -624,8 +610,7 @@ impl Oracle {
         })
     }
 
-    /// Records an acknowledged write. Every later linearizable read must see it, and the responding
-    /// member has applied it.
+    /// Every later linearizable read must see the write, and the responding member has applied it.
     fn acknowledge(
         &mut self,
         open: &Open,
@@ -691,11 +676,9 @@ impl Oracle {
     }
 }
 
-/// The gRPC codes `UNIMPLEMENTED` and `INTERNAL`.
 const UNIMPLEMENTED: i32 = 12;
 const INTERNAL: i32 = 13;
 
-/// Shortens the description of a large value.
 fn brief(what: &impl std::fmt::Debug) -> String {
     const CHARACTERS_MAX: usize = 3_000;
     let mut text = format!("{what:?}");

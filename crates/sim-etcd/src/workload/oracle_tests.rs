@@ -1,4 +1,4 @@
-//! Tests that correct responses pass and that every type of wrong one is detected.
+//! Tests that the oracle accepts correct responses and detects wrong ones.
 
 use jangada_raft::{LogId, Term};
 use jangada_server::methods::Method;
@@ -11,7 +11,6 @@ const MEMBER: NodeId = NodeId(2);
 const PROCESS: u64 = 7;
 const TERM: u64 = 3;
 
-/// An oracle with a minimal cluster that the test controls.
 struct Bench {
     oracle: Oracle,
     calls: u64,
@@ -32,7 +31,6 @@ impl Bench {
         id
     }
 
-    /// Sends a request and proposes it.
     fn propose(&mut self, request: Request) -> (CallId, ProposalId) {
         let id = self.ask(request);
         self.sequence += 1;
@@ -81,7 +79,6 @@ impl Bench {
         )
     }
 
-    /// A put that is proposed, applied and acknowledged.
     fn put(&mut self, key: &'static str, value: &'static str) {
         let before = self.oracle.model().now().revision;
         let (id, proposal_id) = self.propose(put(key, value));

@@ -1,7 +1,7 @@
-//! Every request that the server supports, as the API's own messages.
+//! Every request that the server supports.
 //!
-//! It names requests and encodes them. The type and the features of a request follow from its
-//! message alone, so coverage does not depend on the intentions of the generator.
+//! A request's type and features follow from its message alone, so coverage does not depend on the
+//! generator's intentions.
 
 use bytes::Bytes;
 use jangada_server::methods::Method;
@@ -161,7 +161,7 @@ impl Kind {
     }
 }
 
-/// Whether both branches contain only reads. A nested transaction counts as a write.
+/// A nested transaction counts as a write.
 pub(crate) fn is_read_only(txn: &pb::TxnRequest) -> bool {
     use pb::request_op::Request::RequestRange;
     let reads = |op: &pb::RequestOp| matches!(op.request, Some(RequestRange(_)));

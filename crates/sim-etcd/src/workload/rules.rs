@@ -1,7 +1,5 @@
-//! Checks whether a request is invalid for any store. The errors and their order are those of
-//! etcd's API.
-//!
-//! The rules follow etcd and share no code with the server.
+//! Checks whether a request is invalid for any store. The errors and their order follow etcd, and
+//! no code is shared with the server.
 
 use bytes::Bytes;
 use jangada_server::errors::ApiError;
@@ -10,10 +8,10 @@ use pb::request_op::Request as Op;
 
 use super::request::{Request, is_read_only};
 
-/// The most operations of a transaction: etcd's default of `--max-txn-ops`.
+/// etcd's default of `--max-txn-ops`.
 pub const TXN_OPS_MAX: usize = 128;
 
-/// The largest request in bytes: etcd's default of `--max-request-bytes`.
+/// etcd's default of `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX: usize = 3 << 19;
 
 /// The longest TTL of a lease in seconds, as in etcd.
@@ -98,8 +96,8 @@ fn check_operations(txn: &pb::TxnRequest, budget: usize) -> Result<(), ApiError>
     })
 }
 
-/// Whether an interval contains a key according to this rule. As in etcd, an end that is not above
-/// the start contains nothing, which includes the marker for no end.
+/// As in etcd, an interval is empty unless its end is above its start. This includes the marker for
+/// no end.
 fn deletes(interval: &(Bytes, Bytes), key: &Bytes) -> bool {
     let (start, end) = interval;
     if end.is_empty() { key == start } else { start <= key && key < end }

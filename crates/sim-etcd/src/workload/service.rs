@@ -1,9 +1,5 @@
-//! The server side of every simulated process: the API on top of the production handle, with
-//! manually polled futures.
-//!
-//! It treats requests as the server's runtime does: it starts them, polls them when they are woken,
-//! and drops them when their process ends. It also runs each process' lessor. The clients process
-//! the responses.
+//! The server side of every simulated process: the API and the lessor on top of the production
+//! handle, with manually polled futures.
 //!
 //! 1. A process that is paused, or whose disk has failed, does not respond.
 //! 2. If a client cancels a request, its future is dropped, but its proposal stays valid.
@@ -54,41 +50,37 @@ pub use streams::{Ending, StreamUpdate};
 /// The cluster ID in responses.
 pub const CLUSTER_ID: u64 = 0x6a61_6e67_6164_6121;
 
-/// The request timeout: 5 s plus two election timeouts, as in etcd.
+/// 5 s plus two election timeouts, as in etcd.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-/// The default election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a member may still be reported with a full disk after it has free space again, in
-/// microseconds. A report is valid for five seconds. Members check every second, and their clocks
-/// differ.
+/// How long a disk may still be reported as full after it has space again. Reports last five
+/// seconds, members check every second, and clocks differ.
 pub(super) const REPORTED_US: u64 = 8_000_000;
 
-/// The ID of a member that does not exist. Alarms of an older build may name one that was removed.
+/// Alarms of an older build may name a removed member.
 pub(super) const GONE: u64 = 0x60_6e65;
 
 /// The member that raises this alarm while its disk is full.
 const FIRST: NodeId = NodeId(1);
 
-/// How long a disk must have free space before the alarm ends. The default of a minute is too long
-/// for runs of a few seconds.
+/// How long a disk must have space before the alarm ends. The default of a minute is too long for a
+/// run.
 const SPACE_CALM: Duration = Duration::from_secs(2);
 
-/// The interval of progress notifications to idle watchers. The default is ten minutes.
+/// The default is ten minutes.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 
-/// The size limits of watch responses and their fragments. They are far below the default of a
-/// megabyte, so that runs contain many of them.
+/// Far below the default of a megabyte, so that runs contain many responses and fragments.
 const WATCH_RESPONSE_LIMITS: WatchResponseLimits =
     WatchResponseLimits { response_bytes: 600, fragment_bytes: Some(300) };
 
-/// How many password hashes a member computes at the same time, and how long each takes at most, in
-/// microseconds. This equals the production cost, so that other events happen meanwhile.
+/// Password hashes cost as much as in production, so that other events happen meanwhile.
 const HASHES_AT_ONCE: usize = 2;
 const HASH_US_MAX: u64 = 80_000;
 
-/// In one of this many iterations a ready request has to wait for the next one. Other events can
-/// then happen between its wake-up and its next step.
+/// One in this many iterations delays a ready request, so that events can happen between its
+/// wake-up and its next step.
 const LATE_TURNS: u64 = 8;
 
 /// Identifies a client's call.
@@ -140,7 +132,6 @@ pub struct Answered {
 
 type Answering = Pin<Box<dyn Future<Output = Result<Bytes, Refusal>> + Send>>;
 
-/// A call in progress.
 struct Call {
     member: NodeId,
     boot_id: u64,
@@ -152,7 +143,6 @@ struct Call {
     slices: bool,
 }
 
-/// A process that serves requests.
 struct Process {
     number: u64,
     pending: PendingRequests<KvMachine>,
@@ -160,20 +150,16 @@ struct Process {
     api: LocalMember<SimTimer>,
     /// Whether there are results that the waiting requests have not received yet.
     untold: bool,
-    /// Decides when the NOSPACE alarm is raised and cleared.
     space: Space,
     lessor: LessorOf,
 }
 
-/// The calls that were woken.
 #[derive(Debug, Default)]
 struct Ready {
     calls: Mutex<Vec<CallId>>,
-    /// The processes whose lessors were woken.
     lessors: Mutex<Vec<u64>>,
 }
 
-/// Wakes one call.
 struct CallWaker {
     call: CallId,
     ready: Arc<Ready>,
@@ -185,7 +171,6 @@ impl Wake for CallWaker {
     }
 }
 
-/// The earlier of two optional times.
 fn earlier(one: Option<u64>, other: Option<u64>) -> Option<u64> {
     [one, other].into_iter().flatten().min()
 }
@@ -201,20 +186,17 @@ struct Sleepers {
     count: u64,
 }
 
-/// The simulator's clock for the server's request handling.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SimTimer {
     now_us: Arc<AtomicU64>,
     /// The wakers in the order of time, then of creation.
     sleepers: Arc<Mutex<Sleepers>>,
-    /// The number of draws.
     drawn: Arc<AtomicU64>,
-    /// Whether a stream is being polled.
     polls_stream: Arc<AtomicBool>,
 }
 
 impl SimTimer {
-    /// A unique number. No behaviour depends on its value, so it does not use the seed.
+    /// No behaviour depends on this unique number, so it does not use the seed.
     fn draw(&self) -> u64 {
         mix(self.drawn.fetch_add(1, Ordering::Relaxed))
     }
@@ -286,23 +268,20 @@ impl Timer for SimTimer {
 /// The server side of all processes.
 pub struct Service {
     processes: BTreeMap<NodeId, Process>,
-    /// The members that have received a call in any process.
     known: BTreeSet<NodeId>,
     calls: BTreeMap<CallId, Call>,
     streams: BTreeMap<CallId, Stream>,
     ready: Arc<Ready>,
-    /// Calls that were woken and have to wait for the next iteration.
+    /// Woken calls that wait for the next iteration.
     late: Vec<CallId>,
     timer: SimTimer,
-    /// Lessors that were woken and have to wait for the next iteration, by process.
+    /// The same for lessors, by process.
     late_lessors: Vec<u64>,
-    /// Makes the random decisions about these lessors.
     lessor_choices: Choices,
     /// Proposals of lessors that the oracle has not received yet.
     ordered: Vec<Ordered>,
     /// Users in proposals that the oracle has not received yet.
     enclosed: Vec<(ProposalId, Caller)>,
-    /// When a lessor last responded to a call.
     counselled_us: u64,
     metrics: Arc<Metrics>,
     settings: Settings,
@@ -469,9 +448,8 @@ impl Service {
         true
     }
 
-    /// The change of the NOSPACE alarm that a member requests, if its process runs. Its server
-    /// checks this every second. Simulated stores have no quota. The alarm instead stands for that
-    /// of an older build, which raised it for a full disk.
+    /// The change of the NOSPACE alarm that a member requests, if its process runs. Simulated
+    /// stores have no quota, so the alarm stands for an older build's alarm for a full disk.
     pub fn looks_at_space(
         &mut self,
         world: &World<StoreApplication>,
@@ -526,7 +504,7 @@ impl Service {
         self.calls.remove(&id);
     }
 
-    /// The member's process. It is created at its first call.
+    /// Creates the process at its first call.
     fn process(&mut self, world: &World<StoreApplication>, member: NodeId) -> Option<&mut Process> {
         let number = world.process(member)?;
         let known = self.processes.get(&member).is_some_and(|process| process.number == number);
@@ -692,7 +670,6 @@ impl Service {
         earlier(next_us, self.lessors_next_us())
     }
 
-    /// Delivers stored results to the requests that wait for them, with the member's status.
     fn tell(world: &World<StoreApplication>, member: NodeId, process: &mut Process) {
         process.untold = false;
         if let (Some(machine), Some(status)) = (world.machine_itself(member), world.status(member))

@@ -1,9 +1,7 @@
-//! The expected users, roles and permissions, as simple as possible.
+//! The model of users, roles and permissions.
 //!
-//! It implements changes of users, roles and permissions, the validity of tokens, and the
-//! permission checks for ranges of keys. It follows etcd's rules and shares no code with
-//! `jangada_kv::auth`. Permissions are stored as they were granted, and a range is permitted if
-//! successive grants cover it. [`super::model`] decides which parts of a request to check.
+//! It follows etcd's rules and shares no code with `jangada_kv::auth`. [`super::model`] decides
+//! which parts of a request to check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,14 +20,13 @@ use super::model::contains;
 /// permissions.
 pub const ROOT: &str = "root";
 
-/// The other users and the roles. There are only a few, so that they are created and removed often.
+/// There are few users and roles, so that they are created and removed often.
 const NAMES: [&str; 2] = ["ann", "bob"];
 const ROLES: [&str; 2] = ["readers", "writers"];
 
 /// The passwords. One of them is empty.
 pub const PASSWORDS: [&str; 3] = ["one", "two", ""];
 
-/// The ranges that are granted and revoked.
 const RANGES: [(&[u8], &[u8]); 6] = [
     (b"key-", b"key."),
     (b"key-00", b"key-10"),
@@ -368,7 +365,7 @@ impl Grant {
     }
 }
 
-/// Whether the grants cover every key of a range. An empty range counts as its first key.
+/// An empty range counts as its first key.
 fn covers(grants: &[&Grant], key: &Bytes, range_end: &Bytes) -> bool {
     let holds = |at: &Bytes| -> Vec<&&Grant> {
         grants.iter().filter(|grant| contains(&grant.key, &grant.range_end, at)).collect()

@@ -1,20 +1,16 @@
-//! Checks every message of every watch stream against the model's events, as soon as it is read.
+//! Checks every message of every watch stream against the model's events.
 //!
-//! It checks each message, and whether anything is missing once a stream is idle.
-//! [`super::watchers`] decides which client watches what.
-//!
-//! 1. A watcher receives each matching event once, in the order of revisions, with the correct
-//!    values, from its start on and without gaps.
+//! 1. A watcher receives each matching event from its start on: once, in revision order, and with
+//!    the correct values.
 //! 2. All events of a revision are in one response, unless the client has requested fragments.
-//! 3. Progress notifications, and the revision in a response's header, cover only events that the
-//!    watcher has received. They say nothing about watchers that start later.
-//! 4. A watcher is cancelled for a compaction only if that happened and removed events that the
-//!    watcher still needs.
+//! 3. Progress notifications and header revisions cover only events that the watcher has received.
+//!    They say nothing about watchers that start later.
+//! 4. A watcher is cancelled for a compaction only if that removed events that it still needs.
 //! 5. An idle stream has delivered all events that its member has applied, and has responded to all
 //!    requests.
-//! 6. A watcher is created only if the client may read its keys, according to some state that the
-//!    member may have had since the request. It is cancelled when the client loses this permission,
-//!    and not before. If the client's user was changed, the stream ends.
+//! 6. A watcher is created only if the client may read its keys in some state that the member may
+//!    have had since the request. It is cancelled when the client loses this permission, and not
+//!    before. If the client's user was changed, the stream ends.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -31,7 +27,6 @@ use super::events::{Event, EventPosition, Events};
 use super::model::{Model, Moment, contains};
 use super::service::{CLUSTER_ID, CallId};
 
-/// The invariant for watch streams.
 const NAME: &str = "watchers receive every event once and in order";
 
 /// The watcher ID that means no watcher, or all watchers of a stream.
@@ -96,11 +91,9 @@ pub enum News {
 struct Watcher {
     slot: Slot,
     wanted: pb::WatchCreateRequest,
-    /// The position from which the next event follows.
     at: EventPosition,
 }
 
-/// A requested watcher.
 #[derive(Clone, Debug)]
 struct Creating {
     slot: Slot,
@@ -127,8 +120,8 @@ struct Stream {
     /// The last entry that the process had shown when the stream was opened.
     opened: Index,
     creating: VecDeque<Creating>,
-    /// Watchers that the client has cancelled since the stream was last idle. An ID may occur
-    /// several times, because the watcher may have been created again in between.
+    /// Watchers cancelled since the stream was last idle. An ID repeats if its watcher was created
+    /// again.
     cancelling: Vec<i64>,
     /// Those of them that existed. They must have ended when the stream is next idle.
     ending: BTreeSet<i64>,
@@ -155,12 +148,10 @@ impl Watcher {
         contains(key, &self.wanted.range_end, &event.key) && !left_out(filter)
     }
 
-    /// The watcher's next event, up to a revision.
     fn next<'a>(&self, events: &'a Events, through: i64) -> Option<(EventPosition, &'a Event)> {
         events.between(self.at, through).find(|(_, event)| self.wants(event))
     }
 
-    /// Checks that no event up to a revision is missing.
     fn knows_all(&self, events: &Events, through: i64, why: &str) -> Result<(), Violation> {
         match self.next(events, through) {
             None => Ok(()),
@@ -173,13 +164,11 @@ impl Watcher {
         }
     }
 
-    /// Continues after a revision.
     fn pass(&mut self, revision: i64) {
         self.at = self.at.max((revision + 1, 0));
     }
 }
 
-/// The first key that a watcher watches.
 pub(super) fn first_key(wanted: &pb::WatchCreateRequest) -> bytes::Bytes {
     if wanted.key.is_empty() { bytes::Bytes::from_static(b"\0") } else { wanted.key.clone() }
 }
@@ -360,7 +349,7 @@ impl Stream {
         Ok(News::Ended { slot, compacted })
     }
 
-    /// Checks whether a watcher may continue at a moment (invariant 6).
+    /// Invariant 6.
     fn judged_at(&self, watcher: &Watcher, at: Moment, model: &Model) -> Result<(), ApiError> {
         let wanted = &watcher.wanted;
         model.may_go_on(at, &self.credential, &first_key(wanted), &wanted.range_end)

@@ -1,13 +1,7 @@
-//! Clients that watch. They hold streams with several watchers, and resume at another member when
-//! they lose a stream.
+//! Clients that watch. [`super::watch_checker`] checks the responses.
 //!
-//! This module decides which watchers a client requests and where they start. Clients also request
-//! progress, cancel watchers, send invalid requests, read late and disconnect.
-//! [`super::watch_checker`] checks the responses.
-//!
-//! While authentication is enabled, clients use tokens. If a token is rejected, the client opens
-//! another stream once a newer token is available. If the client lacks a permission, it requests
-//! the watcher again and again. It does the same when a watcher is cancelled for that reason.
+//! They also request progress, cancel watchers, send invalid requests, read late and disconnect.
+//! They retry after a rejected token or a missing permission.
 //!
 //! A client that has lost a watcher resumes after the last event, as etcd's client does, or after
 //! the revision that a response covers.
@@ -39,35 +33,26 @@ use crate::store::StoreApplication;
 /// One seed in this many has no watching clients.
 const ANONYMOUS_ONE_IN: u64 = 4;
 
-/// The most streams, and the most watchers of a stream.
 const STREAMS_MAX: u64 = 6;
 const WATCHERS_MAX: u64 = 5;
 
-/// The longest delay between two actions of a client, in microseconds, and that during the calm
-/// phase.
 const ACT_US_MAX: u64 = 700_000;
 const CALM_ACT_US: u64 = 150_000;
 
-/// How many revisions ahead a watcher may start.
 const AHEAD_MAX: u64 = 25;
 
-/// A client with a stream.
 #[derive(Clone, Debug, Default)]
 struct StreamClient {
-    /// Its user, while authentication is enabled.
     name: Option<&'static str>,
-    /// Its credential, and whether that was rejected.
     credential: Credential,
     turned_away: bool,
-    /// The member that serves its stream, as a position among the members.
+    /// A position among the members.
     member: usize,
     call: Option<(CallId, NodeId)>,
     slots: Vec<Want>,
-    /// Whether it currently reads no messages.
     stalls: bool,
 }
 
-/// A watcher that a client wants.
 #[derive(Clone, Debug)]
 struct Want {
     request: pb::WatchCreateRequest,
@@ -75,7 +60,6 @@ struct Want {
 }
 
 impl StreamClient {
-    /// Whether a client with a valid token may watch this range now.
     fn may_watch(&self, want: &Want, model: &Model) -> bool {
         let users = model.users_at(model.now());
         let name = self.name.unwrap_or_default();
@@ -126,7 +110,6 @@ impl std::fmt::Debug for Around<'_> {
 }
 
 impl Default for Watchers {
-    /// No clients.
     fn default() -> Watchers {
         Watchers {
             choices: Choices::of_seed(0),
@@ -293,7 +276,6 @@ impl Watchers {
         self.want_lost(around, at, id);
     }
 
-    /// Requests the watchers that a client wants and does not have.
     fn want_lost(&mut self, around: &mut Around<'_>, at: usize, id: CallId) {
         for slot in 0..self.places[at].slots.len() {
             let place = &self.places[at];
@@ -330,7 +312,6 @@ impl Watchers {
         (around.oracle.shown_revision(boot_id), around.oracle.shown_by(boot_id))
     }
 
-    /// Lets a client with a stream act.
     fn go_on(&mut self, around: &mut Around<'_>, at: usize, id: CallId) {
         self.want_lost(around, at, id);
         if self.finished {
@@ -361,14 +342,13 @@ impl Watchers {
         }
     }
 
-    /// Cancels a watcher and requests another one in its place.
     fn end_one(&mut self, around: &mut Around<'_>, at: usize, id: CallId) {
         let place = &self.places[at];
         let live = place.slots.iter().filter_map(|want| match want.state {
             State::Lives(id) => Some(id),
             _ => None,
         });
-        // Sometimes cancels one that does not exist.
+        // Sometimes cancels an unknown watcher.
         let mut known: Vec<i64> = live.collect();
         known.push(77);
         let watch_id = *self.choices.pick(&known);
@@ -377,7 +357,6 @@ impl Watchers {
         send(around.service, id, RequestUnion::CancelRequest(ends));
     }
 
-    /// Records that a client has lost its stream with all watchers.
     fn leaves(&mut self, at: usize) {
         let place = &mut self.places[at];
         if let Some((id, _)) = place.call.take() {
@@ -449,7 +428,7 @@ impl Watchers {
         Ok(())
     }
 
-    /// Processes a message for a client. Returns the revision that it shows; 0 if none.
+    /// Returns the revision that the message shows; 0 if none.
     fn learn(&mut self, at: usize, news: News, grammar: &mut Grammar) -> i64 {
         let mut choices = self.choices.clone();
         let StreamClient { slots, turned_away, .. } = &mut self.places[at];
@@ -516,8 +495,7 @@ fn send(service: &mut Service, id: CallId, request: RequestUnion) {
     service.send(id, &request.encode_to_vec());
 }
 
-/// A valid watch request. A negative start revision stands for one that depends on the store's
-/// state.
+/// A negative start revision means that the start depends on the store's state.
 fn wanted(choices: &mut Choices, grammar: &mut Grammar) -> pb::WatchCreateRequest {
     let (key, range_end) = match choices.below(4) {
         0 => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
@@ -543,7 +521,6 @@ fn wanted(choices: &mut Choices, grammar: &mut Grammar) -> pb::WatchCreateReques
     }
 }
 
-/// The next revision, a past one, the oldest one, a compacted one, or a future one.
 fn start(choices: &mut Choices, newest: i64, compacted: i64) -> i64 {
     let oldest = compacted.clamp(1, newest.max(1));
     match choices.below(10) {
@@ -555,7 +532,7 @@ fn start(choices: &mut Choices, newest: i64, compacted: i64) -> i64 {
     }
 }
 
-/// An invalid watch request, or one that once was.
+/// A watch request that is, or once was, invalid.
 fn refused(choices: &mut Choices, grammar: &mut Grammar, slots: &[Want]) -> pb::WatchCreateRequest {
     let mut request = wanted(choices, grammar);
     request.start_revision = 0;

@@ -1,5 +1,5 @@
-//! Simulates [`Sessions`] around a state machine that lists its commands. The list itself is not
-//! persistent: the node saves its state. After a restart the sessions and the list must match.
+//! Simulates [`Sessions`] around an in-memory list of commands, which the node saves. After a
+//! restart the sessions and the list must match.
 
 use std::io;
 

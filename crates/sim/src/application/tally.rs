@@ -1,6 +1,5 @@
-//! The smallest application: a state machine that counts commands and chains them into a hash. It
-//! is not persistent, so each start replays the whole log. Its replies number the commands, which
-//! makes lost or reordered commands visible.
+//! The smallest application: an in-memory state machine that counts commands and chains them into a
+//! hash. Its replies number the commands, which reveals lost or reordered ones.
 
 use std::io;
 

@@ -1,11 +1,7 @@
-//! Lists the events that can happen to a member regardless of the messages in flight, and their
-//! costs.
+//! The events that can happen to a member regardless of the messages in flight, and their costs.
 //!
-//! It omits events without effect: timers that the member's role ignores, and proposals and reads
-//! on a member that does not lead.
-//!
-//! A lying member needs no message in flight. It may lie at any time, so delivering its message at
-//! once covers every case.
+//! Events without effect are omitted. A member may lie at any time, so delivering its lie at once
+//! covers every case.
 
 use jangada_net::wire::NUMBER_MAX;
 use jangada_raft::{
@@ -17,7 +13,7 @@ use super::bounds::{Bounds, Cost, Spent};
 use super::member::{Act, Member};
 use super::message::InFlightMessage;
 
-/// Lists the events, including those that the bounds do not allow.
+/// Includes events that the bounds do not allow.
 pub(crate) fn acts(bounds: &Bounds, member: &Member) -> Vec<(Act, Spent)> {
     let free = Spent::default();
     let Some(raft) = &member.raft else {
@@ -82,13 +78,10 @@ pub(crate) fn acts(bounds: &Bounds, member: &Member) -> Vec<(Act, Spent)> {
     acts
 }
 
-/// The messages that a member with a false term may send to this one: a vote request, a rejection,
-/// a granted pre-vote, or a heartbeat response.
+/// The messages that a member with a false term may send to this one.
 ///
-/// The terms are those near the receiver's own, those near the highest that it believes, and the
-/// highest that a message can carry. The member does not lie about votes, entries or leadership,
-/// because Raft does not tolerate that. Its vote request names an empty log, so a member with
-/// entries never grants it.
+/// It does not lie about votes, entries or leadership, because Raft does not tolerate that. Its
+/// vote request names an empty log, so a member with entries never grants it.
 fn lies_to(raft: &Raft) -> Vec<Message> {
     let (own, believed) = (raft.term().0, raft.accepted_term_max().0);
     let terms = [own, own + 1, believed, believed + 1, NUMBER_MAX].map(Term);

@@ -1,6 +1,4 @@
-//! The bounds of the search.
-//!
-//! A state is explored together with the events spent so far, so the bounds hold along each path.
+//! The bounds of the search, which hold along each path.
 
 use std::fmt::{Display, Formatter, Result};
 
@@ -136,7 +134,6 @@ pub(crate) struct Spent(pub(crate) u128);
 const OVERRUN: u128 = 0x8888_8888_8888_8888_8888_8888_8888_8888;
 
 impl Cost {
-    /// The cost of one such event.
     pub(crate) fn spent(self) -> Spent {
         let one = |cost: Cost| 1_u128 << (4 * cost as u32);
         let is_fault = matches!(
@@ -154,7 +151,7 @@ impl Cost {
 }
 
 impl Spent {
-    /// Adds a cost; `None` if that exceeds the limits.
+    /// `None` if the sum exceeds the limits.
     pub(crate) fn add(self, cost: Spent, limits: Spent) -> Option<Spent> {
         let sum = self.0 + cost.0;
         // No count is above 7, so no sum is above 8 and no bit carries into the next count.
@@ -162,7 +159,6 @@ impl Spent {
         (room & OVERRUN == OVERRUN).then_some(Spent(sum))
     }
 
-    /// The sum of both costs.
     pub(crate) fn and(self, other: Spent) -> Spent {
         Spent(self.0 + other.0)
     }
@@ -294,7 +290,6 @@ impl Bounds {
         rows
     }
 
-    /// The module's limits under these bounds.
     pub(crate) fn limits(&self) -> Limits {
         Limits {
             append_bytes_max: self.append_entries_max * ENTRY_BYTES,

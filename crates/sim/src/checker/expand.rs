@@ -1,12 +1,7 @@
-//! Computes the successors of a cluster state.
+//! Computes the successors of a cluster state, which is a short list of numbers (see `tables.rs`).
 //!
-//! It lists the possible events, applies the bounds, and computes the fingerprint of each
-//! successor. A state is a short list of numbers (see `tables.rs`): its members, the messages in
-//! flight, the history and the events spent.
-//!
-//! A fingerprint is a sum over the parts of the state, with one sum per renaming of the members.
-//! The smallest sum identifies the state, so states that differ only by a renaming are equal
-//! (symmetry reduction). A step changes few parts, and its sums are updated incrementally.
+//! A fingerprint is an incrementally updated sum over the parts of the state, with one sum per
+//! renaming of the members. The smallest sum identifies the state (symmetry reduction).
 
 use jangada_raft::NodeId;
 
@@ -17,10 +12,9 @@ use super::stage::{Original, Transition};
 use super::tables::{Memory, Step};
 use super::violation::Violation;
 
-/// A state of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct State {
-    /// The members, in the order of the bounds.
+    /// In the order of the bounds.
     pub(crate) members: Vec<u32>,
     pub(crate) past: u32,
     pub(crate) spent: Spent,
@@ -28,18 +22,13 @@ pub(crate) struct State {
     pub(crate) packets: Vec<u32>,
 }
 
-/// One possible event in a state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Choice {
-    /// The member at this position takes this item of its menu.
     Menu { place: usize, item: usize },
-    /// A packet arrives.
     Deliver { packet: u32, original: Original, ending: Ending },
-    /// A packet is lost.
     Lose { packet: u32 },
 }
 
-/// A successor state.
 #[derive(Clone, Debug)]
 pub(crate) struct Successor {
     pub(crate) choice: Choice,
@@ -47,19 +36,17 @@ pub(crate) struct Successor {
     pub(crate) print: u128,
 }
 
-/// All successors of a state.
 #[derive(Debug, Default)]
 pub(crate) struct Successors {
     list: Vec<Successor>,
     len: usize,
-    /// How many successors were dropped because too many messages would be in flight.
+    /// Successors dropped for too many messages in flight.
     pub(crate) pruned: u64,
     /// The first step that violates an invariant.
     pub(crate) violation: Option<(Choice, Violation)>,
 }
 
 impl Successors {
-    /// The successors, each with the event that leads to it.
     pub(crate) fn list(&self) -> &[Successor] {
         &self.list[..self.len]
     }
@@ -70,7 +57,7 @@ impl Successors {
         self.violation = None;
     }
 
-    /// The next free successor. Reuses the vectors of an earlier state.
+    /// Reuses the vectors of an earlier state.
     fn next(&mut self, choice: Choice) -> &mut Successor {
         if self.list.len() == self.len {
             let (state, print) = (State::default(), 0);
@@ -83,12 +70,10 @@ impl Successors {
     }
 }
 
-/// Computes successors and reuses their buffers.
 pub(crate) struct Expander<'t> {
     pub(crate) memory: Memory<'t>,
     members: Vec<NodeId>,
     limits: Spent,
-    /// The fingerprint sums of the expanded state, one per renaming.
     sums: Vec<u128>,
 }
 
@@ -99,13 +84,11 @@ impl<'t> Expander<'t> {
         Expander { memory, members, limits, sums: Vec::new() }
     }
 
-    /// The fingerprint of a state.
     pub(crate) fn print(&mut self, state: &State) -> u128 {
         self.sum_up(state);
         named(self.sums.iter().copied(), state.spent)
     }
 
-    /// Lists all successors of `state`.
     pub(crate) fn expand(&mut self, state: &State, into: &mut Successors) {
         into.clear();
         self.sum_up(state);
@@ -120,7 +103,6 @@ impl<'t> Expander<'t> {
         }
     }
 
-    /// Converts a choice to a transition.
     pub(crate) fn transition(&mut self, state: &State, choice: Choice) -> Transition {
         match choice {
             Choice::Menu { place, item } => {

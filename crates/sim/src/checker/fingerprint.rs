@@ -1,28 +1,24 @@
-//! Fingerprints of 128 bits, and hash tables of them.
+//! Fingerprints of 128 bits, stable across runs, and hash tables of them.
 //!
-//! A [`Hash`] value has the same fingerprint in every run. The open-addressing table stores
-//! fingerprints instead of values, so values with equal fingerprints count as equal. With 10^9
-//! values the chance that a collision hides a state is about 10^-21.
-//!
-//! Tables have no iteration, so their order cannot influence a result.
+//! Values with equal fingerprints count as equal. With 10^9 values the chance that a collision
+//! hides a state is about 10^-21. Tables have no iteration, so their order cannot influence a
+//! result.
 
 use std::hash::{Hash, Hasher};
 
-/// The fingerprint of a value. It is never 0, which marks an empty slot.
+/// Never 0, which marks an empty slot.
 pub(crate) fn fingerprint(value: &impl Hash) -> u128 {
     let mut lanes = Lanes { high: 0x243f_6a88_85a3_08d3, low: 0x1319_8a2e_0370_7344 };
     value.hash(&mut lanes);
     lanes.finish_both().max(1)
 }
 
-/// The fingerprint of a list of numbers.
 pub(crate) fn mixed(numbers: &[u64]) -> u128 {
     let mut lanes = Lanes { high: 0xa409_3822_299f_31d0, low: 0x082e_fa98_ec4e_6c89 };
     numbers.iter().for_each(|number| lanes.write_u64(*number));
     lanes.finish_both().max(1)
 }
 
-/// Two 64-bit hashes over the same words, with different constants.
 struct Lanes {
     high: u64,
     low: u64,
@@ -71,13 +67,11 @@ impl Hasher for Lanes {
     }
 }
 
-/// Multiplies to 128 bits and folds both halves together.
 fn fold(one: u64, other: u64) -> u64 {
     let product = u128::from(one) * u128::from(other);
     (product >> 64) as u64 ^ product as u64
 }
 
-/// Maps fingerprints to values. With `()` as the value it is a set.
 #[derive(Debug)]
 pub(crate) struct Table<V> {
     keys: Vec<u128>,
@@ -85,7 +79,7 @@ pub(crate) struct Table<V> {
     len: usize,
 }
 
-/// The smallest capacity of a table that is not empty; a power of two.
+/// A power of two.
 const PLACES_MIN: usize = 64;
 
 impl<V: Copy + Default> Table<V> {

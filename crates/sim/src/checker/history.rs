@@ -21,20 +21,26 @@ use super::member::{Ground, Refinement};
 use super::violation::Violation;
 use crate::specification::{self, Specification};
 
-/// An action of a member during a turn.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Fact {
-    /// It has won a term, with this log.
-    Leads { term: Term, log: Vec<Term> },
+    Leads {
+        term: Term,
+        log: Vec<Term>,
+    },
     /// It commits this log. `leads` is its term if it leads.
-    Commits { leads: Option<Term>, log: Vec<Term> },
-    /// A read waits for this round.
-    QueuesRead { round: ReadRound },
+    Commits {
+        leads: Option<Term>,
+        log: Vec<Term>,
+    },
+    QueuesRead {
+        round: ReadRound,
+    },
     /// Reads up to this round may run at this index.
-    ServesReads { round: ReadRound, index: Index },
-    /// Its pending reads are void.
+    ServesReads {
+        round: ReadRound,
+        index: Index,
+    },
     ForgetsReads,
-    /// An action for the specification to check.
     Acts(specification::Fact),
     /// The numbers of its later writes are lower by this much.
     RenumbersWrites(u64),
@@ -47,7 +53,6 @@ pub(crate) struct Committed {
     pub(crate) by: Term,
 }
 
-/// The events of a path that affect later checks.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct History {
     leaders: BTreeMap<Term, NodeId>,
@@ -55,12 +60,11 @@ pub(crate) struct History {
     pub(crate) committed: Vec<Committed>,
     /// The pending reads by leader and round, with the lowest index at which they may run.
     reads: BTreeMap<(NodeId, ReadRound), Index>,
-    /// The state of the specification, if the checker compares steps with it.
+    /// `None` unless refinement is checked.
     specification: Option<Specification>,
 }
 
 impl History {
-    /// An empty history.
     pub(crate) fn new(ground: &Ground) -> History {
         let joiners = ground.joiners.iter().copied();
         let specification = (ground.refinement == Refinement::Checked)
@@ -68,7 +72,6 @@ impl History {
         History { specification, ..History::default() }
     }
 
-    /// Records a fact, or returns the invariant that it violates.
     pub(crate) fn accept(&mut self, member: NodeId, fact: &Fact) -> Result<(), Violation> {
         match fact {
             Fact::Leads { term, log } => self.lead(member, *term, log),
@@ -101,7 +104,6 @@ impl History {
         }
     }
 
-    /// The same history with every member renamed by `name`.
     pub(crate) fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> History {
         let leaders = self.leaders.iter().map(|(term, leader)| (*term, name(*leader)));
         let reads = self.reads.iter().map(|((leader, round), at)| ((name(*leader), *round), *at));
@@ -113,7 +115,6 @@ impl History {
         }
     }
 
-    /// The terms of the committed entries.
     pub(crate) fn committed_log(&self) -> Vec<Term> {
         self.committed.iter().map(|entry| entry.term).collect()
     }

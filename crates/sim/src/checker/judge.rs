@@ -1,8 +1,5 @@
-//! Checks the invariants of a whole cluster in one state.
-//!
-//! These are the properties of figure 3 that a single state shows, and durability: every committed
-//! entry is on the disks of a quorum, and stays there. Pending writes do not count, so a crash
-//! cannot revoke an acknowledged entry.
+//! Checks the properties of figure 3 that a single state shows, and durability: every committed
+//! entry stays on the disks of a quorum. Pending writes do not count.
 
 use jangada_raft::invariants::{CLUSTER, ClusterInvariant};
 use jangada_raft::{Configuration, Index, Raft, Term};

@@ -20,14 +20,12 @@ use super::stage::{Stage, Transition, guarded};
 use super::tables::Tables;
 use super::violation::Violation;
 
-/// Limits the election timeouts, for each member. An up-to-date member wins at its own timeout.
+/// Election timeouts per member. An up-to-date member wins at its own timeout.
 const ROUNDS_MAX: usize = 10;
 
-/// Limits the transitions between two timers, far above what a few members need to finish their
-/// work.
+/// Transitions between two timers; far more than a few members need.
 const TRANSITIONS_MAX: usize = 10_000;
 
-/// Runs the schedule from one state.
 pub(crate) fn check(
     tables: &Tables,
     members: Vec<Member>,
@@ -48,7 +46,6 @@ pub(crate) fn check(
     guarded(|| calm.run()).and_then(|result| result)
 }
 
-/// A cluster without faults.
 struct Calm {
     stage: Stage,
     ground: Ground,
@@ -92,7 +89,7 @@ impl Calm {
         Err(self.unfinished("a leader is elected and all work is done"))
     }
 
-    /// Checks that a new command commits on every member and that a new read succeeds.
+    /// Checks that a new command and a new read succeed.
     fn works(&mut self, leader: NodeId) -> Result<(), Violation> {
         self.turn(leader, Act::Propose)?;
         self.reads_served = 0;
@@ -106,8 +103,7 @@ impl Calm {
         }
     }
 
-    /// Tells leaders that their pending snapshot transfers have failed: no message is in flight
-    /// here.
+    /// Fails pending snapshot transfers, because no message is in flight here.
     fn fail_what_is_lost(&mut self, ids: &[NodeId]) -> Result<(), Violation> {
         for (leader, peer) in ids.iter().flat_map(|id| ids.iter().map(move |peer| (*id, *peer))) {
             let raft = self.stage.members[&leader].raft.as_ref();
@@ -118,7 +114,6 @@ impl Calm {
         self.settle()
     }
 
-    /// Fires a timer at every member, one after the other.
     fn everyone(&mut self, ids: &[NodeId], timer: Timer) -> Result<(), Violation> {
         for id in ids {
             self.turn(*id, Act::Timer(timer))?;
@@ -150,7 +145,6 @@ impl Calm {
         self.stage.members.values().filter_map(|member| member.raft.as_ref())
     }
 
-    /// The leader of the highest term, and its configuration.
     fn newest(&self) -> Option<(&Raft, &Configuration)> {
         let leaders = self.rafts().filter(|raft| raft.role() == RoleKind::Leader);
         let leader = leaders.max_by_key(|raft| raft.term())?;

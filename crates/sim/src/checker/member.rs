@@ -26,19 +26,14 @@ use super::message::{Covered, InFlightMessage};
 use super::violation::Violation;
 use crate::specification::{self, Glimpse};
 
-/// The size of every entry, in bytes.
 pub(crate) const ENTRY_BYTES: u64 = 10;
 
-/// The settings that all members of a cluster share.
 #[derive(Clone, Debug)]
 pub(crate) struct Ground {
     pub(crate) configuration: Configuration,
-    /// Members that start without a configuration.
     pub(crate) joiners: Vec<NodeId>,
     pub(crate) limits: Limits,
-    /// Whether each turn renumbers the writes.
     pub(crate) numbering: Numbering,
-    /// Whether to compare each step with the specification.
     pub(crate) refinement: Refinement,
 }
 
@@ -52,7 +47,6 @@ pub enum Refinement {
     Unchecked,
 }
 
-/// How writes are numbered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Numbering {
     /// From the newest durable write, so that states which differ only in a member's past are
@@ -62,14 +56,12 @@ pub(crate) enum Numbering {
     Plain,
 }
 
-/// The state that survives a crash.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) term: Term,
     pub(crate) vote: Option<NodeId>,
     /// The term of each entry, from index 1.
     pub(crate) log: Vec<Term>,
-    /// The configurations in the log, by index.
     pub(crate) configurations: Vec<(Index, Configuration)>,
     /// The log is purged up to this entry. The purged entries stay here for the checks.
     start: Index,
@@ -82,7 +74,6 @@ pub(crate) struct Disk {
     pub(crate) installed: Option<Covered>,
     /// Whether the log may have lost acknowledged entries.
     pub(crate) is_recovering: bool,
-    /// How many recoveries have started.
     recoveries: u64,
 }
 
@@ -92,7 +83,6 @@ pub(crate) struct Pending {
     number: WriteNumber,
     hard_state: HardState,
     range: Option<LogIdRange>,
-    /// The configurations among its entries, by index.
     configurations: Vec<(Index, Configuration)>,
     /// The snapshot that replaces the whole log, if the write resets it.
     reset: Option<Covered>,
@@ -116,74 +106,60 @@ pub(crate) struct Member {
     round_sent: ReadRound,
 }
 
-/// An event that can happen to a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Act {
-    /// A message arrives.
-    Receive { from: NodeId, message: InFlightMessage },
-    /// A timer fires.
+    Receive {
+        from: NodeId,
+        message: InFlightMessage,
+    },
     Timer(Timer),
-    /// A peer's process seems down.
     PeerDown(NodeId),
-    /// The peer has connected again.
     PeerUp(NodeId),
-    /// The connection to a peer broke.
     Unreachable(NodeId),
-    /// A client proposes a command.
     Propose,
-    /// A client reads.
     Read,
-    /// The operator requests a membership change.
     Change(MemberChange),
-    /// The operator requests a leadership transfer.
     Transfer(NodeId),
-    /// The driver makes the member forget its leader.
     ForgetLeader,
-    /// The driver makes the leader step down.
     StepDown,
     /// This many of the oldest writes become durable at once.
     Persist(usize),
     /// The process crashes. The first `survive` pending writes survive, and the state machine is
     /// durable up to `applied`.
-    Crash { survive: usize, applied: Index },
-    /// The log is purged up to the applied index.
+    Crash {
+        survive: usize,
+        applied: Index,
+    },
     Purge,
-    /// The driver reports that it could not deliver the snapshot for this peer.
     SnapshotFailed(NodeId),
     /// While the member is down, its log loses all but `kept` entries.
-    Corrupt { kept: u64 },
+    Corrupt {
+        kept: u64,
+    },
     /// While the member is down, its disk is restored from an image that predates its first write.
     Rollback,
-    /// The member starts from its disk.
     Restart,
     /// The driver has no more inputs.
     Flush,
 }
 
-/// Whether a turn ends with a flush.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Ending {
-    /// It does.
     Flushed,
     /// More inputs follow.
     Held,
 }
 
-/// An action of a member during a turn, in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Said {
-    /// An output of the module.
     Output(Output),
-    /// A message that the member sent.
     Sent(NodeId, InFlightMessage),
 }
 
-/// The result of a turn.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Turn {
     pub(crate) said: Vec<Said>,
     pub(crate) facts: Vec<Fact>,
-    /// The first violated invariant.
     pub(crate) violation: Option<Violation>,
     refinement: Refinement,
     /// Whether a snapshot is being installed. Its entries are then learnt as committed, and not
@@ -192,7 +168,6 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
-    /// Records facts for the specification.
     fn acts(&mut self, facts: impl IntoIterator<Item = specification::Fact>) {
         if self.refinement == Refinement::Checked {
             self.facts.extend(facts.into_iter().map(Fact::Acts));
@@ -216,7 +191,6 @@ impl Disk {
         self.base = Some(covered.base.clone());
     }
 
-    /// Forgets the installed snapshot once the log continues from it.
     fn forget_installed(&mut self) {
         if self.installed.as_ref().is_some_and(|covered| self.log.starts_with(&covered.log)) {
             self.installed = None;
@@ -242,7 +216,6 @@ impl Disk {
 }
 
 impl Member {
-    /// A member that starts with an empty disk.
     pub(crate) fn new(id: NodeId, ground: &Ground) -> Member {
         let mut member = Member {
             id,
@@ -258,10 +231,6 @@ impl Member {
         member
     }
 
-    /// Runs one turn.
-    ///
-    /// # Panics
-    /// If the module does.
     pub(crate) fn take(&mut self, act: &Act, ending: Ending, ground: &Ground) -> Turn {
         let mut turn = Turn { refinement: ground.refinement, ..Turn::default() };
         match act {
@@ -316,14 +285,13 @@ impl Member {
         turn
     }
 
-    /// The terms of the log from index 1. While the member is down, those of its disk.
+    /// The terms from index 1; those on disk while the member is down.
     pub(crate) fn log(&self) -> Vec<Term> {
         let Some(raft) = &self.raft else { return self.disk.log.clone() };
         terms(&self.prefix, raft, raft.last_index())
     }
 
-    /// The highest index up to which the state machine can be durable: committed, and durable in
-    /// this log.
+    /// The highest index that is both committed and durable in this log.
     pub(crate) fn applied_most(&self) -> Index {
         let raft = self.raft.as_ref();
         let applied = raft.map_or(Index(0), |raft| raft.commit_index().min(raft.durable_index()));
@@ -378,7 +346,6 @@ impl Member {
         self.prefix = self.disk.log[..index.0 as usize].to_vec();
     }
 
-    /// A snapshot of all applied entries.
     fn covered(&self) -> Covered {
         let raft = self.raft.as_ref().expect("only a running member makes one");
         let index = raft.commit_index().min(raft.durable_index());
@@ -390,8 +357,7 @@ impl Member {
         }
     }
 
-    /// The same member with every member renamed by `name`. Sorts the held messages, because
-    /// messages that leave together have no order.
+    /// Also sorts the held messages, because messages that leave together have no order.
     pub(crate) fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Member {
         let mut held: Vec<_> = self
             .held
@@ -501,8 +467,7 @@ impl Member {
         self.step_releasing(input, &[], turn);
     }
 
-    /// Steps the module. `released` are the messages that leave because this input completes a
-    /// write.
+    /// `released` are the messages that leave because this input completes a write.
     fn step_releasing(&mut self, input: Input, released: &[(NodeId, Message)], turn: &mut Turn) {
         let raft = self.raft.as_mut().expect("only a running member is stepped");
         let led = (raft.role() == RoleKind::Leader)
@@ -556,7 +521,6 @@ impl Member {
         credits.iter().for_each(|credit| self.honour(credit, turn));
     }
 
-    /// Updates the driver's state, and records the facts.
     fn keep(&mut self, output: &Output, among: &[(Index, Configuration)], turn: &mut Turn) {
         let raft = self.raft.as_ref().expect("it has just been stepped");
         match output {
@@ -683,7 +647,6 @@ impl Member {
     }
 }
 
-/// The configurations within a range.
 fn within(
     range: Option<&LogIdRange>,
     among: &[(Index, Configuration)],
@@ -701,7 +664,6 @@ pub(crate) fn renamed_all(
     configurations.iter().map(|(index, members)| (*index, members.renamed(name))).collect()
 }
 
-/// The same message with every member renamed by `name`.
 pub(crate) fn renamed_message(message: &Message, name: &dyn Fn(NodeId) -> NodeId) -> Message {
     let mut message = message.clone();
     if let Message::AppendRequest(request) = &mut message {
@@ -710,7 +672,7 @@ pub(crate) fn renamed_message(message: &Message, name: &dyn Fn(NodeId) -> NodeId
     message
 }
 
-/// The terms of a log up to `last`. `prefix` holds those of the purged entries.
+/// `prefix` holds the terms of the purged entries.
 fn terms(prefix: &[Term], raft: &Raft, last: Index) -> Vec<Term> {
     let purged = raft.last_purged_log_id().index;
     let known = prefix.iter().copied().take(purged.0.min(last.0) as usize);

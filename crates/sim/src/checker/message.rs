@@ -7,10 +7,8 @@ use jangada_raft::{Configuration, Index, LogId, Message, NodeId, Term};
 
 use super::member::{renamed_all, renamed_message};
 
-/// A message in flight.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum InFlightMessage {
-    /// A message of the module.
     Word(Message),
     /// A snapshot, from a leader of this term.
     Snapshot(Term, Covered),
@@ -23,20 +21,17 @@ pub(crate) enum InFlightMessage {
 pub(crate) struct Covered {
     /// The term of each entry, from index 1.
     pub(crate) log: Vec<Term>,
-    /// The configurations among them, by index.
     pub(crate) configurations: Vec<(Index, Configuration)>,
     /// The configuration in force at the last one.
     pub(crate) base: Configuration,
 }
 
 impl Covered {
-    /// The last entry.
     pub(crate) fn last(&self) -> LogId {
         let term = self.log.last().copied().unwrap_or_default();
         LogId { index: Index(self.log.len() as u64), term }
     }
 
-    /// The same snapshot with every member renamed by `name`.
     pub(crate) fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Covered {
         Covered {
             log: self.log.clone(),
@@ -47,7 +42,6 @@ impl Covered {
 }
 
 impl InFlightMessage {
-    /// Whether it contains a configuration.
     pub(crate) fn names_members(&self) -> bool {
         match self {
             InFlightMessage::Word(Message::AppendRequest(request)) => {
@@ -58,7 +52,6 @@ impl InFlightMessage {
         }
     }
 
-    /// The same message with every member renamed by `name`.
     pub(crate) fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> InFlightMessage {
         match self {
             InFlightMessage::Word(message) => InFlightMessage::Word(renamed_message(message, name)),

@@ -1,30 +1,27 @@
-//! The renamings under which a cluster behaves alike. They are the permutations of its members that
-//! preserve the configuration, the possible membership changes, the joiners and the lying member.
+//! The renamings under which a cluster behaves alike. They preserve the configuration, the possible
+//! membership changes, the joiners and the lying member.
 
 use jangada_raft::{Configuration, MemberChange, NodeId};
 
 use super::bounds::Bounds;
 
-/// Maps each member to its new ID.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Permutation {
     names: Vec<(NodeId, NodeId)>,
 }
 
 impl Permutation {
-    /// The new ID of a member.
     pub(crate) fn name(&self, id: NodeId) -> NodeId {
         let found = self.names.iter().find(|(from, _)| *from == id);
         found.expect("every member has a name").1
     }
 }
 
-/// The identity alone.
 pub(crate) fn identity(members: &[NodeId]) -> Vec<Permutation> {
     vec![Permutation { names: members.iter().map(|id| (*id, *id)).collect() }]
 }
 
-/// All permutations that preserve the bounds. The identity comes first.
+/// The identity comes first.
 pub(crate) fn keeping(bounds: &Bounds) -> Vec<Permutation> {
     let members = &bounds.members();
     let mut all: Vec<Vec<NodeId>> = vec![Vec::new()];

@@ -1,8 +1,7 @@
 //! The bounds to check for every change, by hand, and every night.
 //!
-//! A preset is a list of scopes, each of which allows other events. Allowing everything at once
-//! would give too many states, even with one event of each type. [`UNCOVERED`] lists what no scope
-//! of any preset covers.
+//! A preset is a list of scopes, because allowing all events at once would give too many states.
+//! [`UNCOVERED`] lists what no scope covers.
 
 use jangada_raft::{CatchUp, Configuration, MemberChange, NodeId};
 
@@ -49,8 +48,7 @@ pub struct Scope {
 /// exhaust.
 const PURGE_STATES_MAX: u64 = 1_000_000;
 
-/// Limits a nightly scope. Six such scopes make a billion transitions, and one fits into 4 GB of
-/// memory.
+/// Six such scopes make a billion transitions, and one fits into 4 GB of memory.
 const NIGHTLY_STATES_MAX: u64 = 60_000_000;
 
 impl Preset {
@@ -73,7 +71,6 @@ impl Preset {
         scopes
     }
 
-    /// Scopes with other configurations than three voters.
     fn other_configurations(self) -> Vec<Scope> {
         let once = Bounds { terms_max: 1, elections_max: 1, ..Bounds::of_voters(4) };
         let alone = Bounds {
@@ -108,8 +105,8 @@ impl Preset {
 }
 
 impl Preset {
-    /// Scopes in which the last of three members lies about its term. The other two need each
-    /// other, so neither may fall behind in an old term.
+    /// The last of three members lies. The other two need each other, so neither may stay in an old
+    /// term.
     fn lies(self) -> Vec<Scope> {
         let lied = Bounds { lies_max: 2, ..led(3) };
         if self == Preset::Small {
@@ -127,7 +124,6 @@ impl Preset {
 }
 
 impl Preset {
-    /// Scopes with membership changes or leadership transfers.
     fn changes(self) -> Vec<Scope> {
         let replaced = Bounds {
             joiners: vec![NodeId(3)],
@@ -196,7 +192,6 @@ impl Preset {
 }
 
 impl Preset {
-    /// Scopes with purged logs and with logs that lose their last entries.
     fn purges(self) -> Vec<Scope> {
         // One voter and one learner is the smallest cluster in which a member can fall behind.
         let listener =
@@ -260,7 +255,6 @@ fn scope(name: &'static str, bounds: Bounds) -> Scope {
     Scope { name, bounds, states_max: u64::MAX }
 }
 
-/// Members 1, 2 and 3 vote, and member 4 is a learner.
 fn learner() -> Configuration {
     let configuration = Configuration::of_voters((1..=3).map(NodeId));
     Configuration { learners: vec![NodeId(4)], ..configuration }

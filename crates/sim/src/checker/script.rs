@@ -1,7 +1,4 @@
-//! Prints a path of transitions as a scenario script, in the language of the consensus module's
-//! scripts (`crates/raft/tests/scripts`).
-//!
-//! It prints both commands and outputs, so the script replays there verbatim.
+//! Prints a path of transitions as a script that replays verbatim in `crates/raft/tests/scripts`.
 //! `crates/raft/tests/scripts.rs` describes the language.
 
 use std::fmt::Write as _;
@@ -14,7 +11,6 @@ use super::message::InFlightMessage;
 use super::stage::{Original, Stage, Transition, guarded};
 use super::violation::Violation;
 
-/// The script of the transitions from the end of the opening to the violation.
 pub(crate) fn write_script(
     bounds: &Bounds,
     opening: &[Transition],
@@ -48,7 +44,7 @@ struct Script {
 }
 
 impl Script {
-    /// Prints a transition. Returns whether the cluster continues.
+    /// Returns whether the cluster continues.
     fn perform(&mut self, transition: &Transition) -> bool {
         let (command, id) = self.command(transition);
         if let Transition::Deliver { from, to, message, original: Original::Stays, .. } = transition

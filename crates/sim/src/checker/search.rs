@@ -1,12 +1,9 @@
-//! Breadth-first search of the state space, layer by layer.
+//! Breadth-first search of the state space, so the first violation found has one of the shortest
+//! paths.
 //!
-//! It keeps the visited states and the frontier, runs the workers, and reconstructs the path to a
-//! violation. Breadth-first order makes the first violation found one of the shortest.
-//!
-//! Workers take the chunks of a layer one by one, and collect the successors for the next layer.
-//! The visited states are fingerprints in separately locked tables. Each new state also leaves
-//! eight bytes: its parent, and its position among the parent's successors. The path is read from
-//! these bytes and replayed from the first state.
+//! Workers take the chunks of a layer one by one. Each visited state leaves a fingerprint and eight
+//! bytes: its parent, and its position among the parent's successors. The path to a violation is
+//! replayed from these.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -24,29 +21,25 @@ use super::stage::Transition;
 use super::tables::{Memory, Tables};
 use super::violation::Violation;
 
-/// Limits the workers: a state's number has three bits for its worker.
+/// A state's number has three bits for its worker.
 pub(crate) const THREADS_MAX: usize = 8;
 
 /// The lower bits of a state's number are its position in its worker's list.
 const WORKER_SHIFT: u32 = 29;
 
-/// The most states that a worker can number.
 const NUMBERED_MAX: usize = 1 << WORKER_SHIFT;
 
-/// The size of a chunk in words. It is small, so that workers finish a layer together.
+/// Chunks are small, so that workers finish a layer together.
 const CHUNK_WORDS: usize = 1 << 15;
 
-/// The number of tables for visited states. Each has its own lock.
+/// Separately locked tables of visited states.
 const SHARDS: usize = 256;
 
-/// The limits of the search itself.
 #[derive(Clone, Debug)]
 pub(crate) struct Reach {
     pub(crate) threads: usize,
     pub(crate) states_max: u64,
-    /// The most states to check for liveness.
     pub(crate) liveness_max: u64,
-    /// Checks one state in this many for liveness.
     pub(crate) liveness_one_in: u64,
     pub(crate) also: &'static [ClusterInvariant],
 }
@@ -75,19 +68,14 @@ pub enum Next {
     Stop,
 }
 
-/// How a search ended.
 #[derive(Debug)]
 pub(crate) enum Ended {
-    /// It visited every state within the bounds.
     Exhausted(Progress),
-    /// It was stopped early.
     Stopped(Progress),
-    /// These transitions from the opening lead to a violation.
     Broken { progress: Progress, transitions: Vec<Transition>, violation: Violation },
 }
 
-/// The location of a violation: after `choice` in the state with this number, or in that state
-/// itself if there is no choice.
+/// A violation after `choice` in the numbered state, or in that state itself if there is no choice.
 struct Found {
     number: u32,
     choice: Choice,
@@ -114,11 +102,9 @@ struct Worker<'t> {
     /// The parent and the position among its successors, for each state that this worker found.
     trace: Vec<(u32, u32)>,
     next: Vec<Vec<u32>>,
-    /// The cluster states that were already checked.
     judged: Table<()>,
 }
 
-/// Searches from `root`.
 pub(crate) fn search(
     tables: &Tables,
     reach: &Reach,
@@ -153,7 +139,7 @@ pub(crate) fn search(
     Ended::Exhausted(progress)
 }
 
-/// Lets the workers process the layer. The first one runs on this thread and reports the progress.
+/// The first worker runs on this thread and reports the progress.
 fn run_layer(shared: &Shared<'_>, workers: &mut [Worker<'_>], tell: &mut dyn FnMut() -> Next) {
     let (first, others) = workers.split_first_mut().expect("there is a worker");
     std::thread::scope(|scope| {
@@ -168,7 +154,6 @@ fn run_layer(shared: &Shared<'_>, workers: &mut [Worker<'_>], tell: &mut dyn FnM
     });
 }
 
-/// The transitions that lead to the violation.
 fn way_to(
     workers: &mut [Worker<'_>],
     root: &State,
@@ -227,7 +212,7 @@ impl<'t> Shared<'t> {
         }
     }
 
-    /// Marks a state as visited. Returns whether it is new.
+    /// Returns whether the state is new.
     fn see(&self, print: u128) -> bool {
         let shard = (print >> 64) as usize % SHARDS;
         let mut table = self.shards[shard].lock().expect("no worker panics with the seen states");
@@ -261,7 +246,7 @@ impl<'t> Worker<'t> {
         write(&mut self.next, root, 0);
     }
 
-    /// Expands the states of a chunk. Returns whether there was one and the search continues.
+    /// Returns whether there was a chunk and the search continues.
     fn take_chunk(&mut self, shared: &Shared<'_>) -> bool {
         if shared.stop.load(Ordering::Relaxed) {
             return false;
@@ -338,7 +323,6 @@ impl<'t> Worker<'t> {
     }
 }
 
-/// Appends a state to the last chunk, or starts a new one.
 fn write(chunks: &mut Vec<Vec<u32>>, state: &State, number: u32) {
     if chunks.last().is_none_or(|chunk| CHUNK_WORDS <= chunk.len()) {
         chunks.push(Vec::with_capacity(CHUNK_WORDS + 64));

@@ -1,7 +1,5 @@
-//! A whole cluster without any reduction: complete members, and messages in sending order.
-//! Openings, scripts and the liveness check run on it, and the tests compare the search with it.
-//!
-//! It applies transitions and does not choose them.
+//! A whole cluster without any reduction, for openings, scripts, the liveness check and tests. It
+//! applies transitions and does not choose them.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +12,13 @@ use super::message::InFlightMessage;
 use super::violation::Violation;
 use crate::world::panics::caught;
 
-/// An event in a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Transition {
-    /// A member runs a turn.
-    Take { member: NodeId, act: Act, ending: Ending },
+    Take {
+        member: NodeId,
+        act: Act,
+        ending: Ending,
+    },
     /// A message arrives. It may stay in flight and arrive again.
     Deliver {
         from: NodeId,
@@ -27,22 +27,26 @@ pub(crate) enum Transition {
         original: Original,
         ending: Ending,
     },
-    /// A message is lost.
-    Lose { from: NodeId, to: NodeId, message: InFlightMessage },
+    Lose {
+        from: NodeId,
+        to: NodeId,
+        message: InFlightMessage,
+    },
     /// A connection breaks: its messages are lost, and the sender learns of it.
-    Disconnect { member: NodeId, peer: NodeId, ending: Ending },
+    Disconnect {
+        member: NodeId,
+        peer: NodeId,
+        ending: Ending,
+    },
 }
 
 /// Whether an arriving message stays in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Original {
-    /// It stays and will arrive twice.
     Stays,
-    /// It is removed.
     Gone,
 }
 
-/// A cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Stage {
     pub(crate) members: BTreeMap<NodeId, Member>,
@@ -52,7 +56,6 @@ pub(crate) struct Stage {
 }
 
 impl Ground {
-    /// The shared settings for these bounds.
     pub(crate) fn new(bounds: &Bounds, numbering: Numbering, refinement: Refinement) -> Ground {
         let configuration = bounds.configuration.clone();
         let joiners = bounds.joiners.clone();
@@ -61,7 +64,6 @@ impl Ground {
 }
 
 impl Stage {
-    /// Members that have just started.
     pub(crate) fn new(bounds: &Bounds, ground: &Ground) -> Stage {
         let members = bounds.members();
         Stage {
@@ -71,7 +73,6 @@ impl Stage {
         }
     }
 
-    /// The position of a message on its link.
     pub(crate) fn place_of(
         &self,
         from: NodeId,
@@ -81,10 +82,7 @@ impl Stage {
         self.links.get(&(from, to))?.iter().position(|other| other == message)
     }
 
-    /// Applies a transition. Returns the member's actions.
-    ///
-    /// # Panics
-    /// If the module does.
+    /// Returns the member's actions.
     pub(crate) fn perform(&mut self, transition: &Transition, ground: &Ground) -> Turn {
         match transition {
             Transition::Take { member, act, ending } => self.take(*member, act, *ending, ground),
@@ -123,8 +121,7 @@ impl Stage {
         transitions
     }
 
-    /// The next transition without faults or timers: a message arrives in order, or a write
-    /// completes. `None` if nothing is left to do.
+    /// The next transition without faults or timers; `None` if nothing is left to do.
     pub(crate) fn quiet_deed(&self) -> Option<Transition> {
         let is_up = |id: &NodeId| self.members[id].raft.is_some();
         let link = self.links.iter().find(|((_, to), _)| is_up(to));
@@ -164,7 +161,7 @@ impl Stage {
     }
 }
 
-/// Runs code that may panic in the module. Converts a panic to a violation.
+/// Converts a panic of the module to a violation.
 pub(crate) fn guarded<T>(run: impl FnOnce() -> T) -> Result<T, Violation> {
     caught(run).map_err(|panic| {
         Violation::new("an assertion of the module", format!("{} ({})", panic.said, panic.place))

@@ -1,11 +1,9 @@
 //! Interns member states, messages and histories, and caches the results of turns.
 //!
-//! Each distinct item gets a small number. The checker steps the module once for each pair of
-//! member state and event, although many cluster states contain that pair. All workers share one
-//! [`Tables`]. Each has its own [`Memory`] as a cache in front of it, which avoids lock contention.
+//! The module is stepped once per pair of member state and event. Workers share one [`Tables`], and
+//! each caches it in a [`Memory`] to avoid lock contention.
 //!
-//! The numbers depend on which worker found an item first. Fingerprints do not, so no result may
-//! depend on the numbers.
+//! No result may depend on an item's number, which depends on the worker that found it first.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -21,7 +19,6 @@ use super::permutations::Permutation;
 use super::stage::guarded;
 use super::violation::Violation;
 
-/// A member state.
 #[derive(Debug)]
 pub(crate) struct Known {
     pub(crate) member: Member,
@@ -31,7 +28,6 @@ pub(crate) struct Known {
     pub(crate) seen: u128,
 }
 
-/// A message on a link.
 #[derive(Debug)]
 pub(crate) struct Packet {
     pub(crate) from: NodeId,
@@ -51,17 +47,14 @@ pub(crate) struct Past {
 /// The cached result of a turn.
 #[derive(Debug)]
 pub(crate) struct Step {
-    /// The next member state.
     pub(crate) member: u32,
-    /// The packets that it sends.
     pub(crate) sent: Vec<u32>,
     /// The facts that it adds to the history, or [`NO_FACTS`].
     pub(crate) facts: u32,
-    /// The violated invariant. If set, the other fields have no meaning.
+    /// If set, the other fields have no meaning.
     pub(crate) violation: Option<Violation>,
 }
 
-/// An event that can happen to a member regardless of the messages in flight.
 #[derive(Debug)]
 pub(crate) struct Item {
     pub(crate) act: Act,
@@ -70,10 +63,8 @@ pub(crate) struct Item {
     pub(crate) step: Arc<Step>,
 }
 
-/// Marks a turn without facts.
 pub(crate) const NO_FACTS: u32 = u32::MAX;
 
-/// The shared tables.
 #[derive(Debug)]
 pub(crate) struct Tables {
     pub(crate) bounds: Bounds,
@@ -94,7 +85,6 @@ struct Inner {
     turns: u64,
 }
 
-/// Items by number and by fingerprint.
 #[derive(Debug)]
 struct Interned<T> {
     numbers: Table<u32>,
@@ -114,7 +104,6 @@ pub struct Met {
     pub turns: u64,
 }
 
-/// A worker's cache of the shared tables.
 pub(crate) struct Memory<'t> {
     pub(crate) tables: &'t Tables,
     members: Vec<Option<Arc<Known>>>,
@@ -131,7 +120,7 @@ impl<T> Interned<T> {
         Interned { numbers: Table::new(), items: Vec::new() }
     }
 
-    /// The number of the item with this fingerprint. Adds the item if it is new.
+    /// Adds the item if it is new.
     fn number(&mut self, print: u128, item: impl FnOnce() -> T) -> u32 {
         if let Some(number) = self.numbers.get(print) {
             return number;
@@ -253,7 +242,6 @@ impl Tables {
         self.step_of(id, turn)
     }
 
-    /// All events that can happen to a member regardless of the messages in flight.
     fn menu(&self, number: u32, member: &Member) -> Vec<Item> {
         let limits = self.bounds.spendable();
         let mut items: Vec<Item> = Vec::new();
@@ -323,8 +311,8 @@ impl<'t> Memory<'t> {
         recalled(&mut self.pasts, number, || tables.lock().pasts.items[number as usize].clone())
     }
 
-    /// Lends the list of events for a member. The caller returns it with [`Memory::return_menu`].
-    /// Cloning the `Arc` instead would contend on its reference count.
+    /// The caller returns the menu with [`Memory::return_menu`]. Cloning the `Arc` would contend on
+    /// its reference count.
     pub(crate) fn lend_menu(&mut self, number: u32) -> Arc<Vec<Item>> {
         let at = number as usize;
         if self.menus.len() <= at {
@@ -336,7 +324,6 @@ impl<'t> Memory<'t> {
         }
     }
 
-    /// Takes back a lent list.
     pub(crate) fn return_menu(&mut self, number: u32, menu: Arc<Vec<Item>>) {
         self.menus[number as usize] = Some(menu);
     }
@@ -360,12 +347,10 @@ impl<'t> Memory<'t> {
         (at, step)
     }
 
-    /// Takes back a lent result.
     pub(crate) fn return_receipt(&mut self, at: u32, step: Arc<Step>) {
         self.receipt_steps[at as usize] = Some(step);
     }
 
-    /// The history after a turn.
     pub(crate) fn follow(&mut self, past: u32, facts: u32) -> Result<u32, Violation> {
         if facts == NO_FACTS {
             return Ok(past);

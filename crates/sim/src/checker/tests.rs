@@ -1,4 +1,4 @@
-//! Compares the search with a naive one that clones and compares whole clusters.
+//! Compares the search with a naive search over whole clusters.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,7 +29,6 @@ fn sorted(link: (NodeId, NodeId), messages: &[InFlightMessage]) -> String {
     format!("{link:?} {words:?}")
 }
 
-/// Each possible transition, with the events spent after it.
 fn transitions(bounds: &Bounds, stage: &Stage, spent: Spent) -> Vec<(Transition, Spent)> {
     let mut list = Vec::new();
     let endings = [(Ending::Flushed, Spent::default()), (Ending::Held, Cost::Held.spent())];
@@ -77,7 +76,6 @@ fn transitions(bounds: &Bounds, stage: &Stage, spent: Spent) -> Vec<(Transition,
         .collect()
 }
 
-/// All reachable states, with the events spent.
 fn plain(bounds: &Bounds) -> Vec<(Stage, Spent)> {
     let ground = Ground::new(bounds, Numbering::Canonical, Refinement::Checked);
     let mut stage = Stage::new(bounds, &ground);
@@ -108,7 +106,6 @@ fn plain(bounds: &Bounds) -> Vec<(Stage, Spent)> {
     found
 }
 
-/// The fingerprints of whole clusters, under the given renamings.
 fn prints(bounds: &Bounds, symmetry: Symmetry, states: &[(Stage, Spent)]) -> BTreeMap<u128, ()> {
     let members = bounds.members();
     let permutations = match symmetry {
@@ -143,7 +140,7 @@ fn searched(bounds: &Bounds, symmetry: Symmetry, threads: usize) -> Progress {
     report.progress
 }
 
-/// Small bounds, each with other events, for which whole clusters fit into memory as text.
+/// Bounds for which whole clusters fit into memory as text.
 fn tiny() -> Vec<Bounds> {
     let of = Bounds::of_voters;
     let led = |count| Bounds { opening: Opening::Led, elections_max: 0, ..of(count) };
@@ -236,8 +233,7 @@ const ONE_LEADER_AT_A_TIME: &[ClusterInvariant] = &[ClusterInvariant {
     holds: |members| members.iter().filter(|member| member.role() == RoleKind::Leader).count() <= 1,
 }];
 
-/// Prints a counterexample that is stored among the consensus module's scripts. The module's own
-/// test replays it and compares every line.
+/// Prints a counterexample that the consensus module's script test replays.
 fn replays(name: &str, options: &Options) {
     let broken = check(options, |_| Next::Go).expect_err("the invariant is too strong");
     let path = format!("{}/../raft/tests/scripts/{name}.txt", env!("CARGO_MANIFEST_DIR"));

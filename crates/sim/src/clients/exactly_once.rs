@@ -1,5 +1,5 @@
-//! Clients of [`ExactlyOnce`]. Each opens a session and adds its numbers one after the other. A
-//! client repeats a request whose outcome is in doubt, and sometimes one that is not.
+//! Clients of [`ExactlyOnce`]. They repeat requests whose outcome is in doubt, and sometimes
+//! others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,19 +17,13 @@ const THINK_US: (u64, u64) = (0, 40_000);
 /// Delay before a client tries another member, in microseconds.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
-/// How long a client sometimes pauses so that its session may expire, in microseconds.
+/// A pause during which the client's session may expire.
 const NAP_US: (u64, u64) = (LIMITS.timeout_ms * 500, LIMITS.timeout_ms * 2_000);
 
-/// The client's current request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Wants {
     Session,
-    /// Adds a number under a serial number of its session.
-    Number {
-        session: SessionId,
-        serial: u64,
-        number: u64,
-    },
+    Number { session: SessionId, serial: u64, number: u64 },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -135,7 +129,6 @@ impl ExactlyOnceClients {
         }
     }
 
-    /// The client moves on to its next request.
     fn wants(&mut self, world: &mut World<ExactlyOnce>, client: usize, wants: Wants) {
         self.clients[client] = Client { wants, in_doubt: false, in_flight: 0 };
         let naps = world.choices().below(100) == 0;

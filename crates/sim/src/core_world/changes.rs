@@ -1,9 +1,7 @@
-//! Requests membership changes and leadership transfers in the core world, and stores the
-//! configurations.
+//! Membership changes and leadership transfers in the core world.
 //!
-//! Requests go to the member that clients take for the leader. The term and index of an entry
-//! identify the configuration in it, so the world stores each configuration once. A disk holds
-//! those whose entries are in its log.
+//! An entry's term and index identify its configuration, so the world stores each configuration
+//! once.
 
 use jangada_raft::{CatchUp, Configuration, Index, Input, LogId, MemberChange, NodeId};
 
@@ -12,14 +10,12 @@ use crate::invariants::Violation;
 use crate::specification::Name;
 use crate::specification::names::Names;
 
-/// A minute, in microseconds.
 const MINUTE_US: u64 = 60_000_000;
 
 /// The configuration at an entry, and the later ones by their indexes.
 type Held = (Configuration, Vec<(Index, Configuration)>);
 
 impl CoreWorld {
-    /// Schedules the first change and the first transfer, if the options ask for any.
     pub(super) fn begins_changes(&mut self) {
         if self.options.changes_per_minute != 0 {
             self.asks_next(CoreEvent::Change, self.options.changes_per_minute);
@@ -29,12 +25,11 @@ impl CoreWorld {
         }
     }
 
-    /// Stores a configuration that a leader has created.
     pub(super) fn keeps(&mut self, log_id: LogId, configuration: Configuration) {
         self.configured.insert(Name::from(log_id), configuration);
     }
 
-    /// The configurations in a member's log: the one in force at `start`, and the later ones.
+    /// The configuration in force at `start`, and the later ones.
     pub(super) fn held_by(&self, member: NodeId, log: &Names, start: Index) -> Held {
         let held = self.configured.iter().filter(|(name, _)| log.holds(**name));
         let (before, behind): (Vec<_>, Vec<_>) = held.partition(|(name, _)| name.index <= start);
@@ -47,7 +42,6 @@ impl CoreWorld {
         (at_start, behind.collect())
     }
 
-    /// Requests a random membership change.
     pub(super) fn changes(&mut self) -> Result<(), Violation> {
         if self.is_calm {
             return Ok(());
@@ -83,7 +77,6 @@ impl CoreWorld {
         }
     }
 
-    /// The leader of the highest term, and its configuration.
     pub(super) fn newest(&self) -> Option<(&jangada_raft::Raft, &Configuration)> {
         let rafts = self.nodes.iter().filter_map(|node| node.raft.as_ref());
         let leaders = rafts.filter(|raft| raft.role() == jangada_raft::RoleKind::Leader);

@@ -8,12 +8,10 @@ use super::{CoreEvent, CoreWorld, Hint};
 use crate::faults::Fault;
 use crate::world::topology::Topology;
 
-/// The interval between two draws, in microseconds.
 pub(super) const PERIOD_US: u64 = 100_000;
 
 /// The faults that the core world supports. Its only corruption at rest is a log that has lost
-/// acknowledged entries. The full world covers full disks and failed syncs, which concern the log,
-/// and wall clocks, which concern the node.
+/// acknowledged entries.
 pub const CORE_FAULTS: [Fault; 17] = [
     Fault::BitFlipped,
     Fault::MessageLost,
@@ -34,19 +32,17 @@ pub const CORE_FAULTS: [Fault; 17] = [
     Fault::ClockDrifted,
 ];
 
-/// Duration of a partition, in microseconds: from less than a heartbeat to several elections.
+/// From less than a heartbeat to several elections.
 const PARTITION_US: (u64, u64) = (20_000, 6_000_000);
 
-/// Duration of a process pause, in microseconds.
 const PAUSE_US: (u64, u64) = (10_000, 4_000_000);
 
 /// How many microseconds a drifting clock takes to count a million of them.
 const DRIFT_PARTS: (u64, u64) = (500_000, 2_000_000);
 
-/// Downtime of a process, in microseconds.
 const DOWN_US: (u64, u64) = (1_000, 5_000_000);
 
-/// Delay until peers learn that a process has exited while its host runs, in microseconds.
+/// The delay until peers learn that a process has exited while its host runs.
 const REFUSED_US: (u64, u64) = (100, 3_000);
 
 impl CoreWorld {
@@ -65,7 +61,6 @@ impl CoreWorld {
         }
     }
 
-    /// Draws whether to inject a fault, and counts it.
     pub(super) fn should_inject(&mut self, fault: Fault) -> bool {
         let strikes = self.injector.should_inject(fault, &mut self.choices);
         if strikes {
@@ -139,7 +134,6 @@ impl CoreWorld {
         }
     }
 
-    /// Ends a process, with or without a power failure of its host. It restarts later.
     pub(super) fn ends(&mut self, member: NodeId, machine: bool) {
         if self.raft(member).is_none() {
             return;

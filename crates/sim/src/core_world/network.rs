@@ -1,7 +1,5 @@
-//! The network of the core world. It loses, delays, duplicates and reorders messages.
-//!
-//! Unlike the connections of the full world it may lose a message without notifying either end. The
-//! module must tolerate that.
+//! The network of the core world. It delays, duplicates and reorders messages. Unlike that of the
+//! full world, it may lose them without notifying either end.
 
 use jangada_raft::NodeId;
 
@@ -9,27 +7,23 @@ use crate::choices::Choices;
 use crate::faults::{Fault, FaultCounts};
 use crate::world::fault_injector::FaultInjector;
 
-/// The usual delay of a message, in microseconds: that of a local network.
+/// As on a local network.
 const DELAY_US: (u64, u64) = (50, 400);
 
-/// The delay of a late message, in microseconds: up to a few heartbeats.
+/// Up to a few heartbeats.
 const DELAY_LONG_US: (u64, u64) = (5_000, 400_000);
 
-/// The maximum delay of a duplicate, in microseconds: a few election timeouts.
+/// The maximum delay of a duplicate: a few election timeouts.
 const AGAIN_US: u64 = 3_000_000;
 
 /// When the copies of a message arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Way {
-    /// Never.
     Lost,
-    /// Once.
     Arrives(u64),
-    /// Twice.
     Doubled(u64, u64),
 }
 
-/// The links between members.
 #[derive(Clone, Debug)]
 pub(super) struct Network {
     members: usize,
@@ -39,7 +33,6 @@ pub(super) struct Network {
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
     is_cut: bool,
-    /// The arrival time of the newest message.
     last_us: u64,
 }
 
@@ -48,7 +41,6 @@ impl Network {
         Network { members, links: vec![Link::default(); members * members] }
     }
 
-    /// Sends a message from one member to another.
     pub(super) fn send(
         &mut self,
         (from, to): (NodeId, NodeId),
@@ -87,12 +79,10 @@ impl Network {
         Way::Arrives(at_us)
     }
 
-    /// Whether the link from one member to another is cut.
     pub(super) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
         self.links[self.place(from, to)].is_cut
     }
 
-    /// Whether any link is cut.
     pub(super) fn is_split(&self) -> bool {
         self.links.iter().any(|link| link.is_cut)
     }
@@ -108,7 +98,6 @@ impl Network {
         self.links[place].last_us = 0;
     }
 
-    /// Restores all links.
     pub(super) fn heal(&mut self) {
         self.links.iter_mut().for_each(|link| link.is_cut = false);
     }

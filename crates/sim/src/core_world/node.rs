@@ -1,7 +1,6 @@
-//! One member of the core world: the module, its disk, and the state that its driver keeps.
+//! One member of the core world: the module, its disk, and its driver's state.
 //!
-//! It also determines what survives a crash. Writes complete as in the real log: each sync covers
-//! all writes that were pending when it began, in order.
+//! As in the real log, each sync covers all writes that were pending when it began.
 
 use std::collections::VecDeque;
 
@@ -15,7 +14,6 @@ use crate::specification::Name;
 use crate::specification::names::Names;
 use crate::world::queue::take_first;
 
-/// All timers. Each has one deadline.
 pub(super) const TIMERS: [Timer; 6] = [
     Timer::Heartbeat,
     Timer::QuorumCheck,
@@ -25,10 +23,8 @@ pub(super) const TIMERS: [Timer; 6] = [
     Timer::Transfer,
 ];
 
-/// The deadline of a timer that is not set.
 const NEVER: u64 = u64::MAX;
 
-/// The state that survives a crash.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     hard_state: HardState,
@@ -48,12 +44,10 @@ pub(super) struct Disk {
 pub(super) struct Carried(Names);
 
 impl Carried {
-    /// The terms of all entries that it covers.
     pub(super) fn names(&self) -> &Names {
         &self.0
     }
 
-    /// The last entry that it covers.
     pub(super) fn last(&self) -> LogId {
         let Name { term, index } = self.0.last();
         LogId { index, term }
@@ -77,7 +71,6 @@ struct Alarm {
     looked_at_us: u64,
 }
 
-/// One member.
 #[derive(Clone, Debug)]
 pub(super) struct CoreNode {
     pub(super) id: NodeId,
@@ -86,7 +79,6 @@ pub(super) struct CoreNode {
     pub(super) disk: Disk,
     /// Counts the runs of the process, so that events for an earlier run are dropped.
     pub(super) life: u32,
-    /// The member is paused until this time.
     pub(super) paused_until_us: u64,
     /// How many microseconds its clock takes to count a million of them.
     pub(super) tick_parts: u64,
@@ -95,12 +87,10 @@ pub(super) struct CoreNode {
     syncing: usize,
     held: VecDeque<(WriteNumber, NodeId, Message)>,
     alarms: [Alarm; TIMERS.len()],
-    /// Proposals that wait to be committed.
     pub(super) proposals: VecDeque<LogId>,
     pub(super) reads: VecDeque<jangada_raft::ReadRound>,
 }
 
-/// How a process ends, as far as its disk is concerned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Lost {
     /// The process crashed. The writes of the current sync were already in the page cache and
@@ -118,7 +108,6 @@ impl Disk {
         (self.names.clone(), self.start)
     }
 
-    /// The log IDs of the entries that are not purged.
     fn log(&self) -> LogIdRange {
         let term = self.names.term_at(self.start).expect("the log is kept from within");
         let mut range = LogIdRange::empty(LogId { index: self.start, term });
@@ -154,7 +143,6 @@ impl Disk {
         self.is_recovering
     }
 
-    /// Marks the log as complete again.
     pub(super) fn recovers(&mut self) {
         self.is_recovering = false;
     }
@@ -200,7 +188,6 @@ impl CoreNode {
         }
     }
 
-    /// Starts the process from the disk.
     pub(super) fn start(
         &mut self,
         (configuration, configurations): (Configuration, Vec<(Index, Configuration)>),
@@ -222,7 +209,6 @@ impl CoreNode {
         start
     }
 
-    /// Ends the process.
     pub(super) fn end(&mut self, lost: Lost) {
         let Some(raft) = self.raft.take() else { return };
         let survive = match lost {
@@ -244,7 +230,6 @@ impl CoreNode {
         self.reads.clear();
     }
 
-    /// Accepts a write from the module.
     pub(super) fn write(&mut self, write: Write) {
         let last = self.raft.as_ref().expect("it runs").last_log_id();
         let installed = self.disk.installed.as_ref().filter(|_| write.reset.is_some());
@@ -253,7 +238,6 @@ impl CoreNode {
         self.pending.push_back(Pending { write, reset, last });
     }
 
-    /// A snapshot of all applied entries.
     pub(super) fn snapshot(&self) -> Carried {
         let mut names = self.disk.names.clone();
         names.truncate(self.applied());
@@ -270,12 +254,11 @@ impl CoreNode {
         }
     }
 
-    /// Holds a message back until a write is durable.
     pub(super) fn hold(&mut self, after: WriteNumber, to: NodeId, message: Message) {
         self.held.push_back((after, to, message));
     }
 
-    /// Starts a sync if writes are pending and no sync is in progress. Returns whether it did.
+    /// Returns whether a sync was started.
     pub(super) fn begins_sync(&mut self) -> bool {
         let begins = self.syncing == 0 && !self.pending.is_empty();
         if begins {
@@ -284,7 +267,7 @@ impl CoreNode {
         begins
     }
 
-    /// Completes the sync. Returns its newest write, and the last log ID after that.
+    /// Returns the newest synced write, and the last log ID after it.
     pub(super) fn ends_sync(&mut self) -> (WriteNumber, LogId) {
         let mut newest = (WriteNumber(0), LogId::default());
         for pending in self.pending.drain(..self.syncing) {
@@ -295,7 +278,6 @@ impl CoreNode {
         newest
     }
 
-    /// Moves the messages that waited for this write to `released`.
     pub(super) fn release(&mut self, write: WriteNumber, released: &mut Vec<(NodeId, Message)>) {
         while let Some((_, to, message)) = take_first(&mut self.held, |(after, ..)| *after <= write)
         {
@@ -303,12 +285,10 @@ impl CoreNode {
         }
     }
 
-    /// Whether no write is pending.
     pub(super) fn is_written(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// How many writes are pending.
     pub(super) fn writes(&self) -> usize {
         self.pending.len()
     }
@@ -319,13 +299,12 @@ impl CoreNode {
         live.map_or(self.disk.applied, |raft| raft.commit_index().min(raft.durable_index()))
     }
 
-    /// The last durable index of the log.
     pub(super) fn durable(&self) -> Index {
         let live = self.raft.as_ref();
         live.map_or(self.disk.names.last().index, Raft::durable_index)
     }
 
-    /// Purges the log up to `index`. All entries up to there are durable and applied.
+    /// All entries up to `index` are durable and applied.
     pub(super) fn purge(&mut self, index: Index) {
         let Some(raft) = &mut self.raft else { return };
         let Some(term) = raft.term_at(index) else { return };
@@ -334,7 +313,7 @@ impl CoreNode {
         self.disk.applied = self.disk.applied.max(index);
     }
 
-    /// Sets a timer. Returns when the queue has to check it, unless an earlier check is scheduled.
+    /// Returns when the queue has to check the timer, unless an earlier check is scheduled.
     pub(super) fn set(&mut self, timer: Timer, at_us: u64) -> Option<u64> {
         let alarm = &mut self.alarms[timer as usize];
         alarm.deadline_us = at_us;
@@ -360,10 +339,8 @@ impl CoreNode {
     }
 }
 
-/// The result of checking a timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Look {
-    /// It fires.
     Fires,
     /// It was reset. Check it again at this time.
     Again(u64),

@@ -1,9 +1,7 @@
 //! Snapshots, purged logs and corrupted logs in the core world.
 //!
-//! A leader requests a snapshot for a peer. The world creates it at once and installs it in the
-//! peer's state machine some time later. It then notifies the peer's module, unless the process
-//! ends in between, and the leader, if that still runs. A transfer fails where a message would be
-//! lost.
+//! A snapshot is created at once and installed later. Either process may end before it learns of
+//! that. A transfer fails where a message would be lost.
 
 use jangada_raft::{Input, NodeId, Raft, Term};
 
@@ -12,27 +10,23 @@ use super::{CoreEvent, CoreWorld, SOON_US};
 use crate::faults::Fault;
 use crate::invariants::Violation;
 
-/// Duration of a snapshot transfer, in microseconds: from a heartbeat to several elections.
+/// From a heartbeat to several elections.
 const SNAPSHOT_US: (u64, u64) = (1_000, 3_000_000);
 
-/// In one of this many transfers the process ends after the installation and before its module
-/// learns of it.
+/// How often a process ends after an installation and before its module learns of it.
 const ENDS_INSTALLED_ONE_IN: u64 = 8;
 
-/// A snapshot transfer in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
     from: NodeId,
     to: NodeId,
     /// The sender's process run. A later run does not learn the result.
     life: u32,
-    /// The sender's term.
     term: Term,
     carried: Carried,
 }
 
 impl CoreWorld {
-    /// Starts a snapshot transfer for a leader.
     pub(super) fn sends_snapshot(&mut self, from: NodeId, to: NodeId) {
         let term = self.raft(from).expect("it runs").term();
         let node = self.node(from);
@@ -42,7 +36,6 @@ impl CoreWorld {
         self.queue.push(at_us, CoreEvent::Snapshot(transfer));
     }
 
-    /// Completes a snapshot transfer.
     pub(super) fn arrives(&mut self, transfer: Transfer) -> Result<(), Violation> {
         let Transfer { from, to, term, .. } = transfer;
         let now_us = self.queue.now_us();
@@ -75,8 +68,7 @@ impl CoreWorld {
         self.takes(to, Input::SnapshotInstalled { last, configuration })
     }
 
-    /// Draws whether a member's log is corrupted while its process is down. The other members must
-    /// be able to continue without it until it has recovered.
+    /// The other members must be able to continue until this one has recovered.
     pub(super) fn may_corrupt(&mut self, member: NodeId) {
         // Another configuration may depend on this very member.
         if self.options.changes_per_minute != 0 {

@@ -1,6 +1,5 @@
 use super::*;
 
-/// Runs one seed with random fault rates.
 fn seed(seed: u64, members: u64, duration_us: u64) -> CoreReport {
     let mut choices = Choices::of_seed(seed);
     let rates = FaultRates::swarm(&mut choices, &CORE_FAULTS);
@@ -25,9 +24,8 @@ fn the_same_seed_leaves_the_same_trace() {
     assert_ne!(one.trace_hash, seed(4, 3, 20_000_000).trace_hash);
 }
 
-/// The coverage marks of the module that the seeds must reach. If one is missing, the simulation
-/// has become too lenient. Late completions are not among them, because disks complete writes in
-/// order here.
+/// If the seeds miss one of these coverage marks, the simulation is too lenient. Late completions
+/// are absent, because writes complete in order here.
 const DEMANDED: [&str; 24] = [
     "aba_persisted_after_overwrite",
     "answer_of_older_term_ignored",
@@ -72,7 +70,6 @@ fn seeds_hold_and_reach_every_fault_and_mark() {
     assert!(!cfg!(debug_assertions) || missing.is_empty(), "no seed reaches {missing:?}");
 }
 
-/// The marks that membership changes must reach.
 const CHANGES_DEMANDED: [&str; 8] = [
     "configuration_rolled_back",
     "departed_member_released",
@@ -113,7 +110,6 @@ fn single_members_and_even_numbers_of_members_hold() {
     }
 }
 
-/// A world without faults, after some seconds.
 fn quiet() -> CoreWorld {
     let mut world = CoreWorld::new(CoreOptions::default(), Choices::of_seed(7));
     while let Some(event) = world.queue.pop_until(5 * ELECTION_US) {

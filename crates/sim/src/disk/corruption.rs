@@ -1,10 +1,8 @@
-//! Corrupts a member's log at rest.
+//! Corrupts a member's log at rest, and reports whether the member can do without the affected
+//! data.
 //!
-//! It leaves the log in a state that a real disk could leave, and reports whether the member can do
-//! without the affected data. The ledger determines the permitted consequences.
-//!
-//! 1. The last batch loses at most one bit. Recovery could not distinguish any larger loss from a
-//!    batch that a power failure interrupted (`docs/log-format.md`, "What is not protected").
+//! 1. The last batch loses at most one bit. Recovery could not distinguish a larger loss from a
+//!    power failure (`docs/log-format.md`, "What is not protected").
 
 use jangada_entry::EntryType;
 use jangada_raft::Index;
@@ -16,10 +14,9 @@ use crate::disk::sectors::SECTOR_BYTES;
 use crate::disk::{CorruptedRange, SimDisk};
 use crate::faults::Fault;
 
-/// The maximum size of a misdirected write in sectors: one page.
+/// One page.
 const MISDIRECTED_SECTORS_MAX: u64 = 8;
 
-/// The bit to flip when a member's log is next opened.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Aim {
     side: Side,
@@ -27,7 +24,6 @@ pub(crate) struct Aim {
     bit: u64,
 }
 
-/// A batch of the log and its location.
 #[derive(Clone, Debug)]
 struct Batch {
     file: String,
@@ -47,7 +43,6 @@ impl Batch {
         }
     }
 
-    /// A random sector of the batch.
     fn sector(&self, choices: &mut Choices) -> u64 {
         let sectors = self.bytes / SECTOR_BYTES as u64;
         self.offset + choices.below(sectors) * SECTOR_BYTES as u64
@@ -86,8 +81,7 @@ impl Aim {
         Aim { side, batch: choices.bits(), bit: choices.bits() }
     }
 
-    /// Flips the bit. The state machine is durable up to `applied`. Returns `None` if no batch is
-    /// on the chosen side.
+    /// Returns `None` if no batch is on the chosen side of `applied`.
     pub(crate) fn flip(self, disk: &SimDisk, applied: Index) -> Option<Corruption> {
         let mut batches = batches(disk, applied);
         batches.retain(|batch| batch.side == self.side);
@@ -111,9 +105,8 @@ pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Op
     Some(batch.corrupted(Fault::SectorSpoiled, offset, SECTOR_BYTES as u64))
 }
 
-/// Simulates an earlier misdirected write. Its place in the log holds the zeros from before the
-/// write, and another place holds its bytes, in the log or in the storage engine's file. Returns
-/// nothing if no batch is eligible (corruption invariant 1).
+/// Zeroes a place in the log and writes its bytes elsewhere, in the log or in the storage engine's
+/// file. Returns nothing if no batch is eligible (corruption invariant 1).
 pub(crate) fn misdirect(
     disk: &SimDisk,
     engine: Option<&str>,
@@ -176,7 +169,6 @@ mod tests {
 
     use super::*;
 
-    /// Writes a log of ten batches with a hundred bytes each.
     fn written(disk: &SimDisk) {
         let identity = Identity { cluster: 1, member: 1, incarnation: 1, group: 0 };
         let options = Options { seed: Some(1), ..Options::default() };

@@ -1,15 +1,11 @@
-//! Records which data each member's disk has lost beyond what a power failure may take, and which
-//! consequences that excuses.
+//! Decides where corruption may happen and which failures it excuses. Every other failure is a bug.
 //!
-//! It decides where corruption may happen and which failures it explains. Every other failure is a
-//! bug. It neither corrupts disks nor detects how a member reacts.
-//!
-//! 1. Corruption and state machine errors affect at most a minority of the voters, in each
-//!    configuration that has been or may come into force. They may strike each of these members
-//!    repeatedly. At least one intact copy therefore remains of every entry that a majority has
-//!    persisted. No acknowledged entry may be lost, and the other members continue.
+//! 1. Corruption and state machine errors affect, possibly repeatedly, at most a minority of the
+//!    voters in each configuration that has been or may come into force. Every entry that a
+//!    majority has persisted therefore keeps an intact copy. No acknowledged entry may be lost, and
+//!    the other members continue.
 //! 2. If a member stops or does not start, only corruption of the data that its error names excuses
-//!    it. Corruption that the member can repair or ignore excuses nothing.
+//!    it. Corruption that it can repair or ignore excuses nothing.
 //! 3. Nothing excuses wrong data: a member that continues after corruption holds the same data as
 //!    before.
 
@@ -109,7 +105,6 @@ impl fmt::Display for CorruptionCounts {
 }
 
 impl Corruption {
-    /// A corruption of which only the place is known.
     pub(crate) fn at(place: CorruptedRange) -> Corruption {
         let part = if is_of_log(&place.file) { Part::Log } else { Part::Engine };
         let CorruptedRange { fault, file, offset, bytes } = place;
@@ -146,12 +141,9 @@ pub struct Ledger {
     electorates: BTreeSet<Vec<NodeId>>,
     /// Members whose disk is corrupted, or will be.
     marked: BTreeSet<NodeId>,
-    /// Members whose state machine will make an error.
     about_to_err: BTreeSet<NodeId>,
-    /// Members whose state machine has made an error, and whose state may differ from that of the
-    /// others.
+    /// Members whose state may differ after a state machine error.
     diverged: BTreeSet<NodeId>,
-    /// Members whose state machine has ever made an error.
     erred: BTreeSet<NodeId>,
     corruptions: BTreeMap<NodeId, Vec<Corruption>>,
     /// Members whose log was corrupted since it was last opened.
@@ -194,17 +186,14 @@ impl Ledger {
             && struck.iter().all(|id| before.contains(id))
     }
 
-    /// Whether a member votes, or may come to.
     pub(crate) fn is_to_decide(&self, member: NodeId) -> bool {
         self.electorates.iter().any(|voters| voters.contains(&member))
     }
 
-    /// Records that only these members vote from now on.
     pub(crate) fn goes_on_with(&mut self, voters: &[NodeId]) {
         self.electorates = BTreeSet::from([voters.to_vec()]);
     }
 
-    /// Records that these members may become voters.
     pub(crate) fn expects(&mut self, voters: &[NodeId]) {
         self.electorates.insert(voters.to_vec());
     }
@@ -215,18 +204,16 @@ impl Ledger {
         [&self.marked, &self.about_to_err, &self.diverged].iter().any(|set| set.contains(&member))
     }
 
-    /// Records that a member's state machine will make an error.
     pub(crate) fn may_err(&mut self, member: NodeId) {
         assert!(self.may_strike(member), "ledger invariant 1");
         self.about_to_err.insert(member);
     }
 
-    /// Records that a member's process ended before its state machine made the error.
+    /// The process ended before its state machine made the error.
     pub(crate) fn never_erred(&mut self, member: NodeId) {
         self.about_to_err.remove(&member);
     }
 
-    /// Records that a member's state machine has made an error.
     pub(crate) fn diverges(&mut self, member: NodeId) {
         assert!(self.may_strike(member), "ledger invariant 1");
         self.about_to_err.remove(&member);
@@ -234,7 +221,7 @@ impl Ledger {
         self.erred.insert(member);
     }
 
-    /// Records a clone of a member. If the member's state has diverged, so has that of the clone.
+    /// The clone of a diverged member has diverged, too.
     pub(crate) fn is_cloned(&mut self, member: NodeId, clone: NodeId) {
         for set in [&mut self.diverged, &mut self.erred] {
             if set.contains(&member) {
@@ -243,7 +230,6 @@ impl Ledger {
         }
     }
 
-    /// Records that a member's state equals that of the others again.
     pub(crate) fn comes_back(&mut self, member: NodeId) {
         self.diverged.remove(&member);
     }
@@ -267,7 +253,6 @@ impl Ledger {
         self.marked.contains(&member)
     }
 
-    /// Records that a member's disk is corrupted, or will be.
     pub(crate) fn mark(&mut self, member: NodeId) {
         assert!(self.may_strike(member), "ledger invariant 1");
         self.marked.insert(member);
@@ -299,12 +284,10 @@ impl Ledger {
         self.counts
     }
 
-    /// Whether the member's log was corrupted since it was last opened.
     pub(crate) fn is_unread(&self, member: NodeId) -> bool {
         self.unread.contains(&member)
     }
 
-    /// Records that a member has opened its log.
     pub(crate) fn opened(&mut self, member: NodeId, report: &Report) {
         if !self.unread.remove(&member) {
             return;
@@ -316,20 +299,14 @@ impl Ledger {
         }
     }
 
-    /// Checks why a member does not start although its disk works.
-    ///
-    /// # Errors
-    /// If no corruption excuses it.
+    /// Checks that corruption excuses a member that does not start although its disk works.
     pub(crate) fn refuses(&mut self, member: NodeId, upset: &ExitReason) -> Result<(), Violation> {
         self.excuses(member, upset, "a member starts on what its disk holds")?;
         self.counts.refused += 1;
         Ok(())
     }
 
-    /// Checks why a process has stopped.
-    ///
-    /// # Errors
-    /// If no corruption excuses it.
+    /// Checks that corruption excuses a process that has stopped.
     pub(crate) fn stops(&mut self, member: NodeId, upset: &ExitReason) -> Result<(), Violation> {
         self.excuses(member, upset, "a process stops only when its disk fails")?;
         self.counts.stopped += 1;

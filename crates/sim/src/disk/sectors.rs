@@ -20,10 +20,7 @@ pub const SECTOR_BYTES: usize = 512;
 
 const ZEROS: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
 
-/// A file's bytes, and the data to restore its durable state.
-///
-/// `undo` holds the durable contents of each sector that was written since the last sync. All other
-/// sectors are durable.
+/// A file's bytes. All sectors that are not in `undo` are durable.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Contents {
     bytes: Vec<u8>,
@@ -34,8 +31,8 @@ pub(crate) struct Contents {
     unreadable: BTreeSet<usize>,
 }
 
-/// The durable contents of sectors that were written since the last sync. Most writes of a run end
-/// here, so it allocates only to grow: all sectors share one buffer.
+/// The durable contents of sectors written since the last sync. They share one buffer, because most
+/// writes of a run end here.
 #[derive(Clone, Debug, Default)]
 struct Undo {
     /// For each sector, whether and where its old bytes are stored.
@@ -62,7 +59,7 @@ impl Undo {
         self.kept.get(sector).copied().unwrap_or(Kept::Not)
     }
 
-    /// Stores a sector that is not stored yet. Bytes beyond the end of the file count as zeros.
+    /// Keeps only a sector's first contents. Bytes beyond the end of the file count as zeros.
     fn keep(&mut self, sector: usize, present: &[u8]) {
         if self.kept.len() <= sector {
             self.kept.resize(sector + 1, Kept::Not);
@@ -86,15 +83,14 @@ impl Undo {
         }
     }
 
-    /// Every stored sector, in ascending order.
+    /// In ascending order.
     fn sectors(&self) -> Vec<usize> {
         let mut sectors = self.sectors.clone();
         sectors.sort_unstable();
         sectors
     }
 
-    /// Drops the sectors for which `stays` returns false. Calls it in ascending order. Frees the
-    /// bytes only once all sectors are dropped.
+    /// Calls `stays` in ascending order. Frees the bytes only once all sectors are dropped.
     fn retain(&mut self, mut stays: impl FnMut(usize) -> bool) {
         let kept = self.sectors();
         self.sectors.clear();
@@ -115,25 +111,19 @@ impl Undo {
     }
 }
 
-/// A change of a file's length.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LengthChange {
-    /// A write extended it to this length.
     Grown(usize),
-    /// It was set to this length.
     Set(usize),
 }
 
-/// Why bytes cannot be read or written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SectorError {
     /// The file is too short.
     End,
-    /// The sector is unreadable.
     Unreadable,
 }
 
-/// The sectors that a range of bytes touches.
 fn sectors_of(offset: usize, length: usize) -> std::ops::Range<usize> {
     if length == 0 {
         return 0..0;
@@ -146,7 +136,6 @@ impl Contents {
         self.bytes.len()
     }
 
-    /// Whether a power failure would lose nothing.
     pub(crate) fn is_durable(&self) -> bool {
         self.undo.is_empty() && self.lengths.is_empty()
     }
@@ -163,8 +152,8 @@ impl Contents {
         Ok(())
     }
 
-    /// Writes, and extends the file if necessary. Writing a whole unreadable sector repairs it.
-    /// Writing a part of one fails, because the rest would have to be read first.
+    /// Writing a whole unreadable sector repairs it. Writing a part of one fails, because the rest
+    /// would have to be read first.
     pub(crate) fn write(&mut self, offset: usize, bytes: &[u8]) -> Result<(), SectorError> {
         let end = offset + bytes.len();
         for sector in sectors_of(offset, bytes.len()) {
@@ -211,14 +200,12 @@ impl Contents {
         self.durable_length = self.bytes.len();
     }
 
-    /// Writes some sectors to the disk, as an operating system may at any time and in any order.
-    /// Their current data is then durable, even if later writes replace it.
+    /// Makes the current data of some sectors durable, as an operating system may at any time.
     pub(crate) fn write_back(&mut self, choices: &mut Choices) {
         self.undo.retain(|_| choices.below(2) == 0);
     }
 
-    /// Simulates a power failure (rules 1 to 3). `unreadable` decides for each sector in flight
-    /// whether it becomes unreadable. Returns those that did.
+    /// Rules 1 to 3. Returns the sectors in flight that `unreadable` has made unreadable.
     pub(crate) fn lose_power(
         &mut self,
         choices: &mut Choices,
@@ -255,8 +242,7 @@ impl Contents {
         lost
     }
 
-    /// Replaces bytes at rest: the durable ones and those that readers see. Has no effect beyond
-    /// the end of the file.
+    /// Changes both the durable and the visible bytes. Has no effect beyond the end of the file.
     pub(crate) fn overwrite(&mut self, offset: usize, bytes: &[u8]) {
         let end = self.bytes.len().min(offset + bytes.len());
         for (at, byte) in (offset..end).zip(bytes) {
@@ -279,7 +265,6 @@ impl Contents {
         (from.min(sectors)..sectors).chain(0..from.min(sectors)).find(used)
     }
 
-    /// The durable contents: every sector and the length as they last became durable.
     pub(crate) fn durable_copy(&self) -> Contents {
         let mut bytes = self.bytes.clone();
         bytes.resize(self.durable_length, 0);
@@ -297,7 +282,7 @@ impl Contents {
         Contents { bytes, durable_length, unreadable, ..Contents::default() }
     }
 
-    /// Flips one bit at rest, in the durable bytes and in those that readers see.
+    /// Changes both the durable and the visible bytes.
     pub(crate) fn flip(&mut self, offset: usize, bit: u8) {
         if let Some(byte) = self.bytes.get_mut(offset) {
             *byte ^= 1 << (bit % 8);
@@ -307,7 +292,6 @@ impl Contents {
         }
     }
 
-    /// Makes the sector at `offset` unreadable.
     pub(crate) fn spoil(&mut self, offset: usize) {
         if offset < self.bytes.len() {
             self.unreadable.insert(offset / SECTOR_BYTES);
@@ -329,7 +313,6 @@ impl Contents {
         }
     }
 
-    /// Stores the durable contents of a sector that is about to change.
     fn remember(&mut self, sector: usize) {
         if self.undo.of(sector) != Kept::Not {
             return;

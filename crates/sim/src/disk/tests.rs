@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-/// Simulates a power failure that loses about half of the unsynced names and no sector.
+/// Loses about half of the unsynced names and no sector.
 fn lose_power(disk: &SimDisk, seed: u64) {
     let strikes =
         &mut |fault, choices: &mut Choices| fault == Fault::NameLost && choices.below(2) == 0;

@@ -1,4 +1,4 @@
-//! Compares the methods with each other, and the search with one that tries every order.
+//! Compares the methods with each other, and the search with brute force.
 
 use fastrand::Rng;
 
@@ -8,8 +8,7 @@ use super::search::{self, Verdict};
 use super::tests::{BUGS, Bug, GeneratedHistory, break_somewhere, generate};
 use crate::history::{Action, Consistency, Found, History, Operation, Outcome};
 
-/// Events in the order of time. At equal times invocations come first, then applied commands, then
-/// responses.
+/// At equal times invocations come first, then applied commands, then responses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Moment {
     Invoked,
@@ -17,7 +16,6 @@ enum Moment {
     Returned,
 }
 
-/// Checks a history with the online method, event by event.
 fn judge_online(history: &History, log: &[(u64, usize)]) -> Result<OnlineSummary, Violation> {
     let mut moments: Vec<(u64, Moment, usize, usize)> = Vec::new();
     for (id, operation) in history.operations.iter().enumerate() {
@@ -64,7 +62,6 @@ fn good_histories_pass_while_they_come_into_being() {
     assert!(0 < happened, "the histories must have hard parts");
 }
 
-/// The online method detects every violation that the method by revisions detects at the end.
 #[test]
 fn every_bug_is_caught_online_too() {
     for bug in BUGS {
@@ -82,8 +79,8 @@ fn every_bug_is_caught_online_too() {
     }
 }
 
-/// Uses broken histories. If the online method accepts one, the method by revisions must accept it.
-/// If that accepts one, the search must not reject it.
+/// What the online method accepts, the method by revisions must accept. What that accepts, the
+/// search must not reject.
 #[test]
 fn the_three_judgements_do_not_contradict_each_other() {
     let (mut approved, mut refused, mut searched) = (0, 0, 0);
@@ -103,7 +100,6 @@ fn the_three_judgements_do_not_contradict_each_other() {
     assert!(20 < approved && 20 < refused && 20 < searched);
 }
 
-/// Tries every order of the operations of a small history.
 fn some_order_fits(history: &History, taken: &mut Vec<usize>, state: &[Option<String>]) -> bool {
     let count = history.operations.len();
     let text = |bytes: &bytes::Bytes| String::from_utf8_lossy(bytes).into_owned();
@@ -164,8 +160,7 @@ fn some_order_fits(history: &History, taken: &mut Vec<usize>, state: &[Option<St
     })
 }
 
-/// The search skips orders that it can prove redundant. This test compares it with one that skips
-/// none.
+/// The search skips orders that it can prove redundant.
 #[test]
 fn the_search_says_what_trying_everything_says() {
     let (mut yes, mut no) = (0, 0);

@@ -1,8 +1,5 @@
-//! The first method: checks the order that the revisions in the store's responses give.
-//!
-//! It compares the order of revisions with real time. It replays the writes in that order, and
-//! compares every response, the guards and the final contents. For outcomes in doubt it uses the
-//! store's own past revisions. It does not search for an order.
+//! The first method: replays the history in the order of its revisions. For outcomes in doubt it
+//! uses the store's own past revisions.
 //!
 //! The comments of [`Violation`] refer to these rules:
 //! 1. Exactly one requested write created each revision. No write created two, and no rejected
@@ -225,10 +222,8 @@ pub fn check(history: &History) -> Result<Summary, Violation> {
 
 struct Check<'a> {
     history: &'a History,
-    /// The operation that puts each value.
     writers: BTreeMap<(&'a Bytes, &'a Bytes), usize>,
     places: Vec<Option<Position>>,
-    /// The write that created each revision.
     made_by: BTreeMap<i64, usize>,
     /// For each operation, the last one in the order that had returned when it was invoked.
     floors: Vec<Option<usize>>,
@@ -256,7 +251,6 @@ impl<'a> Check<'a> {
         &self.history.operations[id]
     }
 
-    /// Places every acknowledged operation at the revision in its response.
     fn place_acknowledged(&mut self) -> Result<(), Violation> {
         for (id, operation) in self.history.operations.iter().enumerate() {
             let place = match operation.outcome {
@@ -283,8 +277,7 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Scans the operations once in the order of time. Operations in doubt never return, so it
-    /// needs none of them.
+    /// Operations in doubt never return, so this scan needs none of them.
     fn find_floors(&mut self) {
         let operations = &self.history.operations;
         let mut invoked: Vec<usize> = (0..operations.len()).collect();
@@ -338,9 +331,8 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Deletions of one key differ only in their earliest possible time. The caller goes through
-    /// the revisions in ascending order, so a deletion that is possible for one revision is
-    /// possible for all later ones. Any choice is therefore correct.
+    /// Any possible deletion will do. The caller visits revisions in ascending order, and a
+    /// deletion that is possible for one revision is possible for all later ones.
     fn writer_of(&self, revision: i64, changes: &[Change]) -> Option<usize> {
         let put = changes.iter().find_map(|change| Some((&change.key, change.value.as_ref()?)));
         if let Some(put) = put {
@@ -490,7 +482,6 @@ fn is_serializable(operation: &Operation) -> bool {
     matches!(operation.action, Action::Read { consistency: Consistency::Serializable, .. })
 }
 
-/// Whether the response matches the type of the request, and a deletion in doubt can be recognised.
 fn is_usable(operation: &Operation) -> bool {
     match (&operation.action, &operation.outcome) {
         (Action::Read { keys, .. }, Outcome::Read { found, .. }) => keys.len() == found.len(),

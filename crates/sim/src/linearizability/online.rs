@@ -1,14 +1,10 @@
-//! The first method, online: checks each response when it arrives.
+//! The first method, online: checks each response on arrival against a model that applies the log.
 //!
-//! The log gives the order of all writes, including those whose outcome is in doubt, and each
-//! response names its revision. A model that applies each command in log order therefore knows the
-//! correct response to each write and the state at each revision. The work per operation is
-//! constant except for key lookups. Memory holds the open operations and the versions of the last
-//! [`WINDOW`] revisions.
+//! The work per operation is constant except for key lookups. Memory holds the open operations and
+//! the last [`WINDOW`] revisions. Unlike [`search`](super::search), it trusts the log and the
+//! revisions.
 //!
-//! This method trusts the log and the revisions. [`search`](super::search) trusts neither.
-//!
-//! The caller reports events in the order in which they happen:
+//! The caller reports events in order:
 //! 1. An operation is invoked before its command is applied, and returns after that.
 //! 2. Commands are applied in log order, each once.
 
@@ -19,9 +15,8 @@ use bytes::Bytes;
 
 use crate::history::{Action, Consistency, Contents, Found, Outcome};
 
-/// How many revisions a key's versions are kept. A serializable read on a member that was paused
-/// for seconds may be thousands of revisions old. Reads that are older than the window are counted
-/// and not checked.
+/// For how many revisions versions are kept. A serializable read on a paused member may be
+/// thousands of revisions old. Reads before the window are counted and not checked.
 pub const WINDOW: i64 = 10_000;
 
 /// A position in the order: (revision, 0) for the write that created it, (revision, 1) for any
@@ -36,11 +31,10 @@ struct Open {
     floor: Position,
     /// The expected response and the position, once the command is applied.
     done: Option<(Outcome, Position)>,
-    /// Whether the client has given up.
     given_up: bool,
 }
 
-/// A version of a key: its revision and its state, which is `None` after a deletion.
+/// A revision and the key's state; `None` after a deletion.
 type Version = (i64, Option<Found>);
 
 /// Counts of the checked operations.
@@ -88,7 +82,7 @@ pub enum Violation {
         /// The operation.
         operation: u64,
     },
-    /// An operation precedes another one that had returned before it was invoked.
+    /// An operation precedes an operation that had returned before it was invoked.
     OutOfOrder {
         /// The operation.
         operation: u64,
@@ -316,7 +310,6 @@ impl Online {
         self.versions.get(key)?.back()?.1.as_ref()
     }
 
-    /// The key at a revision within the window.
     fn at(&self, key: &Bytes, revision: i64) -> Option<&Found> {
         let versions = self.versions.get(key)?;
         let behind = versions.partition_point(|(made_at, _)| *made_at <= revision);
@@ -334,8 +327,7 @@ impl Online {
         self.summary.versions_max = self.summary.versions_max.max(self.changed.len());
     }
 
-    /// Drops versions that were replaced before the window. Each change is visited twice in a run:
-    /// when it happens, and when it leaves the window.
+    /// Drops versions that were replaced before the window.
     fn forget(&mut self) {
         let begins = self.revision - WINDOW;
         while self.changed.front().is_some_and(|(revision, _)| *revision <= begins) {

@@ -1,28 +1,19 @@
 //! The second method: searches for an order that explains the values.
 //!
-//! It splits the history into groups of keys that share no operation, because a history is
-//! linearizable if each group is. Within a group it uses the search of Wing and Gong with Lowe's
-//! memoisation. Take an operation that no other one must precede, check its response, and continue.
-//! Never visit the same state twice.
+//! Groups of keys that share no operation are checked separately, with the search of Wing and Gong
+//! and Lowe's memoisation. Three measures make this practical for thousands of operations:
 //!
-//! Three measures make this practical for thousands of operations:
-//!
-//! * A state is stored as a 128-bit fingerprint that each step updates incrementally. It is a sum
-//!   of hashes, one for each operation taken and one for each key's value. A fingerprint collision
-//!   could hide a violation, with a probability of about 2^-128 per pair of states. Paths that
-//!   differ only in the order of two overwritten writes reach the same state, so the search
-//!   continues only once.
-//! * The search first tries the order that the revisions in the responses suggest. For outcomes in
-//!   doubt it uses the store's past revisions. It does not trust them: every response is still
-//!   checked by its values. They only make the first guess right for a linearizable history.
+//! * A state is a 128-bit sum of hashes over the operations taken and the keys' values. A collision
+//! could hide a violation, with a probability of about 2^-128 per pair of states.
+//! * The order that the revisions suggest is tried first. Every response is still checked by its
+//! values.
 //! * An operation in doubt without such a hint is tried first if the next known operation fits only
-//!   after it. It is tried last if it only shares a key with a candidate. Otherwise it is not
-//!   tried, because it could equally well come later.
+//! after it. It is tried last if it only shares a key with a candidate. Otherwise it is not tried,
+//! because it could equally well come later.
 //!
-//! The search ignores revisions, versions, serializable reads and rejected operations. An operation
-//! in doubt never returns. It may take effect at any time after its invocation, or never. The
-//! search takes it only where it changes something, and only after all known operations were tried.
-//! The final contents count as one more read of all keys, after every operation that returned.
+//! The search ignores versions, serializable reads and rejected operations. An operation in doubt
+//! may take effect at any time after its invocation, or never. It is taken only where it changes
+//! something. The final contents count as a read of all keys after every operation that returned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,8 +49,8 @@ pub fn check(history: &History, steps_max: u64) -> Vec<(Vec<usize>, Verdict)> {
         .collect()
 }
 
-/// Whether the search includes an operation. Rejected ones had no effect, serializable reads may be
-/// old, and reads without a response contain no information.
+/// Rejected operations had no effect, serializable reads may be old, and reads without a response
+/// contain no information.
 fn counts(history: &History, id: usize) -> bool {
     let operation = &history.operations[id];
     match (&operation.action, &operation.outcome) {
@@ -117,10 +108,10 @@ fn root_of(parents: &[usize], mut slot: usize) -> usize {
     slot
 }
 
-/// A value as a small number; 0 means absent.
+/// 0 means absent.
 type Value = u32;
 
-/// A preprocessed operation. Keys are positions in the state, and values are numbers.
+/// An operation whose keys are positions in the state, and whose values are numbers.
 struct Step {
     /// The position in the history.
     id: usize,
@@ -137,7 +128,6 @@ struct Step {
 }
 
 impl Step {
-    /// Every key that it reads, compares or writes.
     fn keys(&self) -> impl Iterator<Item = usize> + '_ {
         self.reads.iter().chain(&self.guards).chain(&self.writes).map(|(key, _)| *key)
     }
@@ -159,13 +149,12 @@ impl Step {
     }
 }
 
-/// The 128-bit hash of a fact. The fingerprint of a state is the sum over its facts.
+/// A state's fingerprint is the sum over its facts.
 fn fact(kind: u64, one: u64, other: u64) -> u128 {
     let low = mix(mix(kind ^ one.rotate_left(20)).wrapping_add(other));
     u128::from(low) | u128::from(mix(low ^ one ^ other.rotate_left(40))) << 64
 }
 
-/// A step taken, with the data to undo it and the alternatives still to try.
 struct Level {
     step: usize,
     before: Vec<(usize, Value)>,
@@ -368,7 +357,6 @@ impl Search {
         found
     }
 
-    /// Takes a step if its response fits.
     fn take(&mut self, step: usize) -> Option<Level> {
         let held = self.steps[step].fits(&self.state)?;
         let mut level = Level {
@@ -396,7 +384,7 @@ impl Search {
         Some(level)
     }
 
-    /// Undoes the newest step. Returns the alternatives still to try.
+    /// Returns the alternatives still to try.
     fn take_back(&mut self, level: Level) -> (Vec<usize>, usize) {
         self.taken[level.step] = false;
         for (key, before) in level.before.into_iter().rev() {
@@ -408,8 +396,8 @@ impl Search {
     }
 }
 
-/// The positions that the store's past revisions suggest for operations in doubt. An operation
-/// matches the revision that holds a value it put, or that deletes a key it was to delete.
+/// An operation in doubt matches the revision that holds a value it put, or that deletes a key it
+/// was to delete.
 fn hints_of_unknown(history: &History, operations: &[usize]) -> BTreeMap<usize, (i64, u8)> {
     let mut putters: BTreeMap<(&Bytes, &Bytes), usize> = BTreeMap::new();
     let mut deleters: BTreeMap<&Bytes, Vec<usize>> = BTreeMap::new();
@@ -442,7 +430,7 @@ fn hints_of_unknown(history: &History, operations: &[usize]) -> BTreeMap<usize, 
     hints
 }
 
-/// The position that a response suggests: writes at their revision, all others after it.
+/// Writes are at their revision, and all others after it.
 fn hint(operation: &Operation) -> (i64, u8) {
     match (operation.changed_at(), &operation.outcome) {
         (Some(revision), _) => (revision, 0),

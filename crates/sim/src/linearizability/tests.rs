@@ -1,5 +1,4 @@
-//! Tests the checkers with hand-made histories, and with a small store that can have bugs. They
-//! must accept its histories without bugs, and reject those with a bug.
+//! Tests the checkers with hand-made histories, and with a small store that can have bugs.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +24,6 @@ fn read(revision: i64, found: Option<Found>) -> Outcome {
     Outcome::Read { revision, found: vec![found] }
 }
 
-/// A history of key `k` from (invoked, returned, action, outcome), with its final state.
 fn history(
     operations: Vec<(u64, u64, Action, Outcome)>,
     revision: i64,
@@ -251,8 +249,7 @@ fn the_search_gives_up_at_its_limit() {
     assert_eq!(search::check(&history, 10), vec![(vec![0], Verdict::Linearizable)]);
 }
 
-/// A bug of the small store. It takes effect once, at the first opportunity after half of the
-/// operations.
+/// Takes effect once, at the first opportunity after half of the operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bug {
     None,
@@ -327,22 +324,19 @@ impl Store {
     }
 }
 
-/// The result of a run of the small store.
 pub(super) struct GeneratedHistory {
     pub(super) history: History,
-    /// Whether the bug took effect.
     pub(super) struck: bool,
     /// The store's log: the time of each applied operation, and its position in the history.
     pub(super) log: Vec<(u64, usize)>,
 }
 
-/// Runs a few clients against the store. Returns whether the bug took effect.
+/// Returns whether the bug took effect.
 fn run(seed: u64, count: usize, bug: Bug) -> (History, bool) {
     let generated = generate(seed, count, bug);
     (generated.history, generated.struck)
 }
 
-/// Runs a few clients against the store. Returns the full result.
 pub(super) fn generate(seed: u64, count: usize, bug: Bug) -> GeneratedHistory {
     let mut rng = Rng::with_seed(seed);
     let past = vec![(1, BTreeMap::new())];
@@ -420,7 +414,7 @@ fn random_action(rng: &mut Rng, client: u32, serial: usize) -> Action {
     }
 }
 
-/// Executes one operation and sets its response. Returns whether the bug took effect.
+/// Returns whether the bug took effect.
 fn execute(store: &mut Store, operation: &mut Operation, happens: bool, bug: Bug) -> bool {
     let (guards, puts, deletes) = match &operation.action {
         Action::Read { keys, consistency } => {
@@ -546,8 +540,7 @@ fn every_bug_is_caught_whenever_it_strikes() {
     }
 }
 
-/// Uses histories that are broken at random. If the method by revisions accepts one, the search
-/// must not reject it. If the search rejects one, the method by revisions must reject it, too.
+/// The search must not reject a history that the method by revisions accepts.
 #[test]
 fn the_two_methods_do_not_contradict_each_other() {
     let (mut approved, mut refused) = (0, 0);
@@ -567,7 +560,6 @@ fn the_two_methods_do_not_contradict_each_other() {
     assert!(20 < approved && 20 < refused, "both answers must occur: {approved}, {refused}");
 }
 
-/// Swaps two responses of the same type, moves an operation in time, or changes a response.
 pub(super) fn break_somewhere(history: &mut History, rng: &mut Rng) {
     let count = history.operations.len();
     let (first, second) = (rng.usize(0..count), rng.usize(0..count));

@@ -44,10 +44,8 @@ pub struct Found {
     pub runs: u32,
 }
 
-/// Repeats a failing run with its timeline.
-///
-/// If the run does not fail again in the same way, it depends on something other than its seed: a
-/// clock, a hash map's order, or another thread. The report then says so.
+/// Repeats a failing run with its timeline. If it does not fail in the same way, the report says
+/// that it depends on something other than its seed.
 #[must_use]
 pub fn tell(world: &dyn Scenario, plan: &Plan, failure: &Failure) -> FailureReport {
     let short_plan = Plan { lines_max: EVENTS_MAX, ..plan.clone() };
@@ -89,7 +87,7 @@ pub fn dissect(
     Found { first, smallest, runs: small.runs }
 }
 
-/// Runs consecutive seeds. Explains and shrinks the first one that fails.
+/// Runs consecutive seeds. Explains and shrinks the first failure.
 ///
 /// # Errors
 /// The first failing seed.
@@ -156,7 +154,6 @@ impl fmt::Display for Found {
 
 impl std::error::Error for Found {}
 
-/// Shortens a text for use in a file name.
 fn short(text: &str) -> &str {
     &text[..text.len().min(20)]
 }

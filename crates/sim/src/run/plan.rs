@@ -1,4 +1,4 @@
-//! A plan determines a run completely, together with its scenario. Two runs of one plan are equal.
+//! A plan and its scenario determine a run completely.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,20 +9,17 @@ use crate::run::seed::Seed;
 use crate::world::WorldOptions;
 use crate::world::fault_injector::Suppressed;
 
-/// Labels the random decisions about rates. It is far from the labels of single faults.
+/// Labels of random decisions, far from those of single faults.
 const RATES: u64 = u64::MAX;
 
-/// Labels the random decisions about the members' limits.
 const LIMITS: u64 = u64::MAX - 1;
 
-/// Labels the random decision about the disk stall timeout of a process.
 const PATIENCE: u64 = u64::MAX - 2;
 
-/// Labels the random decision about the chunk size of snapshots.
 const CHUNKS: u64 = u64::MAX - 3;
 
-/// The disk stall timeout of a process, in microseconds. The short values let runs of a few seconds
-/// reach it, and are still longer than any slow sync. The last one is the default.
+/// Disk stall timeouts. The short ones fit into a run and still exceed any slow sync. The last is
+/// the default.
 const PATIENCE_US: [u64; 3] = [3_000_000, 5_000_000, 60_000_000];
 
 /// The faults that a run may inject.
@@ -78,10 +75,9 @@ impl Plan {
         self.faults.given.iter().fold(drawn, |rates, (fault, parts)| rates.with(*fault, *parts))
     }
 
-    /// The members' limits. Runs last only seconds, so members save their state and purge their
-    /// logs after little data. Otherwise no member would ever need a snapshot. Every other run has
-    /// limits so low that members reach them. Like the rates, the limits consume no decisions of
-    /// the run.
+    /// The members' limits. Members purge their logs early, so that short runs need snapshots.
+    /// Every other run has limits so low that members reach them. Drawing them consumes no
+    /// decisions of the run.
     #[must_use]
     pub fn limits(&self) -> jangada::Options {
         let mut choices = self.seed.choices().apart(LIMITS);
@@ -196,7 +192,7 @@ impl FromStr for FaultPlan {
     }
 }
 
-/// Parses a rate from 0 to 1. Returns it in parts per million.
+/// Converts a rate from 0 to 1 to parts per million.
 fn parts_of(rate: &str) -> Result<u32, String> {
     let wrong = || format!("{rate:?} is not a rate; write a number from 0 to 1, such as 0.01");
     let rate: f64 = rate.parse().map_err(|_| wrong())?;

@@ -1,9 +1,7 @@
-//! A failing run as a small readable file. `jangada sim --replay` runs it, and the tests run every
-//! file in `crates/sim-etcd/regressions/`.
+//! A failing run as a file of `name = value` lines and `#` comments. `jangada sim --replay` runs
+//! it, and the tests run every file in `crates/sim-etcd/regressions/`.
 //!
-//! Each line has the form `name = value`. Lines that begin with `#` are comments. The file contains
-//! the rates of the faults. A regression therefore keeps its meaning if seeds draw other rates
-//! later.
+//! It contains the fault rates, so it keeps its meaning if seeds draw other rates later.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +24,7 @@ pub struct Regression {
     pub violated: String,
 }
 
-/// The names of all lines, in their order in the file.
+/// In file order.
 const NAMES: [&str; 9] =
     ["name", "world", "violated", "seed", "members", "clients", "seconds", "faults", "left-out"];
 

@@ -15,10 +15,9 @@ use crate::run::plan::Plan;
 use crate::run::{Report, run};
 use crate::world::WorldOptions;
 
-/// The default number of clients of the counter.
 const TALLY_CLIENTS: u64 = 6;
 
-/// The default number of clients: more than the session limit.
+/// More than the session limit.
 const SESSIONS_CLIENTS: u64 = 6;
 
 /// Additional counts of a scenario. Each has a table, a row and a column, such as `["requests",
@@ -68,14 +67,12 @@ pub struct CoreScenario;
 /// The default scenarios of a sweep.
 pub const SCENARIOS: [&dyn Scenario; 2] = [&TallyScenario, &CoreScenario];
 
-/// The number of members in the core world in addition to the initial voters. With three voters, a
-/// change may replace a majority of them.
+/// With three voters, a change may replace a majority of them.
 const CORE_JOINERS: u64 = 2;
 
-/// Membership changes per minute in the core world. Most of them have time to finish.
+/// Most changes have time to finish.
 const CORE_CHANGES_PER_MINUTE: u64 = 30;
 
-/// Leadership transfers per minute in the core world.
 const CORE_TRANSFERS_PER_MINUTE: u64 = 20;
 
 impl Scenario for TallyScenario {

@@ -1,15 +1,7 @@
 //! Shrinks a failing run: finds a smaller plan that violates the same invariant.
 //!
-//! The search is greedy and works in rounds. Each step proposes a smaller plan and accepts it if
-//! that still fails in the same way. The steps start with those that save most:
-//!
-//! - give the rates instead of drawing them, which is the same run;
-//! - remove the time after the failure;
-//! - reduce the members and the clients;
-//! - remove all faults, faults of one type, and single occurrences;
-//! - remove bytes of the seed, or set them to zero.
-//!
-//! The shrinker stops after a round without progress.
+//! The search is greedy, starts with the steps that save most, and stops after a round without
+//! progress.
 //!
 //! 1. Each plan that it returns has failed with the same invariant.
 //! 2. No part of such a plan is larger than in the original one.
@@ -21,11 +13,9 @@ use crate::run::scenario::Scenario;
 use crate::run::seed::Seed;
 use crate::run::sweep::Next;
 
-/// How many single occurrences of a fault to try. Later occurrences of a more frequent fault, such
-/// as one of messages, are suppressed together or not at all.
+/// Later occurrences of a fault are suppressed together or not at all.
 const OCCURRENCES_MAX: u64 = 256;
 
-/// The shortest run to try, in simulated microseconds.
 const DURATION_MIN_US: u64 = 100_000;
 
 /// The progress of the shrinker.
@@ -109,7 +99,7 @@ impl Shrinker<'_> {
         self.takes(Plan { faults, ..self.plan().clone() });
     }
 
-    /// Tries every step once. Returns whether the plan has become smaller.
+    /// Returns whether the plan has become smaller.
     fn round(&mut self) -> bool {
         let before = self.attempts.smaller;
         self.shorten();
@@ -122,7 +112,7 @@ impl Shrinker<'_> {
         before < self.attempts.smaller
     }
 
-    /// Shortens the run: first to the time of the failure, which is the same run, then further.
+    /// First tries the time of the failure, which gives the same run.
     fn shorten(&mut self) {
         if self.failure.simulated_us < self.plan().duration_us {
             let duration_us = self.failure.simulated_us.max(DURATION_MIN_US);
@@ -155,7 +145,6 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Turns faults off: all, half of them, then each alone.
     fn drop_faults(&mut self) {
         let mut size = self.plan().faults.given.len();
         while 0 < size && !self.has_enough {
@@ -174,7 +163,6 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Suppresses the observed occurrences of each fault: all, half of them, then each alone.
     fn leave_out_occurrences(&mut self) {
         for fault in FAULTS {
             let struck = self.failure.struck.of(fault).min(OCCURRENCES_MAX);
@@ -198,7 +186,6 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Removes bytes of a byte string seed, starting at its end. Then sets bytes to zero.
     fn shrink_bytes(&mut self) {
         for change in [remove as fn(&mut Vec<u8>, usize, usize), clear] {
             let Seed::Bytes(bytes) = &self.plan().seed else { return };

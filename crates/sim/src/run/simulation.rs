@@ -1,14 +1,11 @@
 //! Simulates your own state machine in a few lines.
 //!
-//! A [`Simulation`] supplies what the state machine lacks: an [`Application`] around it, and
-//! clients. The clients propose commands from a closure, read, optionally retry, and record the
-//! responses. It is a [`Scenario`] like that of the server's store. Sweeps run it, print a timeline
-//! of each failure, and shrink the failing run.
+//! A [`Simulation`] supplies an [`Application`] and clients. It is a [`Scenario`], so sweeps run
+//! it, print a timeline of each failure, and shrink the failing run.
 //!
-//! Every simulation checks the members' own invariants. Each command must be applied at the same
-//! position and with the same effect on every member, across restarts. All work must finish once
-//! faults stop. [`Simulation::check`] and [`Simulation::reads`] add the state machine's own
-//! invariants.
+//! Each command must have the same position and effect on every member, across restarts. All work
+//! must finish once faults stop. [`Simulation::check`] and [`Simulation::reads`] add the state
+//! machine's own invariants.
 
 use std::fmt::Debug;
 use std::io;
@@ -30,7 +27,6 @@ use crate::run::scenario::{Held, Scenario, held};
 use crate::world::World;
 use crate::world::timeline::Who;
 
-/// The default number of clients.
 const CLIENTS: u64 = 4;
 
 /// Delay between a response and the client's next request, in microseconds.
@@ -196,11 +192,9 @@ enum SentRequest {
     Read { client: usize, acknowledged: usize },
 }
 
-/// The clients. Each has one request in flight at a time.
 struct Proposers<M> {
     simulation: Simulation<M>,
     pending: PendingRequests<SentRequest>,
-    /// The command that each client will repeat.
     again: Vec<Option<Bytes>>,
     numbered: u64,
     reads: u64,

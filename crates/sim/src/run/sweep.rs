@@ -1,13 +1,9 @@
-//! Runs many seeds on several threads, as `jangada sim` does.
-//!
-//! Each seed runs on one thread, and the seed alone determines its run. The result of a sweep
-//! therefore does not depend on the number of threads:
+//! Runs many seeds on several threads. The result does not depend on the number of threads:
 //!
 //! 1. Results are merged in the order of the seeds.
 //! 2. Seeds start in order. After a failure the sweep finishes the earlier seeds and reports the
-//!    first one that failed. Later seeds do not count.
-//! 3. If the caller stops the sweep, it returns the results so far. It still reports a seed in
-//!    progress that fails.
+//!    first failing seed.
+//! 3. A stopped sweep returns the results so far. It still reports a seed in progress that fails.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -141,7 +137,7 @@ impl Progress {
     }
 }
 
-/// The results of one seed: the scenarios that succeeded, and the one that failed.
+/// The scenarios that succeeded, and the scenario that failed.
 type Outcome<'a> = (Vec<Held>, Option<(&'a dyn Scenario, Box<Failure>)>);
 
 /// Runs consecutive seeds. Calls `progress` after each seed, in order and on the caller's thread,
@@ -201,7 +197,6 @@ pub fn sweep(
     })
 }
 
-/// The plan at this position of the sweep, if there is one.
 fn plan_of(options: &SweepOptions<'_>, place: u64) -> Option<Plan> {
     if options.seeds_max <= place {
         return None;

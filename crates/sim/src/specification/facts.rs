@@ -1,7 +1,5 @@
 //! The refinement mapping: translates one step of one member into facts for the specification.
-//!
-//! It sees only one member and one step, and checks nothing. Equal steps give equal facts, so a
-//! checker can cache them.
+//! Equal steps give equal facts, so a checker can cache them.
 
 use jangada_raft::{
     AppendOutcome, HardState, Index, InitialState, Input, Message, NodeId, Output, Raft, ReadRound,
@@ -184,10 +182,9 @@ pub enum Fact {
     },
 }
 
-/// The facts of a step. `released` are the messages that leave in this step in addition to
-/// [`Output::Send`]. These are the messages that waited for the write which this input completes.
-/// They may include appends sent with a send credit, but need not: the credits themselves are
-/// always checked.
+/// The facts of a step. `released` are the messages that waited for the write which this input
+/// completes. Appends sent with a send credit are optional there, because the credits themselves
+/// are checked.
 #[must_use]
 pub fn facts(
     before: &Raft,
@@ -313,7 +310,6 @@ pub fn observe(
     }
 }
 
-/// The changes of term, vote and role.
 fn moves(before: &Glimpse, now: &Glimpse, input: &Input, facts: &mut Vec<Fact>) {
     let stands = now.role == RoleKind::Candidate
         && (before.role != RoleKind::Candidate || before.term != now.term);
@@ -344,7 +340,6 @@ fn moves(before: &Glimpse, now: &Glimpse, input: &Input, facts: &mut Vec<Fact>) 
     }
 }
 
-/// The fact that a message implies, if any.
 fn says(to: NodeId, message: &Message, facts: &mut Vec<Fact>) {
     let fact = match message {
         Message::VoteRequest(request) => {

@@ -1,7 +1,6 @@
 //! Membership changes (§6), and leadership transfers (thesis §3.10).
 //!
-//! The term and index of its entry identify a configuration. The configuration in force for a log
-//! is the newest one whose entry the log holds. Neither a truncation nor a crash therefore needs
+//! A log's configuration is the newest one whose entry it holds, so truncations and crashes need no
 //! special treatment.
 
 use super::*;
@@ -23,7 +22,7 @@ impl From<&Configuration> for Halves {
 }
 
 impl Halves {
-    /// Whether a majority agrees: of the voters, or of both halves of a joint configuration (§6).
+    /// Whether a majority agrees, in both halves if the configuration is joint (§6).
     pub(super) fn agree(&self, yes: impl Fn(NodeId) -> bool) -> bool {
         let majority = |voters: &[NodeId]| {
             let count = voters.iter().filter(|voter| yes(**voter)).count();
@@ -32,7 +31,6 @@ impl Halves {
         !self.voters.is_empty() && majority(&self.voters) && majority(&self.outgoing)
     }
 
-    /// Whether the member votes in one of the halves.
     pub(super) fn count(&self, id: NodeId) -> bool {
         self.voters.contains(&id) || self.outgoing.contains(&id)
     }
@@ -66,13 +64,11 @@ impl Specification {
         newest.map_or((Index(0), &self.first), |(name, halves)| (name.index, halves))
     }
 
-    /// The voters according to the member's own log.
     pub(super) fn counted_by(&self, id: NodeId) -> &Halves {
         let log = &self.members[&id].now.log;
         self.in_force(log, log.last().index).1
     }
 
-    /// Checks a configuration that a leader creates and will append with its next write.
     pub(super) fn configures(&mut self, id: NodeId, name: Name, halves: &Halves) -> Judgement {
         let member = &self.members[&id];
         let (term, commit, last) = (member.now.term, member.commit, member.now.log.last());
@@ -112,8 +108,8 @@ impl Specification {
         })
     }
 
-    /// Checks that a candidate is a voter in its newest configuration, or in the newest one that it
-    /// knows to be committed (thesis §4.2.2).
+    /// A candidate must be a voter in its newest configuration, or in the newest that it knows to
+    /// be committed (thesis §4.2.2).
     pub(super) fn may_stand(&self, id: NodeId) -> Judgement {
         let member = &self.members[&id];
         let committed = self.in_force(&member.now.log, member.commit).1;

@@ -1,7 +1,5 @@
-//! Logs as the specification sees them: the term of each index, from the first entry.
-//!
-//! This code is independent of the module's own log on purpose, so that it does not repeat its
-//! errors.
+//! Logs as the specification sees them: the term of each index. They share no code with the
+//! module's log, so as not to repeat its errors.
 
 use jangada_raft::{Index, LogId, LogIdRange, Term};
 
@@ -27,8 +25,7 @@ pub struct Splice {
     more: Vec<(Term, Index)>,
 }
 
-/// The terms of a log that is never purged. Each run of entries with one term has that term and its
-/// last index.
+/// A log that is never purged, as the term and last index of each run.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub(crate) struct Names {
     runs: Vec<(Term, Index)>,
@@ -54,7 +51,6 @@ impl From<&LogIdRange> for Splice {
 }
 
 impl Splice {
-    /// The first entry; `None` if the range is empty.
     pub(crate) fn first(&self) -> Option<Name> {
         let name = Name { term: self.first_term, index: self.prev.index.next() };
         (self.prev.index < self.last).then_some(name)
@@ -72,7 +68,7 @@ impl Splice {
 }
 
 impl Names {
-    /// The last entry; index 0 if the log is empty.
+    /// Index 0 if the log is empty.
     pub(crate) fn last(&self) -> Name {
         let last = self.runs.last().copied().unwrap_or_default();
         Name { term: last.0, index: last.1 }
@@ -91,7 +87,7 @@ impl Names {
         })
     }
 
-    /// The term of the entry at `index`, 0 for index 0; `None` after the last entry.
+    /// 0 for index 0; `None` after the last entry.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == Index(0) {
             return Some(Term(0));
@@ -99,7 +95,6 @@ impl Names {
         self.runs.get(self.run_of(index)).map(|(term, _)| *term)
     }
 
-    /// Whether the log holds this entry.
     pub(crate) fn holds(&self, name: Name) -> bool {
         self.term_at(name.index) == Some(name.term)
     }
@@ -134,7 +129,6 @@ impl Names {
         }
     }
 
-    /// Truncates the log after `index`.
     pub(crate) fn truncate(&mut self, index: Index) {
         if self.last().index <= index {
             return;

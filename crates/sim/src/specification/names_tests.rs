@@ -14,7 +14,6 @@ fn names(terms: &[u64]) -> Names {
     names
 }
 
-/// Every log with up to four entries and three terms.
 fn logs() -> Vec<Vec<u64>> {
     let mut logs = vec![Vec::new()];
     let mut from = 0;

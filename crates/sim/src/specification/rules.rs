@@ -68,7 +68,6 @@ impl Specification {
         })
     }
 
-    /// Restarts the member with the first possible state of its disk that satisfies the condition.
     pub(super) fn restarts(
         &mut self,
         id: NodeId,
@@ -521,7 +520,6 @@ impl Specification {
 }
 
 impl Persistent {
-    /// Whether a disk with this state gives this hard state and log.
     fn is(&self, hard_state: (Term, Option<NodeId>), log: &Splice) -> bool {
         (self.term, self.vote) == hard_state
             && self.log.holds_all(log)

@@ -1,8 +1,7 @@
 //! Snapshots (§7), and logs that have lost entries.
 //!
-//! The specification keeps whole logs, from the first entry. Purged entries are committed, so they
-//! are known. A snapshot represents the committed entries that it covers, and a log that is reset
-//! to it holds exactly those.
+//! The specification keeps whole logs. A log that is reset to a snapshot holds exactly the
+//! committed entries that it covers.
 
 use super::*;
 
@@ -89,7 +88,6 @@ impl Specification {
         })
     }
 
-    /// The committed entries up to this one.
     pub(super) fn committed_up_to(&self, last: Name) -> Result<Names, Violation> {
         let is_committed = self.committed.holds(last);
         require(is_committed, "what is cut off or covered is committed (§7)", || {

@@ -1,5 +1,4 @@
-//! Tests the specification: it accepts a correct cluster, and for each rule there is a step that
-//! only this rule rejects.
+//! For each rule of the specification there is a step that only this rule rejects.
 
 use jangada_raft::{LogId, LogIdRange};
 
@@ -13,13 +12,11 @@ fn name(term: u64, index: u64) -> Name {
     Name { term: Term(term), index: Index(index) }
 }
 
-/// Entries of one term.
 fn entries(prev: Name, term: u64, last: u64) -> Splice {
     let prev = LogId { index: prev.index, term: prev.term };
     Splice::from(&LogIdRange::of_term(prev, Term(term), Index(last)))
 }
 
-/// A cluster, with the number of each member's newest write.
 #[derive(Clone)]
 struct Story {
     cluster: Specification,
@@ -38,7 +35,7 @@ impl Story {
         self
     }
 
-    /// Checks that the rule with this prefix rejects the fact. The cluster stays unchanged.
+    /// `rule` is a prefix of the rule's name. The cluster stays unchanged.
     #[track_caller]
     fn illegal(&self, id: NodeId, fact: Fact, rule: &str) {
         let violation = self.cluster.clone().accept(id, &fact).expect_err("it is illegal");
@@ -64,14 +61,12 @@ impl Story {
         self.legal(id, Fact::Persists { write, last })
     }
 
-    /// Campaigns with a durable vote and sends vote requests.
     fn stands(&mut self, id: NodeId, term: u64) -> &mut Story {
         let last = self.cluster.members[&id].now.log.last();
         self.legal(id, Fact::Stands(Term(term))).writes(id, None).persists(id);
         self.legal(id, Fact::AsksForVotes { term: Term(term), last })
     }
 
-    /// Votes durably and sends the vote.
     fn votes(&mut self, id: NodeId, candidate: NodeId, term: u64) -> &mut Story {
         let last = Some(self.cluster.members[&candidate].now.log.last());
         if self.cluster.members[&id].now.term < Term(term) {

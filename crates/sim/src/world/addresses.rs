@@ -1,17 +1,13 @@
-//! The addresses of members.
+//! The addresses of members, which the production [`Directory`](jangada::runtime::Directory)
+//! manages.
 //!
-//! Two members connect only if one dials an address at which the other listens. Members correct the
-//! member list as in production. The production [`Directory`](jangada::runtime::Directory) decides
-//! which peers a member has, where they are listed, and whether the list or the flags are newer.
-//! This module models the transport's order of addresses: first those in the list, then those that
-//! a peer has advertised, then those in the member's own flags. Any member may answer there.
-//! `net.rs` simulates partitions and delays.
+//! Like the transport, a member dials first the listed addresses, then the advertised ones, then
+//! those in its flags. Any member may answer there.
 //!
-//! 1. A connection needs an address. A member that has moved is unreachable for peers that know
-//!    only its former addresses, until it dials them.
-//! 2. Once faults have stopped, the list contains the members' current addresses. There are two
-//!    exceptions. The operator may have changed the list meanwhile, or a member with a full disk
-//!    may have moved more than once.
+//! 1. A member that has moved is unreachable for peers that know only its former addresses, until
+//!    it dials them.
+//! 2. Once faults have stopped, the list contains the current addresses, unless the operator has
+//!    changed it meanwhile or a member with a full disk has moved more than once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,14 +25,11 @@ use crate::world::World;
 use crate::world::handshakes::MetStart;
 use crate::world::node::SimNode;
 
-/// What a process' transport knows about its peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KnownPeers {
-    /// Their addresses in the member list.
     listed: BTreeMap<NodeId, Vec<String>>,
     /// The addresses that they have advertised.
     shown: BTreeMap<NodeId, Advertised>,
-    /// The addresses in the flags.
     seeds: Vec<String>,
     /// Removed members, which are rejected.
     pub(crate) removed: BTreeSet<NodeId>,
@@ -47,7 +40,6 @@ pub(crate) struct KnownPeers {
 }
 
 impl KnownPeers {
-    /// The addresses to dial for a peer, in order.
     fn of(&self, peer: NodeId) -> impl Iterator<Item = &String> {
         let listed = self.listed.get(&peer).into_iter().flatten();
         let shown = self.shown.get(&peer).into_iter().flat_map(|shown| &shown.addresses);
@@ -55,7 +47,6 @@ impl KnownPeers {
     }
 }
 
-/// A member's initial address.
 pub(crate) fn first_address(id: NodeId) -> String {
     format!("http://member-{id}:2380")
 }
@@ -67,16 +58,13 @@ impl<A: Application> World<A> {
         present.map(|node| (node.id, node.address_next().clone())).collect()
     }
 
-    /// The addresses that a host advertises.
     pub(crate) fn advertised(&self, machine: NodeId) -> Advertised {
         let running = self.nodes[&machine].running.as_ref();
         running.map(|running| running.directory.advertised()).unwrap_or_default()
     }
 
-    /// Applies the members and addresses of a member's configuration.
-    ///
-    /// # Errors
-    /// If the disk fails without an injected fault.
+    /// Applies a configuration's members and addresses. A disk error without an injected fault is a
+    /// violation.
     pub(crate) fn follows(&mut self, member: NodeId, told: &Peers) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = &mut node.running else { return Ok(()) };
@@ -112,7 +100,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Lets a member dial every peer that it knows.
     fn dials_all(&mut self, member: NodeId) {
         let KnownPeers { listed, shown, .. } = &self.nodes[&member].peers;
         let known =
@@ -125,7 +112,6 @@ impl<A: Application> World<A> {
         self.with_network(|network, weather| network.follows(weather, member, &all));
     }
 
-    /// Records the addresses in a dialler's handshake.
     pub(crate) fn shows_address(&mut self, dialer: NodeId, to: NodeId) {
         let (id, advertised) = (self.plays(dialer), self.advertised(dialer));
         let node = self.nodes.get_mut(&to).expect("there is such a member");
@@ -135,14 +121,12 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Whether one of the addresses that a member dials for a peer leads to it (addresses invariant
-    /// 1).
+    /// Whether a dialled address leads to the peer (addresses invariant 1).
     pub(crate) fn finds(&self, from: NodeId, to: NodeId) -> bool {
         let SimNode { id, address: listens, .. } = &self.nodes[&to];
         self.nodes[&from].peers.of(*id).any(|address| address == listens)
     }
 
-    /// Lets each member correct the list if peers have other addresses.
     pub(crate) fn correct_lists(&mut self) {
         for member in self.members() {
             let node = &self.nodes[&member];
@@ -164,7 +148,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Whether the list contains the members' current addresses (addresses invariant 2).
+    /// Addresses invariant 2.
     pub(crate) fn is_list_correct(&self) -> bool {
         let changed = [Fault::MembersChanged, Fault::MembershipRequested, Fault::MemberCloned];
         // A member with a full disk cannot save its former addresses (`docs/adr/006`).

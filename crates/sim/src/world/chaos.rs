@@ -16,30 +16,24 @@ use crate::world::timeline::Who;
 use crate::world::topology::{Topology, pairs};
 use crate::world::{Death, FAULT_PERIOD, ScheduledEvent, World};
 
-/// Duration of a partition, in microseconds: from less than a heartbeat to several elections.
+/// From less than a heartbeat to several elections.
 const PARTITION_US: (u64, u64) = (20_000, 6_000_000);
 
-/// Duration of a process pause, in microseconds.
 const PAUSE_US: (u64, u64) = (10_000, 4_000_000);
 
-/// How long a disk stays full, in microseconds.
 const FULL_US: (u64, u64) = (100_000, 4_000_000);
 
-/// The largest jump of a wall clock, in milliseconds.
 const JUMP_MS: u64 = 3_600_000;
 
-/// How long a link is slow, in microseconds.
 const SLOW_US: (u64, u64) = (100_000, 6_000_000);
 
-/// Additional delay of a message on a slow link, in microseconds: up to most of an election
-/// timeout.
+/// Up to most of an election timeout.
 const SLOW_EXTRA_US: (u64, u64) = (1_000, 800_000);
 
-/// How long a disk completes no sync, in microseconds: from the slowest normal sync to a hang that
-/// only a supervisor ends.
+/// From the slowest normal sync to a hang that only a supervisor ends.
 const HUNG_US: (u64, u64) = (1_500_000, 60_000_000);
 
-/// How long a supervisor waits for a process whose disk hangs, in microseconds.
+/// How long a supervisor waits for a process whose disk hangs.
 const KEEPER_US: (u64, u64) = (1_500_000, 10_000_000);
 
 /// The largest deviation of a clock's rate, in parts per million. A quartz clock deviates by at
@@ -50,20 +44,15 @@ pub const DRIFT: u64 = 50_000;
 /// A process crashes at most this many operations after a chosen moment.
 const BEHIND_MAX: u64 = 3;
 
-/// One of this many next writes fails.
 const WRITES_MAX: u64 = 40;
 
-/// One of this many next reads fails.
 const READS_MAX: u64 = 10;
 
-/// A crash during an operation happens in one of this many next ones.
 const OPERATIONS_MAX: u64 = 40;
 
-/// One of this many next syncs fails.
 const SYNCS_MAX: u64 = 20;
 
 impl<A: Application> World<A> {
-    /// Draws the faults of this period.
     pub(crate) fn chaos(&mut self) {
         self.queue.push(self.now_us() + FAULT_PERIOD, ScheduledEvent::Chaos);
         if self.should_inject(Fault::ClusterKilled) {
@@ -99,7 +88,7 @@ impl<A: Application> World<A> {
         if self.choices.below(2) == 0 { Death::Killed } else { Death::PowerLost }
     }
 
-    /// Partitions the network, unless it already is partitioned.
+    /// Does nothing if the network is already partitioned.
     fn partitions(&mut self) {
         if self.network.is_cut() {
             return;
@@ -149,8 +138,7 @@ impl<A: Application> World<A> {
         *self.choices.pick(&ways)
     }
 
-    /// Makes one or both directions between two members slow. The fault counts once it delays a
-    /// message.
+    /// The fault counts once it delays a message.
     fn slowness(&mut self) {
         let members = self.members();
         if members.len() < 2 || !self.should_inject(Fault::LinkSlow) {
@@ -167,7 +155,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Draws the faults of one member and its host.
     fn ails(&mut self, member: NodeId) {
         for (fault, death) in
             [(Fault::ProcessKilled, Death::Killed), (Fault::PowerLost, Death::PowerLost)]
@@ -268,7 +255,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Corrupts data on a member's disk: the log, or the storage engine's file if there is one.
     fn corrupt(&mut self, member: NodeId, fault: Fault) {
         let node = &self.nodes[&member];
         let files = node.disk.listing();

@@ -1,14 +1,10 @@
-//! Schedules the checks of the invariants: after each step of a member, and periodically for all
-//! members together.
+//! Schedules the checks of the invariants.
 //!
-//! [`crate::invariants`], [`crate::bounds`] and [`jangada_raft::invariants`] define what must hold.
+//! Most run after each step of a member. The cost of two grows with the log, so they run every
+//! [`LOOK_PERIOD_US`] and after each change of role or term:
 //!
-//! Checks of one member, and those against earlier observations, run after each of its steps. The
-//! cost of two other checks grows with the length of the log. These run every [`LOOK_PERIOD_US`],
-//! and after each change of role or term, which is when they can fail:
-//!
-//! * The cluster's invariants compare all members' logs. All but Log Matching are also checked
-//!   after each step, for each entry that commits.
+//! * The cluster's invariants compare all members' logs. All but Log Matching are also checked for
+//! each entry that commits.
 //! * The durability check recovers a member's log from a copy of its disk.
 
 use jangada_raft::invariants::{CLUSTER, ClusterInvariant};
@@ -20,7 +16,7 @@ use crate::faults::Fault;
 use crate::invariants::Violation;
 use crate::world::{ScheduledEvent, World};
 
-/// The interval between checks of all members, in microseconds: a tenth of an election timeout.
+/// A tenth of an election timeout.
 pub(crate) const LOOK_PERIOD_US: u64 = 100_000;
 
 /// Members check the member list for outdated addresses once in this many periods.
@@ -30,7 +26,6 @@ const LOOKS_PER_CORRECTION: u64 = 10;
 const LOOKS_PER_DISK: u64 = 10;
 
 impl<A: Application> World<A> {
-    /// Checks all members together.
     pub(crate) fn look_at_all(&mut self) -> Result<(), Violation> {
         let now_us = self.now_us();
         self.queue.push(now_us + LOOK_PERIOD_US, ScheduledEvent::Look);
@@ -58,7 +53,6 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Checks a member's state.
     pub(crate) fn look(&mut self, member: NodeId) -> Result<(), Violation> {
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
         let status = running.member.status();
@@ -82,11 +76,8 @@ impl<A: Application> World<A> {
         self.look_at_standing(member, soft_state)
     }
 
-    /// Records the configuration that a leader uses. This must happen before its messages are
-    /// checked.
-    ///
-    /// # Errors
-    /// If the operator's change should have been rejected.
+    /// Records a leader's configuration, which must precede the checks of its messages. Fails if
+    /// the operator's change should have been rejected.
     pub(crate) fn look_at_members(&mut self, member: NodeId) -> Result<(), Violation> {
         let Some(running) = &self.nodes[&member].running else { return Ok(()) };
         let raft = running.member.raft();
@@ -135,8 +126,7 @@ impl<A: Application> World<A> {
         judge(&rafts, |invariant| !are_copied || invariant.number != COMMITS_ARE_DURABLE)
     }
 
-    /// Checks that a member's disk would still hold all durable data after a power failure now.
-    /// Reads the disk itself, without the member.
+    /// Checks that the disk would still hold all durable data after a power failure now.
     fn look_at_disk(&self, member: NodeId) -> Result<(), Violation> {
         let node = &self.nodes[&member];
         let Some(running) = node.running.as_ref().filter(|_| !self.ledger.is_marked(member)) else {
@@ -156,7 +146,6 @@ impl<A: Application> World<A> {
     }
 }
 
-/// The number of the invariant that checks on which disks a committed entry is.
 const COMMITS_ARE_DURABLE: u32 = 105;
 
 fn judge(rafts: &[&Raft], asked: impl Fn(&ClusterInvariant) -> bool) -> Result<(), Violation> {

@@ -1,17 +1,15 @@
-//! A member's clocks: a wall clock that may be wrong, and a monotonic clock that may run at another
-//! rate than simulated time.
+//! A member's clocks: a wall clock that may be wrong, and a monotonic clock that may drift.
 //!
 //! 1. The monotonic clock never decreases while a process runs.
 
 use jangada::Now;
 
-/// The wall clock at time 0, in milliseconds since the Unix epoch. Any plausible value will do.
+/// The Unix time at time 0. Any plausible value will do.
 const WALL_MS: u64 = 1_767_225_600_000;
 
 /// Clock rates are in parts per million.
 const MILLION: u64 = 1_000_000;
 
-/// One member's clocks at a simulated time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Clocks {
     /// The simulated time of the last adjustment, and what the monotonic clock showed then.
@@ -29,7 +27,6 @@ impl Default for Clocks {
 }
 
 impl Clocks {
-    /// The clocks at a simulated time.
     pub(crate) fn now(&self, now_us: u64) -> Now {
         let wall_ms = (WALL_MS + now_us / 1000).saturating_add_signed(self.wall_offset_ms);
         Now { monotonic_us: self.monotonic_us(now_us), wall_ms }
@@ -48,13 +45,12 @@ impl Clocks {
         (self.base_us, self.shown_us) = (now_us, shown_us);
     }
 
-    /// Sets the rate of the monotonic clock, in microseconds per simulated second.
+    /// `pace` is in microseconds per simulated second.
     pub(crate) fn drift(&mut self, now_us: u64, pace: u64) {
         self.start(now_us, self.monotonic_us(now_us));
         self.pace = pace;
     }
 
-    /// Sets the error of the wall clock.
     pub(crate) fn jump(&mut self, offset_ms: i64) {
         self.wall_offset_ms = offset_ms;
     }

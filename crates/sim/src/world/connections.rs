@@ -1,5 +1,4 @@
-//! Connects the members to the simulated network, and tells them about the state of their
-//! connections.
+//! Connects the members to the simulated network.
 
 use jangada::Event;
 use jangada_net::{ConnectionClass, PeerMessage};
@@ -33,7 +32,6 @@ impl<A: Application> World<A> {
         self.cut_off_left_out();
     }
 
-    /// Runs an operation of the network and schedules the events that it returns.
     pub(crate) fn with_network<T>(
         &mut self,
         act: impl FnOnce(&mut SimNetwork<PeerMessage>, &mut Weather<'_>) -> T,

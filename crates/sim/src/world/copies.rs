@@ -1,10 +1,8 @@
 //! Disks that are restored from an older image, and hosts that are cloned.
 //!
-//! It takes images of disks, restores them, and runs a member twice. A clone has its own
-//! [`SimNode`], with an ID that no member has. To its peers it is the member whose disk it has.
+//! A clone has its own [`SimNode`], with an ID that no member has.
 //!
-//! 1. Data that a disk loses in this way counts as corruption. At most a minority of the voters is
-//!    affected.
+//! 1. Data lost in this way counts as corruption. At most a minority of the voters is affected.
 //! 2. Peers can distinguish a clone from its original only by its address. Clients never find the
 //!    clone.
 
@@ -18,13 +16,12 @@ use crate::world::node::{Image, SimNode};
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// Takes an image of each disk in one of this many fault periods: every few seconds.
+/// In fault periods: every few seconds.
 const IMAGES_ONE_IN: u64 = 40;
 
-/// How long a clone runs before the operator notices and removes it, in microseconds.
+/// How long a clone runs before the operator removes it.
 const CLONE_US: (u64, u64) = (1_000_000, 20_000_000);
 
-/// The file that counts the starts of the process.
 pub(crate) const BOOTS_FILE: &str = "boots";
 
 /// The first ID of a clone's node. Servers have lower IDs if they join without the API, and much
@@ -52,7 +49,6 @@ impl<A: Application> World<A> {
         self.machines_of(to).find(connected).unwrap_or(to)
     }
 
-    /// Removes a clone.
     pub(crate) fn retire(&mut self, clone: NodeId) {
         let node = self.nodes.get_mut(&clone).expect("a clone has a seat");
         if !std::mem::replace(&mut node.gone, true) {
@@ -60,18 +56,14 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Removes all clones.
     pub(crate) fn retire_clones(&mut self) {
         let clones = self.nodes.iter().filter(|(machine, node)| **machine != node.id);
         let clones: Vec<NodeId> = clones.map(|(machine, _)| *machine).collect();
         clones.into_iter().for_each(|clone| self.retire(clone));
     }
 
-    /// A restarted process finds that a peer has recognised its disk as a copy. The member never
-    /// runs again.
-    ///
-    /// # Errors
-    /// If its disk is no copy.
+    /// Stops a member permanently after a peer has recognised its disk as a copy. It is a violation
+    /// if the disk is no copy.
     pub(crate) fn stays_a_copy(&mut self, machine: NodeId) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&machine).expect("there is such a machine");
         node.disk.kill_process();
@@ -102,7 +94,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Restores a member's disk from its last image (copies invariant 1).
+    /// Copies invariant 1.
     fn roll_back(&mut self, member: NodeId) {
         let node = &self.nodes[&member];
         if node.image.is_none() || node.refused || !self.may_strike(member) {
@@ -129,7 +121,6 @@ impl<A: Application> World<A> {
         node.was_copied = true;
     }
 
-    /// Clones a member's host. Both copies run.
     fn clone_machine(&mut self, member: NodeId) {
         let node = &self.nodes[&member];
         let is_cloned = 1 < self.machines_of(member).count();

@@ -1,13 +1,11 @@
-//! Draws whether a fault happens, and suppresses single occurrences.
+//! Draws whether a fault happens, and suppresses single occurrences for the shrinker.
 //!
-//! It only decides whether to inject a fault. Other modules inject it and count its effects. A
-//! shrinker suppresses faults to make a failing run smaller, so this must change the rest of the
-//! run as little as possible:
+//! A suppression must change the rest of the run as little as possible:
 //!
-//! 1. Each fault has its own sequence of decisions. Its occurrences therefore do not depend on
-//!    other faults, or on the number of other messages.
+//! 1. Each fault has its own sequence of decisions, independent of other faults and of the number
+//!    of other messages.
 //! 2. A suppressed occurrence is still drawn, so later ones keep their numbers.
-//! 3. While the seed has bytes left, these decide instead. A fuzzer or shrinker controls them.
+//! 3. While the seed has bytes left, these decide instead.
 
 use std::collections::BTreeSet;
 
@@ -73,8 +71,7 @@ impl FaultInjector {
     }
 }
 
-/// Derives the label of a fault's sequence from its name, so that a new fault changes no other
-/// sequence.
+/// Derived from the name, so that a new fault changes no other sequence.
 fn label(fault: Fault) -> u64 {
     fault.name().bytes().fold(0, |label, byte| mix(label ^ u64::from(byte)))
 }
@@ -83,7 +80,6 @@ fn label(fault: Fault) -> u64 {
 mod tests {
     use super::*;
 
-    /// The periods, out of a hundred, in which a fault happens.
     fn periods(rates: &FaultRates, suppressed: Suppressed, fault: Fault) -> Vec<u32> {
         let mut choices = Choices::of_seed(5);
         let mut injector = FaultInjector::new(rates.clone(), suppressed, &choices);

@@ -1,11 +1,8 @@
-//! Hashes events for the trace without formatting them.
+//! Hashes events for the trace without formatting them, with the same result on every host and in
+//! every build.
 //!
-//! The hasher gives the same result on every machine and in every build. It covers every field of
-//! an event or an effect. A payload is represented by its length and checksum. One without a
-//! checksum is hashed completely.
-//!
-//! The matches name every variant and every field, so a new field does not compile until it is
-//! added here.
+//! A payload with a checksum is represented by that and its length. The matches name every field,
+//! so a new field does not compile until it is added here.
 
 use std::fmt::{self, Write};
 use std::hash::{Hash, Hasher};
@@ -19,25 +16,22 @@ use crate::choices::mix;
 /// An odd number with balanced, irregular bits: the fractional part of the golden ratio.
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A deterministic hasher.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Fingerprint {
     state: u64,
 }
 
 impl Fingerprint {
-    /// Starts from the hash of the previous events.
     pub(crate) fn from(state: u64) -> Fingerprint {
         Fingerprint { state }
     }
 
-    /// Adds one word. Folds both halves of the product, so that high bits affect low ones.
+    /// Folds both halves of the product, so that high bits affect low ones.
     fn word(&mut self, word: u64) {
         let product = u128::from(self.state ^ word ^ MULTIPLIER) * u128::from(MULTIPLIER);
         self.state = (product as u64) ^ ((product >> 64) as u64).wrapping_add(self.state);
     }
 
-    /// Adds a value that exists only as text.
     pub(crate) fn text(&mut self, text: fmt::Arguments<'_>) {
         let mut words = Words { into: self, word: 0, filled: 0, length: 0 };
         words.write_fmt(text).expect("hashing text does not fail");
@@ -116,7 +110,6 @@ impl Write for Words<'_> {
     }
 }
 
-/// An event that reaches a member.
 pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
     std::mem::discriminant(event).hash(into);
     match event {
@@ -160,7 +153,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
     }
 }
 
-/// An effect of a member. Replies enter as text.
+/// Replies are hashed as text.
 pub(crate) fn effect<R: fmt::Debug>(effect: &Effect<R>, into: &mut Fingerprint) {
     std::mem::discriminant(effect).hash(into);
     match effect {

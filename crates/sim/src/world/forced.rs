@@ -1,14 +1,10 @@
-//! Simulates a permanent loss of quorum: the operator forces a new cluster from one surviving
-//! member.
+//! Simulates a permanent loss of quorum: the operator forces a new cluster from one survivor. Some
+//! of the others return later with their old data.
 //!
-//! The other members lose power. The survivor restarts with the flag that makes it the only voter.
-//! Some of the others return later with their old data, although an operator should prevent that.
-//! The new cluster contains what the survivor's log holds.
-//!
-//! 1. The members that were given up form another cluster. Their messages are checked against the
-//!    old observations (`World::past`), and no client asks them.
-//! 2. If such a member returns and reaches a member of the new cluster, it ends within
-//!    `GIVEN_UP_TIMEOUTS_MAX` election timeouts.
+//! 1. The members that were given up form another cluster. Their messages are checked against
+//!    `World::past`, and no client asks them.
+//! 2. If such a member returns and reaches the new cluster, it ends within `GIVEN_UP_TIMEOUTS_MAX`
+//!    election timeouts.
 
 use jangada_raft::{Index, NodeId};
 
@@ -19,11 +15,10 @@ use crate::world::service::Service;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// How long a member that was given up may run while it reaches a member of the new cluster, in
-/// election timeouts. It has to dial that member once.
+/// In election timeouts. The returning member has to dial the new cluster once.
 const GIVEN_UP_TIMEOUTS_MAX: u64 = 10;
 
-/// Delay between the start of the new cluster and the return of the others, in microseconds.
+/// The delay until the other members return.
 const RETURN_US: (u64, u64) = (1_000, 20_000_000);
 
 /// What a forced cluster has kept of the old one.
@@ -98,8 +93,7 @@ impl<A: Application> World<A> {
         self.remains
     }
 
-    /// Runs an action of a member, and checks it against the observations of its own cluster
-    /// (forced invariant 1).
+    /// Checks a member's action against its own cluster (forced invariant 1).
     pub(crate) fn in_its_cluster<T>(
         &mut self,
         member: NodeId,
@@ -116,7 +110,7 @@ impl<A: Application> World<A> {
         done
     }
 
-    /// Checks members that were given up and have returned (forced invariant 2).
+    /// Forced invariant 2.
     pub(crate) fn look_at_given_up(&mut self) -> Result<(), Violation> {
         let now_us = self.now_us();
         let given_up =

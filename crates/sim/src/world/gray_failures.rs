@@ -1,15 +1,12 @@
-//! Gray failures: disks that stall, and state machines that make errors.
+//! Injects gray failures, which are stalled disks and state machine errors, and checks how members
+//! react:
 //!
-//! This module injects them and checks how members react. A healthy member must never react in this
-//! way, and an affected one must:
-//!
-//! 1. A process aborts because of its disk only if the world has stalled that disk for long enough,
-//!    and it must abort then. A leader with a stalled disk steps down long before that.
+//! 1. A process aborts because of its disk if and only if the world has stalled that disk for long
+//!    enough. A leader steps down long before that.
 //! 2. A member is quarantined only if its state machine has made an error. When a leader reports
-//!    different hashes, at least one of them must come from such a member.
+//!    different hashes, at least one comes from such a member.
 //! 3. Responses of a diverged state machine do not count until its hash equals that of the others.
-//!    A quarantined member sends no snapshots. If it sent a part of one before, no member may keep
-//!    that part.
+//!    A quarantined member sends no snapshots, and no member may keep a part that it sent before.
 //! 4. At the end of a run no expected member has a diverged state.
 
 use std::collections::BTreeMap;
@@ -27,48 +24,41 @@ use crate::world::panics::Panic;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// The store's panic message when it cannot read a row from its storage engine while it applies a
-/// command.
+/// The store's panic message.
 const UNREADABLE: &str = "the engine cannot be read while a command is applied";
 
-/// The shortest stall of a disk, in microseconds: most of an election timeout.
+/// Most of an election timeout.
 const STALL_US_MIN: u64 = 500_000;
 
-/// How much longer than the stall timeout of its process a disk may stall, in microseconds.
+/// How far a stall may exceed the stall timeout.
 const STALL_BEYOND_US: u64 = 4_000_000;
 
-/// How much the durations of a stall may differ between the member and the world, in microseconds.
-/// It covers twice the longest time that a member counts between two steps, and the simulated
-/// duration of a step.
+/// How much the member and the world may disagree about a stall's duration: twice the longest time
+/// that a member counts between two steps, plus a step.
 const ACCOUNT_US: u64 = 2_200_000;
 
-/// Delay until the operator restarts a quarantined member that has no snapshots and must replay its
-/// log, in microseconds.
+/// The delay until the operator restarts a quarantined member that has no snapshots and must replay
+/// its log.
 const RESTART_US: (u64, u64) = (10_000, 4_000_000);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stall {
-    /// The fault as which it counts.
     pub(crate) fault: Fault,
     /// Whether it has delayed a write.
     pub(crate) felt: bool,
-    /// When it began.
     pub(crate) since_us: u64,
     pub(crate) until_us: u64,
 }
 
-/// A write of the log in progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PendingWrite {
-    /// When it began.
     pub(crate) since_us: u64,
     /// The same according to the member's clock.
     pub(crate) shown_us: u64,
-    /// Whether the member was the leader.
     pub(crate) led: bool,
 }
 
-/// Checks snapshot work before a member does it (gray failure invariant 3).
+/// Gray failure invariant 3.
 pub(crate) fn may_work(
     member: NodeId,
     quarantine: Option<Quarantine>,
@@ -85,7 +75,6 @@ pub(crate) fn may_work(
 }
 
 impl<A: Application> World<A> {
-    /// Draws the gray failures of a member.
     pub(crate) fn sickens(&mut self, member: NodeId) {
         if self.should_inject(Fault::DiskStalled) {
             let patience_us = self.options.member.stall_abort_us;
@@ -98,7 +87,6 @@ impl<A: Application> World<A> {
         self.may_err(member);
     }
 
-    /// The leader of the highest term.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let standings = self.members().into_iter().filter_map(|member| {
             let soft_state = self.status(member)?.soft_state;
@@ -107,7 +95,6 @@ impl<A: Application> World<A> {
         standings.max().map(|(_, member)| member)
     }
 
-    /// Draws whether a member's state machine replaces one of its next commands.
     fn may_err(&mut self, member: NodeId) {
         if self.should_inject(Fault::MachineErred) && self.may_strike(member) {
             let node = &self.nodes[&member];
@@ -118,7 +105,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Stalls a member's disk for this long.
     pub(crate) fn stall(&mut self, member: NodeId, fault: Fault, lasts_us: u64) {
         let since_us = self.now_us();
         let until_us = since_us + lasts_us;
@@ -133,7 +119,7 @@ impl<A: Application> World<A> {
         node.stall = Some(Stall { fault, felt: false, since_us, until_us });
     }
 
-    /// Checks the reaction to a stalled log write (gray failure invariant 1).
+    /// Gray failure invariant 1.
     pub(crate) fn look_at_stalled(&mut self, member: NodeId) -> Result<(), Violation> {
         let now_us = self.now_us();
         let timeout_us = self.options.member.election_timeout_us;
@@ -172,7 +158,7 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Checks a process that aborts because its disk has stalled (gray failure invariant 1).
+    /// Gray failure invariant 1.
     pub(crate) fn aborts(&mut self, member: NodeId, stalled_us: u64) -> Result<(), Violation> {
         let now_us = self.now_us();
         let node = &self.nodes[&member];
@@ -210,8 +196,7 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Stops a member permanently. Its storage engine has lost data that it needs to apply a
-    /// command, so a restart would fail again.
+    /// The storage engine has lost data that a command needs, so a restart would fail again.
     pub(crate) fn stops_for_good(&mut self, member: NodeId, panic: Panic) -> Result<(), Violation> {
         if !panic.said.starts_with(UNREADABLE) {
             panic.goes_on();
@@ -224,7 +209,6 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Records that a member's state machine has replaced a command.
     pub(crate) fn diverges(&mut self, member: NodeId) {
         self.counts.count(Fault::MachineErred);
         self.note(format_args!("{member}'s machine errs"));
@@ -248,8 +232,7 @@ impl<A: Application> World<A> {
         self.ledger.comes_back(member);
     }
 
-    /// Checks a member that enters quarantine because its state differs from the majority's (gray
-    /// failure invariant 2).
+    /// Gray failure invariant 2.
     pub(crate) fn quarantined(
         &mut self,
         member: NodeId,
@@ -273,7 +256,7 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Checks a leader's report that the members' hashes differ (gray failure invariant 2).
+    /// Gray failure invariant 2.
     pub(crate) fn hashes_differ(
         &self,
         index: Index,
@@ -292,11 +275,9 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Processes a snapshot message of a member. A diverged member may send a part of its state
-    /// before anyone detects the divergence. The receiver must detect that when a correct member
-    /// sends the rest. The sender must not complete the snapshot: a majority might then hold wrong
-    /// data, and detection is guaranteed only for a minority. Its process therefore ends before the
-    /// last chunk.
+    /// A diverged member may send a part of its state undetected. The receiver must notice that
+    /// when a correct member sends the rest. The sender's process ends before the last chunk.
+    /// Otherwise a majority might hold wrong data, and detection is guaranteed only for a minority.
     pub(crate) fn says_of_snapshot(
         &mut self,
         member: NodeId,
@@ -326,8 +307,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Records whether a member has received a part of a diverged state. Returns the previous
-    /// value.
+    /// Returns the previous value.
     fn mislead(&mut self, member: NodeId, misled: bool) -> bool {
         let running = self.nodes.get_mut(&member).and_then(|node| node.running.as_mut());
         running.is_some_and(|running| std::mem::replace(&mut running.misled, misled))

@@ -1,13 +1,9 @@
-//! Handshakes: whether a member accepts a host that dials it.
-//!
-//! The production checks decide about each hello and its reply ([`check_hello`], [`check_welcome`],
-//! [`KnownPeer`](jangada_net::handshake::KnownPeer)). This module applies the result to both hosts'
-//! connections and checks the rules for copies. It does not decide when a host dials.
+//! Handshakes, which the production [`check_hello`] and [`check_welcome`] decide.
 //!
 //! 1. For each connection class a member has one connection to a peer and one from it. A new
 //!    connection replaces that of another host.
-//! 2. A member that runs on an older image of its disk is rejected by every peer that has met a
-//!    later start of it.
+//! 2. A member on an older image of its disk is rejected by every peer that has met a later start
+//!    of it.
 //! 3. If two copies reach the same peer, one of them ends within [`COPIES_TIMEOUTS_MAX`] election
 //!    timeouts.
 
@@ -26,8 +22,8 @@ use crate::invariants::{Violation, require};
 use crate::world::World;
 use crate::world::node::CLUSTER;
 
-/// How long two copies may run while both reach one peer, in election timeouts. Both have to dial
-/// it. The original has to dial again after the clone has replaced its connection.
+/// In election timeouts. Both copies have to dial the peer, and the original again after the clone
+/// has replaced its connection.
 const COPIES_TIMEOUTS_MAX: u64 = 10;
 
 /// The last process of a peer that has dialled.
@@ -38,7 +34,6 @@ pub(crate) struct MetStart {
     counted: bool,
 }
 
-/// The result of a connection attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Shaken {
     Connected,
@@ -48,13 +43,11 @@ pub(crate) enum Shaken {
     Busy,
 }
 
-/// The socket address from which a host dials.
 fn socket_of(machine: NodeId) -> SocketAddr {
     SocketAddr::from((Ipv6Addr::from(u128::from(machine.0)), 2380))
 }
 
 impl<A: Application> World<A> {
-    /// The identity of a running host.
     fn identity(&self, machine: NodeId) -> Option<Identity> {
         let node = &self.nodes[&machine];
         let running = node.running.as_ref()?;
@@ -70,10 +63,7 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Runs the handshake between a host and another one that it can reach.
-    ///
-    /// # Errors
-    /// If a peer accepts a copy that it must reject.
+    /// Fails if a peer accepts a copy that it must reject.
     pub(crate) fn shake_hands(
         &mut self,
         (from, to, class): (NodeId, NodeId, ConnectionClass),
@@ -126,7 +116,6 @@ impl<A: Application> World<A> {
         Hello { addresses, replaces, ..dialer.hello(to, incarnation, class) }
     }
 
-    /// What a member knows about a dialler.
     fn known(&self, member: NodeId, hello: &Hello, from: NodeId) -> Known {
         let peers = &self.nodes[&member].peers;
         if peers.removed.contains(&hello.from) {
@@ -181,12 +170,11 @@ impl<A: Application> World<A> {
         self.with_network(|network, weather| network.hang_up(weather, way));
     }
 
-    /// When a host's process started.
     fn started_us(&self, machine: NodeId) -> u64 {
         self.nodes[&machine].running.as_ref().map_or(0, |running| running.since_us)
     }
 
-    /// Checks a connection of a member that may run on an older image (handshakes invariant 2).
+    /// Handshakes invariant 2.
     fn look_at_older_image(&self, member: NodeId, by: NodeId) -> Result<(), Violation> {
         let node = &self.nodes[&member];
         let Some(forgotten) = &node.forgotten else { return Ok(()) };
@@ -198,7 +186,7 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Checks hosts that run as one member (handshakes invariant 3).
+    /// Handshakes invariant 3.
     pub(crate) fn look_at_copies(&mut self) -> Result<(), Violation> {
         let now_us = self.now_us();
         let clones: Vec<NodeId> =

@@ -1,7 +1,5 @@
-//! The background work of a member's process: the log's jobs, one at a time, the preallocation of
-//! its segments, and the work of the state machine.
-//!
-//! It determines the duration of each, and the effects of a slow, stalled or full disk.
+//! The timing of a process's background work: log jobs, preallocation and the state machine's work,
+//! also on a slow, stalled or full disk.
 
 use jangada::{Event, RepairResult};
 use jangada_raft::{NodeId, RoleKind};
@@ -14,29 +12,23 @@ use crate::world::node::{Job, LogOutcome};
 use crate::world::timeline::Who;
 use crate::world::{ScheduledEvent, World};
 
-/// Duration of a sync, in microseconds.
 const SYNC_US: (u64, u64) = (100, 2_000);
 
-/// Duration of a slow sync, in microseconds.
 pub(super) const SYNC_SLOW_US: (u64, u64) = (10_000, 1_500_000);
 
-/// Duration of a read from the log, in microseconds.
 const READ_US: (u64, u64) = (20, 500);
 
-/// Duration of one piece of the state machine's background work, in microseconds.
 pub(super) const WORK_US: u64 = 1_000;
 
-/// Duration of the preallocation of a segment, in microseconds.
 const PREPARE_US: (u64, u64) = (1_000, 50_000);
 
-/// How often to check whether a paused process continues, in microseconds.
+/// How often to check whether a paused process continues.
 const PAUSE_LOOK_US: u64 = 100_000;
 
-/// How long the log waits before it tries a full disk again, in microseconds.
 pub(super) const FULL_RETRY_US: u64 = 100_000;
 
 impl<A: Application> World<A> {
-    /// Starts the log's next job unless one is in progress.
+    /// Does nothing while a job is in progress.
     pub(super) fn start_job(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = node.running.as_mut() else { return };
@@ -115,7 +107,6 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Notifies a member when its log runs out of space, and when it has space again.
     fn log_space(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         if let Some(event) = node.log_space() {
@@ -123,7 +114,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Starts the log's next preallocation.
     pub(super) fn start_preparation(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let life = node.life;
@@ -160,7 +150,6 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Schedules the state machine's background work for this time or earlier.
     pub(super) fn work_by(&mut self, member: NodeId, at_us: u64) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let at_us = at_us.max(node.paused_until_us);
@@ -198,7 +187,7 @@ impl<A: Application> World<A> {
         self.goes_on(member)
     }
 
-    /// Records that a hanging disk delays a sync or the work after one. Each hang counts once.
+    /// Counts each hang once, when it delays work.
     pub(super) fn hangs(&mut self, member: NodeId) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(stall) = &mut node.stall else { return };

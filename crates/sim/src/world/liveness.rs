@@ -1,9 +1,8 @@
 //! Checks liveness after the last fault: the members must soon have a leader, and then finish all
 //! pending work.
 //!
-//! It decides how a run ends, and measures how long that takes. Either all members take part, or a
-//! majority while the others stay disconnected or down. Simulated time is the same in every run of
-//! a seed, so this code may assert durations.
+//! Either all members take part, or only a majority. Simulated time is deterministic, so this code
+//! may assert durations.
 
 use std::collections::BTreeMap;
 
@@ -19,16 +18,13 @@ use crate::world::{Death, ScheduledEvent, World};
 /// A connected majority must have a leader within this many election timeouts.
 const LEADER_TIMEOUTS_MAX: u64 = 10;
 
-/// How the calm phase excludes a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LeftOut {
-    /// It is disconnected from all others.
     CutOff,
     /// Its host stays without power.
     Down,
 }
 
-/// The calm phase at the end of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Calm {
     /// When the last of the expected members started; `None` before the calm phase.
@@ -47,7 +43,6 @@ impl Calm {
         self.since_us.is_some()
     }
 
-    /// The time until there was a leader, in microseconds.
     pub(crate) fn leader_after_us(&self) -> Option<u64> {
         self.leader_after_us
     }

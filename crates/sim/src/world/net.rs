@@ -1,15 +1,10 @@
-//! A simulated network between members, with connections that preserve order, break and reconnect.
+//! A simulated network with one connection per peer and [`ConnectionClass`], as in the real
+//! transport. The caller queues its future events.
 //!
-//! Each member has one connection per peer and [`ConnectionClass`], as in the real transport. This
-//! module decides whether and when a message arrives, and what both ends learn about their
-//! connections. It returns future events to the caller, whose queue hands them back when they are
-//! due.
-//!
-//! 1. On a connection messages arrive in the order of sending, unless a fault reorders them.
+//! 1. On a connection messages arrive in order, unless a fault reorders them.
 //! 2. A lost message breaks its connection. The sender learns of the loss before any later message
 //!    arrives.
-//! 3. Messages that a process sent before it ended may arrive, but not once its next process has
-//!    connected.
+//! 3. Messages of an ended process may arrive, but not once its next process has connected.
 //! 4. A stream never repeats a message. The duplication fault affects only messages whose receiver
 //!    must tolerate that anyway.
 
@@ -23,23 +18,21 @@ use crate::choices::Choices;
 use crate::faults::{Fault, FaultCounts};
 use crate::world::fault_injector::FaultInjector;
 
-/// The usual delay of a message, in microseconds: that of a local network.
+/// As on a local network.
 const DELAY_US: (u64, u64) = (50, 400);
 
-/// The delay of a late message, in microseconds: up to a few election timeouts.
+/// The delay of a late message.
 const DELAY_LONG_US: (u64, u64) = (5_000, 400_000);
 
-/// Delay between a broken connection and the next attempt, in microseconds.
+/// The delay before the first attempt to reconnect.
 const RECONNECT_US: (u64, u64) = (100, 2_000);
 
-/// How long an attempt waits for a silent peer before it fails, in microseconds. The transport's
-/// limit for the first attempt is 50 ms.
+/// How long an attempt waits for a silent peer. The transport allows the first attempt 50 ms.
 const SILENCE_US: (u64, u64) = (50_000, 60_000);
 
-/// Delay between later attempts, in microseconds.
 const RETRY_US: (u64, u64) = (20_000, 150_000);
 
-/// How long TCP retransmits unacknowledged data before the connection fails, in microseconds.
+/// How long TCP retransmits before the connection fails.
 const GIVE_UP_US: (u64, u64) = (100_000, 1_500_000);
 
 /// A message in flight.
@@ -118,17 +111,14 @@ struct Connection {
     attempts: u32,
     /// The last notification to this end: up or down.
     told_up: Option<bool>,
-    /// The arrival time of the newest message.
     last_us: u64,
 }
 
-/// A link that is slow for a while.
 #[derive(Clone, Copy, Debug)]
 struct Slow {
-    /// The additional delay of a message, in microseconds: from half of this value to all of it.
+    /// A message is delayed by half to all of this.
     extra_us: u64,
     until_us: u64,
-    /// Whether the fault has taken effect and was counted.
     counted: bool,
 }
 
@@ -173,8 +163,7 @@ pub struct SimNetwork<M> {
     pub later: Vec<(u64, NetworkEvent<M>)>,
 }
 
-/// The first epoch of connections that are added after the start. It is far above those of the
-/// initial ones, which start from 0.
+/// Connections that are added later start far above the epochs of the initial ones.
 const LATER_EPOCHS: u64 = 1 << 32;
 
 const CLASSES: [ConnectionClass; 3] = ConnectionClass::ALL;
@@ -466,7 +455,6 @@ impl<M: Clone + Debug> SimNetwork<M> {
         self.slow.clear();
     }
 
-    /// The additional delay of a message on this link.
     fn slowness(&mut self, weather: &mut Weather<'_>, way: (NodeId, NodeId)) -> u64 {
         let Some(slow) = self.slow.get_mut(&way) else { return 0 };
         if slow.until_us <= weather.now_us {
@@ -492,7 +480,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         self.connections.keys().filter(of_member).copied().collect()
     }
 
-    /// Breaks a connection, which loses its messages in flight. The next attempt is due at `at_us`.
+    /// Loses the messages in flight. The next attempt is due at `at_us`.
     fn disconnect(&mut self, key: (NodeId, NodeId, ConnectionClass), at_us: u64) {
         let connection = self.connections.get_mut(&key).expect("both are members");
         connection.epoch += 1;

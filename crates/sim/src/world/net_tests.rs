@@ -8,7 +8,6 @@ use crate::world::queue::Queue;
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 
-/// A network of two members, with the events that its ends have seen.
 struct Ends {
     network: SimNetwork<u32>,
     queue: Queue<NetworkEvent<u32>>,

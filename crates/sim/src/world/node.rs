@@ -1,8 +1,7 @@
-//! A node of the simulated world: its disk, and the process that currently runs on it with its log
-//! and state machine.
+//! A node of the simulated world: its disk and its current process.
 //!
-//! It handles the log as the production log thread does: one job after the other, while segments
-//! are preallocated in the background. Other modules determine the timing.
+//! Like the production log thread, it runs one job at a time while segments are preallocated in the
+//! background.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -31,31 +30,26 @@ use crate::world::clocks::Clocks;
 use crate::world::gray_failures::{PendingWrite, Stall};
 use crate::world::programs::Program;
 
-/// The segments of the log are small, so that runs of a few seconds start and purge some.
+/// Segments are small, so that short runs start and purge some.
 const SEGMENT_BYTES: (u64, u64) = (64 << 10, 256 << 10);
 
-/// How often to check whether a hanging disk works again, in microseconds.
+/// How often to check whether a hanging disk works again.
 const HUNG_LOOK_US: u64 = 100_000;
 
-/// The cluster ID.
 pub(crate) const CLUSTER: u64 = 0x6a61_6e67_6164_6121;
 
-/// How a member was created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MemberOrigin {
-    /// It belongs to the initial cluster.
     Founds,
     /// It was added later, and starts without a configuration.
     Joins,
 }
 
-/// A member's node.
 pub(crate) struct SimNode<A: Application> {
     pub(crate) id: NodeId,
-    /// The ID of the host. It differs from the member's ID if the host is a clone.
+    /// The host's ID, which differs from the member's for a clone.
     pub(crate) machine: NodeId,
     pub(crate) origin: MemberOrigin,
-    /// The program version of the last process.
     pub(crate) program: Program,
     /// Whether the member was removed and has stopped. It never starts again.
     pub(crate) gone: bool,
@@ -63,21 +57,16 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) given_up: bool,
     /// Whether it will start with the flag that makes it the only voter.
     pub(crate) forces: bool,
-    /// The address at which the process listens.
     pub(crate) address: String,
     /// The address of the next process, if it differs.
     pub(crate) moves_to: Option<String>,
     /// The members and their addresses in the flags.
     pub(crate) given: BTreeMap<NodeId, String>,
-    /// What the process knows about its peers.
     pub(crate) peers: KnownPeers,
     /// The limits and intervals in the flags, if the operator has changed them.
     pub(crate) flags: Option<jangada::Options>,
-    /// Whether the operator has asked the process to stop.
     pub(crate) stops: bool,
-    /// The operator restarts the member at this time.
     pub(crate) rests_until_us: u64,
-    /// When the last process ended.
     pub(crate) ended_us: u64,
     pub(crate) disk: SimDisk,
     /// Whether the disk was restored from an older image or has been cloned. The member may detect
@@ -86,30 +75,24 @@ pub(crate) struct SimNode<A: Application> {
     /// Whether the file that counts its starts was corrupted. Peers may then take its disk for an
     /// older image.
     pub(crate) is_miscounted: bool,
-    /// An older image of the disk, if there is one.
     pub(crate) image: Option<Image>,
     /// The period whose data the disk has lost by the restore of an older image. Cleared when a
     /// process has run on it.
     pub(crate) forgotten: Option<Span<u64>>,
     /// Since when this clone and its original both reach the same peer.
     pub(crate) meets_since_us: Option<u64>,
-    /// The incarnation ID of the data directory.
     pub(crate) incarnation: u64,
     /// Counts the ended processes, so that events for an earlier one are dropped.
     pub(crate) life: u64,
     pub(crate) running: Option<Running<A>>,
-    /// When the next step is due.
     pub(crate) step_at_us: Option<u64>,
-    /// When the state machine's next background work is due.
     pub(crate) work_at_us: Option<u64>,
     /// The start and the end of the member's last pause.
     pub(crate) paused_since_us: u64,
     pub(crate) paused_until_us: u64,
     /// Until when the disk is, or last was, full.
     pub(crate) full_until_us: Option<u64>,
-    /// The current or last stall of the disk.
     pub(crate) stall: Option<Stall>,
-    /// The write of the log that is in progress.
     pub(crate) write: Option<PendingWrite>,
     pub(crate) clocks: Clocks,
     /// The bit to flip when the log is next opened.
@@ -125,7 +108,6 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) stood: Option<(RoleKind, Term)>,
 }
 
-/// An older image of a member's disk.
 pub(crate) struct Image {
     pub(crate) taken_us: u64,
     pub(crate) disk: SimDisk,
@@ -140,13 +122,11 @@ pub(crate) struct Opened {
     pub(crate) decides: Written,
 }
 
-/// A running process.
 pub(crate) struct Running<A: Application> {
     pub(crate) member: Member<Witness<A::StateMachine>>,
     wal: Wal<DiskHandle>,
     handle: DiskHandle,
     worker: A::Worker,
-    /// Identifies this process.
     pub(crate) boot_id: u64,
     pub(crate) since_us: u64,
     /// The number of starts on this disk; `None` if the disk was full.
@@ -155,9 +135,7 @@ pub(crate) struct Running<A: Application> {
     pub(crate) moves: Moves,
     /// Which earlier addresses the member's last handshakes have replaced.
     pub(crate) replaces: u32,
-    /// The sequence number of the last proposal.
     pub(crate) sequence: u64,
-    /// The number of the last read batch.
     pub(crate) batch: u64,
     pub(crate) seen: Seen,
     pub(crate) inbox: Vec<Event>,
@@ -178,7 +156,6 @@ pub(crate) struct Running<A: Application> {
     pub(crate) report: Report,
 }
 
-/// A job of the log.
 #[derive(Debug)]
 pub(crate) enum Job {
     Write(LogBatch),
@@ -189,7 +166,6 @@ pub(crate) enum Job {
     Save(SavedState),
 }
 
-/// The result of a job.
 pub(crate) enum LogOutcome {
     /// A part of it is done. The rest follows after the other jobs.
     More,
@@ -246,12 +222,10 @@ impl<A: Application> SimNode<A> {
         !self.is_clone() && !self.given_up
     }
 
-    /// Whether the host is a clone.
     pub(crate) fn is_clone(&self) -> bool {
         self.id != self.machine
     }
 
-    /// The address of the next process.
     pub(crate) fn address_next(&self) -> &String {
         self.moves_to.as_ref().unwrap_or(&self.address)
     }
@@ -261,7 +235,6 @@ impl<A: Application> SimNode<A> {
         (self.machine.0 << 32) + self.life + 1
     }
 
-    /// Opens the log and the state machine, and creates the member.
     pub(crate) fn open(
         &mut self,
         application: &A,
@@ -374,13 +347,11 @@ impl<A: Application> SimNode<A> {
         }
     }
 
-    /// The members in the flags.
     fn given(&self) -> Vec<MemberAddress> {
         let given = self.given.iter();
         given.map(|(id, at)| MemberAddress { id: *id, addresses: vec![at.clone()] }).collect()
     }
 
-    /// The initial configuration of the log.
     fn first(&self, members: &[NodeId]) -> Configuration {
         match self.origin {
             MemberOrigin::Founds => founded(members),
@@ -414,8 +385,8 @@ impl<A: Application> SimNode<A> {
         Ok(Wal::create(handle.clone(), options, identity, self.first(members))?)
     }
 
-    /// The state that the log would recover after a power failure now, if that lost all unsynced
-    /// data. The state machine is at `machine`. Uses a copy of the disk.
+    /// What the log would recover if it lost all unsynced data now, with the state machine at
+    /// `machine`. Uses a copy of the disk.
     pub(crate) fn read_back(
         &self,
         machine: &LastApplied,
@@ -431,13 +402,11 @@ impl<A: Application> SimNode<A> {
         (now_us < until_us).then(|| until_us.min(now_us + HUNG_LOOK_US))
     }
 
-    /// Whether the log's first job is a write.
     pub(crate) fn writes(&self) -> bool {
         let job = self.running.as_ref().and_then(|running| running.jobs.front());
         matches!(job, Some(Job::Write(_)))
     }
 
-    /// The notification for the member if its log has run out of space, or has space again.
     pub(crate) fn log_space(&mut self) -> Option<Event> {
         let running = self.running.as_mut()?;
         let is_full = running.wal.space() == Space::Reserve;
@@ -454,7 +423,6 @@ impl<A: Application> SimNode<A> {
         running.wants_preparation()
     }
 
-    /// Does the log's first job.
     pub(crate) fn do_job(&mut self) -> Result<LogOutcome, ExitReason> {
         let Some(running) = self.running.as_mut() else {
             return Err(ExitReason::Start("a process that does not run has no jobs".to_owned()));
@@ -493,7 +461,6 @@ impl<A: Application> SimNode<A> {
         Ok(LogOutcome::Done(event))
     }
 
-    /// Preallocates a segment.
     pub(crate) fn prepare(&mut self) -> Result<(), ExitReason> {
         let Some(running) = self.running.as_mut() else { return Ok(()) };
         if let Some(preallocation) = running.preallocation.take() {
@@ -508,20 +475,17 @@ impl<A: Application> SimNode<A> {
 }
 
 impl<A: Application> Running<A> {
-    /// Saves what the next start needs to know about the member's own addresses.
     pub(crate) fn save_addresses(&self, addresses: &OwnAddresses) -> io::Result<()> {
         addresses.save(&self.handle)
     }
 
-    /// Marks the disk as a copy for the next start, because a peer has recognised it. If that
-    /// fails, the peers will recognise the copy again.
+    /// If marking the disk fails, the peers will recognise the copy again.
     pub(crate) fn mark_copy(&self, witness: NodeId) {
         if let Some(boots) = self.boots {
             let _ = boots.mark_copy(&self.handle, witness);
         }
     }
 
-    /// Whether the log needs a preallocation and none is in progress.
     pub(crate) fn wants_preparation(&mut self) -> bool {
         if self.preallocation.is_some() {
             return false;
@@ -530,7 +494,6 @@ impl<A: Application> Running<A> {
         self.preallocation.is_some()
     }
 
-    /// Does one piece of the first job, which is snapshot work.
     fn snapshot_turn(&mut self) -> Result<LogOutcome, ExitReason> {
         let Some(Job::Snapshot(mut work)) = self.jobs.pop_front() else {
             return Err(ExitReason::Start("the first job is another one".to_owned()));
@@ -545,12 +508,10 @@ impl<A: Application> Running<A> {
         }
     }
 
-    /// Whether the log has work to do.
     pub(crate) fn is_busy(&self) -> bool {
         !self.jobs.is_empty() || !self.inbox.is_empty()
     }
 
-    /// The size of the log's segments in bytes.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.wal.bytes()
     }
@@ -560,7 +521,6 @@ impl<A: Application> Running<A> {
     }
 }
 
-/// The initial configuration of the cluster.
 fn founded(members: &[NodeId]) -> Configuration {
     let addresses = members.iter().map(|id| (*id, vec![first_address(*id)])).collect();
     Configuration { addresses, ..Configuration::of_voters(members.iter().copied()) }

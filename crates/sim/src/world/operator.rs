@@ -1,12 +1,9 @@
-//! The operator: requests membership changes and leadership transfers, starts new servers, and
-//! removes the old ones.
-//!
-//! Like a real operator it asks any running member that it knows. It does not check whether a
-//! request is permitted, because members reject those that are not.
+//! The operator: requests membership changes and leadership transfers, and starts and removes
+//! servers. It asks any running member, and leaves it to members to reject invalid requests.
 //!
 //! 1. A new server has an unused ID and an empty disk.
 //! 2. A new server starts when it is requested, or later. The operator removes a server only once
-//!    the members of its cluster have told it to stop, or long after its removal.
+//!    its cluster has told it to stop, or long after its removal.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,16 +19,15 @@ use crate::world::node::{MemberOrigin, SimNode};
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// The first request ID of the operator.
 const OPERATOR_TICKETS: u64 = 1 << 32;
 
 /// Limits the servers of a run, so that it ends.
 const SERVERS_MAX: usize = 12;
 
-/// The most voters that an operator requests: one more than the usual maximum of five.
+/// One more than the usual maximum of five.
 const VOTERS_MAX: usize = 6;
 
-/// Delay between the request and the start of a new server, in microseconds.
+/// The delay until a requested server starts.
 const START_US: (u64, u64) = (1_000, 1_500_000);
 
 #[derive(Debug, Default)]
@@ -127,7 +123,6 @@ impl<A: Application> World<A> {
         self.operator.deeds
     }
 
-    /// Draws the operator's actions in this period.
     pub(crate) fn operate(&mut self) {
         if self.should_inject(Fault::MembersChanged) {
             self.change_members();
@@ -137,7 +132,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// A random running member, with the configuration that it knows.
     fn any_member(&mut self) -> Option<(NodeId, Configuration)> {
         let living: Vec<NodeId> =
             self.members().into_iter().filter(|id| self.nodes[id].running.is_some()).collect();
@@ -246,8 +240,7 @@ impl<A: Application> World<A> {
         RequestId(OPERATOR_TICKETS + self.operator.asked)
     }
 
-    /// Creates a new server. Its flags contain the current addresses of the others, as if it had
-    /// fetched the member list.
+    /// Its flags contain the current addresses, as if it had fetched the member list.
     fn new_server(&mut self) -> NodeId {
         let last = self.nodes.keys().next_back().expect("there are members");
         let id = NodeId(last.0 + 1);
@@ -260,7 +253,6 @@ impl<A: Application> World<A> {
         id
     }
 
-    /// Records the result of a membership change.
     pub(crate) fn change_answered(
         &mut self,
         member: NodeId,
@@ -273,7 +265,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Records the result of a leadership transfer.
     pub(crate) fn transfer_answered(
         &mut self,
         member: NodeId,
@@ -286,10 +277,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Checks a server that finds at its start that its member was removed.
-    ///
-    /// # Errors
-    /// If it still is a member.
+    /// Checks that a server which finds itself removed at its start is no member.
     pub(crate) fn stays_away(&mut self, member: NodeId) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.disk.kill_process();
@@ -304,10 +292,7 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Removes the server of a member that has stopped.
-    ///
-    /// # Errors
-    /// If it still is a member.
+    /// Removes a stopped server, which must no longer be a member.
     pub(crate) fn goes(
         &mut self,
         member: NodeId,

@@ -1,16 +1,12 @@
-//! Catches panics of the code under test and records their messages. The standard library does not
-//! print them.
+//! Catches panics of the code under test and records their messages without printing them.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
 use std::sync::Once;
 
-/// A panic that was caught.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Panic {
-    /// The file and line.
     pub(crate) place: String,
-    /// The message.
     pub(crate) said: String,
 }
 
@@ -29,8 +25,7 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// Runs code that may panic. Panics outside of it, and those of other threads, are printed as
-/// usual.
+/// Panics outside `act`, and those of other threads, are printed as usual.
 pub(crate) fn caught<T>(act: impl FnOnce() -> T) -> Result<T, Panic> {
     HOOK.call_once(|| {
         let usual = panic::take_hook();

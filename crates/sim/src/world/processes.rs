@@ -16,7 +16,6 @@ use crate::world::node::{Job, Opened, Running};
 use crate::world::timeline::Who;
 use crate::world::{Happened, ScheduledEvent, World, copies};
 
-/// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Death {
     Killed,
@@ -105,8 +104,8 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Draws whether a bit of a member's log has flipped since it was last read. At most a minority
-    /// may be affected, because a member may reject its log permanently.
+    /// Draws a bit flip. At most a minority may be affected, because a member may reject its log
+    /// permanently.
     fn aim_at_log(&mut self, member: NodeId) {
         self.nodes.get_mut(&member).expect("there is such a member").aim = None;
         let may = !self.ledger.is_unread(member) && self.may_strike(member);
@@ -116,8 +115,8 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Handles a failed start. A process that crashed during recovery starts again. One that
-    /// rejected a corrupted log does not.
+    /// A process starts again after a crash during recovery, but not after it rejected a corrupted
+    /// log.
     fn failed_to_start(&mut self, member: NodeId, upset: ExitReason) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         self.trace.note(format_args!("{now_us} {member} cannot start: {upset}"));
@@ -157,7 +156,6 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Handles a disk error that ends a process.
     pub(super) fn upset(&mut self, member: NodeId, upset: ExitReason) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         self.trace.note(format_args!("{} {member} fails: {upset}", self.queue.now_us()));
@@ -178,7 +176,6 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Ends a process and schedules the next start.
     pub(crate) fn end(&mut self, member: NodeId, death: Death) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = node.running.take() else { return };
@@ -239,7 +236,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Cuts the power of a member's host.
     fn lose_power(&mut self, member: NodeId) {
         let may = self.may_strike(member);
         let World { nodes, injector, choices, .. } = self;
@@ -250,7 +246,6 @@ impl<A: Application> World<A> {
         self.count_struck(member);
     }
 
-    /// Counts the faults that a member's disk has reported.
     pub(crate) fn count_struck(&mut self, member: NodeId) {
         let disk = &self.nodes[&member].disk;
         let (struck, corrupted) = (disk.take_struck(), disk.take_corrupted());
@@ -277,7 +272,6 @@ impl<A: Application> World<A> {
         self.ledger.enter(member, corruption);
     }
 
-    /// Lets the supervisor kill a process whose disk hangs.
     pub(super) fn keeper(&mut self, member: NodeId, life: u64) {
         let node = &self.nodes[&member];
         if node.life == life && node.held_up_until(self.now_us()).is_some() {

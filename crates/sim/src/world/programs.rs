@@ -1,8 +1,4 @@
-//! Members with different program versions.
-//!
-//! Each process that starts may have a newer or older version than the previous one, as in a
-//! rolling upgrade or downgrade. Messages are encoded in a version that both ends support. The
-//! versions themselves are defined elsewhere.
+//! Members with different program versions, as in a rolling upgrade or downgrade.
 //!
 //! 1. A message uses the newest version that both ends support.
 //! 2. A process that is too old for its cluster does not start. A newer one does.
@@ -25,7 +21,6 @@ pub struct Program {
 }
 
 impl<A: Application> World<A> {
-    /// Draws the version of the next process.
     pub(crate) fn draw_program(&mut self, member: NodeId) {
         if self.options.programs.is_empty() {
             return;
@@ -37,7 +32,7 @@ impl<A: Application> World<A> {
         node.program = program;
     }
 
-    /// Handles a process that was too old for the cluster: the operator starts a newer one.
+    /// Replaces a process that was too old for the cluster.
     pub(crate) fn starts_newer(&mut self, member: NodeId) {
         self.operator.deeds.too_old += 1;
         self.tell(Who::Member(member), format_args!("is too old for the cluster"));

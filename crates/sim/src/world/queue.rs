@@ -80,7 +80,6 @@ impl<E> Queue<E> {
     }
 }
 
-/// Removes the first element if it is due.
 pub(crate) fn take_first<T>(row: &mut VecDeque<T>, is_due: impl FnOnce(&T) -> bool) -> Option<T> {
     if row.front().is_some_and(is_due) { row.pop_front() } else { None }
 }

@@ -1,7 +1,4 @@
-//! Client requests to members, and their responses.
-//!
-//! It delivers the requests. The caller chooses them and checks the responses
-//! ([`Clients`](crate::Clients)).
+//! Delivers client requests to members, and their responses.
 
 use bytes::Bytes;
 use jangada::{

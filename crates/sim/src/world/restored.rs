@@ -1,8 +1,5 @@
-//! Restores a backup in place of all members.
-//!
-//! It removes the old servers permanently and starts those of the new cluster, whose disks contain
-//! the restored data. All observations of the old cluster are dropped. Only after this operation
-//! may clients see a lower revision than before.
+//! Restores a backup in place of all members, and drops all observations of the old cluster. Only
+//! after this operation may clients see a lower revision than before.
 
 use jangada_raft::{Configuration, Index, NodeId};
 
@@ -16,7 +13,6 @@ use crate::world::service::Service;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// When the servers of the new cluster start, in microseconds.
 const START_US: (u64, u64) = (1_000, 3_000_000);
 
 /// A server of the new cluster.

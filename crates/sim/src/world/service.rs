@@ -1,13 +1,10 @@
 //! The rule of service: while a quorum of healthy, connected members exists, writes succeed.
-//!
-//! While faults happen, this module checks ten times a second whether the rule applies and holds.
-//! It sends no writes itself: clients report when they send a write to a member and when it
-//! succeeds.
+//! Clients report their writes here.
 //!
 //! 1. A member is healthy while its process runs, its disk accepts writes, and its data is intact.
-//!    A process that ends leaves the quorum, even if it restarts within milliseconds.
-//! 2. The rule applies to each voter of a quorum that has been healthy and connected for
-//!    [`TIMEOUTS_MAX`] election timeouts. Each of them must complete a write in that time.
+//!    A process that ends leaves the quorum, even if it restarts at once.
+//! 2. Each voter of a quorum that has been healthy and connected for [`TIMEOUTS_MAX`] election
+//!    timeouts must complete a write in that time.
 //! 3. A membership change that passes the server's checks leaves a quorum of running members, if
 //!    there was one. Members that ended a moment ago count as running, because the server may not
 //!    have noticed yet.
@@ -22,15 +19,13 @@ use crate::invariants::Violation;
 use crate::world::World;
 use crate::world::timeline::Who;
 
-/// A member must complete a write within this many election timeouts. One is for the election, the
-/// rest for further elections and reconnections.
+/// In election timeouts: one for the election, the rest for further elections and reconnections.
 const TIMEOUTS_MAX: u64 = 10;
 
-/// How long a member may take to notice that another has ended, in microseconds. It is the sum of
-/// the transport's timeouts and the time for which a server ignores a lost connection.
+/// The time to notice that a member has ended: the transport's timeouts, plus the time for which a
+/// server ignores a lost connection.
 const NOTICED_US: u64 = 7_000_000;
 
-/// The state of the check.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Service {
     /// The members that have been healthy and connected since `since_us`, with their processes.
@@ -72,10 +67,7 @@ impl<A: Application> World<A> {
         healthy.then_some(running.boot_id)
     }
 
-    /// Checks the rule of service.
-    ///
-    /// # Errors
-    /// If a member of a healthy, connected quorum completes no write.
+    /// Fails if a member of a healthy, connected quorum completes no write.
     pub(crate) fn look_at_service(&mut self) -> Result<(), Violation> {
         if self.calm.has_begun() {
             return Ok(()); // Clients ask for nothing new.
@@ -138,7 +130,7 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Checks a membership change that a leader has started (service invariant 3).
+    /// Service invariant 3.
     pub(crate) fn look_at_change(
         &self,
         leader: NodeId,
@@ -155,8 +147,7 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Whether these members reach each other and form a quorum of every configuration that may be
-    /// in force.
+    /// The quorum must hold in every configuration that may be in force.
     fn is_connected_quorum(&self, members: &BTreeMap<NodeId, u64>) -> bool {
         let reach = |one: &NodeId| {
             members

@@ -1,7 +1,5 @@
 //! The operator's work on servers: restarts with other flags, new addresses, and full disks.
-//!
-//! Each may happen at any moment. The rule of service (`service.rs`) defines what clients may
-//! expect meanwhile. `operator.rs` contains membership changes and leadership transfers.
+//! `service.rs` defines what clients may expect meanwhile.
 
 use jangada::Event;
 use jangada_raft::NodeId;
@@ -13,31 +11,29 @@ use crate::world::node::{MemberOrigin, SimNode};
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// How long a disk stays full until the operator frees it, in microseconds. This exceeds the time
-/// for which writes may fail.
+/// A disk stays full for longer than writes may fail.
 const FILLED_US: (u64, u64) = (5_000_000, 40_000_000);
 
-/// How long a member is stopped for repairs, in microseconds. The others then consider it down.
+/// Long enough for the others to consider the member down.
 const STOPPED_US: (u64, u64) = (5_000_000, 60_000_000);
 
-/// Delay between adding a member and starting its server, in microseconds.
+/// The delay until an added member's server starts.
 const START_US: (u64, u64) = (1_000, 5_000_000);
 
 /// The most servers at the same time, and in a whole run.
 const SERVERS_MAX: usize = 7;
 const SERVERS_EVER: usize = 40;
 
-/// In one of this many restarts the operator kills the process instead of stopping it gracefully.
+/// How often a restart kills the process instead of stopping it gracefully.
 const KILLS_ONE_IN: u64 = 4;
 
 /// The number of addresses through which each member rotates.
 const PLACES: u64 = 3;
 
-/// The free space that remains on a disk when other files fill it, in bytes.
+/// The free space that remains on a filled disk.
 const ROOM_BYTES: u64 = 1 << 16;
 
 impl<A: Application> World<A> {
-    /// Draws the operator's work on servers in this period.
     pub(crate) fn serves_servers(&mut self) {
         if self.should_inject(Fault::AddressChanged) {
             self.change_addresses();
@@ -136,7 +132,6 @@ impl<A: Application> World<A> {
         self.counts.count(fault);
     }
 
-    /// Other values for flags that an operator may change on a single member.
     fn other_flags(&mut self) -> jangada::Options {
         let choices = &mut self.choices;
         let mut options = self.options.member;
@@ -147,9 +142,8 @@ impl<A: Application> World<A> {
         options
     }
 
-    /// Changes the addresses of one, several or all members. Each of these restarts with flags that
-    /// contain all new addresses, while the others keep their flags. Every third move leads back to
-    /// the initial addresses.
+    /// Members that move restart with all new addresses in their flags, while the others keep their
+    /// flags. Every third move leads back to the initial addresses.
     fn change_addresses(&mut self) {
         let members = self.members();
         let moving: Vec<NodeId> = match self.choices.below(3) {
@@ -177,7 +171,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Fills a member's disk with other files.
     fn fill_disk(&mut self, member: NodeId) {
         let disk = &self.nodes[&member].disk;
         if disk.is_limited() {

@@ -1,7 +1,4 @@
-//! Delivers events to members, steps them, and carries out their effects.
-//!
-//! It behaves like the runtimes: a member processes events that arrive within a short time in one
-//! step, and a paused member does nothing.
+//! Delivers events to members, steps them, and carries out their effects, as the runtimes do.
 
 use std::hash::Hash;
 
@@ -19,15 +16,13 @@ use crate::world::node::Job;
 use crate::world::panics::caught;
 use crate::world::{Happened, ScheduledEvent, World, fingerprint};
 
-/// Delay between an event and the member's step, in microseconds. The step includes events that
-/// arrive meanwhile.
+/// Events that arrive within this delay share a step.
 const STEP_US: (u64, u64) = (1, 60);
 
-/// How late a timer can fire, in microseconds.
+/// How late a timer can fire.
 const TIMER_LATE_US: (u64, u64) = (0, 1_000);
 
 impl<A: Application> World<A> {
-    /// Delivers an event to a member and schedules its step.
     pub(super) fn deliver(&mut self, member: NodeId, event: Event) {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let Some(running) = node.running.as_mut() else { return };
@@ -222,8 +217,7 @@ impl<A: Application> World<A> {
     }
 }
 
-/// Whether a message may be duplicated (network rule 4). A duplicated forwarded proposal would be a
-/// second proposal.
+/// Network rule 4. A duplicated forwarded proposal would be a second proposal.
 fn repeat_of(message: &PeerMessage) -> Repeat {
     match message {
         PeerMessage::Forward(_)

@@ -1,9 +1,7 @@
-//! The timeline of a failed run for human readers: changes of leadership, faults, and the responses
-//! to clients, in the order of simulated time.
+//! The timeline of a failed run for human readers: changes of leadership, faults, and responses.
+//! The [`Trace`](crate::Trace) contains all events.
 //!
-//! It contains the important events; the [`Trace`](crate::Trace) contains all. It costs nothing
-//! unless the plan keeps it. Client responses are so frequent that they would displace everything
-//! else, so their newest lines are kept separately and merged at the end.
+//! Client responses would displace everything else, so their newest lines are kept separately.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -13,13 +11,11 @@ use jangada_raft::{NodeId, RoleKind, SoftState, Term};
 
 use crate::faults::{FAULTS, Fault, FaultCounts};
 
-/// How many lines about members and faults to keep: a few minutes of a run with many faults.
+/// A few minutes of a run with many faults.
 const LINES_MAX: usize = 2_000;
 
-/// How many lines about clients to keep: their last responses before the end.
 const CLIENT_LINES_MAX: usize = 40;
 
-/// How many characters of a command or a response to show.
 const SHOWN_MAX: usize = 72;
 
 /// The subject of a line.
@@ -118,7 +114,7 @@ impl Timeline {
         self.push(at_us, who, what.to_string());
     }
 
-    /// Records a member's state. A change of its role adds a line.
+    /// A change of role adds a line.
     pub(crate) fn stands(&mut self, at_us: u64, member: NodeId, soft_state: &SoftState) {
         if !self.is_kept {
             return;
@@ -144,12 +140,11 @@ impl Timeline {
         }
     }
 
-    /// Records that a process has ended. The next one begins as a follower.
+    /// The next process begins as a follower.
     pub(crate) fn ended(&mut self, member: NodeId) {
         self.standing.remove(&member);
     }
 
-    /// Records a client's proposal.
     pub(crate) fn proposed(
         &mut self,
         at_us: u64,
@@ -162,7 +157,6 @@ impl Timeline {
         }
     }
 
-    /// Records the response to a client.
     pub(crate) fn answered(
         &mut self,
         at_us: u64,
@@ -222,7 +216,6 @@ impl Timeline {
     }
 }
 
-/// How the timeline reports a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     /// The code that injects it adds a line.

@@ -43,7 +43,6 @@ impl Topology {
         pairs(members).filter(|(from, to)| !self.passes(*from, *to)).collect()
     }
 
-    /// Whether messages pass from one member to another.
     fn passes(&self, from: NodeId, to: NodeId) -> bool {
         match self {
             Topology::Sides(side) => side.contains(&from) == side.contains(&to),
@@ -85,7 +84,6 @@ impl fmt::Display for Topology {
     }
 }
 
-/// All ordered pairs of different members.
 pub(crate) fn pairs(members: &[NodeId]) -> impl Iterator<Item = (NodeId, NodeId)> {
     members.iter().flat_map(move |from| {
         members.iter().filter(move |to| *to != from).map(move |to| (*from, *to))
@@ -96,7 +94,7 @@ pub(crate) fn pairs(members: &[NodeId]) -> impl Iterator<Item = (NodeId, NodeId)
 mod tests {
     use super::*;
 
-    /// Checks the links among five members: a row for each sender, a column for each receiver.
+    /// Rows are senders, and columns are receivers.
     fn check(topology: &Topology, rows: [&str; 5]) {
         let members: Vec<NodeId> = (1..=5).map(NodeId).collect();
         let cut = topology.cut(&members);

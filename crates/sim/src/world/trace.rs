@@ -1,7 +1,6 @@
-//! The trace of a run: a hash over all events, and the last lines before a failure.
+//! The trace of a run: a hash over all events and effects, and the last lines before a failure.
 //!
-//! The hash chains every event and every effect in order, so runs with equal hashes were equal. If
-//! a repeated run has another hash, it has read a clock, a hash map's order or an uninitialised
+//! If a repeated run has another hash, it has read a clock, a hash map's order or an uninitialised
 //! value.
 
 use std::collections::VecDeque;
@@ -31,8 +30,7 @@ impl Trace {
         self.chain(|into| into.text(event), event);
     }
 
-    /// Adds an event, identified by what `fill` hashes. `line` describes it for readers and is
-    /// formatted only if lines are kept, because formatting costs more than the rest of the
+    /// Calls `line` only if lines are kept, because formatting costs more than the rest of the
     /// simulation.
     pub(crate) fn chain(&mut self, fill: impl FnOnce(&mut Fingerprint), line: fmt::Arguments<'_>) {
         self.events += 1;

@@ -14,9 +14,8 @@ use crate::layout::{Lsn, segment_name};
 use crate::state::{BatchLocation, LogState};
 
 impl<D: Disk> Wal<D> {
-    /// Reads entries from `from` up to `last`: as many as fit into `bytes_max` bytes, but at least
-    /// one. Stops before the first entry that is known to be corrupt. Verifies each entry against
-    /// its checksums and log ID.
+    /// Reads and verifies entries from `from` up to `last`: as many as fit into `bytes_max`, but at
+    /// least one. Stops before the first entry that is known to be corrupt.
     ///
     /// # Errors
     /// [`WalError::Faulty`] if the first entry is known to be corrupt. [`WalError::Corruption`] if
@@ -54,7 +53,7 @@ impl<D: Disk> Wal<D> {
         Ok(entries)
     }
 
-    /// The batch header's summary of the entry at `index`, which must be in the log.
+    /// `index` must be in the log.
     pub(super) fn summary_of(&self, index: Index) -> Result<Summary, WalError> {
         let place = self.state.batches_from(index).next().expect("the entry is in a batch");
         let list = if place.segment == self.active().number {
@@ -67,7 +66,6 @@ impl<D: Disk> Wal<D> {
         Ok(list.entries[usize::try_from(index.0 - place.first.0).expect("within a batch")])
     }
 
-    /// Reads entries of one batch, from the active segment's file or another one.
     fn read_batch(
         &self,
         place: &BatchLocation,
@@ -85,7 +83,6 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// The entries of a batch to read.
 struct Span {
     first: Index,
     last: Index,
@@ -120,7 +117,6 @@ fn list_of<F: File>(file: &F, place: &BatchLocation) -> io::Result<Option<BatchH
     Ok(BatchHeader::decode(&list))
 }
 
-/// Reads entries of one batch, and verifies each against its checksums and its log ID.
 fn read_span<F: File>(
     file: &F,
     place: &BatchLocation,

@@ -18,10 +18,9 @@ use crate::layout::{Lsn, segment_name};
 use crate::recover::SegmentLocation;
 use crate::state::LogState;
 
-/// How many bytes of entries are copied into one batch, except for a single larger entry.
+/// Per copied batch, except for a single larger entry.
 const COPY_BYTES: u64 = 8 << 20;
 
-/// How many entries are copied into one batch.
 const COPY_ENTRIES: usize = 1 << 14;
 
 /// Disk space of a batch in addition to its entries and 48 bytes for each: two headers without
@@ -221,7 +220,6 @@ impl<D: Disk> Wal<D> {
 }
 
 impl<F: File> Copy<'_, F> {
-    /// Appends a batch to the copy, and records it in `state`.
     fn batch(&mut self, entries: &[Entry], state: &mut LogState) -> Result<(), WalError> {
         let opening = std::mem::take(&mut self.opening);
         let offset = self.end + opening.len() as u64;

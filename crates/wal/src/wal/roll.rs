@@ -26,7 +26,6 @@ pub(super) struct Beginning {
     pub(super) previous_crc: u32,
 }
 
-/// The arguments of [`Wal::begin`].
 pub(super) struct Setting<D> {
     pub(super) disk: D,
     pub(super) options: Options,
@@ -177,7 +176,6 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// The header of a segment that starts after `beginning.start`, with the current `state`.
 pub(super) fn segment_header(
     state: &LogState,
     identity: Identity,

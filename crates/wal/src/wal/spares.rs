@@ -8,13 +8,12 @@ use crate::error::{WalError, is_full};
 use crate::layout::{sectors, spare_name, spare_number};
 use crate::preallocate::{Make, Preallocation, Prepared, SegmentSource, Spare};
 
-/// After a lack of space, how many batches are written before the next attempt to make a spare
-/// segment. An attempt writes up to a whole segment of zeros, and the log has no clock. A write
-/// that needs a segment makes its own attempt.
+/// An attempt to make a spare writes up to a segment of zeros, and the log has no clock, so it
+/// counts batches between attempts. A write that needs a segment makes its own attempt.
 const RETRY_BATCHES: u32 = 256;
 
-/// How many prepared segments are reserved for essential batches. One holds megabytes of no-ops,
-/// compactions and deletions, which is enough to free space.
+/// Segments reserved for essential batches. One holds enough no-ops, compactions and deletions to
+/// free space.
 const RESERVED: usize = 1;
 
 impl<D: Disk> Wal<D> {
@@ -91,7 +90,6 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// The file for the next spare segment.
     pub(super) fn next_make(&mut self) -> Make {
         let bytes = self.segment_bytes;
         if let Some(name) = self.recycled.pop() {
@@ -152,7 +150,6 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// Whether a file is not part of the log.
 pub(super) fn is_spare(name: impl AsRef<str>) -> bool {
     spare_number(name.as_ref()).is_some()
 }
@@ -170,8 +167,7 @@ pub(super) fn make_now<D: Disk>(
         Ok(made) => return Ok(made),
         Err(error) => error,
     };
-    // A partial file would use scarce space. An error from removing it adds no information: the
-    // next opening of the log finds the file.
+    // A partial file would use scarce space. If removing it fails, the next opening finds it.
     let _ = disk.remove(&make.name);
     if !is_full(&error) {
         return Err(error);

@@ -20,7 +20,6 @@ pub(crate) struct Truth {
     pub(crate) configuration: Configuration,
     pub(crate) metadata: Bytes,
     pub(crate) hard_state: HardState,
-    /// The first entry of the last batch.
     pub(crate) last_batch: u64,
     /// The segments' file names, their used bytes, and the last index before each.
     pub(crate) segments: Vec<(String, usize, u64)>,
@@ -71,12 +70,9 @@ pub(crate) fn truth() -> Truth {
     Truth { state, entries: frames, configuration, metadata, hard_state, last_batch, segments }
 }
 
-/// The result of opening a corrupt log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
-    /// All entries are there.
     Whole,
-    /// The log begins later.
     Purged,
     /// The last batch is gone.
     Shorter,
@@ -140,7 +136,6 @@ impl Truth {
     }
 }
 
-/// The result of opening a corrupt log together with its state machine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Way {
     /// All entries that the state machine lacks are there.
@@ -154,14 +149,13 @@ pub(crate) enum Way {
 }
 
 impl Truth {
-    /// The state machine after the first `applied` entries.
     fn last_applied(&self, applied: u64) -> LastApplied {
         let configuration = if applied < 2 { configuration() } else { self.configuration.clone() };
         LastApplied { applied: log_id(applied, applied.min(1)), configuration }
     }
 
-    /// Opens a corrupt copy together with its state machine, and repairs it. No wrong entry may
-    /// appear on the way, and all must be there in the end.
+    /// Repairs a corrupt copy. No wrong entry may appear on the way, and all must be there in the
+    /// end.
     pub(crate) fn way_back(&self, corrupted: &State, applied: u64, what: &str) -> Way {
         let disk = FaultDisk::new(corrupted.clone());
         let open = |seed: u64| {
@@ -246,8 +240,7 @@ impl Truth {
     }
 }
 
-/// Repairs the log after each lost sector, and after a flipped bit at regular intervals. Returns
-/// how often each repair was needed.
+/// Returns how often each repair was needed.
 pub(crate) fn each_way_back(tried: &mut u64) -> BTreeMap<Way, u64> {
     let truth = truth();
     let mut seen = BTreeMap::new();
@@ -317,10 +310,10 @@ pub(crate) fn lost_votes(tried: &mut u64) {
     }
 }
 
-/// The distance in bytes between flipped bits, small enough to hit every field.
+/// In bytes; small enough to hit every field.
 const BITS_STEP: usize = 3;
 
-/// Flips a bit in each byte. Returns how often the log was complete, rejected or purged.
+/// Returns how often the log was complete, rejected or purged.
 pub(crate) fn each_flipped_bit(tried: &mut u64) -> [u64; 3] {
     let truth = truth();
     let mut seen = [0; 3];
@@ -348,7 +341,7 @@ pub(crate) fn each_flipped_bit(tried: &mut u64) -> [u64; 3] {
     seen
 }
 
-/// Loses one to three sectors at every position. Returns how often each outcome occurred.
+/// Returns how often each outcome occurred.
 pub(crate) fn each_lost_sector(tried: &mut u64) -> BTreeMap<String, u64> {
     let truth = truth();
     let mut seen = BTreeMap::new();

@@ -1,5 +1,4 @@
-//! The crash points of short histories: the operations, the crashes, the possible remainders, and
-//! the model of the log.
+//! The crash points of short histories, and the model of the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +12,11 @@ use crate::support::{
     command, configuration, configuration_entry, identity, log_id, options, vote,
 };
 
-/// One step of a history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Operation {
-    /// Appends one small entry.
     Small,
     /// Appends three entries over several sectors.
     Large,
-    /// A new term and a vote, no entries.
     Vote,
     /// A new term that drops the last two entries and appends one.
     Drop,
@@ -28,7 +24,6 @@ pub(crate) enum Operation {
     Configure,
     /// Everything so far is durably applied, and the log is purged up to there.
     Purge,
-    /// A spare segment is prepared.
     Prepare,
     /// The process ends and opens the log again.
     Reopen,
@@ -38,11 +33,8 @@ pub(crate) enum Operation {
     CorruptPayload,
     /// The same, but with both headers of a batch and its entries.
     CorruptHeader,
-    /// The corrupt entries are replaced by copies.
     Repair,
-    /// The corrupt entries are dropped.
     GiveUp,
-    /// The member has recovered.
     EndRecovering,
 }
 
@@ -51,11 +43,9 @@ pub(crate) use Operation::{
     Reopen, Repair, Reset as BeginAnew, Small, Vote,
 };
 
-/// The operations without corruption.
 pub(crate) const ALL: [Operation; 9] =
     [Small, Large, Vote, Drop, Configure, Purge, Prepare, Reopen, BeginAnew];
 
-/// The expected contents of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Model {
     pub(crate) hard_state: HardState,
@@ -68,7 +58,6 @@ pub(crate) struct Model {
     /// The last entry of the newest installed snapshot, and the configuration there.
     pub(crate) base: LogId,
     pub(crate) base_configuration: Option<Configuration>,
-    /// Entries with corrupt payloads.
     pub(crate) faulty: BTreeSet<u64>,
     pub(crate) recovering: bool,
     /// Whether anything was corrupted so far, which reports may mention.
@@ -87,7 +76,6 @@ impl Model {
         }
     }
 
-    /// The state machine that belongs to the log.
     pub(crate) fn last_applied(&self) -> LastApplied {
         let applied = self.log_id(self.applied);
         LastApplied { applied, configuration: self.configuration_at(self.applied) }
@@ -110,7 +98,6 @@ impl Model {
         newest.or(self.base_configuration.as_ref()).cloned().unwrap_or_else(configuration)
     }
 
-    /// Drops the entries after `after`, then adds entries of these sizes.
     pub(crate) fn write(&mut self, after: u64, sizes: &[usize]) {
         self.entries.retain(|index, _| *index <= after);
         self.configurations.retain(|index, _| *index <= after);
@@ -178,7 +165,6 @@ impl Model {
         (next, last)
     }
 
-    /// Compares the model with a recovered log.
     pub(crate) fn is(&self, wal: &Wal<FaultDisk>, recovered: &Recovered) -> Result<(), String> {
         let base = recovered.range.prev;
         let check = |what: &str, holds: bool| if holds { Ok(()) } else { Err(what.to_string()) };
@@ -216,7 +202,6 @@ impl Model {
     }
 }
 
-/// Runs one operation on the log.
 pub(crate) fn run(
     wal: &mut Wal<FaultDisk>,
     disk: &FaultDisk,
@@ -259,7 +244,6 @@ pub(crate) fn run(
     }
 }
 
-/// Random numbers from a fixed seed.
 pub(crate) struct Dice(pub(crate) u64);
 
 impl Dice {
@@ -269,15 +253,13 @@ impl Dice {
     }
 }
 
-/// How many cases are tried at each crash point.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effort {
     Few,
     Many,
 }
 
-/// Fates of `count` unsynced sectors. For few sectors, these are all combinations. Otherwise: all
-/// lost, all kept, each prefix, each single one lost, kept or garbage, and some at random.
+/// All combinations for few unsynced sectors, and a selection for more.
 pub(crate) fn fates(count: usize, effort: Effort, dice: &mut Dice) -> Vec<Vec<Fate>> {
     let mut sets = Vec::new();
     if count <= 3 && effort == Effort::Many {
@@ -353,8 +335,7 @@ fn outcomes(before: &Model, after: &Model, operation: Operation) -> Vec<Model> {
     vec![found, after.clone()]
 }
 
-/// Opens the remainder of a crash, and compares it with the allowed models. `whole` says whether
-/// all remaining sectors are complete.
+/// `whole` says whether all remaining sectors are complete.
 pub(crate) fn check(
     left: &State,
     allowed: &[Model],
@@ -405,10 +386,8 @@ pub(crate) fn check(
     }
 }
 
-/// The recovered state survives the next crash, both during the opening itself and after it.
-///
-/// An unacknowledged batch may survive a killed process, and then be lost in a power failure before
-/// the opening has returned. Once it has returned, the state is final.
+/// The recovered state must survive the next crash. An unacknowledged batch may still be lost in a
+/// power failure until the opening has returned.
 pub(crate) fn check_again(
     disk: &FaultDisk,
     allowed: &[Model],
@@ -439,7 +418,6 @@ pub(crate) fn check_again(
     }
 }
 
-/// Corrupts a part of the log, and returns the expected result.
 fn corruption(disk: &FaultDisk, before: &Model, operation: Operation) -> Model {
     let (mut after, _) = before.after(operation);
     let Some(victim) = before.victim() else { return after };
@@ -474,7 +452,6 @@ fn corruption(disk: &FaultDisk, before: &Model, operation: Operation) -> Model {
     after
 }
 
-/// Runs a history and crashes it at every step of its last operation.
 pub(crate) fn crash(history: &[Operation], effort: Effort, tally: &mut Tally, dice: &mut Dice) {
     let (states, allowed) = run_history(history);
     let created_here = history.is_empty();
@@ -497,8 +474,7 @@ pub(crate) fn crash(history: &[Operation], effort: Effort, tally: &mut Tally, di
     }
 }
 
-/// Runs a history. Returns the states of the disk during its last operation, and the allowed
-/// models.
+/// Returns the disk's states during the last operation, and the allowed models.
 fn run_history(history: &[Operation]) -> (Vec<State>, Vec<Model>) {
     let disk = FaultDisk::new(State::default());
     let mut model = Model::default();
@@ -540,7 +516,6 @@ fn run_history(history: &[Operation]) -> (Vec<State>, Vec<Model>) {
     (disk.recorded(), allowed)
 }
 
-/// Histories with corruption, and their results.
 pub(crate) fn corrupted_histories(tally: &mut Tally) {
     let mut dice = Dice(4);
     let beginnings: [&[Operation]; 5] = [
@@ -608,7 +583,6 @@ pub(crate) fn released_segments(tally: &mut Tally) {
     }
 }
 
-/// Every history of up to three operations.
 pub(crate) fn short_histories(tally: &mut Tally) {
     let mut dice = Dice(1);
     crash(&[], Effort::Many, tally, &mut dice);
@@ -623,7 +597,6 @@ pub(crate) fn short_histories(tally: &mut Tally) {
     }
 }
 
-/// Selected histories of four to six operations.
 pub(crate) fn chosen_histories(tally: &mut Tally) {
     let mut dice = Dice(2);
     let chosen: [[Operation; 6]; 9] = [
@@ -644,8 +617,7 @@ pub(crate) fn chosen_histories(tally: &mut Tally) {
     }
 }
 
-/// Fails each of the first syncs of the last operation, for some histories. Returns how many
-/// failures occurred.
+/// Returns how many failures occurred.
 pub(crate) fn failed_syncs() -> u64 {
     let mut failures = 0;
     for first in ALL {

@@ -34,8 +34,8 @@ pub(crate) fn segments(disk: &MemoryDisk) -> Vec<String> {
     names.into_iter().filter(|name| name.starts_with("segment-")).collect()
 }
 
-/// After the log's end, there are bytes of another segment, of an earlier state of the same
-/// segment, or of another log. A disk that lost the zeros of a recycled file may show any of these.
+/// A disk that lost the zeros of a recycled file may show bytes of another segment, an earlier
+/// state or another log.
 pub(crate) fn behind_the_end(tried: &mut u64) {
     let (disk, last) = log(1);
     let (other, _) = log(2);

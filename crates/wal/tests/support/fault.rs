@@ -1,5 +1,4 @@
-//! A disk with simulated power failures. It tracks which sectors and names were synced, and returns
-//! every state that a power failure may leave.
+//! A disk that returns every state that a power failure may leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,14 +8,12 @@ use jangada_wal::{Disk, File};
 
 pub(crate) const SECTOR: usize = 512;
 
-/// A file: the contents that reads return, and those that are durable.
 #[derive(Clone, Default)]
 struct Inode {
     cached: Vec<u8>,
     durable: Vec<u8>,
 }
 
-/// A change of file names that is not durable yet.
 #[derive(Clone)]
 enum NameChange {
     Create(String, usize),
@@ -24,18 +21,15 @@ enum NameChange {
     Remove(String),
 }
 
-/// The whole disk at one moment.
 #[derive(Clone, Default)]
 pub(crate) struct State {
     inodes: Vec<Inode>,
     names: BTreeMap<String, usize>,
     durable_names: BTreeMap<String, usize>,
     changes: Vec<NameChange>,
-    /// Sectors that cannot be read.
     unreadable: BTreeSet<(usize, u64)>,
 }
 
-/// An injected fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fault {
     /// The n-th sync from now fails, and so do all later operations.
@@ -50,13 +44,11 @@ pub(crate) enum Fault {
 
 struct Inner {
     state: State,
-    /// The states after each change, while they are recorded.
     history: Option<Vec<State>>,
     fault: Option<Fault>,
     broken: bool,
 }
 
-/// A disk with injected faults. Clones share it.
 #[derive(Clone)]
 pub(crate) struct FaultDisk {
     inner: Arc<Mutex<Inner>>,
@@ -67,7 +59,6 @@ pub(crate) struct FaultFile {
     inode: usize,
 }
 
-/// What happens to an unsynced sector.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fate {
     Lost,
@@ -77,7 +68,6 @@ pub(crate) enum Fate {
 }
 
 impl State {
-    /// The unsynced sectors.
     pub(crate) fn dirty(&self) -> Vec<(usize, u64)> {
         let mut dirty = Vec::new();
         for (number, inode) in self.inodes.iter().enumerate() {
@@ -92,13 +82,12 @@ impl State {
         dirty
     }
 
-    /// The number of unsynced name changes.
     pub(crate) fn changes(&self) -> usize {
         self.changes.len()
     }
 
-    /// The state after a power failure. `fates` decides about the unsynced sectors, and the bits of
-    /// `names` select the surviving name changes.
+    /// `fates` decides about the unsynced sectors, and the bits of `names` select the surviving
+    /// name changes.
     pub(crate) fn after_power_cut(&self, fates: &[Fate], names: u32) -> State {
         let mut state = self.clone();
         for inode in &mut state.inodes {
@@ -144,12 +133,11 @@ impl State {
         state.settled()
     }
 
-    /// The state after a killed process: all its writes remain, with the same durability as before.
+    /// All writes remain, with the same durability as before.
     pub(crate) fn after_kill(&self) -> State {
         self.clone()
     }
 
-    /// The same state, with everything durable.
     fn settled(mut self) -> State {
         for inode in &mut self.inodes {
             inode.durable = inode.cached.clone();
@@ -159,7 +147,6 @@ impl State {
         self
     }
 
-    /// The contents of a file, to be changed by hand.
     pub(crate) fn contents(&mut self, name: &str) -> &mut Vec<u8> {
         let inode = self.names[name];
         &mut self.inodes[inode].cached
@@ -189,7 +176,6 @@ impl FaultDisk {
         self.inner().state.clone()
     }
 
-    /// Flips a bit on the disk.
     pub(crate) fn corruption(&self, name: &str, at: usize) {
         let mut inner = self.inner();
         let inode = inner.state.names[name];
@@ -198,13 +184,12 @@ impl FaultDisk {
         durable[at] ^= 1;
     }
 
-    /// Starts recording the states after each change, beginning with the current one.
+    /// Records the current state and those after each change.
     pub(crate) fn record(&self) {
         let mut inner = self.inner();
         inner.history = Some(vec![inner.state.clone()]);
     }
 
-    /// The states since [`FaultDisk::record`].
     pub(crate) fn recorded(&self) -> Vec<State> {
         self.inner().history.take().unwrap_or_default()
     }
@@ -222,7 +207,6 @@ impl FaultDisk {
         }
     }
 
-    /// Fails if the disk is broken, or breaks now.
     fn sync_fault(&self) -> io::Result<()> {
         let mut inner = self.inner();
         if let Some(Fault::Sync(left)) = &mut inner.fault {

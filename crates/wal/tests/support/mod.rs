@@ -48,12 +48,10 @@ pub(crate) fn command(index: u64, term: u64, payload_bytes: usize) -> Entry {
         .stamp(log_id(index, term), 1000 + index)
 }
 
-/// Commands of one term.
 pub(crate) fn commands(first: u64, last: u64, term: u64, payload_bytes: usize) -> Vec<Entry> {
     (first..=last).map(|index| command(index, term, payload_bytes)).collect()
 }
 
-/// A configuration entry.
 pub(crate) fn configuration_entry(index: u64, term: u64, configuration: &Configuration) -> Entry {
     let mut buffer = EntryBuilder::buffer(64);
     buffer.extend_from_slice(&encode_configuration(configuration));

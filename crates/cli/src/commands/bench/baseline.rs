@@ -18,7 +18,6 @@ use crate::dev::cluster_file::ClusterFile;
 use crate::failure::Failure;
 use crate::output;
 
-/// The results of one run.
 #[derive(Serialize)]
 struct Round {
     baseline: Baseline,
@@ -32,7 +31,6 @@ struct Round {
     gets: Option<f64>,
 }
 
-/// Measures and prints the results.
 pub(crate) fn run(client: &arguments::Client, bench: &BaselineBench) -> Result<(), Failure> {
     let own = std::env::current_exe()
         .map_err(|error| Failure::Failed(format!("this program has no path: {error}")))?;
@@ -67,13 +65,11 @@ pub(crate) fn run(client: &arguments::Client, bench: &BaselineBench) -> Result<(
     Ok(())
 }
 
-/// The endpoint of the leader of a `jangada dev`.
 fn endpoint_of_leader(folder: &Path) -> Result<String, Failure> {
     let endpoints = ClusterFile::read(folder)?.endpoints();
     Ok(Client::block_on(status::leader(&endpoints, &Access::default()))?)
 }
 
-/// Runs this many clients for the configured duration.
 fn load(
     endpoints: &[String],
     (operation, clients): (Operation, usize),

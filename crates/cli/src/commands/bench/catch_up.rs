@@ -23,16 +23,13 @@ use crate::output;
 
 /// The number of members, including the new one.
 const MEMBERS: u16 = 4;
-/// A run ends after this time without any response.
 const STALL: Duration = Duration::from_secs(20);
-/// The number of clients that fill the store.
 const FILLERS: usize = 256;
 /// The length of a run while the new member catches up. After each run, its health is checked.
 const STRETCH: Duration = Duration::from_secs(1);
 /// What a member logs after it has installed a snapshot.
 const APPLIED: &str = "applied snapshot";
 
-/// The writes of one phase.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Stretch {
     seconds: f64,
@@ -42,7 +39,6 @@ struct Stretch {
     p99_us: u64,
     max_us: u64,
     errors: u64,
-    /// The number of errors by kind.
     errors_by_kind: BTreeMap<String, u64>,
     /// The highest memory use of the first three members together.
     resident_peak_bytes: u64,
@@ -75,8 +71,6 @@ impl Drop for Newcomer {
     }
 }
 
-/// Fills the store, measures, adds a member, measures until it has caught up, and prints both
-/// phases.
 pub(crate) fn run(client: &arguments::Client, options: &Snapshot) -> Result<(), Failure> {
     let folder = Workspace::make(&options.dir)?;
     let own = std::env::current_exe()
@@ -139,8 +133,7 @@ pub(crate) fn run(client: &arguments::Client, options: &Snapshot) -> Result<(), 
     Ok(())
 }
 
-/// Adds the new member. The cluster rejects that until its members have been connected for some
-/// time.
+/// The cluster rejects a new member until its members have been connected for some time.
 async fn add(endpoint: String, peer_urls: Vec<String>, patience: Duration) -> Result<(), Failure> {
     let client = Client::new(&arguments::Client::of(vec![endpoint], patience));
     let begin = Instant::now();
@@ -161,8 +154,7 @@ async fn add(endpoint: String, peer_urls: Vec<String>, patience: Duration) -> Re
     }
 }
 
-/// Writes each key once. Returns how often a write was rejected because the server was busy, and
-/// was retried.
+/// Writes each key once. Returns how many writes were rejected as busy and retried.
 pub(super) fn fill(cluster: &Contestant, keys: u64, value_bytes: usize) -> Result<u64, Failure> {
     tell!("writing {keys} keys of {value_bytes} bytes");
     let report = load::run(
@@ -202,7 +194,6 @@ fn measure(
     Ok(load::run(&puts, &|_| {})?)
 }
 
-/// Options for a client that writes random keys for a moment; callers change what they need.
 fn puts(cluster: &Contestant, keys: u64, value_bytes: usize) -> load::Options {
     load::Options {
         endpoints: cluster.endpoints.clone(),

@@ -1,8 +1,7 @@
-//! `bench compare`: compares Jangada with a real etcd on the same host, as ratios.
+//! `bench compare`: compares Jangada with a real etcd on the same host, with the same flags.
 //!
-//! Both clusters of three members run all the time. Each scenario measures one right after the
-//! other, so that slow changes of the host's speed affect both. Both have the same flags and write
-//! to the same folder, which is deleted at the end.
+//! Both clusters run all the time. Each scenario measures one right after the other, so that slow
+//! changes of the host's speed affect both.
 
 use std::fs::File;
 use std::io;
@@ -24,18 +23,13 @@ use crate::dev::plan::{Member, Plan};
 use crate::failure::Failure;
 use crate::output;
 
-/// The distance between the two clusters' ports.
 pub(super) const PORT_STEP: u16 = 1000;
-/// How long a cluster may take to become ready.
 const READY: Duration = Duration::from_secs(30);
-/// Interval of the readiness checks.
 const POLL: Duration = Duration::from_millis(50);
 /// Interval of the readiness checks while their duration is measured.
 const POLL_CLOSELY: Duration = Duration::from_millis(2);
-/// A run ends after this time without any response.
 const STALL: Duration = Duration::from_secs(20);
 
-/// Runs every scenario on both clusters and prints the table.
 pub(crate) fn run(client: &arguments::Client, compare: &Compare) -> Result<(), Failure> {
     let folder = Workspace::make(&compare.dir)?;
     let baseline = baseline::measure(&folder.path)?;
@@ -136,7 +130,6 @@ pub(super) struct Contestant {
     name: String,
     program: PathBuf,
     plan: Plan,
-    /// The members' data directories.
     folder: PathBuf,
     processes: Vec<Child>,
     /// The leader's endpoint comes first, so that a single connection goes to the leader on both
@@ -147,8 +140,8 @@ pub(super) struct Contestant {
 impl Drop for Contestant {
     fn drop(&mut self) {
         for process in &mut self.processes {
-            // The data is deleted as well, so a graceful shutdown is not necessary. Errors mean
-            // that the process has exited already.
+            // The data is deleted, so no graceful shutdown is needed. Errors mean that the process
+            // has exited.
             let _ = process.kill();
             let _ = process.wait();
         }
@@ -214,7 +207,6 @@ impl Contestant {
         Ok((place, self.processes[place].id()))
     }
 
-    /// The members' process IDs.
     pub(super) fn pids(&self) -> Vec<u32> {
         self.processes.iter().map(Child::id).collect()
     }
@@ -281,8 +273,7 @@ fn unkillable(error: io::Error) -> Failure {
     Failure::Failed(format!("a member cannot be killed: {error}"))
 }
 
-/// Starts a member; etcd and Jangada take the same flags. `state` is the cluster's state, `new` or
-/// `existing`.
+/// `state` is `new` or `existing`. etcd and Jangada take the same flags.
 pub(super) fn spawn(
     program: &Path,
     plan: &Plan,

@@ -1,5 +1,4 @@
-//! The servers that a benchmark measures: existing ones, or new clusters of Jangada and etcd that
-//! are deleted at the end.
+//! The servers that a benchmark measures: existing ones, or temporary clusters of Jangada and etcd.
 
 use std::io;
 
@@ -14,16 +13,13 @@ use crate::dev::cluster_file::ClusterFile;
 use crate::failure::Failure;
 use crate::output;
 
-/// Servers that are measured together.
 pub(super) struct Target {
-    /// Their name in tables.
     pub(super) name: String,
     pub(super) endpoints: Vec<String>,
     pub(super) access: Access,
     pub(super) pids: Vec<u32>,
 }
 
-/// All servers to measure.
 pub(super) struct Targets {
     /// Jangada comes last if etcd is measured, too.
     pub(super) all: Vec<Target>,
@@ -33,7 +29,6 @@ pub(super) struct Targets {
 }
 
 impl Targets {
-    /// Connects to the named servers, or starts new ones.
     pub(super) fn of(client: &arguments::Client, measured: &Measured) -> Result<Targets, Failure> {
         let Some(program) = &measured.etcd else {
             return Ok(Targets {
@@ -81,10 +76,8 @@ fn named(client: &arguments::Client, measured: &Measured) -> Result<Target, Fail
     Ok(Target { name: "servers".to_owned(), endpoints, access, pids })
 }
 
-/// The results with the servers' names.
 pub(super) type Reports<R> = [(String, R)];
 
-/// Prints the results as JSON or as tables.
 pub(super) fn print<R: Serialize>(
     format: Option<Format>,
     reports: &Reports<R>,
@@ -115,7 +108,6 @@ pub(super) fn rows<R>(
     rows
 }
 
-/// The ratio of two values, for tables.
 pub(super) fn ratio(ours: f64, theirs: f64) -> String {
     if theirs == 0.0 { String::new() } else { format!("{:.2}", ours / theirs) }
 }

@@ -17,7 +17,6 @@ use crate::dev::cluster_file::ClusterFile;
 use crate::failure::Failure;
 use crate::output;
 
-/// Kills the given leader, or the leaders of new clusters, one after the other.
 pub(crate) fn run(client: &arguments::Client, bench: &Failover) -> Result<(), Failure> {
     let ((endpoints, access), pid) = match (bench.kills, &bench.dir, bench.pid) {
         (Some(kills), ..) => return run_many(client, bench, kills),
@@ -65,14 +64,12 @@ fn options(
     }
 }
 
-/// The results of one server's kills.
 #[derive(Serialize)]
 struct Kills {
     server: String,
     reports: Vec<Report>,
 }
 
-/// Kills a cluster's leader and restarts it, repeatedly.
 fn run_many(client: &arguments::Client, bench: &Failover, kills: u32) -> Result<(), Failure> {
     let folder = Workspace::make(&bench.work_dir)?;
     let mut servers = contestants(&folder.path, bench.etcd.as_deref(), bench.base_port)?;
@@ -110,7 +107,6 @@ fn run_many(client: &arguments::Client, bench: &Failover, kills: u32) -> Result<
     check(killed.iter().flat_map(|kills| &kills.reports))
 }
 
-/// Fails if an acknowledged write is lost.
 fn check<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Result<(), Failure> {
     let lost: Vec<&String> = reports.into_iter().flat_map(|report| &report.lost).collect();
     let Some(first) = lost.first() else { return Ok(()) };

@@ -10,7 +10,6 @@ use crate::arguments::{self, LeasesBench};
 use crate::failure::Failure;
 use crate::output;
 
-/// Measures each server and prints the results.
 pub(crate) fn run(client: &arguments::Client, bench: &LeasesBench) -> Result<(), Failure> {
     let targets = Targets::of(client, &bench.measured)?;
     let mut reports = Vec::new();

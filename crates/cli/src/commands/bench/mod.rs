@@ -1,4 +1,4 @@
-//! The `bench` commands: parse options, run benchmarks, print tables.
+//! The `bench` commands.
 
 mod baseline;
 mod catch_up;
@@ -28,14 +28,11 @@ use crate::failure::Failure;
 use crate::output;
 use side_by_side::{Runs, Scenario};
 
-/// The default duration of a run.
 const DURATION: Duration = Duration::from_secs(10);
 /// The default number of connections, as in most published benchmarks.
 const CONNECTIONS: usize = 16;
-/// A run ends after this time without any response.
 const STALL: Duration = Duration::from_secs(20);
 
-/// Runs a benchmark.
 pub(crate) fn run(options: &arguments::Client, bench: &Bench) -> Result<(), Failure> {
     match &bench.command {
         BenchCommand::Put(load) => drive(options, load, Operation::Put),
@@ -152,7 +149,6 @@ fn is_here(endpoints: &[String]) -> bool {
     })
 }
 
-/// Measures one run, and shows its progress.
 fn measure(
     load: &Load,
     operation: Operation,
@@ -193,7 +189,6 @@ fn measure(
     Ok(report)
 }
 
-/// A progress bar; hidden if standard error is no terminal.
 fn progress_bar(stop: Stop) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -230,7 +225,6 @@ fn latency_row(what: &str, rate: Option<f64>, latency: &Latency) -> Vec<String> 
     row
 }
 
-/// Formats microseconds in a readable unit.
 fn time_text(microseconds: u64) -> String {
     let value = microseconds as f64;
     match microseconds {

@@ -17,7 +17,6 @@ struct Measured {
     seconds: Vec<f64>,
 }
 
-/// Fills both clusters, restarts a member of each in turn, and prints the durations.
 pub(crate) fn run(client: &arguments::Client, options: &Restart) -> Result<(), Failure> {
     let folder = Workspace::make(&options.dir)?;
     let mut servers = contestants(&folder.path, Some(&options.etcd), options.base_port)?;

@@ -1,7 +1,7 @@
-//! Compares the results of two servers: medians of several alternating runs, and their ratios.
+//! Compares the results of two servers.
 //!
-//! A ratio compares the k-th runs of both servers, which follow each other. So slow changes of the
-//! host's speed affect both.
+//! A ratio compares the k-th runs of both, which follow each other. So slow changes of the host's
+//! speed affect both.
 
 use std::io::{self, Write};
 
@@ -13,19 +13,16 @@ use super::contest::ratio;
 use super::time_text;
 use crate::output;
 
-/// One server's runs of a scenario.
 #[derive(Serialize)]
 pub(super) struct Runs {
     pub(super) server: String,
     pub(super) reports: Vec<Report>,
 }
 
-/// The runs of each server in one scenario. With two servers, ratios divide the last one's results
-/// by the first one's.
+/// With two servers, ratios divide the last one's results by the first one's.
 #[derive(Serialize)]
 pub(super) struct Scenario(pub(super) Vec<Runs>);
 
-/// A column of the results table.
 struct Figure {
     of: fn(&Report) -> Option<f64>,
     text: fn(f64) -> String,
@@ -59,7 +56,6 @@ const FIGURES: &[Figure] = &[
     },
 ];
 
-/// Prints a table, and the baselines if they were measured.
 pub(super) fn print(scenarios: &[Scenario], baseline: Option<&Baseline>) -> io::Result<()> {
     let mut rows = Vec::new();
     for Scenario(servers) in scenarios {
@@ -126,8 +122,7 @@ fn ratios(ours: &Runs, theirs: &Runs) -> Vec<String> {
     row
 }
 
-/// Prints the median, minimum and maximum of each server's results. With two servers, also those of
-/// their ratios, run by run.
+/// Prints the median, minimum and maximum of each server's results, and of their ratios.
 pub(super) fn print_spreads(
     what: &str,
     unit: &str,
@@ -148,7 +143,6 @@ pub(super) fn print_spreads(
     output::print_table(&[what, "median", "least", "most"], &rows)
 }
 
-/// The median: with an even number of values, the mean of the middle two.
 pub(super) fn median(mut figures: Vec<f64>) -> f64 {
     figures.sort_by(f64::total_cmp);
     let middle = figures.len() / 2;

@@ -11,10 +11,8 @@ use crate::arguments::{self, WatchBench};
 use crate::failure::Failure;
 use crate::output;
 
-/// A run ends after this time without any event.
 const STALL: Duration = Duration::from_secs(20);
 
-/// Runs one or two phases on each server, and prints the results.
 pub(crate) fn run(client: &arguments::Client, bench: &WatchBench) -> Result<(), Failure> {
     let targets = Targets::of(client, &bench.measured)?;
     let mut reports = Vec::new();

@@ -1,6 +1,4 @@
 //! `jangada sim check`: model-checks the consensus module within small bounds.
-//!
-//! Responsible for options, progress and output. The checker defines transitions and invariants.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -16,14 +14,12 @@ use crate::arguments::{Check, Client, Format};
 use crate::failure::Failure;
 use crate::output;
 
-/// The result for one scope.
 struct Searched {
     scope: Scope,
     report: Report,
     elapsed: Duration,
 }
 
-/// Checks the preset's scopes one after the other.
 pub(super) fn run(client: &Client, check: &Check) -> Result<(), Failure> {
     let scopes = check.preset().scopes(check.members);
     let format = client.output.unwrap_or(Format::Simple);
@@ -64,7 +60,6 @@ fn options(check: &Check, scope: &Scope) -> Options {
     }
 }
 
-/// A progress line; hidden if standard error is no terminal.
 fn progress_line() -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -93,7 +88,6 @@ fn broken_text(scope: &Scope, broken: &Counterexample) -> String {
     format!("{}: {broken}", scope.name)
 }
 
-/// How much of a scope was searched.
 fn covered(report: &Report) -> &'static str {
     match report.coverage {
         Coverage::Exhausted => "all",

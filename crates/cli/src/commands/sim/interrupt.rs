@@ -8,7 +8,6 @@ use std::thread;
 /// The exit status that shells use for SIGINT.
 const INTERRUPTED: i32 = 130;
 
-/// Whether Ctrl-C was pressed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Interrupt {
     pressed: Arc<AtomicBool>,
@@ -33,7 +32,6 @@ impl Interrupt {
         interrupt
     }
 
-    /// Whether to end the command.
     pub(crate) fn is_pressed(&self) -> bool {
         self.pressed.load(Ordering::Relaxed)
     }

@@ -11,21 +11,18 @@ use serde_json::{Map, Value, json};
 
 use crate::output;
 
-/// A completed sweep.
 pub(super) struct Summary<'a> {
     pub(super) options: &'a SweepOptions<'a>,
     pub(super) progress: &'a Progress,
     pub(super) elapsed: Duration,
 }
 
-/// The rate per second.
 pub(super) fn rate(count: u64, elapsed: Duration) -> f64 {
     let seconds = elapsed.as_secs_f64();
     if seconds == 0.0 { 0.0 } else { (count as f64 / seconds).round() }
 }
 
 impl Summary<'_> {
-    /// As JSON.
     pub(super) fn json(&self) -> Value {
         let (progress, elapsed) = (self.progress, self.elapsed);
         let count = |fault: &jangada_sim::Fault| {
@@ -80,7 +77,6 @@ impl Summary<'_> {
         })
     }
 
-    /// As a table.
     pub(super) fn print(&self) -> io::Result<()> {
         let (progress, elapsed) = (self.progress, self.elapsed);
         let seconds = elapsed.as_secs_f64();
@@ -112,7 +108,6 @@ impl Summary<'_> {
     }
 }
 
-/// The range of seeds as text.
 fn seeds_text(first: &Seed, count: u64) -> String {
     match count.checked_sub(1).and_then(|others| first.after(others)) {
         None => "0".to_owned(),

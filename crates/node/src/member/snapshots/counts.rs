@@ -28,19 +28,16 @@ impl SnapshotTransfers {
         Arc::make_mut(&mut self.by_peer).entry(peer).or_default()
     }
 
-    /// A transfer to the peer begins.
     pub(super) fn send_begins(&mut self, peer: NodeId) {
         self.of(peer).sending = true;
     }
 
-    /// The transfer is complete.
     pub(super) fn send_succeeded(&mut self, peer: NodeId) {
         let counts = self.of(peer);
         counts.sending = false;
         counts.sent += 1;
     }
 
-    /// The transfer has failed, if it had begun.
     pub(super) fn send_failed(&mut self, peer: NodeId) {
         if self.by_peer.get(&peer).is_some_and(|counts| counts.sending) {
             let counts = self.of(peer);
@@ -49,12 +46,10 @@ impl SnapshotTransfers {
         }
     }
 
-    /// A transfer from the peer begins.
     pub(super) fn receive_begins(&mut self, peer: NodeId) {
         self.of(peer).receiving = true;
     }
 
-    /// The snapshot is installed.
     pub(super) fn receive_succeeded(&mut self, peer: NodeId) {
         let counts = self.of(peer);
         counts.receiving = false;
@@ -68,7 +63,6 @@ impl SnapshotTransfers {
         }
     }
 
-    /// The transfer has failed, if it had begun.
     pub(super) fn receive_failed(&mut self, peer: NodeId) {
         if self.by_peer.get(&peer).is_some_and(|counts| counts.receiving) {
             let counts = self.of(peer);
@@ -77,7 +71,6 @@ impl SnapshotTransfers {
         }
     }
 
-    /// These members were removed.
     pub(in crate::member) fn forget(&mut self, removed: &[NodeId]) {
         if removed.iter().any(|peer| self.by_peer.contains_key(peer)) {
             Arc::make_mut(&mut self.by_peer).retain(|peer, _| !removed.contains(peer));

@@ -1,9 +1,7 @@
-//! Snapshot transfers between members (§7).
+//! Snapshot transfers between members (§7), and saving the state of a state machine that persists
+//! nothing.
 //!
-//! Responsible for offering, sending and resuming snapshots on the leader, for staging and
-//! installing them on the receiver, and for saving the state of a state machine that persists
-//! nothing. Not responsible for who needs a snapshot and what it means for the log, which the
-//! consensus module decides, nor for its contents, which belong to the state machine.
+//! The consensus module decides who needs a snapshot and what it means for the log.
 
 mod counts;
 mod receiver;
@@ -31,16 +29,13 @@ use work::Task;
 /// busy at the same time.
 const WINDOW_CHUNKS: u64 = 4;
 
-/// Limits the snapshots that a leader sends at a time. Each needs a view of the state machine,
-/// which becomes more expensive to keep with every applied entry.
+/// Each transfer needs a view of the state machine, which costs more with every applied entry.
 const TRANSFERS_MAX: usize = 2;
 
-/// Limits the chunks that wait to be staged: far more than a leader's window holds, unless chunks
-/// are tiny.
+/// Far more than a leader's window holds, unless chunks are tiny.
 const QUEUED_CHUNKS_MAX: usize = 1024;
 
-/// How long one side waits for a message of the other before it gives a transfer up (microseconds):
-/// ten times the interval between signs of life.
+/// A transfer is given up if the other side is silent for this long.
 const SILENCE_US: u64 = 10 * ALIVE_US;
 
 /// How often either side sends a sign of life while the other waits for its work (microseconds).
@@ -50,18 +45,16 @@ const ALIVE_US: u64 = 1_000_000;
 /// requests a snapshot (microseconds).
 const RETRY_US: u64 = 500_000;
 
-/// How long staged chunks are kept so that another transfer can resume (microseconds). A leader
-/// that can be reached offers one within seconds.
+/// How long staged chunks are kept for resuming. A reachable leader offers another transfer within
+/// seconds.
 const STAGE_KEPT_US: u64 = 120_000_000;
 
-/// How long a member accepts no snapshot after its state machine has rejected two in a row
-/// (microseconds). The first may have begun on a member whose state was wrong. A problem with the
-/// second affects the next one, too, and each costs the whole state. The time doubles with each
-/// further rejection, up to about a minute, which is short enough once an operator has solved the
-/// problem.
+/// How long no snapshot is accepted after the state machine has rejected two in a row. The first
+/// may have begun on a member whose state was wrong, but a second problem will recur, and each
+/// attempt costs the whole state. The time doubles up to about a minute, so that an operator's fix
+/// soon takes effect.
 const REST_US: (u64, u64) = (1_000_000, 64_000_000);
 
-/// What a member knows about its snapshot transfers.
 pub(super) struct SnapshotTransfers {
     /// On the leader, by peer: the requested snapshots, the transfers in progress, and the last
     /// failures.
@@ -90,7 +83,6 @@ pub(super) struct SnapshotTransfers {
     /// The index that a snapshot must cover at least before this member can apply anything.
     pub(super) needed: Option<Index>,
     ask_us: u64,
-    /// The last response to a leader that sends.
     responded: Option<Responded>,
 
     pub(super) saver: SnapshotSaver,
@@ -124,7 +116,6 @@ impl SnapshotTransfers {
         }
     }
 
-    /// Whether no transfer is in progress.
     pub(super) fn is_idle(&self) -> bool {
         self.wanted.is_empty()
             && self.sender.is_empty()
@@ -135,7 +126,6 @@ impl SnapshotTransfers {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// A peer's message about snapshots arrived.
     pub(super) fn snapshot_message(&mut self, from: NodeId, message: SnapshotMessage) {
         match message {
             SnapshotMessage::Wanted { at_least } => self.snapshot_wanted(from, at_least),
@@ -155,7 +145,6 @@ impl<M: StateMachine> Member<M> {
         self.response_lost(peer);
     }
 
-    /// Work on a snapshot is complete.
     pub(super) fn snapshot_worked(&mut self, SnapshotWork { peer, transfer, task }: SnapshotWork) {
         match task {
             Task::Read { reader, outcome, .. } => self.chunk_read(peer, transfer, reader, outcome),
@@ -166,14 +155,12 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Continues every transfer.
     pub(super) fn tick_snapshots(&mut self) {
         self.tick_sending();
         self.tick_receiving();
         self.save_when_due();
     }
 
-    /// When a transfer must continue next.
     pub(super) fn snapshots_next_us(&self) -> Option<u64> {
         let next = [self.sending_next_us(), self.receiving_next_us()];
         next.into_iter().flatten().min().map(|at| at.max(self.now.monotonic_us))

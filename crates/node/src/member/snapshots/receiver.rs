@@ -28,7 +28,6 @@ use crate::machine::StateMachine;
 use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport};
 
-/// Where chunks are staged.
 pub(super) enum Stage {
     /// In the state machine's own stage.
     Streamed(Box<dyn SnapshotStage>),
@@ -36,7 +35,6 @@ pub(super) enum Stage {
     Whole(Vec<u8>),
 }
 
-/// A transfer from a leader.
 pub(super) struct SnapshotReceiver {
     from: NodeId,
     transfer: u64,
@@ -65,16 +63,13 @@ struct Head {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Chunks arrive and are staged.
     Staging,
-    /// All chunks are staged.
     Complete,
     /// The state machine makes them its state (invariant 2).
     Finishing,
 }
 
-/// The last response to a leader that sends a snapshot. The leader waits for it, so this member
-/// repeats it after the connection broke.
+/// The sender waits for this response, so it is repeated after the connection broke.
 pub(super) struct Responded {
     to: NodeId,
     response: SnapshotMessage,
@@ -142,7 +137,6 @@ impl<M: StateMachine> Member<M> {
         self.send(to, PeerMessage::Snapshot(response));
     }
 
-    /// Messages to the peer may be lost.
     pub(super) fn response_lost(&mut self, peer: NodeId) {
         if let Some(responded) = &mut self.snapshots.responded
             && responded.to == peer
@@ -217,8 +211,7 @@ impl<M: StateMachine> Member<M> {
         self.respond(from, SnapshotMessage::Accept { transfer, resume });
     }
 
-    /// Ends the transfer in progress if possible. Keeps the staged chunks, so that the next
-    /// transfer can resume.
+    /// Keeps the staged chunks, so that the next transfer can resume.
     fn give_up_receiving(&mut self) {
         let Some(receiver) = self.snapshots.receiver.take_if(|t| t.phase != Phase::Finishing)
         else {
@@ -237,7 +230,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Ends the transfer and discards the staged chunks.
     fn drop_receiver(&mut self) {
         self.give_up_receiving();
         self.snapshots.kept = None;
@@ -277,7 +269,6 @@ impl<M: StateMachine> Member<M> {
         self.stage_next();
     }
 
-    /// The first chunk describes the snapshot.
     fn begin_receiving(
         &mut self,
         SnapshotMeta { last, record: record_bytes, resumes }: SnapshotMeta,
@@ -328,7 +319,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The log has caught up without the snapshot.
     fn hold_it_already(&mut self, last: Index) {
         if let Some(SnapshotReceiver { from, transfer, .. }) = &self.snapshots.receiver {
             let (from, transfer) = (*from, *transfer);
@@ -338,7 +328,6 @@ impl<M: StateMachine> Member<M> {
         self.drop_receiver();
     }
 
-    /// Has the next chunk staged.
     fn stage_next(&mut self) {
         let Some(receiver) = &mut self.snapshots.receiver else { return };
         if receiver.phase != Phase::Staging || receiver.head.is_none() {
@@ -375,7 +364,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// A stage has carried out its command.
     pub(super) fn staged(
         &mut self,
         from: NodeId,
@@ -411,8 +399,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The state machine rejects what was staged. All of it is discarded, and the next transfer
-    /// begins with the first chunk. The old state remains, and applying continues.
+    /// Discards all staged chunks. The old state remains, and applying continues.
     fn not_installed(&mut self, error: &SnapshotError) {
         let receiver = self.snapshots.receiver.as_mut().expect("its stage was being worked on");
         receiver.phase = Phase::Staging;
@@ -432,8 +419,6 @@ impl<M: StateMachine> Member<M> {
         self.refuse_snapshot(SnapshotRefusal::Invalid);
     }
 
-    /// Continues what has waited, sends the leader signs of life, and gives up a transfer whose
-    /// leader is silent.
     pub(super) fn tick_receiving(&mut self) {
         self.finish_receiving();
         let now_us = self.now.monotonic_us;
@@ -471,7 +456,6 @@ impl<M: StateMachine> Member<M> {
         Some(receiver.heard_us + SILENCE_US)
     }
 
-    /// Requests the snapshot that this member's state machine needs from the leader.
     fn ask_for_snapshot(&mut self) {
         let now_us = self.now.monotonic_us;
         let Some(at_least) = self.snapshots.needed else { return };
@@ -482,9 +466,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Once all chunks are staged, has the state machine make them its state. The term of the
-    /// leader that has sent them, or a later one, must be durable here first: see "The term comes
-    /// first" in the snapshots of the consensus module.
+    /// The sender's term, or a later one, must be durable here first: see "The term comes first" in
+    /// the snapshots of the consensus module.
     fn finish_receiving(&mut self) {
         let Some(receiver) = &self.snapshots.receiver else { return };
         let Some(head) = &receiver.head else { return };

@@ -21,7 +21,6 @@ use crate::machine::StateMachine;
 use crate::member::Effect;
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport};
 
-/// Who has requested a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RequestedBy {
     /// The consensus module, since the peer needs purged entries.
@@ -30,7 +29,6 @@ pub(super) enum RequestedBy {
     Peer,
 }
 
-/// A requested snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted {
     by: RequestedBy,
@@ -38,7 +36,6 @@ pub(super) struct Wanted {
     not_before_us: u64,
 }
 
-/// A transfer to a peer.
 pub(super) struct SnapshotSender {
     transfer: u64,
     term: Term,
@@ -51,7 +48,6 @@ pub(super) struct SnapshotSender {
     stream: Option<Stream>,
 }
 
-/// The view that is read and sent.
 struct Stream {
     /// The last entry that the view covers.
     last: LogId,
@@ -70,13 +66,13 @@ struct Stream {
 }
 
 impl Stream {
-    /// Whether the next chunk is being read. For a state machine that persists nothing, the first
-    /// one takes as long as writing its whole state.
+    /// For a state machine that persists nothing, reading the first chunk takes as long as writing
+    /// its whole state.
     fn is_being_read(&self) -> bool {
         self.reader.is_none() && self.chunk.is_none() && !self.is_read
     }
 
-    /// Whether the window has room for a chunk of `bytes`. `full` is the size of a full chunk.
+    /// `full` is the size of a full chunk.
     fn has_room_for(&self, bytes: u64, full: usize) -> bool {
         let outstanding: u64 = self.outstanding.iter().sum();
         self.outstanding.is_empty() || outstanding + bytes <= WINDOW_CHUNKS * full as u64
@@ -84,12 +80,10 @@ impl Stream {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// The consensus module requests a snapshot for a peer.
     pub(in crate::member) fn snapshot_asked_for(&mut self, peer: NodeId, at_least: Index) {
         self.want_to_send(peer, RequestedBy::Raft, at_least);
     }
 
-    /// A peer requests a snapshot.
     pub(super) fn snapshot_wanted(&mut self, peer: NodeId, at_least: Index) {
         if self.raft.role() == RoleKind::Leader && self.applier.offers() != SnapshotSupport::None {
             self.want_to_send(peer, RequestedBy::Peer, at_least);
@@ -113,7 +107,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Leadership ended or began, so all transfers end.
     pub(in crate::member) fn stop_sending(&mut self) {
         self.snapshots.wanted.clear();
         for peer in std::mem::take(&mut self.snapshots.sender).into_keys() {
@@ -129,8 +122,6 @@ impl<M: StateMachine> Member<M> {
         peers.into_iter().for_each(|peer| self.sending_failed(peer));
     }
 
-    /// Offers requested snapshots, sends what there is room for, and gives up transfers whose peers
-    /// are silent.
     pub(super) fn tick_sending(&mut self) {
         if self.snapshots.sender.is_empty() {
             return self.offer();
@@ -146,8 +137,7 @@ impl<M: StateMachine> Member<M> {
         peers.into_iter().for_each(|peer| self.send_chunks(peer));
     }
 
-    /// Repeats the offer to a peer that waits for a chunk which takes long to read, as a sign of
-    /// life.
+    /// Repeats the offer as a sign of life during a slow read.
     fn tell_of_reading(&mut self) {
         let now_us = self.now.monotonic_us;
         let mut offers = Vec::new();
@@ -194,7 +184,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// When sending must continue next.
     pub(super) fn sending_next_us(&self) -> Option<u64> {
         let snapshots = &self.snapshots;
         let full = self.options.snapshot_chunk_bytes;
@@ -247,7 +236,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The peer has accepted, so a view is created.
     fn begin_stream(&mut self, peer: NodeId, resume: Option<&[u8]>) {
         let reader = match self.applier.view(resume) {
             Ok(reader) => reader,
@@ -278,7 +266,6 @@ impl<M: StateMachine> Member<M> {
         self.send_chunks(peer);
     }
 
-    /// Sends the chunk that was read if there is room, and has the next one read.
     fn send_chunks(&mut self, peer: NodeId) {
         let (now_us, rate) = (self.now.monotonic_us, self.options.snapshot_bytes_per_second);
         let bytes_max = self.options.snapshot_chunk_bytes;
@@ -319,7 +306,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// A chunk was read.
     pub(super) fn chunk_read(
         &mut self,
         peer: NodeId,

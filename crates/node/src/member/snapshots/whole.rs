@@ -1,10 +1,7 @@
-//! State machines that persist nothing: the node keeps their state as bytes.
+//! Saves, sends and receives the whole state of a state machine that persists nothing. The driver
+//! writes the file ([`crate::SavedState::save`]).
 //!
-//! Responsible for when such a state is saved, and for sending and receiving it as a whole. Not
-//! responsible for the file, which the driver writes ([`crate::SavedState::save`]).
-//!
-//! If the state machine offers a view, the driver writes the state on another thread than the
-//! member's: when it saves the state, and when it reads the first chunk of a transfer.
+//! If the state machine offers a view, the state is written on another thread than the member's.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;
@@ -14,16 +11,13 @@ use crate::machine::StateMachine;
 use crate::saved::StateSaved;
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotSupport, WholeState};
 
-/// Limits the bytes of such a state, which is held in memory as a whole while it is sent and
-/// received.
+/// The whole state is held in memory during a transfer.
 pub(super) const WHOLE_BYTES_MAX: usize = 1 << 30;
 
-/// What is saved for a state machine that persists nothing.
 #[derive(Debug, Default)]
 pub(in crate::member) struct SnapshotSaver {
     /// The last entry that the saved state covers.
     pub(in crate::member) saved: Index,
-    /// Whether the driver is saving a state.
     saving: bool,
     /// The bytes of entries applied since the last state was saved.
     since_bytes: u64,
@@ -42,7 +36,6 @@ impl SnapshotSaver {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// The last index that the state machine, or the state saved for it, covers durably.
     pub(in crate::member) fn machine_durable(&self) -> Index {
         match self.applier.offers() {
             SnapshotSupport::Whole => self.snapshots.saver.saved,
@@ -74,7 +67,6 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::SaveState(self.applier.unsaved()));
     }
 
-    /// The saved state is durable.
     pub(in crate::member) fn state_saved(&mut self, StateSaved { applied, bytes }: StateSaved) {
         let saver = &mut self.snapshots.saver;
         saver.saving = false;
@@ -88,7 +80,6 @@ impl<M: StateMachine> Member<M> {
     }
 }
 
-/// Reads a state as a whole, in chunks.
 pub(in crate::member) struct WholeReader {
     record: Bytes,
     state: Reading,

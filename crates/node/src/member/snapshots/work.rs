@@ -1,30 +1,24 @@
-//! Work on snapshots that may take long. The member passes it to the driver, which may do it on any
-//! thread.
+//! Slow work on snapshots, which the driver may do on any thread.
 
 use bytes::Bytes;
 use jangada_raft::NodeId;
 
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult};
 
-/// A piece of work on a snapshot. The driver calls [`SnapshotWork::step`] until it is done, and
+/// Work on a snapshot. The driver calls [`SnapshotWork::step`] on any thread until it is done, and
 /// then returns it to the member.
-///
-/// The work may run on another thread than the member's, while the member continues.
 pub struct SnapshotWork {
     pub(super) peer: NodeId,
     pub(super) transfer: u64,
     pub(super) task: Task,
 }
 
-/// The kind of work.
 pub(super) enum Task {
-    /// Read the next chunk of a view.
     Read {
         reader: Box<dyn SnapshotReader>,
         bytes_max: usize,
         outcome: Option<Result<Chunk, SnapshotError>>,
     },
-    /// Carry out a command to a stage.
     Stage {
         stage: Box<dyn SnapshotStage>,
         command: StageCommand,
@@ -32,21 +26,23 @@ pub(super) enum Task {
     },
 }
 
-/// A command to a stage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum StageCommand {
-    /// Stage a chunk: its number, its resume token, and whether it is the last one.
-    Push { number: u64, resume: Bytes, is_last: bool },
+    Push {
+        number: u64,
+        resume: Bytes,
+        is_last: bool,
+    },
     /// Make all staged chunks the state machine's state.
     Finish,
 }
 
 impl SnapshotWork {
-    /// Does a part of the work. The member handles errors once the work is returned. Only a broken
-    /// state machine concerns the driver.
+    /// Does a part of the work.
     ///
     /// # Errors
-    /// If the state machine is broken, as described. The process must stop.
+    /// If the state machine is broken; the process must stop. The member handles other errors once
+    /// the work is returned.
     pub fn step(&mut self) -> Result<StepResult, String> {
         match &mut self.task {
             Task::Read { reader, bytes_max, outcome } => match reader.next(*bytes_max) {

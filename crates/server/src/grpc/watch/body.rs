@@ -35,7 +35,7 @@ use crate::proto::etcdserverpb as pb;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use crate::shutdown::Ended;
 
-/// How much data to collect before the connection gets it, in bytes: some HTTP/2 frames.
+/// How much is collected for the connection at a time: some HTTP/2 frames.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// How many parts of the history, or pieces of data, to send before yielding to other tasks on the
@@ -56,7 +56,6 @@ const JITTER_FRACTION: u32 = 10;
 /// A read of the storage engine on another thread.
 type Reading = Pin<Box<dyn Future<Output = Result<HistoryPart, WatchError>> + Send>>;
 
-/// A watch stream.
 pub(super) struct WatchBody<B: MemberApi, R> {
     context: Context<B>,
     user: OpenCall,
@@ -64,7 +63,6 @@ pub(super) struct WatchBody<B: MemberApi, R> {
     /// from.
     judging: Option<(u64, i64)>,
     requests: R,
-    /// Whether the client may send more requests.
     requests_open: bool,
     stream: WatchStream,
     /// While the next events are being read from the storage engine. A stream that ends gives up
@@ -74,7 +72,6 @@ pub(super) struct WatchBody<B: MemberApi, R> {
     /// Created with the first watcher that requests progress notifications.
     progress: Option<Ticks>,
     leader: Option<LeaderWatch>,
-    /// Signals that the member has stopped serving clients.
     serving: Ended,
     call: Call,
     ended: Option<Status>,
@@ -113,7 +110,6 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         }
     }
 
-    /// Reads and handles requests.
     fn poll_requests(&mut self, task: &mut Task<'_>) -> Result<(), Status> {
         for _ in 0..REQUESTS_MAX {
             if !self.requests_open {
@@ -149,11 +145,8 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         }
     }
 
-    /// Cancels the watchers whose user may no longer read their range, if users or permissions have
-    /// changed. Returns whether all watchers were checked.
-    ///
-    /// # Errors
-    /// The user was deleted or changed, so the whole stream ends.
+    /// Cancels the watchers that have lost their permission. Returns whether all were checked.
+    /// Fails if the user was deleted or changed, which ends the stream.
     fn check_permissions(&mut self) -> Result<bool, Status> {
         let (guard, api) = (&self.context.guard, &self.context.api);
         let store = api.store();
@@ -267,7 +260,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         Ok(())
     }
 
-    /// Does all pending work. Returns whether there may be more without waiting.
+    /// Returns whether there may be more work without waiting.
     fn go_on(&mut self, task: &mut Task<'_>) -> Result<bool, Status> {
         if let Poll::Ready(reason) = self.serving.poll(task) {
             return Err(reason.into());

@@ -21,7 +21,6 @@ impl LeaderWatch {
         LeaderWatch { ticks: Ticks::new(api, election_timeout), missed: 0 }
     }
 
-    /// Ready when there has been no leader for too long.
     pub(in crate::grpc) fn poll_lost(
         &mut self,
         api: &impl MemberApi,

@@ -1,11 +1,7 @@
-//! The Watch service.
+//! The Watch service. [`jangada_kv::WatchStream`] decides which events a watcher receives, and when
+//! to report progress.
 //!
-//! Responsible for both directions of the stream: it turns requests into watchers, and their events
-//! into responses. [`jangada_kv::WatchStream`] decides which events a watcher receives, and when to
-//! report progress.
-//!
-//! A stream has no task or queue of its own: the connection polls it when there is room to send. If
-//! the client does not read, the stream is not polled.
+//! A stream has no task or queue: the connection polls it only when there is room to send.
 
 mod body;
 pub(super) mod leader;
@@ -23,7 +19,6 @@ use crate::grpc::body::StreamBody;
 use crate::member_api::MemberApi;
 use body::WatchBody;
 
-/// Starts a watch stream from its requests. It runs until the client no longer reads responses.
 pub(crate) fn watch<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,

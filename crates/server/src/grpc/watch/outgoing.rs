@@ -13,11 +13,9 @@ use tonic::Status;
 use crate::grpc::framing::{self, PREFIX_BYTES};
 use crate::proto::etcdserverpb as pb;
 
-/// Larger pieces are passed on without a copy, in bytes: copying costs more than a write of its
-/// own.
+/// Copying a larger piece costs more than a write of its own.
 pub(super) const SHARED_BYTES: usize = 4 << 10;
 
-/// Data that waits to be sent.
 #[derive(Default)]
 pub(super) struct Outgoing {
     whole: VecDeque<Bytes>,
@@ -26,15 +24,11 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    /// The size of the waiting data, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds a message that consists of `head` and encoded fields. Returns its length.
-    ///
-    /// # Errors
-    /// The message is too large for a length prefix.
+    /// Adds a message of `head` and encoded fields. Returns its length.
     pub(super) fn add(
         &mut self,
         head: &pb::WatchResponse,
@@ -60,7 +54,6 @@ impl Outgoing {
         Ok(length)
     }
 
-    /// Takes the next piece.
     pub(super) fn take(&mut self) -> Option<Bytes> {
         let piece = self.whole.pop_front()?;
         self.bytes -= piece.len();

@@ -15,7 +15,7 @@ use pb::watch_request::RequestUnion;
 /// The watch ID that stands for no watcher, or for all of a stream.
 pub(super) const NO_WATCHER: i64 = -1;
 
-/// Handles a request. Returns its immediate response, if it has one.
+/// Returns the immediate response, if there is one.
 pub(super) fn answer<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
@@ -57,7 +57,6 @@ fn create<B: MemberApi>(
     }
 }
 
-/// Creates a watcher, or returns why it cannot.
 fn make<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,

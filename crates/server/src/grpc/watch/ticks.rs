@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use crate::member_api::{MemberApi, Pause};
 
-/// Ticks at an interval. Each interval starts when the last tick was seen, so missed ticks are
-/// skipped.
+/// Each interval starts when the last tick was seen, so missed ticks are skipped.
 pub(super) struct Ticks {
     period: Duration,
     next: Pause,
@@ -18,7 +17,6 @@ impl Ticks {
         Ticks { period, next: api.pause(period) }
     }
 
-    /// Ready once for each tick.
     pub(super) fn poll_tick(
         &mut self,
         api: &impl MemberApi,

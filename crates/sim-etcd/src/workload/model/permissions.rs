@@ -1,4 +1,4 @@
-//! The model's permission checks for the store, and for reads of users and roles.
+//! The model's permission checks.
 
 use bytes::Bytes;
 use jangada_server::errors::ApiError;
@@ -11,7 +11,6 @@ use super::{ApiResponse, Expected};
 use crate::workload::request::Request;
 use crate::workload::users::{Caller, Look, Needs, Users};
 
-/// Checks permissions at one moment.
 #[derive(Clone, Copy)]
 pub(super) struct Judge<'a> {
     pub(super) view: View<'a>,
@@ -19,7 +18,7 @@ pub(super) struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    /// Checks an entry of the log. Entries without a caller are a member's own proposals.
+    /// Entries without a caller are a member's own proposals.
     pub(super) fn entry(self, caller: Option<&Caller>, request: &Request) -> Result<(), ApiError> {
         if !self.users.enabled {
             return Ok(());
@@ -91,7 +90,6 @@ impl Judge<'_> {
     }
 }
 
-/// The response to a permitted read of users and roles.
 pub(super) fn looked_at(
     users: &Users,
     look: &Look,

@@ -1,4 +1,4 @@
-//! The model's store at one moment: its keys, and the evaluation of conditions and ranges.
+//! The model's store at one moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,25 +10,21 @@ use pb::request_op::Request as Op;
 
 use super::{Version, contains, header};
 
-/// A view of the store at one moment.
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {
     pub(super) keys: &'a BTreeMap<Bytes, Vec<Version>>,
-    /// The newest visible revision.
     pub(super) revision: i64,
     pub(super) compacted: i64,
     pub(super) leases: &'a BTreeSet<i64>,
 }
 
 impl<'a> View<'a> {
-    /// A key at a revision.
     pub(super) fn get(self, key: &Bytes, revision: i64) -> Option<&'a KeyValue> {
         let versions = self.keys.get(key)?;
         let newer = versions.partition_point(|version| version.revision <= revision);
         versions[..newer].last()?.kept.as_ref()
     }
 
-    /// The keys of an interval that exist at a revision, in order.
     pub(super) fn interval(self, start: &Bytes, end: &Bytes, revision: i64) -> Vec<&'a KeyValue> {
         if end.is_empty() {
             return self.get(start, revision).into_iter().collect();
@@ -38,7 +34,6 @@ impl<'a> View<'a> {
         inside.filter_map(|key| self.get(key, revision)).collect()
     }
 
-    /// The keys whose last put named this lease, in order.
     pub(super) fn keys_with(self, lease: i64) -> Vec<Bytes> {
         let all = Bytes::from_static(b"\0");
         let found = self.interval(&all, &all, self.revision).into_iter();
@@ -123,7 +118,6 @@ impl<'a> View<'a> {
         })
     }
 
-    /// Checks that a put names an existing lease, or none.
     pub(super) fn check_lease(self, put: &pb::PutRequest) -> Result<(), ApiError> {
         let known = put.lease == 0 || self.leases.contains(&put.lease);
         if known { Ok(()) } else { Err(ApiError::LeaseNotFound) }
@@ -143,7 +137,6 @@ impl<'a> View<'a> {
     }
 }
 
-/// The fields that the revision filters of a range compare.
 trait Numbers {
     fn mod_revision_of(kv: &KeyValue) -> i64;
     fn create_revision_of(kv: &KeyValue) -> i64;
@@ -181,8 +174,8 @@ fn sort(range: &pb::RangeRequest, kvs: &mut [&KeyValue]) {
     }
 }
 
-/// Whether a key satisfies the condition. An operand of another type than the target counts as zero
-/// or empty. An unknown target equals every operand, and an unknown relation always holds.
+/// An operand of another type than the target counts as zero or empty. An unknown target equals
+/// every operand, and an unknown relation always holds.
 fn relation(compare: &pb::Compare, kv: &KeyValue) -> bool {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let operand = compare.target_union.as_ref();

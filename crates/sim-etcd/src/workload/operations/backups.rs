@@ -1,7 +1,7 @@
 //! Backups: taken from any member, and restored in place of all members.
 //!
-//! The production code creates the snapshot file and the data directories. A restore writes real
-//! files, so it uses a temporary directory and copies the result to simulated disks.
+//! The production restore writes real files, so they are copied from a temporary directory to
+//! simulated disks.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,20 +19,17 @@ use jangada_wal::{Disk, File};
 
 use crate::store::ENGINE_FILE;
 
-/// The number of servers in the new cluster.
 const SERVERS: u64 = 3;
 
-/// The store's file in a data directory.
 const STORE_FILE: &str = "db";
 
 pub(super) struct Backup {
     file: Vec<u8>,
-    /// The last entry in the backup.
     pub(super) last: Index,
 }
 
 impl Backup {
-    /// Takes a backup of a member's durable state; `None` if its disk returns an error.
+    /// `None` if the member's disk returns an error.
     pub(super) fn take(machine: &KvMachine) -> Option<Backup> {
         let state = machine.reader().export().ok()?;
         let applied_state = AppliedState::decode(state.record()).ok()?;
@@ -41,7 +38,7 @@ impl Backup {
         Some(Backup { file: etcd_file::file_of(&exported).ok()?, last })
     }
 
-    /// Creates the disks for a new cluster. `number` distinguishes the restores of a run.
+    /// `number` distinguishes the restores of a run.
     pub(super) fn restore(&self, number: u64) -> Vec<RestoredServer> {
         let folder = Folder::new().expect("the simulator can write into a temporary directory");
         let snapshot = folder.0.join("snapshot.db");
@@ -79,7 +76,6 @@ fn config(data: &Path, server: u64, address: &str, cluster: &str) -> Config {
     }
 }
 
-/// Copies the store and the log of a data directory to a simulated disk.
 fn copied(config: &Config) -> io::Result<SimDisk> {
     let disk = SimDisk::new();
     let handle = disk.handle();
@@ -100,7 +96,7 @@ fn copied(config: &Config) -> io::Result<SimDisk> {
     Ok(disk)
 }
 
-/// A temporary directory. It is removed when this value is dropped.
+/// A temporary directory, removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {

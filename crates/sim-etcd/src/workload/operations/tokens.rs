@@ -1,8 +1,7 @@
 //! Tests tokens that one member issues and another must accept at once.
 //!
-//! It enables authentication and creates quiet periods without writes, which are longer than the
-//! lifetime of a token. A member that derives the time only from the log would then issue expired
-//! tokens.
+//! Periods without writes outlast a token's lifetime. A member that derives the time only from the
+//! log would then issue expired tokens.
 
 use bytes::Bytes;
 use jangada_raft::NodeId;
@@ -18,37 +17,30 @@ use super::super::credentials::{Credential, Token};
 use super::{Operations, SentRequest, garbled};
 use crate::store::StoreApplication;
 
-/// The lifetime of an unused token, in milliseconds.
+/// The lifetime of an unused token.
 pub(super) const TTL_MS: u64 = 8_000;
 
-/// Duration of a period without writes, in microseconds, and the longest time between two of them.
 const QUIET_US: (u64, u64) = (9_000_000, 20_000_000);
 const BUSY_US: u64 = 30_000_000;
 
-/// The longest delay between two renewals of a token, in microseconds.
 pub(super) const RENEWS_US: u64 = 1_500_000;
 
-/// The user of the tokens.
 const ROOT: &str = "root";
 const PASSWORD: &str = "secret";
 
-/// The remaining steps to enable authentication, and the quiet periods.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tokens {
     steps: Vec<(Method, Bytes)>,
-    /// Whether clients renew tokens in this run.
     are_used: bool,
     quiet_from_us: u64,
     pub(super) quiet_until_us: u64,
 }
 
 impl Tokens {
-    /// Whether clients renew tokens in this run.
     pub(super) fn are_used(&self) -> bool {
         self.are_used
     }
 
-    /// Prepares the steps to enable authentication.
     pub(super) fn begin(&mut self) {
         let (name, password) = (ROOT.to_owned(), PASSWORD.to_owned());
         let user = pb::AuthUserAddRequest { name, password, ..Default::default() };
@@ -56,7 +48,7 @@ impl Tokens {
         let grant = pb::AuthUserGrantRoleRequest { user: ROOT.to_owned(), role: ROOT.to_owned() };
         let enable = pb::AuthEnableRequest {};
         self.are_used = true;
-        // In reverse order: the last step runs first.
+        // The last step runs first.
         self.steps = vec![
             (Method::AuthEnable, enable.encode_to_vec().into()),
             (Method::UserGrantRole, grant.encode_to_vec().into()),
@@ -65,7 +57,6 @@ impl Tokens {
         ];
     }
 
-    /// Records that a step has succeeded, now or earlier.
     pub(super) fn advance(&mut self, method: Method) {
         if self.steps.last().is_some_and(|(next, _)| *next == method) {
             self.steps.pop();
@@ -74,7 +65,6 @@ impl Tokens {
 }
 
 impl Operations {
-    /// Sends the next step or token request.
     pub(super) fn tick_tokens(&mut self, world: &mut World<StoreApplication>) {
         if !self.tokens.are_used || self.finished {
             return;
@@ -99,7 +89,6 @@ impl Operations {
         self.call(world, member, message, SentRequest::Token);
     }
 
-    /// Sends a new token to another member.
     pub(super) fn shows_token(
         &mut self,
         world: &mut World<StoreApplication>,
@@ -117,7 +106,6 @@ impl Operations {
         Ok(())
     }
 
-    /// Checks the rejection of a token.
     pub(super) fn refuses_token(
         &self,
         world: &World<StoreApplication>,

@@ -13,7 +13,7 @@ use crate::workload::request::Request;
 use crate::workload::service::GONE;
 use crate::workload::users::Look;
 
-/// The decoded response; `None` if the model does not cover the request.
+/// `None` if the model does not cover the request.
 pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<ApiResponse>, Violation> {
     fn message<M: Message + Default>(bytes: &Bytes) -> Result<M, Violation> {
         M::decode(bytes.clone()).map_err(|error| Violation {
@@ -65,7 +65,6 @@ pub(super) fn without_full_disks(
     Ok(())
 }
 
-/// The features that only the response shows.
 pub(super) fn shown(answer: &ApiResponse) -> Features {
     let mut shown = Features::default();
     match answer {

@@ -1,10 +1,7 @@
-//! The lessor of every simulated process: the production driver with its member's clock.
-//!
-//! It polls the driver and its background tasks, and reports their proposals to the oracle, which
-//! checks them.
+//! Polls the production lessor of every simulated process and reports its proposals to the oracle.
 //!
 //! 1. The lessor of a paused process does nothing.
-//! 2. It uses only its own member's clock, which may be faster or slower than simulated time.
+//! 2. It uses only its own member's clock, which may drift from simulated time.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -23,8 +20,7 @@ use jangada_sim::world::World;
 use super::{ELECTION_TIMEOUT, LATE_TURNS, Ready, Service, SimTimer, lock};
 use crate::store::StoreApplication;
 
-/// The interval at which lessors store the remaining time of long leases. The default of five
-/// minutes is too long for runs of a few seconds.
+/// The default of five minutes is too long for a run.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(1_500);
 
 /// A proposal of a lessor.
@@ -49,19 +45,15 @@ impl Ordered {
     }
 }
 
-/// The lessor of a process.
 pub(super) struct LessorOf {
     timer: SimTimer,
-    /// The driver and its background tasks.
     tasks: Vec<BackgroundTask>,
-    /// New background tasks.
     spawned: Rc<RefCell<Vec<BackgroundTask>>>,
     waker: Waker,
     /// When its next timer expires, in simulated time.
     due_us: u64,
 }
 
-/// Wakes the lessor of one process.
 struct LessorWaker {
     boot_id: u64,
     ready: Arc<Ready>,
@@ -132,7 +124,6 @@ impl Service {
         self.counselled_us
     }
 
-    /// Advances the clocks of lessors with expired timers.
     pub(super) fn wind_lessors(&mut self, world: &World<StoreApplication>) {
         for (member, process) in &mut self.processes {
             if process.lessor.due_us <= world.now_us() {
@@ -141,13 +132,11 @@ impl Service {
         }
     }
 
-    /// When the next timer of a lessor expires.
     pub(super) fn lessors_next_us(&self) -> Option<u64> {
         let due = self.processes.values().map(|process| process.lessor.due_us);
         due.min().filter(|due_us| *due_us < u64::MAX)
     }
 
-    /// The processes whose lessors were woken.
     pub(super) fn ready_lessors(&mut self) -> Vec<u64> {
         let mut ready = std::mem::take(&mut self.late_lessors);
         ready.append(&mut lock(&self.ready.lessors));
@@ -156,7 +145,6 @@ impl Service {
         ready
     }
 
-    /// Polls these lessors, except for some that have to wait for the next iteration.
     pub(super) fn poll_lessors(&mut self, world: &World<StoreApplication>, ready: Vec<u64>) {
         for number in ready {
             let of_number =

@@ -1,7 +1,4 @@
-//! Bidirectional streams, whose bodies are polled manually as a connection would.
-//!
-//! It encodes a client's messages as gRPC frames and decodes those of the server. It also simulates
-//! clients that stop reading for a while, and the end of a stream.
+//! Bidirectional gRPC streams, whose bodies are polled manually as a connection would.
 //!
 //! 1. The server produces nothing for a client that does not read, because its stream is not
 //!    polled.
@@ -24,7 +21,7 @@ use jangada_sim::world::World;
 use super::{CallId, CallWaker, Refusal, Service, lock};
 use crate::store::StoreApplication;
 
-/// The prefix of each message: a compression flag and the length.
+/// A compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
 /// What a client has received from a stream in one iteration.
@@ -59,7 +56,6 @@ pub enum Ending {
 
 type Opening = Pin<Box<dyn Future<Output = Result<StreamBody, Refusal>> + Send>>;
 
-/// A client's stream.
 pub(super) struct Stream {
     member: NodeId,
     pub(super) boot_id: u64,
@@ -67,9 +63,7 @@ pub(super) struct Stream {
     waker: Waker,
     inbox: Inbox,
     gathered: BytesMut,
-    /// Whether the client reads.
     reads: bool,
-    /// How many frames the client reads at a time.
     frames_max: usize,
 }
 
@@ -78,7 +72,6 @@ enum Work {
     Open(StreamBody),
 }
 
-/// Messages that the client has sent and the server has not read.
 #[derive(Clone, Debug, Default)]
 struct Inbox {
     inner: Arc<Mutex<(VecDeque<Bytes>, Option<Waker>)>>,
@@ -101,11 +94,8 @@ impl Body for Inbox {
     }
 }
 
-/// The result of a poll, apart from messages.
 enum Polled {
-    /// There is nothing more for now.
     Pending,
-    /// The client has read its maximum.
     Enough,
     Ended(Ending),
 }
@@ -146,7 +136,6 @@ impl Stream {
     }
 }
 
-/// Removes the first complete message from the buffer.
 fn take(gathered: &mut BytesMut) -> Option<Bytes> {
     let length: [u8; 4] = gathered.get(1..PREFIX_BYTES)?.try_into().expect("there are four");
     let length = u32::from_be_bytes(length) as usize;
@@ -157,7 +146,6 @@ fn take(gathered: &mut BytesMut) -> Option<Bytes> {
     Some(gathered.split_to(length).freeze())
 }
 
-/// The status in the trailers.
 fn refusal_of(trailers: &HeaderMap) -> Refusal {
     let text = |name: &str| {
         let value = trailers.get(name).map(|value| value.as_bytes()).unwrap_or_default();
@@ -166,7 +154,6 @@ fn refusal_of(trailers: &HeaderMap) -> Refusal {
     Refusal { code: text("grpc-status").parse().unwrap_or(-1), text: text("grpc-message") }
 }
 
-/// Decodes percent-encoded text.
 fn unescaped(text: &[u8]) -> Vec<u8> {
     let (mut plain, mut at) = (Vec::with_capacity(text.len()), 0);
     while at < text.len() {
@@ -258,7 +245,6 @@ impl Service {
         self.streams.remove(&id);
     }
 
-    /// Ends the streams of members whose state has diverged.
     pub(super) fn end_diverged(
         &mut self,
         world: &World<StoreApplication>,
@@ -273,7 +259,7 @@ impl Service {
         }
     }
 
-    /// Polls a stream. Returns whether it has to wait for the next iteration.
+    /// Returns whether the stream has to wait for the next iteration.
     pub(super) fn poll_stream(
         &mut self,
         world: &World<StoreApplication>,
@@ -324,7 +310,6 @@ impl Service {
 }
 
 impl StreamUpdate {
-    /// The end of a stream whose connection was lost.
     pub(super) fn lost() -> StreamUpdate {
         StreamUpdate {
             messages: Vec::new(),
