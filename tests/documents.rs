@@ -163,7 +163,7 @@ fn no_folder_is_part_of_an_import_cycle() {
 }
 
 /// Words that have a clearer substitute: the actor's name, or the term of the field.
-const WORDS: [(&str, &str); 12] = [
+const WORDS: [(&str, &str); 15] = [
     ("whoever", "client, leader, member"),
     ("somebody", "a client, another member"),
     ("nobody", "no client, no member"),
@@ -174,6 +174,9 @@ const WORDS: [(&str, &str); 12] = [
     ("is told", "receives"),
     ("hears of", "learns, receives"),
     ("rot", "corruption"),
+    ("hand over", "transfer leadership"),
+    ("sick disk", "stalled disk, full disk"),
+    ("entry s name", "log ID"),
     ("beside", "next to, in addition to"),
     ("stepped part", "sans-I/O component"),
 ];

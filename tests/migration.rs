@@ -82,7 +82,7 @@ async fn restored(source: &Cluster, plan: Plan, login: &str) -> Cluster {
     succeeds(ask(source, &format!("snapshot save {} {login}", file.display()))).await;
     for member in 0..target.members.len() {
         let (mut command, more) = match &target.program {
-            Program::Jangada => (jangada(), Some("--standby")),
+            Program::Jangada | Program::Earlier(_) => (jangada(), Some("--standby")),
             Program::Etcd(etcd) => (third_party::restorer(etcd), None),
         };
         command
@@ -182,6 +182,8 @@ async fn move_under_load(from: Program, to: Program) {
     let is_way_back = matches!(to, Program::Etcd(_));
     let name = format!("{} -> {}", from.name(), to.name());
     let mut source = plan(from, 3).start().await;
+    // Without any key, etcd's hash depends on how far a compaction has come.
+    assert!(accepts_writes(&source).await);
     let load = Load::default();
     load.move_to(&source);
     let operator = async {

@@ -159,7 +159,7 @@ impl<'c> Recorder<'c> {
 
     async fn move_leader(&mut self, name: &str, id: u64) {
         let answer = self.cluster.client(0).move_leader(id).await;
-        self.note(&format!("hand over to {name}"), &refusal_or(answer, |()| "done".to_owned()));
+        self.note(&format!("transfer to {name}"), &refusal_or(answer, |()| "done".to_owned()));
     }
 
     async fn list(&mut self) {

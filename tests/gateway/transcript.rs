@@ -246,7 +246,7 @@ fn compare(what: &str, version: &str, known: Known, etcd: &Answered, ours: &Answ
     match known {
         Known::Newer(_) if version.starts_with("3.4.") => return,
         Known::Equal | Known::Newer(_) => {}
-        Known::Answer(200, AS_3_6) if "3.6" < version => {}
+        Known::ComparableResponse(200, AS_3_6) if "3.6" < version => {}
         Known::Text => {
             for (_, _, lines) in [&mut etcd, &mut ours] {
                 for line in lines {

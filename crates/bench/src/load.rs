@@ -508,7 +508,7 @@ mod tests {
         let check = |change: fn(&mut Options), expect: &str| {
             let mut options = options();
             change(&mut options);
-            let error = run(&options, |_| {}).expect_err("the options are bad").to_string();
+            let error = run(&options, &|_| {}).expect_err("the options are bad").to_string();
             assert!(error.contains(expect), "{error}");
         };
         check(|o| o.clients = 0, "at least one client");

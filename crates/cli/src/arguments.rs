@@ -359,7 +359,7 @@ Examples:
     Completion(Completion),
     /// Print the versions of this program and of the etcd API.
     Version,
-    /// Read a member's Raft log offline, even if it is damaged.
+    /// Read a member's Raft log offline, even if it is corrupted.
     Log(Log),
     /// Benchmark a cluster, of Jangada or of etcd.
     #[cfg(feature = "lab")]
@@ -577,7 +577,7 @@ Example:
         /// Directory of the log, or of the data
         dir: PathBuf,
     },
-    /// Check the log for damage.
+    /// Check the log for corruption.
     #[command(after_help = "\
 Example:
   jangada log check default.etcd/wal

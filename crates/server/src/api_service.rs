@@ -6,14 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::request::Parts;
-use http::{Extensions, HeaderMap, Request, Response, header};
+use http::{HeaderMap, Request, Response, header};
 use jangada_http2::{Budget, Incoming, ServerResponse};
-use jangada_kv::ReadHandle;
 use tonic::Status;
 
 use crate::admission::{Admission, Share};
 use crate::auth::{Credentials, Guard};
-use crate::backlog::Backlog;
 use crate::connection_slots::ConnectionSlots;
 use crate::context::{Context, OfConnection, Remote, Transport};
 use crate::grpc;

@@ -244,7 +244,7 @@ mod tests {
         let (first, client) = (Backlog::default(), Arc::default());
         let connections: Vec<Backlog> = (0..9).map(|_| first.of_another(&client)).collect();
         let answers = connections.iter().map(|one| one.count_text(answer(CONNECTION_BYTES_MAX)));
-        let mut answers: Vec<EncodedResponse> = answers.take(8).collect();
+        let mut answers: Vec<Bytes> = answers.take(8).collect();
         let (idle, other) = (&connections[8], first.of_another(&Arc::default()));
         assert!(!is_ready(idle.room()) && is_ready(other.room()));
         answers.pop();

@@ -2,6 +2,7 @@
 //! (`--warning-unary-request-duration`, `--warning-apply-duration`).
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 

@@ -1,11 +1,11 @@
 //! Checks whether a history is linearizable. [`check`] requires two independent methods to succeed:
 //!
 //! * [`by_revision`] replays the writes in the order of their revisions and compares that with real
-//! time. It also checks versions and serializable reads, and takes linear time except for sorting.
-//! [`online`] runs it during a simulation.
+//!   time. It checks versions and serializable reads, and takes linear time except for sorting.
+//!   [`online`] runs it during a simulation.
 //! * [`search`] does not trust revisions, and searches for any order that explains the values (Wing
-//! and Gong, with Lowe's memoisation and just-in-time linearization). Its worst case is
-//! exponential, so it has a step limit.
+//!   and Gong, with Lowe's memoisation and just-in-time linearization). Its worst case is
+//!   exponential, so it has a step limit.
 
 pub mod by_revision;
 pub mod online;

@@ -17,7 +17,7 @@ pub(crate) fn run(options: &arguments::Client, to: &MemberRef) -> Result<(), Fai
     let client = Client::new(options);
     let handed = async {
         let to = member::find(&client, &to.member).await?;
-        Ok((hand_over(&client, to).await?, to))
+        Ok((transfer_to(&client, to).await?, to))
     };
     let (from, to) = Client::block_on(handed).map_err(advice::given)?;
     match options.output.unwrap_or(Format::Simple) {
@@ -34,7 +34,7 @@ pub(crate) fn run(options: &arguments::Client, to: &MemberRef) -> Result<(), Fai
 
 /// Looks for the leader first, because only it accepts the request. Returns the previous leader's
 /// ID.
-async fn hand_over(client: &Client, to: u64) -> Result<u64, Failure> {
+async fn transfer_to(client: &Client, to: u64) -> Result<u64, Failure> {
     let mut leader = leader_among(client, client.endpoints()).await;
     if leader.is_err() {
         let members = member::list(client).await?.members;

@@ -281,6 +281,7 @@ pub enum KvError {
 impl std::fmt::Display for KvError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
+            KvError::Standby => "the store is a standby; finish the migration first",
             KvError::EmptyKey => "the key is empty",
             KvError::KeyNotFound => "the key does not exist, or an operation is unset",
             KvError::ValueProvided => "a put with ignore_value must have no value",

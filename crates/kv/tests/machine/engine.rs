@@ -388,7 +388,7 @@ fn an_unknown_format_is_refused() {
 fn a_file_of_something_else_is_refused() {
     let opened =
         WriteHandle::open(Disk::of(b"not a store".repeat(1000)).backend(), Options::default());
-    let error = opened.err().expect("a text is no store");
+    let error = opened.expect_err("a text is no store");
     assert!(matches!(error, EngineError::Corrupted(_) | EngineError::Io(_)), "{error}");
 }
 

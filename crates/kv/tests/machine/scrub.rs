@@ -90,7 +90,7 @@ fn a_row_that_is_gone_is_noticed_at_a_restart() {
     }
     transaction.commit().expect("well");
     drop(database);
-    let error = WriteHandle::open(disk.backend(), Options::default()).err().expect("a row is gone");
+    let error = WriteHandle::open(disk.backend(), Options::default()).expect_err("a row is gone");
     assert!(error.is_corruption() && matches!(error, EngineError::Meta(_)), "{error}");
     assert!(!EngineError::NoSpace(String::new()).is_corruption());
     assert!(!EngineError::Format(9).is_corruption());
@@ -102,7 +102,7 @@ fn a_corrupted_store_is_replaced_by_a_snapshot() {
     let path = folder.path().join("db");
     std::fs::write(&path, vec![7; 100_000]).expect("there is room");
     let open = || jangada_kv::open_file(&path).expect("the file opens");
-    let error = WriteHandle::open(Some(open()), Options::default()).err().expect("it is no store");
+    let error = WriteHandle::open(Some(open()), Options::default()).expect_err("it is no store");
     assert!(error.is_corruption(), "{error}");
     let aside = rename_corrupt_file(&path).expect("the folder is there");
     assert!(aside.exists() && !path.exists());

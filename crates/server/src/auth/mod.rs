@@ -14,7 +14,6 @@ mod passwords;
 mod simple;
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use http::HeaderMap;
 use jangada_kv::auth::{Access, AuthInfo};

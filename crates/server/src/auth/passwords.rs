@@ -5,7 +5,6 @@
 //! 1. A login takes the same time whether or not the user exists or has a password.
 
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bcrypt::Version;

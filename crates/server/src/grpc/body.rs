@@ -11,13 +11,13 @@ use tonic::Status;
 use crate::grpc::{OnceThenPending, Outgoing, framing};
 
 /// Error of a body's source.
-pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BodyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A streaming response body.
 pub type StreamBody = http_body_util::combinators::UnsyncBoxBody<Bytes, BodyError>;
 
 /// The body of a request.
-pub enum RequestBody {
+pub(crate) enum RequestBody {
     /// From a client's connection.
     Wire(jangada_http2::Incoming),
     /// From the JSON gateway.
@@ -61,7 +61,7 @@ impl http_body::Body for RequestBody {
 
 /// The body of a response.
 #[derive(Debug)]
-pub enum Body {
+pub(crate) enum Body {
     /// No content.
     Empty,
     /// One length-prefixed gRPC message, then the trailers of a successful call.

@@ -10,7 +10,7 @@ use super::{Call, framing};
 use crate::shutdown::Ended;
 
 /// One message on a stream that then stays open.
-pub struct OnceThenPending {
+pub(crate) struct OnceThenPending {
     message: Option<Bytes>,
     /// Counted as cancelled when the response is dropped.
     call: Call,

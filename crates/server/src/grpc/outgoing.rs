@@ -18,7 +18,7 @@ pub(crate) struct Messages {
 }
 
 /// The body of the response.
-pub struct Outgoing {
+pub(crate) struct Outgoing {
     messages: Messages,
     call: Call,
     serving: Ended,

@@ -9,7 +9,6 @@
 //!    [`INTERVAL`]. A line covers all slow syncs since the previous one.
 //! 2. A sync that does not end is reported while it lasts, at the same rate.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Keeps a disk that is slow for hours from flooding the log.

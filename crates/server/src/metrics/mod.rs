@@ -19,14 +19,14 @@ use crate::prometheus::{Counter, Exposition, Gauge, Histogram, Kind};
 use crate::settings::Settings;
 use crate::slow::{SlowRequests, SlowSyncs};
 
-pub use calls::{CallCounts, Calls};
-pub use certificates::Certificates;
-pub use leases::Leases;
+use calls::Calls;
+use certificates::Certificates;
+use leases::Leases;
 pub(crate) use process::variables;
-pub use round_trips::RoundTrips;
+use round_trips::RoundTrips;
 
 /// The checks of `/livez` and `/readyz`, as the endpoint's and the check's name.
-pub const HEALTH_CHECKS: [(&str, &str); 5] = [
+pub(crate) const HEALTH_CHECKS: [(&str, &str); 5] = [
     ("livez", "serializable_read"),
     ("readyz", "data_corruption"),
     ("readyz", "linearizable_read"),

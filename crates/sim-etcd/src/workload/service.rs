@@ -22,7 +22,6 @@ use jangada_entry::ProposalId;
 use jangada_kv::auth::RequestHeader;
 use jangada_kv::{AlarmAction, AlarmKind, COMMAND_VERSION, Command};
 use jangada_raft::{Index, NodeId};
-use jangada_server::auth::BCRYPT_COSTS;
 use jangada_server::errors::ApiError;
 use jangada_server::machine::KvMachine;
 use jangada_server::member_api::Startup;
@@ -325,7 +324,7 @@ impl Service {
                 watch_progress_interval: PROGRESS_INTERVAL,
                 watch_response_limits: WATCH_RESPONSE_LIMITS,
                 auth: AuthSettings {
-                    bcrypt_cost: *BCRYPT_COSTS.start(),
+                    bcrypt_cost: 4,
                     hashes_at_once: HASHES_AT_ONCE,
                     certificates: true,
                     ..AuthSettings::default()

@@ -4,12 +4,12 @@
 //! and Lowe's memoisation. Three measures make this practical for thousands of operations:
 //!
 //! * A state is a 128-bit sum of hashes over the operations taken and the keys' values. A collision
-//! could hide a violation, with a probability of about 2^-128 per pair of states.
+//!   could hide a violation, with a probability of about 2^-128 per pair of states.
 //! * The order that the revisions suggest is tried first. Every response is still checked by its
-//! values.
+//!   values.
 //! * An operation in doubt without such a hint is tried first if the next known operation fits only
-//! after it. It is tried last if it only shares a key with a candidate. Otherwise it is not tried,
-//! because it could equally well come later.
+//!   after it. It comes last if it only shares a key with a candidate. Otherwise it is not tried,
+//!   because it could equally well come later.
 //!
 //! The search ignores versions, serializable reads and rejected operations. An operation in doubt
 //! may take effect at any time after its invocation, or never. It is taken only where it changes

@@ -4,7 +4,7 @@
 //! [`LOOK_PERIOD_US`] and after each change of role or term:
 //!
 //! * The cluster's invariants compare all members' logs. All but Log Matching are also checked for
-//! each entry that commits.
+//!   each entry that commits.
 //! * The durability check recovers a member's log from a copy of its disk.
 
 use jangada_raft::invariants::{CLUSTER, ClusterInvariant};
