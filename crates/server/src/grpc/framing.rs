@@ -47,13 +47,13 @@ pub(crate) async fn read_length(body: &mut Incoming, limit: usize) -> Result<usi
 }
 
 pub(crate) async fn read_rest(body: &mut Incoming, length: usize) -> Result<Bytes, Status> {
-    let message = body.take(length).await.map_err(|error| broke_off(&error))?;
-    if message.len() < length {
-        return Err(cut_short());
+    // Waiting for a further byte keeps the message in the budget until the request has ended.
+    let message = body.take(length + 1).await.map_err(|error| broke_off(&error))?;
+    match message.len().cmp(&length) {
+        std::cmp::Ordering::Less => Err(cut_short()),
+        std::cmp::Ordering::Equal => Ok(message),
+        std::cmp::Ordering::Greater => Err(several()), // invariant 2
     }
-    // Invariant 2.
-    let more = body.take(1).await.map_err(|error| broke_off(&error))?;
-    if more.is_empty() { Ok(message) } else { Err(several()) }
 }
 
 pub(crate) fn check_prefix(flag: u8, length: usize, limit: usize) -> Result<(), Status> {
@@ -157,6 +157,8 @@ pub(crate) fn message_bytes(bytes: &[u8]) -> Option<usize> {
 /// Each field takes at least two steps, whatever its length.
 const STEPS_MAX: usize = 4096;
 
+const VARINT_BYTES_MAX: usize = 10;
+
 /// A message that is decoded in a bounded number of steps.
 struct Steps {
     rest: Bytes,
@@ -178,8 +180,10 @@ impl Buf for Steps {
         self.rest.advance(count);
         match self.left.checked_sub(1) {
             Some(left) => self.left = left,
+            // prost reads a varint near the end byte by byte, and checks the length only once.
+            None if self.rest.len() <= VARINT_BYTES_MAX => {}
             None => {
-                self.is_cut |= !self.rest.is_empty();
+                self.is_cut = true;
                 self.rest.clear();
             }
         }
@@ -201,8 +205,10 @@ fn decode_from<M: Message + Default>(steps: &mut Steps) -> Result<M, Status> {
 
 /// Returns the message as the error if it has too many fields to decode inline.
 pub(crate) fn decode_soon<M: Message + Default>(bytes: Bytes) -> Result<Result<M, Status>, Bytes> {
-    // Each step takes at least one byte.
-    let whole = if STEPS_MAX < bytes.len() { bytes.clone() } else { Bytes::new() };
+    if bytes.len() <= STEPS_MAX {
+        return Ok(decode(bytes));
+    }
+    let whole = bytes.clone();
     let mut steps = Steps { rest: bytes, left: STEPS_MAX, is_cut: false };
     let decoded = decode_from(&mut steps);
     if steps.is_cut { Err(whole) } else { Ok(decoded) }
@@ -364,5 +370,23 @@ mod tests {
     #[tokio::test]
     async fn an_empty_message_is_a_message() {
         assert_eq!(read(&[0; 5], 5, 3).await.expect("the message is whole"), "");
+    }
+
+    #[test]
+    fn the_step_limit_changes_no_result() {
+        use crate::proto::etcdserverpb::PutRequest;
+        for value_bytes in [0, STEPS_MAX] {
+            let value = vec![7; value_bytes].into();
+            let put = PutRequest { key: "a".into(), value, ..PutRequest::default() };
+            // An unknown field takes three steps.
+            for fields in STEPS_MAX / 3 - 12..STEPS_MAX / 3 + 12 {
+                for tail in [&[][..], &[0x78, 0x80, 0x80], &[0x80; 9]] {
+                    let parts = [&put.encode_to_vec(), &[0x78, 0].repeat(fields), tail];
+                    let message = Bytes::from(parts.concat());
+                    let decoded = decode_soon(message.clone()).unwrap_or_else(decode);
+                    assert_eq!(decoded.ok(), PutRequest::decode(message).ok());
+                }
+            }
+        }
     }
 }
