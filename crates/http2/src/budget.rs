@@ -46,6 +46,8 @@ pub struct Budget {
     client: Arc<Semaphore>,
     client_bytes: usize,
     all: Arc<Semaphore>,
+    /// Only the first of a client's waiting messages polls for memory.
+    polling: Arc<tokio::sync::Mutex<()>>,
     pub(crate) fairness: Fairness,
 }
 
@@ -63,7 +65,7 @@ impl Budget {
     pub fn new(bytes: usize, client_bytes: usize) -> Budget {
         let semaphore = |bytes| Arc::new(Semaphore::new(bytes / UNIT_BYTES));
         let (client, all) = (semaphore(client_bytes), semaphore(bytes));
-        Budget { client, client_bytes, all, fairness: Fairness::new() }
+        Budget { client, client_bytes, all, polling: Arc::default(), fairness: Fairness::new() }
     }
 
     /// The budget of another client, within the same total.
@@ -71,15 +73,17 @@ impl Budget {
     pub fn for_client(&self) -> Budget {
         let client = Arc::new(Semaphore::new(self.client_bytes / UNIT_BYTES));
         let (all, fairness) = (Arc::clone(&self.all), self.fairness.for_client());
-        Budget { client, client_bytes: self.client_bytes, all, fairness }
+        Budget { client, client_bytes: self.client_bytes, all, polling: Arc::default(), fairness }
     }
 
     /// Takes memory for a large message as soon as no connection needs it more (invariant 2). Takes
     /// at most the client's limit.
     pub async fn take(&self, bytes: usize) -> Taken {
+        let mut polling = None;
         loop {
             match self.try_take(bytes.min(self.client_bytes)) {
                 Some(taken) => return taken,
+                None if polling.is_none() => polling = Some(self.polling.lock().await),
                 None => tokio::time::sleep(RETRY_PAUSE).await,
             }
         }

@@ -76,6 +76,9 @@ const HELD_BYTES_MAX: usize = 16 << 20;
 /// calls.
 const HELD_BYTES_COUNTED: usize = 64 << 10;
 
+/// The steps of a call between two readings of the clock: more than a unary call takes.
+const UNTIMED_STEPS: usize = 8;
+
 /// The most allocations of finished calls kept for new ones.
 const SPARES_MAX: usize = 16;
 
@@ -581,7 +584,13 @@ where
 
     fn drive(&mut self, place: usize) {
         self.enforcement.early = 0;
+        let mut steps = 0_usize;
         while let Some(slot) = self.slots.get_mut(place) {
+            steps += 1;
+            // A body that is always ready must not outlast the time slice.
+            if steps.is_multiple_of(UNTIMED_STEPS) && self.pace.is_run_over() {
+                return slot.waker.wake_by_ref();
+            }
             let mut context = Context::from_waker(&slot.waker);
             let (rest, follows) = match &mut slot.state {
                 State::Free => return,

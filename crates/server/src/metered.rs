@@ -70,6 +70,18 @@ impl Meter {
         (state.reservation, state.deadline) = (None, None);
     }
 
+    /// A control frame may come between the fragments of a message, which still counts then.
+    pub(crate) fn skip_control_frame(&self, payload_bytes: usize) {
+        /// With the masking key (RFC 6455 §5.2).
+        const HEADER_BYTES: usize = 6;
+        let mut state = self.lock();
+        state.read = state.read.saturating_sub(HEADER_BYTES + payload_bytes);
+        if state.read == 0 {
+            drop(state);
+            self.was_taken();
+        }
+    }
+
     fn lock(&self) -> std::sync::MutexGuard<'_, State> {
         self.0.lock().expect("nothing panics under the lock")
     }

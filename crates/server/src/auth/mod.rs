@@ -272,6 +272,11 @@ impl Guard {
         }
     }
 
+    /// Whether a token's check can take as long as a whole time slice.
+    pub(crate) fn verifies_signatures(&self) -> bool {
+        matches!(self.tokens, Tokens::Jwt(_))
+    }
+
     fn read_token<B: MemberApi>(&self, api: &B, token: &[u8]) -> Option<AuthInfo> {
         match &self.tokens {
             Tokens::Simple(tokens) => {
@@ -358,7 +363,11 @@ impl Guard {
         is_small: bool,
     ) -> Result<(), ApiError> {
         match method {
-            Method::Authenticate | Method::HealthCheck | Method::HealthWatch => return Ok(()),
+            Method::Authenticate | Method::HealthCheck | Method::HealthWatch if is_small => {
+                return Ok(());
+            }
+            Method::Authenticate => return Err(ApiError::AuthFailed),
+            Method::HealthCheck | Method::HealthWatch => return Err(ApiError::RequestTooLarge),
             // The watch stream begins anyway, and reports for each watcher why it is rejected.
             Method::Watch if is_small => return Ok(()),
             _ => {}

@@ -152,9 +152,19 @@ impl JsonMessages {
         self.push(&message)?;
         if rest == Rest::Read {
             self.gathered = BytesMut::new();
-            while let Some(response) = self.body.frame().await {
-                self.take(response)?;
-            }
+            let skipped = tokio::time::timeout(MESSAGE_TIMEOUT, self.skip_rest()).await;
+            skipped.map_err(|_| not_in_time())??;
+        }
+        Ok(())
+    }
+
+    /// Keeps nothing, because these bytes have no part of the budget.
+    async fn skip_rest(&mut self) -> Result<(), Status> {
+        let mut left = self.limit;
+        while let Some(frame) = self.body.frame().await {
+            self.take(frame)?;
+            let bytes = std::mem::take(&mut self.gathered).len();
+            left = left.checked_sub(bytes).ok_or(crate::errors::ApiError::RequestTooLarge)?;
         }
         Ok(())
     }
@@ -214,7 +224,7 @@ impl JsonMessages {
             }
             return Poll::Ready(Ok(true));
         }
-        if self.extent.has_begun() {
+        if self.extent.has_begun() || self.taken.is_some() {
             let deadline = &mut self.deadline;
             let deadline =
                 deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT)));

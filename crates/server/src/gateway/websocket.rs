@@ -106,8 +106,12 @@ async fn converse<B: MemberApi>(
     let (to_call, pieces) = mpsc::channel(1);
     let reading = async {
         while let Some(Ok(message)) = from_client.next().await {
-            if let Some(meter) = meter {
-                meter.was_taken();
+            match (meter, &message) {
+                (Some(meter), Message::Ping(payload) | Message::Pong(payload)) => {
+                    meter.skip_control_frame(payload.len());
+                }
+                (Some(meter), _) => meter.was_taken(),
+                (None, _) => {}
             }
             let piece = match message {
                 Message::Text(text) => Bytes::from(text),

@@ -105,7 +105,14 @@ async fn encode<B: MemberApi, M: prost::Message>(
     if bytes <= INLINE_BYTES_MAX {
         return encode();
     }
-    Box::pin(context.work_offloaded(encode)).await
+    let most = context.api.sizes().in_use.max(TXN_BYTES_MAX);
+    framing::check_length(bytes, usize::try_from(most).unwrap_or(usize::MAX))?;
+    Box::pin(async {
+        // Waits until the response before this one counts.
+        let _permit = context.backlog.permit(0).await;
+        context.work_offloaded(encode).await
+    })
+    .await
 }
 
 fn bytes_of(kvs: &[KeyValue]) -> usize {

@@ -99,11 +99,11 @@ impl<B: MemberApi> RangeStream<B> {
             self.context.metrics.ranges.increment();
         }
         let response = pb::RangeStreamResponse { range_response: Some(response) };
-        framing::encode(&response).map(Some)
+        Ok(Some(self.context.backlog.count_text(framing::encode(&response)?)))
     }
 
     pub(crate) fn into_body(self, call: Call) -> StreamBody {
-        RangeBody { answer: self, call, done: false }.boxed_unsync()
+        RangeBody { answer: self, call, room: None, done: false }.boxed_unsync()
     }
 }
 
@@ -128,6 +128,8 @@ fn slice<B: MemberApi>(
 struct RangeBody<B> {
     answer: RangeStream<B>,
     call: Call,
+    /// Ready when the client has read enough of its backlog.
+    room: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     done: bool,
 }
 
@@ -150,6 +152,10 @@ impl<B: MemberApi> Body for RangeBody<B> {
             task.waker().wake_by_ref();
             return Poll::Pending;
         }
+        let backlog = body.answer.context.backlog.clone();
+        let room = body.room.get_or_insert_with(|| Box::pin(async move { backlog.room().await }));
+        std::task::ready!(room.as_mut().poll(task));
+        body.room = None;
         let status = match body.answer.next() {
             Ok(Some(message)) => {
                 body.answer.pause = true;

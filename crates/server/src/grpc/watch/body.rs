@@ -111,7 +111,8 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
     }
 
     fn poll_requests(&mut self, task: &mut Task<'_>) -> Result<(), Status> {
-        for _ in 0..REQUESTS_MAX {
+        let most = if self.context.guard.verifies_signatures() { 1 } else { REQUESTS_MAX };
+        for _ in 0..most {
             if !self.requests_open {
                 return Ok(());
             }
