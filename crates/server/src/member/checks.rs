@@ -53,8 +53,6 @@ pub(super) async fn run(
     let mut time_asked = begin;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        // The clock measures from its last reading, so it must be read regularly.
-        api.time_ms();
         reports.look(begin.elapsed(), &api, &metrics);
         if store.is_auth_enabled() && TIME_INTERVAL <= time_asked.elapsed() {
             time_asked = Instant::now();

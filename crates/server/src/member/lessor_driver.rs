@@ -101,6 +101,8 @@ impl<T: Timer> LessorDriver<T> {
                 if looked + DISK_INTERVAL <= advanced {
                     looked = advanced;
                     self.look_at_disks();
+                    // The cluster's clock measures from its last reading, and needs regular ones.
+                    (self.time_ms)();
                 }
                 continue;
             }
