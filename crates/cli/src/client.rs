@@ -34,8 +34,8 @@ use crate::failure::Failure;
 
 /// etcdctl's dial timeout.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pings end a watch on a frozen member. Twice the least interval that servers accept by default.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+/// Pings end a watch on a frozen member. Kubernetes pings as often, so servers allow it.
+const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// Errors after which nothing was proposed, although their gRPC code leaves that open.
 const REFUSALS: &[&str] = &[
     "etcdserver: no leader",
@@ -176,7 +176,7 @@ impl Client {
         Err(refusal.map_or_else(|| self.unreachable(&problems), |status| refused(&status)))
     }
 
-    /// Connects, logs in and waits for a response, since a frozen process still accepts connections.
+    /// Connects, logs in and waits for a response, since a frozen process accepts connections.
     /// `members` are left to try, including this one.
     async fn reach(&self, endpoint: &str, members: usize) -> Result<Channel, Attempt> {
         let greeted = async |channel: Channel| greet(channel.clone()).await.map(|()| channel);
@@ -194,6 +194,13 @@ impl Client {
         call: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Result<T, String> {
         self.attempt(endpoint, self.timeout, &call).await.map_err(Attempt::problem)
+    }
+
+    /// Tries the endpoints beginning with another one in each `round`.
+    pub(crate) fn rotated(mut self, round: usize) -> Client {
+        let first = round.checked_rem(self.endpoints.len()).unwrap_or(0);
+        self.endpoints.rotate_left(first);
+        self
     }
 
     /// Connects to the first reachable member. Also returns its endpoint.
@@ -283,7 +290,7 @@ impl Client {
             .origin(origin.expect("it was parsed with another scheme"))
             .connect_timeout(time)
             .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE);
+            .keep_alive_timeout(KEEP_ALIVE / 3);
         let connecting = channel.connect_with_connector(tower::service_fn(move |uri| {
             open(uri, path.clone(), dialer.clone())
         }));

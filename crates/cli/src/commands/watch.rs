@@ -36,27 +36,28 @@ pub(crate) fn run(options: &arguments::Client, watch: &Watch) -> Result<(), Fail
         return Err(Failure::Usage(sentence.to_owned()));
     }
     Client::block_on(async {
-        let mut was_open = false;
+        let mut losses = 0;
         loop {
             let request =
                 pb::WatchCreateRequest { start_revision: watching.next, ..request.clone() };
-            let client = Client::new(options);
+            let client = Client::new(options).rotated(losses);
             let stream =
                 match client.read(async |channel| open(channel, request.clone()).await).await {
                     // All members may be restarting.
-                    Err(Failure::Unanswered(_)) if was_open => {
+                    Err(Failure::Unanswered(_)) if 0 < losses => {
                         tokio::time::sleep(PAUSE).await;
                         continue;
                     }
                     opened => opened?,
                 };
-            was_open = true;
             match watching.follow(stream).await {
                 Ok(()) => return Ok(()),
                 Err(Broken::Failed(failure)) => return Err(failure),
                 // The member has disconnected; another one continues from the next revision.
-                Err(Broken::Lost) => {}
+                Err(Broken::Lost) => losses += 1,
             }
+            // An unhealthy member ends each new watch at once.
+            tokio::time::sleep(PAUSE / 10).await;
         }
     })
 }
