@@ -37,7 +37,7 @@ fn serve(mut config: Config) -> Result<(), Failure> {
         error => Failure::Failed(error.to_string()),
     };
     if let Some(service) = config.discovery_service.clone()
-        && !jangada_server::has_log(&config).map_err(failure)?
+        && !jangada_server::has_data(&config).map_err(failure)?
     {
         let members = discovery_service::members(&config, service)?;
         config.set_initial_members(&members)?;

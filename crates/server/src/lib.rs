@@ -49,7 +49,7 @@ pub use grpc::body::StreamBody;
 pub use jangada_proto as proto;
 pub use member::{
     BackgroundTask, LessorDriver, LocalMember, LocalMemberOptions, Restoration, Restored, RunError,
-    Space, SpaceObservation, Timer, TokioTimer, has_log, restore, run,
+    Space, SpaceObservation, Timer, TokioTimer, has_data, restore, run,
 };
 pub use member_api::MemberApi;
 pub use metrics::Metrics;

@@ -13,7 +13,7 @@ use jangada::InitialClusterState;
 
 use super::restore::{Restoration, fill};
 use super::{STORE_FILE, Start};
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, real};
 use crate::etcd_file::file::{Check, SnapshotFile};
 use crate::etcd_file::log::{EtcdLog, files, is_segment};
 
@@ -30,7 +30,10 @@ pub(crate) fn adopt(config: &Config) -> Result<(), ConfigError> {
     claim(config).and_then(|()| convert(config)).map_err(|error| ConfigError::Directory {
         name: "data-dir",
         path: config.data_dir.clone(),
-        problem: format!("the data of an etcd in it cannot be converted: {error}"),
+        problem: format!(
+            "the data of an etcd in it cannot be converted: {error}; before etcd runs on it again, \
+             rename any {IMPORTING} to {MEMBER}"
+        ),
     })
 }
 
@@ -51,6 +54,9 @@ fn claim(config: &Config) -> io::Result<()> {
         return Err(io::Error::other(
             "it or the log's directory holds other data, too; restore into empty directories",
         ));
+    }
+    if real(&config.wal_dir).starts_with(real(&inner)) {
+        return Err(io::Error::other("--wal-dir is etcd's member/wal; name an empty directory"));
     }
     fs::create_dir_all(&inner)?;
     for segment in segments {

@@ -55,7 +55,7 @@ pub(crate) use machine::STORE_FILE;
 pub use restore::{Restoration, Restored, restore};
 pub use space::{Space, SpaceObservation};
 pub(crate) use start::Start;
-pub use start::has_log;
+pub use start::has_data;
 
 /// Why a member failed to start, or stopped by itself.
 #[derive(Debug)]
@@ -164,8 +164,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    adopt::adopt(&config)?;
-    let has_log = start::has_log(&config)?;
+    let has_log = has_data(&config)?;
     if !has_log {
         config.discover()?;
         // Installers pass the flag at every start of a first member, and etcd ignores it, too.

@@ -33,7 +33,7 @@ pub(crate) struct Start {
 ///
 /// A rejected or interrupted first start can leave an unused log. Flags that name a cluster then
 /// take effect again, since they may have been corrected.
-pub fn has_log(config: &Config) -> Result<bool, RunError> {
+fn has_log(config: &Config) -> Result<bool, RunError> {
     if !config.wal_dir.exists() {
         return Ok(false);
     }
@@ -95,7 +95,7 @@ pub(super) fn check_restore(
     store: &ReadHandle,
 ) -> Result<(), ConfigError> {
     // A restored store has applied one entry. Any other has no keys at that point.
-    if store.durable_index() != 1 || store.read().revision() <= 1 || config.force_new_cluster {
+    if store.durable_index() != 1 || store.read().revision() <= 1 {
         return Ok(());
     }
     let incarnation = |path: &Path| {
@@ -108,6 +108,7 @@ pub(super) fn check_restore(
             "it was restored with another log than --wal-dir; empty both, and restore with --wal-dir"
         }
         _ if is_alone
+            && !config.force_new_cluster
             && config.cluster_state == ClusterState::New
             && 1 < config.initial.members.len() =>
         {
@@ -118,6 +119,15 @@ pub(super) fn check_restore(
     };
     let (path, problem) = (config.data_dir.clone(), problem.to_owned());
     Err(ConfigError::Directory { name: "data-dir", path, problem })
+}
+
+/// Whether the member has data and needs no initial members. Converts the data of `etcdutl` first.
+///
+/// # Errors
+/// The data cannot be read or converted.
+pub fn has_data(config: &Config) -> Result<bool, RunError> {
+    super::adopt::adopt(config)?;
+    has_log(config)
 }
 
 impl Start {

@@ -265,7 +265,9 @@ impl Migration<'_> {
         if self.thaws_on_failure {
             tell!("unfreezing the source");
             if self.thaw().await.is_ok() {
-                return Err(Failure::Failed(format!("{failure}; the source accepts writes again")));
+                // A freeze that got no response may still be applied.
+                let state = "the source accepts writes again; if it does not, run --undo";
+                return Err(Failure::Failed(format!("{failure}; {state}")));
             }
         }
         match tokio::time::timeout(self.source.options.timeout, self.is_open()).await {
@@ -277,20 +279,25 @@ impl Migration<'_> {
 
     async fn undo(&self) -> Result<(), Failure> {
         let mut is_open = self.is_open().await?;
-        if !is_open && self.target.etcd.is_some() && !self.freezes().await?.is_empty() {
+        let (to_etcd, is_frozen) = (self.target.etcd.is_some(), !self.freezes().await?.is_empty());
+        if !is_open && to_etcd && is_frozen {
             // Clients may reach this etcd already. Only a freeze of its own keeps them out.
             self.target.side.set_freeze(AlarmAction::Activate, self.freeze_id).await?;
             is_open = self.is_open().await?;
-            if is_open {
-                self.target.side.set_freeze(AlarmAction::Deactivate, self.freeze_id).await?;
-            }
         }
         if is_open {
+            // Also after an earlier --undo that was interrupted here.
+            if to_etcd {
+                self.target.side.set_freeze(AlarmAction::Deactivate, self.freeze_id).await?;
+            }
             let sentence = "the target accepts writes, which --undo would lose; to go back, migrate \
                             with the sides exchanged";
             return Err(Failure::Failed(sentence.to_owned()));
         }
-        self.thaw().await?;
+        // etcd has no epochs. A later freeze belongs to a --finish that may have succeeded.
+        if is_frozen || !to_etcd {
+            self.thaw().await?;
+        }
         self.check_alarms().await?;
         self.print(&json!({"state": "undone"}), "The source accepts writes.")
     }
