@@ -199,7 +199,7 @@ mod tests {
         assert_eq!(settings["socket-reuse-port"], Value::Bool(true));
         let text = "peer-transport-security:\n  allowed-cn: [a]\n";
         let allowed = &parse_text(text).expect("good YAML")["peer-cert-allowed-cn"];
-        assert_eq!(*allowed, Value::Text("a".to_owned()));
+        assert_eq!(*allowed, Value::List(vec!["a".to_owned()]));
         parse_text("name: [a, b]\n").expect_err("a member has one name");
     }
 

@@ -103,6 +103,7 @@ pub(super) fn print_config(settings: &Settings) -> String {
 
 fn yaml(kind: Kind, value: &Value) -> String {
     match value {
+        Value::Text(text) if text.is_empty() => quote(text),
         _ if kind == Kind::Secret => quote("***"),
         Value::Bool(flag) => flag.to_string(),
         Value::Integer(number) => number.to_string(),
