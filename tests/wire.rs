@@ -35,6 +35,7 @@ const CALLS: &[(Method, &str)] = &[
     (Method::Observe, r#"{"name":"YQ=="}"#),
     (Method::Proclaim, r#"{"leader":{"name":"YQ==","key":"YS8x","rev":99,"lease":1}}"#),
     (Method::LeaseRevoke, r#"{"ID":1}"#),
+    (Method::MemberUpdate, r#"{"ID":1,"peerURLs":["http://127.0.0.1:1"]}"#),
     (Method::UserAdd, r#"{"name":"u","password":"p"}"#),
     (Method::RoleAdd, r#"{"name":"r"}"#),
     (Method::RoleGrantPermission, r#"{"name":"r","perm":{"key":"YQ=="}}"#),
@@ -125,7 +126,7 @@ fn every_method_has_the_frames_and_fields_of_etcd() {
             for (method, message) in &calls {
                 let expected = call(&theirs, *method, encoding, message).await.frames;
                 let found = call(&ours, *method, encoding, message).await.frames;
-                if expected != found && !expected[0].contains("unknown method") {
+                if expected != found && !expected[0].contains("12;grpc-message=unknown ") {
                     differences.push(format!(
                         "{method:?}, {encoding}:\n etcd {expected:?}\n ours {found:?}"
                     ));
@@ -181,6 +182,8 @@ fn compressed_messages_count_with_their_decompressed_size() {
         users::enable(&mut users::users(&cluster, 0)).await;
         // Decoding would fail with another error.
         assert!(status(Method::Put, vec![0; 1 << 20]).await.contains("user name is empty"));
+        // These need no credentials, and have no large messages.
+        assert!(status(Method::HealthCheck, vec![0; 1 << 20]).await.contains("too large"));
     });
 }
 

@@ -16,7 +16,7 @@ use jangada_server::proto::v3lockpb::lock_client::LockClient;
 use jangada_server::proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Code, Status};
 
-use crate::support::{Server, assert_refused, bytes};
+use crate::support::{Server, assert_refused, assert_unknown, bytes};
 
 async fn grant(server: &Server, id: i64) {
     let request = LeaseGrantRequest { id, ttl: 60 };
@@ -62,10 +62,7 @@ async fn a_lock_is_a_key_under_its_name_held_by_the_lease() {
     assert_eq!((held.lease, held.value.len()), (0x1a2b, 0));
     assert_eq!(lock(&server, "name", 0x1a2b).await.expect("it is its own already"), key);
     assert_eq!(get(&server, &key).await.expect("it is there").version, 1);
-    assert_refused(
-        lock(&server, "name", 99).await.map(tonic::Response::new),
-        ApiError::LeaseNotFound,
-    );
+    assert_unknown(lock(&server, "name", 99).await, ApiError::LeaseNotFound);
 }
 
 #[tokio::test]
@@ -138,7 +135,7 @@ async fn a_cancelled_lock_request_leaves_the_queue() {
 async fn a_key_must_be_named_to_be_unlocked() {
     let server = Server::start().await;
     let unlocked = LockClient::new(server.channel().await).unlock(UnlockRequest::default()).await;
-    assert_refused(unlocked, ApiError::EmptyKey);
+    assert_unknown(unlocked, ApiError::EmptyKey);
 }
 
 async fn elections(server: &Server) -> ElectionClient<tonic::transport::Channel> {
@@ -237,7 +234,7 @@ async fn a_leader_must_be_named() {
     let server = Server::start().await;
     let mut client = elections(&server).await;
     let proclaimed = client.proclaim(ProclaimRequest::default()).await;
-    assert_eq!(proclaimed.expect_err("it is refused").code(), Code::InvalidArgument);
+    assert_eq!(proclaimed.expect_err("it is refused").code(), Code::Unknown);
     let resigned = client.resign(ResignRequest::default()).await;
-    assert_eq!(resigned.expect_err("it is refused").code(), Code::InvalidArgument);
+    assert_eq!(resigned.expect_err("it is refused").code(), Code::Unknown);
 }

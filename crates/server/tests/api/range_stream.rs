@@ -67,7 +67,11 @@ async fn a_stream_is_refused_what_it_cannot_do() {
     let by_value = SortTarget::Value as i32;
     for request in [
         pb::RangeRequest { sort_order: descend, ..pb::RangeRequest::default() },
-        pb::RangeRequest { sort_target: by_value, ..pb::RangeRequest::default() },
+        pb::RangeRequest {
+            sort_target: by_value,
+            sort_order: SortOrder::Ascend as i32,
+            ..pb::RangeRequest::default()
+        },
         pb::RangeRequest { min_mod_revision: 1, ..pb::RangeRequest::default() },
     ] {
         let request = pb::RangeRequest { key: bytes("k"), range_end: bytes("l"), ..request };

@@ -19,7 +19,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::auth::{Client, USERS, enabled, settings};
-use crate::support::{Server, assert_refused, bytes};
+use crate::support::{Server, assert_refused, assert_unknown, bytes};
 use crate::watch_support::{Watching, in_short, on};
 
 async fn watching(server: &Server, client: &Client) -> Watching {
@@ -165,7 +165,7 @@ async fn waiting_lock_requests_and_observers_are_authorised_again() {
     let mut leaders = elections.observe(observing).await.expect("it may").into_inner();
     leaders.message().await.expect("the lock is as good").expect("it goes on");
     root.run("role-delete reads").await.expect("root may");
-    assert_refused(waiter.await.expect("it does not panic"), E::PermissionDenied);
+    assert_unknown(waiter.await.expect("it does not panic"), E::PermissionDenied);
     assert_refused(leaders.message().await.map(Response::new), E::PermissionDenied);
 }
 

@@ -447,6 +447,15 @@ pub(crate) fn assert_refused<T: std::fmt::Debug>(
     assert_eq!((status.message(), status.code()), (error.text(), error.code()));
 }
 
+/// As in etcd, errors of the lock and election services have no code of their own.
+pub(crate) fn assert_unknown<T: std::fmt::Debug>(
+    result: Result<T, tonic::Status>,
+    error: ApiError,
+) {
+    let status = result.expect_err("the call is refused");
+    assert_eq!((status.message(), status.code()), (error.text(), tonic::Code::Unknown));
+}
+
 pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
