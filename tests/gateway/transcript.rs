@@ -261,7 +261,9 @@ fn compare(what: &str, version: &str, known: Known, etcd: &Answered, ours: &Answ
         }
         Known::ComparableResponse(status, _) => {
             assert_eq!(ours.0, status, "{what}: {ours:?}");
-            assert_ne!(etcd, ours, "{what}: the known difference is none");
+            // Later releases have removed some of the differences.
+            let is_later = !version.starts_with("3.4.");
+            assert!(is_later || etcd != ours, "{what}: the known difference is none");
             return;
         }
     }

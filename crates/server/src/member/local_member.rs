@@ -690,6 +690,8 @@ impl<T: Timer> MemberApi for LocalMember<T> {
                     Err(LeaderCallError::NoLeader) => return Err(RequestError::NoLeader),
                     Err(_) => {
                         timer.within(LESSOR_PAUSE, std::future::pending::<()>()).await;
+                        // A leader that has just died must not pass for one of an older version.
+                        self.read_barrier().await?;
                     }
                 }
             }
