@@ -86,7 +86,7 @@ pub struct Metrics {
     pub health_success: Counter,
     /// Failed `/health` checks.
     pub health_failures: Counter,
-    /// The results of the health checks, in the order of [`HEALTH_CHECKS`].
+    /// The results of the health checks, in the order of `HEALTH_CHECKS`.
     pub checks: [CheckCounts; HEALTH_CHECKS.len()],
     /// Promotions of learners.
     pub promotions: Promotions,
