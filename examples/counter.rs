@@ -1,12 +1,7 @@
-//! A replicated counter.
-//!
-//! In one process: `cargo run -p jangada --example counter`
-//! In three, each in a terminal of its own, with `1`, `2` and `3`:
-//! `cargo run -p jangada --example counter -- 1`
+//! A counter that three processes replicate. `counter.md` explains it.
 
-use jangada::{ApplyResult, Config, Entry, LocalCluster, Node, NodeId, Options, StateMachine};
+use jangada::{ApplyResult, Config, Entry, Node, NodeError, NodeId, StateMachine};
 
-#[derive(Default)]
 struct Counter(u64);
 
 impl StateMachine for Counter {
@@ -19,41 +14,32 @@ impl StateMachine for Counter {
     }
 }
 
-type Failure = Box<dyn std::error::Error>;
-
-fn in_one_process() -> Result<(), Failure> {
-    let cluster = LocalCluster::start(3, Options::default(), |_| Counter::default())?;
-    for (member, add) in [(0, 1), (1, 20), (2, 21)] {
-        println!("the counter stands at {}", cluster.handles()[member].propose(&[add]).wait()?);
-    }
-    assert_eq!(cluster.handles()[1].read(|counter| counter.0).wait()?, 42);
-    Ok(())
+fn start(id: u64, ports: [u16; 3], folder: &std::path::Path) -> Result<Node<Counter>, NodeError> {
+    let members = (1..).map(NodeId).zip(ports.map(|port| format!("127.0.0.1:{port}")));
+    Node::start(Config::new(NodeId(id), members, folder.join(id.to_string())), Counter(0))
 }
 
-fn as_one_of_three(id: u64) -> Result<(), Failure> {
-    let members = (1..=3).map(|id| (NodeId(id), format!("127.0.0.1:{}", 7440 + id)));
-    let directory = std::env::temp_dir().join(format!("jangada-counter-{id}"));
-    let node = Node::start(Config::new(NodeId(id), members, directory), Counter::default())?;
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let id = std::env::args().nth(1).ok_or("give this member's ID: 1, 2 or 3")?.parse()?;
+    let node = start(id, [7441, 7442, 7443], &std::env::temp_dir().join("jangada-counter"))?;
     loop {
-        match node.handle().propose(&[1]).wait() {
-            Ok(count) => println!("the counter stands at {count}"),
-            Err(error) => println!("{error}"),
-        }
+        println!("{:?}", node.handle().propose(&[1]).wait());
         std::thread::sleep(std::time::Duration::from_secs(1));
     }
 }
 
-fn main() -> Result<(), Failure> {
-    match std::env::args().nth(1) {
-        Some(id) => as_one_of_three(id.parse()?),
-        None => in_one_process(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn counts_over_three_members() {
-        super::in_one_process().expect("the example runs");
+#[test]
+fn every_member_counts_on() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let free = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let ports = free.map(|listener| listener.local_addr().expect("it is bound").port());
+    let nodes = [1, 2, 3].map(|id| start(id, ports, folder.path()).expect("it starts"));
+    let mut before = 0;
+    for node in &nodes {
+        // A command in doubt may count, too.
+        let mut attempts = (0..10).map(|_| node.handle().propose(&[1]).wait());
+        let count = attempts.find_map(Result::ok).expect("a leader is found");
+        assert!(before < count);
+        before = count;
     }
 }

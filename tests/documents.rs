@@ -39,6 +39,7 @@ fn documents_name_files_that_exist() {
     let root = root();
     let mut documents = files(&root.join("docs"), ".md");
     documents.push(root.join("README.md"));
+    documents.extend(files(&root.join("examples"), ".md"));
     documents.push(root.join("CONTRIBUTING.md"));
     let mut missing = Vec::new();
     for document in documents {
@@ -160,6 +161,40 @@ fn no_folder_is_part_of_an_import_cycle() {
         }
     }
     assert!(cycles.is_empty(), "move what both sides need to a module below them: {cycles:#?}");
+}
+
+/// Other projects' crates that an application builds for the library, build scripts included.
+const LIBRARY_DEPENDENCIES_MAX: usize = 30;
+
+#[test]
+fn the_library_has_few_dependencies() {
+    let tree = "tree --offline --locked -p jangada --edges normal,build --prefix none";
+    let mut cargo = std::process::Command::new(env!("CARGO"));
+    let output = cargo.args(tree.split(' ')).current_dir(root()).output().expect("cargo runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8_lossy(&output.stdout);
+    let others = text.lines().filter(|line| !line.starts_with("jangada"));
+    let others: BTreeSet<_> = others.map(|line| line.trim_end_matches(" (*)")).collect();
+    assert!((1..=LIBRARY_DEPENDENCIES_MAX).contains(&others.len()), "{others:#?}");
+}
+
+#[test]
+fn each_published_crate_has_its_readme_licences_and_metadata() {
+    for (name, sources) in crates() {
+        let folder = sources.parent().expect("it is in the crate's folder");
+        let manifest = read(&folder.join("Cargo.toml"));
+        if manifest.contains("publish = false") {
+            continue;
+        }
+        for file in ["README.md", "LICENSE-APACHE", "LICENSE-MIT"] {
+            assert!(folder.join(file).exists(), "crates/{name} has no {file}");
+        }
+        for key in ["keywords = ", "categories = ", "[package.metadata.docs.rs]"] {
+            assert!(manifest.contains(key), "crates/{name}/Cargo.toml has no {key}");
+        }
+        // Cargo leaves such a file out of the archive.
+        assert!(!manifest.contains("path = \"../"), "crates/{name}: link the file into the crate");
+    }
 }
 
 /// Words that have a clearer substitute: the actor's name, or the term of the field.

@@ -19,7 +19,8 @@ impl Sources {
                 let (name, kind) = (entry.file_name(), entry.file_type().map_err(failed)?);
                 if kind.is_dir() && name != "target" && name != ".git" {
                     folders.push(folder.join(name));
-                } else if kind.is_file() {
+                } else if entry.path().is_file() {
+                    // Follows links: a crate reaches its examples and licences by them.
                     files.insert(folder.join(name), fs::read(entry.path()).map_err(failed)?);
                 }
             }

@@ -12,8 +12,10 @@
 //! - [`session`]: one connection as a sans-I/O component.
 //! - [`Security`]: the interface for TLS.
 //! - [`transport`]: sockets, tasks, reconnection and failure detection.
+//! - [`custom`]: the same guarantees over an application's own connections.
 
 mod admin;
+pub mod custom;
 pub mod handshake;
 mod join;
 mod message;

@@ -94,12 +94,16 @@
 //!
 //! # Architecture
 //!
-//! The consensus module ([`raft`]), the log ([`wal`], behind [`Log`]), the state machine
-//! ([`StateMachine`]) and the transport ([`net`]) are separate. [`Member`] joins them as a sans-I/O
-//! component, without threads, clocks or sockets. Your own runtime can drive it, as the simulator
-//! does.
+//! The consensus module ([`raft`]), the log ([`wal`]), the state machine ([`StateMachine`]) and the
+//! transport ([`net`]) are separate. A [`Node`] takes your own log ([`LogStore`]) and your own
+//! transport ([`PeerTransport`]), too. [`Member`] joins the parts as a sans-I/O component, without
+//! threads, clocks or sockets. Your own runtime can drive it, as the simulator does.
 
 #![warn(missing_debug_implementations)]
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 mod admin;
 mod applied_state;
@@ -110,6 +114,7 @@ mod handle;
 mod leader_calls;
 mod local;
 mod log;
+mod log_store;
 mod machine;
 mod member;
 mod metadata;
@@ -125,6 +130,7 @@ pub use handle::{Handle, Proposed, Read, ReadBarrier, ReadError};
 pub use leader_calls::LeaderCallStream;
 pub use local::{LocalCluster, LocalMembers};
 pub use log::{Log, MemoryLog, last_time_ms};
+pub use log_store::{LogStore, LogWrite};
 pub use machine::{ApplyResult, StateMachine};
 pub use member::{
     Bound, ChangeError, Effect, Event, FEATURE_LEVEL, LeaderCall, LeaderCallError, LeaderCaller,
@@ -135,8 +141,8 @@ pub use member::{
 };
 pub use metadata::{MemberMetadata, Quarantine};
 pub use node::{
-    Config, ForceError, InitialClusterState, MemberAddress, Node, NodeError, NodeMetrics, Opened,
-    SyncObserver, open,
+    Config, ForceError, InitialClusterState, LogWrites, MemberAddress, Metrics, Node, NodeError,
+    NodeMetrics, Opened, SyncObserver, open,
 };
 pub use pending_requests::PendingRequests;
 pub use saved::{SavedError, SavedState, StateSaved, UnsavedState};
@@ -185,8 +191,15 @@ pub mod runtime {
     };
 }
 
+pub use bytes::Bytes;
 pub use jangada_entry::Entry;
+pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};
+pub use jangada_net::{ConnectionClass, Peer};
 pub use jangada_raft::{CatchUp, Configuration, Index, MemberChange, NodeId};
 
 /// The crates that a member consists of, for programs that drive or replace them.
 pub use {jangada_entry as entry, jangada_net as net, jangada_raft as raft, jangada_wal as wal};
+
+/// TLS between members: see [`tls::PeerSecurity::mutual`] and [`Config::security`].
+#[cfg(feature = "tls")]
+pub use jangada_tls as tls;

@@ -13,7 +13,10 @@ use jangada_wal::{
 
 use crate::member::{LogBatch, LogPurge, LogRead, RepairCommand, RepairResult};
 
-/// A log. One thread makes all calls, one at a time, in the order of the member's effects.
+/// A log, for a runtime that drives a [`Member`](crate::Member) itself. To replace the log of a
+/// [`Node`](crate::Node), implement the simpler [`LogStore`](crate::LogStore).
+///
+/// One thread makes all calls, one at a time, in the order of the member's effects.
 pub trait Log: Send + 'static {
     /// Persists a batch, which is durable on return.
     ///
@@ -104,7 +107,7 @@ impl<D: Disk> Log for Wal<D> {
 
 /// How far the log is purged. `trailing` is where its trailing part begins, and `bytes` what it
 /// retains.
-fn up_to(purge: &LogPurge, trailing: Index, bytes: u64) -> Index {
+pub(crate) fn up_to(purge: &LogPurge, trailing: Index, bytes: u64) -> Index {
     let needed = purge.needed.filter(|(_, bytes_max)| bytes <= *bytes_max);
     let needed = needed.map_or(purge.up_to.index, |(index, _)| index);
     purge.up_to.index.min(trailing).min(needed)

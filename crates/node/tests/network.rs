@@ -1,6 +1,7 @@
 //! Three networked members in one process, on real files and sockets.
 
 mod journals;
+mod parts;
 
 use std::error::Error;
 use std::net::TcpListener;

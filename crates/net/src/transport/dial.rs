@@ -1,10 +1,11 @@
 //! The dialling side: one task per peer and connection class dials the connection, watches it, and
 //! redials it.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 
 use jangada_raft::NodeId;
 use tokio::io::Interest;
@@ -236,11 +237,13 @@ async fn watch(
             Condition::Blocked => Interest::READABLE | Interest::WRITABLE,
             Condition::Failed => return None,
         };
-        let ready = tokio::select! {
-            biased;
-            ready = link.ready(interest) => ready.ok()?,
-            () = wake.notified() => continue,
-        };
+        let (mut ready, mut woken) = (pin!(link.ready(interest)), pin!(wake.notified()));
+        let first = poll_fn(|context| match ready.as_mut().poll(context) {
+            Poll::Ready(ready) => Poll::Ready(Some(ready)),
+            Poll::Pending => woken.as_mut().poll(context).map(|()| None),
+        });
+        let Some(ready) = first.await else { continue };
+        let ready = ready.ok()?;
         if ready.is_writable() {
             shared.resume(peer_identity.member, peer_identity.class);
         }

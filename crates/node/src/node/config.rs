@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jangada_entry::{ADDRESS_BYTES_MAX, CONFIGURATION_MEMBERS_MAX, MEMBER_ADDRESSES_MAX};
+use jangada_net::custom::PeerTransport;
 use jangada_net::handshake::PublicKey;
 use jangada_net::{MemberInfo, MemberList, PeerListener, Security, TransportLimits, host_port};
 use jangada_raft::{Configuration, NodeId};
 use jangada_wal::FileDisk;
 
+use crate::log_store::LogStore;
 use crate::member::Options;
 
 /// The addresses of a member.
@@ -67,6 +69,14 @@ pub struct Config {
     /// The log's directory, if the caller has opened it already to hold its lock while the state
     /// machine is opened.
     pub log_disk: Option<FileDisk>,
+    /// Stores the log in place of the built-in write-ahead log. `log_directory` then holds only
+    /// saved states and some small files, and `log_options` has no effect.
+    pub log_store: Option<Box<dyn LogStore>>,
+    /// Carries the messages between members in place of the built-in transport. All members must
+    /// use the same kind. The member then opens no socket, and addresses are any text that the
+    /// transport understands. `listeners` and `security` must be unset; `seeds`, `peer_keys`,
+    /// `demand_proof` and `transport_limits` have no effect.
+    pub transport: Option<Box<dyn PeerTransport>>,
     /// Observes each sync of the log.
     pub sync_observer: Option<SyncObserver>,
     /// Where the member accepts peers. If empty, it binds its own addresses when it starts.
@@ -122,6 +132,8 @@ impl Config {
             advertised: Vec::new(),
             log_directory: log_directory.into(),
             log_disk: None,
+            log_store: None,
+            transport: None,
             sync_observer: None,
             listeners: Vec::new(),
             security: None,
@@ -174,6 +186,15 @@ impl Config {
                     long.len()
                 ));
             }
+        }
+        if self.transport.is_some() && (self.security.is_some() || !self.listeners.is_empty()) {
+            let sentence = "a custom transport secures and accepts its own connections; unset \
+                            `security` and `listeners`";
+            return Err(sentence.to_owned());
+        }
+        // It rewrites the built-in log, after asking over TCP whether the others still run.
+        if self.force_new_cluster && (self.log_store.is_some() || self.transport.is_some()) {
+            return Err("`force_new_cluster` needs the built-in log and transport".to_owned());
         }
         self.transport_limits.check()
     }

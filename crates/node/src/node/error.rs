@@ -21,6 +21,8 @@ pub enum NodeError {
         /// Why.
         error: OpenError,
     },
+    /// The [`LogStore`](crate::LogStore) fails, or does not hold what was written to it.
+    LogStore(std::io::Error),
     /// The log belongs to another member or cluster.
     Foreign {
         /// The log's directory.
@@ -51,7 +53,7 @@ pub enum NodeError {
     Config(String),
     /// The member has stopped by itself.
     Ended(StopReason),
-    /// The operating system provides no randomness or no thread.
+    /// The operating system provides no randomness or no thread, or the transport does not start.
     System(std::io::Error),
 }
 
@@ -74,6 +76,7 @@ impl std::fmt::Display for NodeError {
                 wanted.cluster,
                 wanted.group
             ),
+            NodeError::LogStore(error) => write!(f, "the log store cannot be opened: {error}"),
             NodeError::Read(error) => error.fmt(f),
             NodeError::Saved(error) => error.fmt(f),
             NodeError::Force(error) => write!(f, "no cluster of this member alone: {error}"),
@@ -101,6 +104,7 @@ impl std::error::Error for NodeError {
             NodeError::Saved(error) => std::error::Error::source(error),
             NodeError::Start(error) => std::error::Error::source(error),
             NodeError::Force(error) => Some(error),
+            NodeError::LogStore(error) => Some(error),
             _ => None,
         }
     }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use jangada_net::handshake::Advertised;
 use jangada_net::{
-    ConnectionClass, ForwardRefusal, PeerMessage, Proposal, SendError, Transport, TransportEvent,
+    ConnectionClass, ForwardRefusal, PeerMessage, Proposal, SendError, TransportEvent,
 };
 use jangada_raft::{Index, NodeId, SoftState};
 
@@ -26,6 +26,7 @@ use super::metrics::NodeMetrics;
 use super::open::Opened;
 use super::peers::Directory;
 use super::snapshot_thread::{self, SnapshotJob};
+use super::transport::Transport;
 use crate::clock::Clock;
 use crate::driver::{Driver, Io};
 use crate::handle::{Inbox, Shared};
@@ -45,12 +46,12 @@ impl<M: StateMachine> Opened<M> {
     /// If the operating system refuses a thread or a socket. [`NodeError::Ended`] if the member was
     /// removed, or cannot be a member any more for another reason.
     pub async fn run(self) -> Result<(), NodeError> {
-        let Opened { driver, handle, clock, wal, disk, metrics, .. } = self;
+        let Opened { driver, handle, clock, log, disk, metrics, .. } = self;
         let stall_abort_us = driver.member().options().stall_abort_us;
         let shared = handle.shared().clone();
         let (snapshot_disk, boots_disk) = (disk.clone(), disk.clone());
         let (jobs, log_thread) =
-            log_thread::start(wal, disk, shared.clone(), self.sync_observer, metrics.clone())?;
+            log_thread::start(log, disk, shared.clone(), self.sync_observer, metrics.clone())?;
         let (snapshots, snapshot_thread) =
             snapshot_thread::start(snapshot_disk, shared.clone()).map_err(NodeError::System)?;
         let events: Rc<RefCell<Vec<Event>>> = Rc::default();
@@ -60,11 +61,9 @@ impl<M: StateMachine> Opened<M> {
             let (shared, moves) = (shared.clone(), moves.clone());
             Rc::new(move |event| transport_event(&shared, &moves, event))
         };
-        let transport =
-            Transport::start(self.transport, self.listeners, sink).map_err(NodeError::System)?;
-        for (peer, incarnation) in self.peer_incarnations.iter() {
-            transport.expect_incarnation(peer, Some(incarnation));
-        }
+        let (options, met) = (driver.member().options(), &self.peer_incarnations);
+        let transport = Transport::start(self.transport, self.carrier, options, met, sink)
+            .map_err(NodeError::System)?;
         let corrector = {
             let (handle, moves) = (handle.clone(), moves.clone());
             tokio::task::spawn_local(async move { correct_list(handle, &moves).await })
@@ -314,14 +313,11 @@ impl Io for Network {
     }
 
     fn peers(&mut self, peers: Peers) {
-        let contacts = self.directory.follow(&peers);
+        let mut contacts = self.directory.follow(&peers);
         self.moves.follow(&peers, self.directory.own_move());
-        self.transport.set_peers(contacts.peers, contacts.removed);
-        self.transport.replace(contacts.replaces);
-        if let Some(member_list) = contacts.member_list {
-            self.transport.set_member_list(member_list);
-        }
-        if let Some(addresses) = contacts.unsaved {
+        let unsaved = contacts.unsaved.take();
+        self.transport.set_contacts(contacts);
+        if let Some(addresses) = unsaved {
             let job = SnapshotJob::SaveAddresses(addresses);
             self.snapshots.send(job).expect(SNAPSHOT_THREAD_LIVES);
         }

@@ -18,6 +18,7 @@ use super::error::NodeError;
 use super::metrics::NodeMetrics;
 use crate::handle::Shared;
 use crate::log::Log;
+use crate::log_store::StoredLog;
 use crate::machine::StateMachine;
 use crate::member::{Event, LogBatch, LogPurge, LogRead, LogWritten, RepairCommand};
 
@@ -26,6 +27,34 @@ pub(super) enum Job {
     Read(LogRead),
     Purge(LogPurge),
     Repair(RepairCommand),
+}
+
+/// The built-in log, or one in the application's store.
+pub(super) enum OpenLog {
+    Wal(Box<Wal<FileDisk>>),
+    Store(Box<StoredLog>),
+}
+
+impl OpenLog {
+    pub(super) fn bytes(&self) -> u64 {
+        match self {
+            OpenLog::Wal(wal) => wal.bytes(),
+            OpenLog::Store(stored) => stored.bytes(),
+        }
+    }
+
+    fn as_log(&mut self) -> &mut dyn Log {
+        match self {
+            OpenLog::Wal(wal) => &mut **wal,
+            OpenLog::Store(stored) => &mut **stored,
+        }
+    }
+
+    fn retry_space(&mut self) {
+        if let OpenLog::Wal(wal) = self {
+            wal.retry_space();
+        }
+    }
 }
 
 const FULL_RETRY: Duration = Duration::from_secs(1);
@@ -38,7 +67,7 @@ const STOP_POLL: Duration = Duration::from_millis(20);
 
 /// The thread ends once the sender is dropped and all jobs are done.
 pub(super) fn start<M: StateMachine>(
-    wal: Wal<FileDisk>,
+    log: OpenLog,
     disk: FileDisk,
     shared: Arc<Shared<M>>,
     sync_observer: SyncObserver,
@@ -48,7 +77,7 @@ pub(super) fn start<M: StateMachine>(
     let (jobs, receiver) = mpsc::channel();
     let (preparing, is_full) = (false, false);
     let thread = LogThread {
-        wal,
+        log,
         shared,
         jobs: receiver,
         postponed: VecDeque::new(),
@@ -90,7 +119,7 @@ fn start_background_thread(disk: FileDisk) -> Result<Background, NodeError> {
 }
 
 struct LogThread<M: StateMachine> {
-    wal: Wal<FileDisk>,
+    log: OpenLog,
     shared: Arc<Shared<M>>,
     jobs: mpsc::Receiver<Job>,
     /// Jobs that arrived while another one waited for space, and that need space themselves.
@@ -118,7 +147,7 @@ impl<M: StateMachine> LogThread<M> {
             let job = match job {
                 Ok(job) => job,
                 Err(RecvTimeoutError::Timeout) => {
-                    self.wal.retry_space();
+                    self.log.retry_space();
                     self.prepare();
                     continue;
                 }
@@ -128,20 +157,18 @@ impl<M: StateMachine> LogThread<M> {
                 None | Some(Job::Read(_)) => {}
                 Some(Job::Write(batch)) => self.write(&batch),
                 Some(Job::Purge(purge)) => {
-                    if let Some(begins) = self.until_there_is_space(|wal| Log::purge(wal, &purge)) {
+                    if let Some(begins) = self.until_there_is_space(|log| log.purge(&purge)) {
                         self.shared.push(Event::LogPurged(begins));
                     }
                 }
                 Some(Job::Repair(command)) => {
-                    if let Some(result) =
-                        self.until_there_is_space(|wal| Log::repair(wal, &command))
-                    {
+                    if let Some(result) = self.until_there_is_space(|log| log.repair(&command)) {
                         self.shared.push(Event::Repaired(result));
                     }
                 }
             }
             self.prepare();
-            self.metrics.log_bytes.store(self.wal.bytes(), Ordering::Relaxed);
+            self.metrics.log_bytes.store(self.log.bytes(), Ordering::Relaxed);
         }
         // The background thread has a handle to the log's directory, so the lock is released with
         // both.
@@ -155,11 +182,11 @@ impl<M: StateMachine> LogThread<M> {
     fn without_space(&mut self, job: Job) -> Option<Job> {
         match job {
             Job::Read(read) => {
-                let entries = Log::read(&mut self.wal, &read).unwrap_or_else(|e| broken(&e));
+                let entries = self.log.as_log().read(&read).unwrap_or_else(|e| broken(&e));
                 self.shared.push(Event::LogRead { reader: read.reader, entries });
                 None
             }
-            Job::Purge(purge) => match Log::purge(&mut self.wal, &purge) {
+            Job::Purge(purge) => match self.log.as_log().purge(&purge) {
                 Ok(begins) => {
                     self.shared.push(Event::LogPurged(begins));
                     None
@@ -177,10 +204,10 @@ impl<M: StateMachine> LogThread<M> {
         let metrics = Arc::clone(&self.metrics);
         // Excludes the time spent waiting for space.
         let mut took = Duration::ZERO;
-        let append = |wal: &mut Wal<FileDisk>| {
+        let append = |log: &mut dyn Log| {
             let began = Instant::now();
             metrics.set_log_write(Some(began));
-            let appended = Log::append(wal, batch);
+            let appended = log.append(batch);
             metrics.set_log_write(None);
             took = began.elapsed();
             appended
@@ -190,6 +217,7 @@ impl<M: StateMachine> LogThread<M> {
         }
         let bytes = batch.entries.iter().map(|entry| entry.bytes().len() as u64).sum();
         (self.sync_observer)(took, bytes);
+        self.metrics.count_log_write(took, bytes);
         let (number, last) = (batch.number, batch.last);
         self.shared.push(Event::LogWritten(LogWritten { number, last }));
     }
@@ -198,11 +226,11 @@ impl<M: StateMachine> LogThread<M> {
     /// purge may free some.
     fn until_there_is_space<T>(
         &mut self,
-        mut act: impl FnMut(&mut Wal<FileDisk>) -> Result<T, WalError>,
+        mut act: impl FnMut(&mut dyn Log) -> Result<T, WalError>,
     ) -> Option<T> {
         let mut report_at = Instant::now();
         let done = loop {
-            let error = match act(&mut self.wal) {
+            let error = match act(self.log.as_log()) {
                 Ok(done) => break done,
                 Err(WalError::Full) => WalError::Full,
                 Err(error) => broken(&error),
@@ -226,27 +254,33 @@ impl<M: StateMachine> LogThread<M> {
                     Err(RecvTimeoutError::Disconnected) => std::thread::sleep(STOP_POLL),
                 }
             }
-            self.wal.retry_space();
+            self.log.retry_space();
             self.prepare();
         };
+        // A store shows only by a write that it has space again.
+        if let OpenLog::Store(_) = self.log {
+            self.tell_space(Space::Plenty);
+        }
         Some(done)
     }
 
     /// Adopts preallocated segments, and requests the next ones.
     fn prepare(&mut self) {
+        let OpenLog::Wal(wal) = &mut self.log else { return };
         while let Ok(prepared) = self.background.prepared.try_recv() {
             self.preparing = false;
-            if let Err(error) = self.wal.prepared(prepared) {
+            if let Err(error) = wal.prepared(prepared) {
                 // Without space, the log continues with the segments that it has.
                 let WalError::Full = error else { broken(&error) };
             }
         }
         if !self.preparing
-            && let Some(preallocation) = self.wal.preallocation()
+            && let Some(preallocation) = wal.preallocation()
         {
             self.preparing = self.background.preallocations.send(preallocation).is_ok();
         }
-        self.tell_space(self.wal.space());
+        let space = wal.space();
+        self.tell_space(space);
     }
 
     fn tell_space(&mut self, space: Space) {

@@ -1,12 +1,16 @@
-//! Metrics of a networked member.
+//! Metrics of a networked member: the counters that its threads update, and a copy of them.
 
+use std::fmt::{self, Display, Formatter};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use jangada_net::PeerStats;
+use jangada_raft::{Index, NodeId, RoleKind, Term};
 
-/// Metrics of a running member.
+use crate::member::Status;
+
+/// The counters that a running member updates. [`Metrics`] is a copy of them.
 #[derive(Debug, Default)]
 pub struct NodeMetrics {
     /// The bytes that the log retains.
@@ -17,28 +21,219 @@ pub struct NodeMetrics {
     pub control_queue_full: AtomicU64,
     /// When the write to the log in progress began.
     log_write: Mutex<Option<Instant>>,
+    log_writes: Mutex<LogWrites>,
     peers: Mutex<Vec<PeerStats>>,
 }
+
+const ONLY_COPIED: &str = "metrics are only copied under the lock";
 
 impl NodeMetrics {
     /// How long the log has been writing and syncing its present batch; zero if there is none.
     #[must_use]
     pub fn log_write_lasts(&self) -> Duration {
-        let began = *self.log_write.lock().expect("metrics are only copied under the lock");
+        let began = *self.log_write.lock().expect(ONLY_COPIED);
         began.map_or(Duration::ZERO, |began| began.elapsed())
     }
 
     pub(super) fn set_log_write(&self, began: Option<Instant>) {
-        *self.log_write.lock().expect("metrics are only copied under the lock") = began;
+        *self.log_write.lock().expect(ONLY_COPIED) = began;
+    }
+
+    pub(super) fn count_log_write(&self, took: Duration, bytes: u64) {
+        let mut writes = self.log_writes.lock().expect(ONLY_COPIED);
+        writes.count += 1;
+        writes.time += took;
+        writes.bytes += bytes;
+        if let Some(bucket) = LogWrites::BOUNDS.iter().position(|bound| took <= *bound) {
+            writes.buckets[bucket..].iter_mut().for_each(|count| *count += 1);
+        }
     }
 
     /// Each peer's counters, as of the last second or so.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerStats> {
-        self.peers.lock().expect("metrics are only copied under the lock").clone()
+        self.peers.lock().expect(ONLY_COPIED).clone()
     }
 
     pub(super) fn set_peers(&self, peers: Vec<PeerStats>) {
-        *self.peers.lock().expect("metrics are only copied under the lock") = peers;
+        *self.peers.lock().expect(ONLY_COPIED) = peers;
     }
+}
+
+/// The batches that the log has written and synced since the member started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct LogWrites {
+    /// Their number.
+    pub count: u64,
+    /// The time that they took together.
+    pub time: Duration,
+    /// The bytes of their entries.
+    pub bytes: u64,
+    /// For each of [`LogWrites::BOUNDS`], how many took at most that long.
+    pub buckets: [u64; 8],
+}
+
+impl LogWrites {
+    /// From a disk with a protected cache to one that costs a leader its role.
+    pub const BOUNDS: [Duration; 8] = [
+        Duration::from_micros(250),
+        Duration::from_millis(1),
+        Duration::from_millis(4),
+        Duration::from_millis(16),
+        Duration::from_millis(64),
+        Duration::from_millis(256),
+        Duration::from_millis(1024),
+        Duration::from_millis(4096),
+    ];
+}
+
+/// A member's metrics at one moment: see [`Node::metrics`](crate::Node::metrics). Counters begin at
+/// 0 with each start.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Metrics {
+    /// The member's role.
+    pub role: RoleKind,
+    /// Its current term.
+    pub term: Term,
+    /// The leader of that term, if the member knows it.
+    pub leader: Option<NodeId>,
+    /// How many leader changes the member has seen.
+    pub leader_changes: u64,
+    /// The number of voters in the configuration in force.
+    pub voters: usize,
+    /// The last entry of the log.
+    pub last_index: Index,
+    /// The highest index known to be committed.
+    pub commit_index: Index,
+    /// The last applied entry. Its distance from `commit_index` is the state machine's backlog.
+    pub applied_index: Index,
+    /// The last entry whose effects the state machine or a saved state holds durably.
+    pub persisted_index: Index,
+    /// The entry before the first that the log retains.
+    pub purged_index: Index,
+    /// The bytes that the log retains.
+    pub log_bytes: u64,
+    /// Whether the log is short of space.
+    pub log_full: bool,
+    /// How long the log's write in progress has taken; zero if there is none.
+    pub log_write_in_progress: Duration,
+    /// The log's completed writes.
+    pub log_writes: LogWrites,
+    /// How many snapshots the member has sent completely.
+    pub snapshots_sent: u64,
+    /// How many snapshots it has installed.
+    pub snapshots_installed: u64,
+    /// Whether its state differs from the majority's, so that it serves no requests.
+    pub quarantined: bool,
+    /// Each peer's counters, as of the last second or so.
+    pub peers: Vec<PeerStats>,
+}
+
+impl Metrics {
+    /// For a member on your own event loop: from [`Handle::status`](crate::Handle::status) and
+    /// [`Opened::metrics`](crate::Opened::metrics).
+    #[must_use]
+    pub fn new(status: &Status, counters: &NodeMetrics) -> Metrics {
+        Metrics {
+            role: status.soft_state.role,
+            term: status.soft_state.term,
+            leader: status.soft_state.leader,
+            leader_changes: status.leader_changes,
+            voters: status.configuration.voters.len(),
+            last_index: status.last,
+            commit_index: status.commit,
+            applied_index: status.applied_state.applied.index,
+            persisted_index: status.machine_durable,
+            purged_index: status.last_purged.index,
+            log_bytes: counters.log_bytes.load(Ordering::Relaxed),
+            log_full: status.log_full,
+            log_write_in_progress: counters.log_write_lasts(),
+            log_writes: *counters.log_writes.lock().expect(ONLY_COPIED),
+            snapshots_sent: status.snapshots_sent,
+            snapshots_installed: status.snapshots_installed,
+            quarantined: status.quarantine.is_some(),
+            peers: counters.peers(),
+        }
+    }
+
+    /// The metrics in the Prometheus text format, version 0.0.4. All names begin with
+    /// `jangada_raft_`, so the text can be appended to that of the application's own metrics.
+    #[must_use]
+    pub fn to_prometheus(&self) -> String {
+        Prometheus(self).to_string()
+    }
+}
+
+struct Prometheus<'a>(&'a Metrics);
+
+type PeerValue = fn(&PeerStats) -> u64;
+
+const PEER_METRICS: [(&str, &str, PeerValue); 5] = [
+    ("peer_up", "Whether the peer is connected.", |peer| peer.up.into()),
+    ("peer_sent_bytes_total", "Bytes sent to the peer.", |peer| peer.sent_bytes),
+    ("peer_received_bytes_total", "Bytes received from the peer.", |peer| peer.received_bytes),
+    ("peer_send_failures_total", "Messages that were not queued.", |peer| peer.send_failures),
+    ("peer_connections_lost_total", "Connections that broke.", |peer| peer.connections_lost),
+];
+
+impl Display for Prometheus<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let Prometheus(all) = self;
+        let values = [
+            ("term", "The current term.", all.term.0),
+            ("has_leader", "Whether a leader is known.", all.leader.is_some().into()),
+            ("is_leader", "Whether this member leads.", (all.role == RoleKind::Leader).into()),
+            ("leader_changes_total", "Leader changes seen.", all.leader_changes),
+            ("voters", "Voters in the configuration.", all.voters as u64),
+            ("last_index", "The last entry of the log.", all.last_index.0),
+            ("commit_index", "The last entry known to be committed.", all.commit_index.0),
+            ("applied_index", "The last applied entry.", all.applied_index.0),
+            ("persisted_index", "The last entry of the durable state.", all.persisted_index.0),
+            ("purged_index", "The last entry purged from the log.", all.purged_index.0),
+            ("log_bytes", "Bytes that the log retains.", all.log_bytes),
+            ("log_full", "Whether the log is short of space.", all.log_full.into()),
+            ("log_written_bytes_total", "Bytes of entries written.", all.log_writes.bytes),
+            ("snapshots_sent_total", "Snapshots sent completely.", all.snapshots_sent),
+            ("snapshots_installed_total", "Snapshots installed.", all.snapshots_installed),
+            (
+                "quarantined",
+                "Whether the state differs from the majority's.",
+                all.quarantined.into(),
+            ),
+        ];
+        for (name, help, value) in values {
+            describe(f, name, kind_of(name), help)?;
+            writeln!(f, "jangada_raft_{name} {value}")?;
+        }
+        let name = "log_write_in_progress_seconds";
+        describe(f, name, "gauge", "The age of the log's unfinished write.")?;
+        writeln!(f, "jangada_raft_{name} {}", all.log_write_in_progress.as_secs_f64())?;
+
+        let (name, LogWrites { count, time, buckets, .. }) = ("log_write_seconds", all.log_writes);
+        describe(f, name, "histogram", "The time to write and sync a batch of the log.")?;
+        for (bound, count) in LogWrites::BOUNDS.iter().zip(buckets) {
+            let bound = bound.as_micros() as f64 / 1e6;
+            writeln!(f, "jangada_raft_{name}_bucket{{le=\"{bound}\"}} {count}")?;
+        }
+        writeln!(f, "jangada_raft_{name}_bucket{{le=\"+Inf\"}} {count}")?;
+        writeln!(f, "jangada_raft_{name}_sum {}", time.as_secs_f64())?;
+        writeln!(f, "jangada_raft_{name}_count {count}")?;
+
+        for (name, help, value) in PEER_METRICS {
+            describe(f, name, kind_of(name), help)?;
+            for peer in &all.peers {
+                writeln!(f, "jangada_raft_{name}{{peer=\"{}\"}} {}", peer.peer, value(peer))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn kind_of(name: &str) -> &'static str {
+    if name.ends_with("_total") { "counter" } else { "gauge" }
+}
+
+fn describe(f: &mut Formatter<'_>, name: &str, kind: &str, help: &str) -> fmt::Result {
+    writeln!(f, "# HELP jangada_raft_{name} {help}\n# TYPE jangada_raft_{name} {kind}")
 }

@@ -30,6 +30,7 @@ mod metrics;
 mod open;
 mod peers;
 mod snapshot_thread;
+mod transport;
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -42,7 +43,7 @@ pub use boots::Boots;
 pub use config::{Config, InitialClusterState, MemberAddress, SyncObserver};
 pub use error::NodeError;
 pub use forced::{ForceError, continue_alone};
-pub use metrics::NodeMetrics;
+pub use metrics::{LogWrites, Metrics, NodeMetrics};
 pub use open::{Opened, open, own_list_entry};
 pub use peers::{Contacts, Directory};
 
@@ -84,10 +85,10 @@ impl<M: StateMachine> Node<M> {
         &self.handle
     }
 
-    /// The member's metrics.
+    /// The member's metrics now. [`Metrics::to_prometheus`] writes them as text.
     #[must_use]
-    pub fn metrics(&self) -> &NodeMetrics {
-        &self.metrics
+    pub fn metrics(&self) -> Metrics {
+        Metrics::new(&self.handle.status(), &self.metrics)
     }
 
     /// Waits until the member has stopped, by itself or because of [`Handle::stop`].

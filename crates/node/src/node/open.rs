@@ -20,13 +20,16 @@ use super::error::NodeError;
 use super::event_loop::tell_quarantine;
 use super::forced::{ForceError, Others, continue_alone, move_alone};
 use super::keys;
+use super::log_thread::OpenLog;
 use super::metrics::NodeMetrics;
 use super::peers::Directory;
+use super::transport::Carrier;
 use crate::applied_state::{AppliedState, PeerIncarnations};
 use crate::clock::Clock;
 use crate::driver::Driver;
 use crate::handle::Handle;
 use crate::log::last_time_ms;
+use crate::log_store::{LogStore, StoredLog};
 use crate::machine::StateMachine;
 use crate::member::{FEATURE_LEVEL, Member, MemberStart, StartError, StopReason};
 use crate::metadata::MemberMetadata;
@@ -37,12 +40,12 @@ pub struct Opened<M: StateMachine> {
     pub(super) driver: Driver<M>,
     pub(super) handle: Handle<M>,
     pub(super) clock: Clock,
-    pub(super) wal: Wal<FileDisk>,
+    pub(super) log: OpenLog,
     pub(super) disk: FileDisk,
     pub(super) transport: TransportConfig,
     /// `None` if a full disk has not let this start be counted.
     pub(super) boots: Option<Boots>,
-    pub(super) listeners: Vec<PeerListener>,
+    pub(super) carrier: Carrier,
     pub(super) peer_incarnations: PeerIncarnations,
     pub(super) sync_observer: SyncObserver,
     pub(super) metrics: Arc<NodeMetrics>,
@@ -95,18 +98,10 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     };
     let applied_state =
         applied.map(|bytes| AppliedState::decode(&bytes)).transpose()?.unwrap_or_default();
-    let (wal, recovered) = open_log(&config, disk.clone(), &applied_state)?;
-    let (mut wal, mut recovered) = force(&config, wal, recovered, &applied_state)?;
-    let own = own_list_entry(
-        config.id,
-        &config.advertised_addresses(),
-        &disk,
-        &mut wal,
-        &mut recovered,
-        &applied_state,
-    )
-    .map_err(NodeError::Read)?;
-    let time_ms = last_time_ms(&wal, &recovered).map_err(NodeError::Read)?;
+    let RecoveredLog { log, recovered, own, time_ms } = match config.log_store.take() {
+        Some(store) => recover_store(&config, store, &disk, &applied_state)?,
+        None => recover_wal(&config, &disk, &applied_state)?,
+    };
     let boot_id = random()?;
     let MemberMetadata { peer_incarnations, quarantine } =
         MemberMetadata::decode(&recovered.metadata)?;
@@ -139,7 +134,10 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     let proof = proof(&config, &disk)?;
     let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
     let (driver, handle) = Driver::new(boot_id, config.group, member);
-    let listeners = listen(&mut config)?;
+    let carrier = match config.transport.take() {
+        Some(transport) => Carrier::Custom(transport),
+        None => Carrier::Tcp(listen(&mut config)?),
+    };
     let peers = driver.member().peers();
     let seeds = config.seed_addresses();
     let directory =
@@ -159,22 +157,90 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         proof,
     };
     let metrics = Arc::new(NodeMetrics::default());
-    metrics.log_bytes.store(wal.bytes(), Ordering::Relaxed);
+    metrics.log_bytes.store(log.bytes(), Ordering::Relaxed);
     Ok(Opened {
         driver,
         handle,
         clock,
-        wal,
+        log,
         disk,
         transport,
         boots,
-        listeners,
+        carrier,
         peer_incarnations,
         sync_observer: config.sync_observer.unwrap_or_else(|| Box::new(|_, _| ())),
         metrics,
         recovered: recovered.report.to_string(),
         directory,
     })
+}
+
+struct RecoveredLog {
+    log: OpenLog,
+    recovered: Recovered,
+    own: OwnAddresses,
+    /// The time stamped on the last entry.
+    time_ms: u64,
+}
+
+fn recover_wal(
+    config: &Config,
+    disk: &FileDisk,
+    applied_state: &AppliedState,
+) -> Result<RecoveredLog, NodeError> {
+    let (wal, recovered) = open_log(config, disk.clone(), applied_state)?;
+    let (mut wal, mut recovered) = force(config, wal, recovered, applied_state)?;
+    let advertised = config.advertised_addresses();
+    let own = own_list_entry(config.id, &advertised, disk, &mut wal, &mut recovered, applied_state)
+        .map_err(NodeError::Read)?;
+    let time_ms = last_time_ms(&wal, &recovered).map_err(NodeError::Read)?;
+    Ok(RecoveredLog { log: OpenLog::Wal(Box::new(wal)), recovered, own, time_ms })
+}
+
+fn recover_store(
+    config: &Config,
+    mut store: Box<dyn LogStore>,
+    disk: &FileDisk,
+    applied_state: &AppliedState,
+) -> Result<RecoveredLog, NodeError> {
+    let directory = config.log_directory.clone();
+    let failed = |error| NodeError::Log { directory: directory.clone(), error };
+    if Wal::exists(disk).map_err(failed)? {
+        return Err(NodeError::Config(format!(
+            "{} holds a built-in log, which `log_store` would ignore; to change a member's log, \
+             remove the member and add it again with an empty directory",
+            directory.display()
+        )));
+    }
+    let (cluster, member, group) = (config.cluster, config.id.0, config.group);
+    let identity = |incarnation| Identity { cluster, member, incarnation, group };
+    match StoredLog::owner(&mut *store).map_err(NodeError::LogStore)? {
+        Some(found) if found != identity(found.incarnation) => {
+            let wanted = identity(found.incarnation);
+            return Err(NodeError::Foreign { directory, found, wanted });
+        }
+        Some(_) => {}
+        None if applied_state.applied != LogId::default() => {
+            return Err(StartError::NoLog { applied: applied_state.applied }.into());
+        }
+        None => StoredLog::create(&mut *store, identity(random()?), &config.first_configuration())
+            .map_err(NodeError::LogStore)?,
+    }
+    let (log, recovered, time_ms) = StoredLog::open(store, &last_applied(config, applied_state))
+        .map_err(NodeError::LogStore)?;
+    let listed = recovered.configuration.addresses.get(&config.id).map_or(&[][..], |listed| listed);
+    let own = OwnAddresses::open(&config.advertised_addresses(), listed, disk)
+        .map_err(|error| disk_failed(config, error))?;
+    Ok(RecoveredLog { log: OpenLog::Store(Box::new(log)), recovered, own, time_ms })
+}
+
+fn last_applied(config: &Config, applied_state: &AppliedState) -> LastApplied {
+    let configuration = match applied_state.membership.configuration() {
+        // Nothing was applied yet, or only by a version that did not store the membership.
+        none if none.voters.is_empty() => config.first_configuration(),
+        known => known.clone(),
+    };
+    LastApplied { applied: applied_state.applied, configuration }
 }
 
 /// Ignored for a member that continues alone, since no other member is left that could hold more.
@@ -250,12 +316,7 @@ fn open_log(
         let (options, first) = (config.log_options.clone(), config.first_configuration());
         return Wal::create(disk, options, identity, first).map_err(failed);
     }
-    let configuration = match applied_state.membership.configuration() {
-        // Nothing was applied yet, or only by a version that did not store the membership.
-        none if none.voters.is_empty() => config.first_configuration(),
-        known => known.clone(),
-    };
-    let last_applied = LastApplied { applied: applied_state.applied, configuration };
+    let last_applied = last_applied(config, applied_state);
     let options = config.log_options.clone();
     let (wal, recovered) =
         Wal::open_with_progress(disk, options, &last_applied).map_err(&failed)?;

@@ -68,6 +68,10 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
             match job {
                 Ok(SnapshotJob::Work(work)) => self.works.push_back((Instant::now(), work)),
                 Ok(SnapshotJob::Save(state)) => {
+                    let _span = tracing::debug_span!(
+                        target: "jangada::snapshot", "serialise_state", index = state.applied.0
+                    )
+                    .entered();
                     self.unsaved = Some((Instant::now(), state.write()));
                 }
                 Ok(SnapshotJob::SaveAddresses(addresses)) => {
@@ -94,7 +98,11 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
                 self.works.push_back((at, work));
                 continue;
             }
-            match work.step().unwrap_or_else(|sentence| broken(&sentence)) {
+            let (peer, transfer, step) = work.name();
+            let span = tracing::debug_span!(
+                target: "jangada::snapshot", "transfer_snapshot", %peer, transfer, step
+            );
+            match span.in_scope(|| work.step()).unwrap_or_else(|sentence| broken(&sentence)) {
                 StepResult::Done => self.shared.push(Event::SnapshotWorked(work)),
                 StepResult::More => self.works.push_back((Instant::now(), work)),
                 StepResult::Wait(microseconds) => {
@@ -106,7 +114,9 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
         let Some((_, state)) = self.unsaved.take_if(|(at, _)| *at <= Instant::now()) else {
             return;
         };
-        match state.save(&self.disk) {
+        let (index, bytes) = (state.applied.0, state.state.len());
+        let span = tracing::debug_span!(target: "jangada::snapshot", "save_state", index, bytes);
+        match span.in_scope(|| state.save(&self.disk)) {
             Ok(()) => self.shared.push(Event::StateSaved(state.saved_event())),
             Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
                 tracing::error!("there is no space to save the state; free some on the disk");

@@ -313,6 +313,8 @@ fn node_config(
         advertised: start.advertised,
         log_directory: config.wal_dir.clone(),
         log_disk: Some(disk),
+        log_store: None,
+        transport: None,
         sync_observer: Some(Box::new(move |took, bytes| {
             fsync.observe(took);
             slow_syncs.note(took);

@@ -1,17 +1,14 @@
 //! TLS for a running member's listeners and transport.
 
 use std::collections::BTreeSet;
-use std::io::{self, IoSlice, Read, Write};
-use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use jangada::net::{Accepting, Duplex, Secured, Security};
+use jangada::net::Security;
 use jangada_tls::{
-    Acceptor, AcceptorSettings, ClientConnection, Dialer, DialerSettings, Handshakes, KeyPair,
-    Stream, TlsError, Trust, self_signed,
+    Acceptor, AcceptorSettings, Dialer, DialerSettings, Handshakes, KeyPair, PeerSecurity,
+    TlsError, Trust, self_signed,
 };
-use tokio::net::TcpStream;
 
 use crate::config::{Config, ConfigError, Scheme, TlsSide, Url};
 
@@ -24,10 +21,6 @@ const CLIENT_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// Per address: enough for the reconnecting clients of a proxy, and processed within a quarter of a
 /// second.
 const CLIENT_HANDSHAKES_MAX: usize = 256;
-
-/// Per address: each member has three connections to another, and the transport allows 64
-/// unauthenticated ones in total.
-const PEER_HANDSHAKES_MAX: usize = 16;
 
 /// A quarter of the processors, so that requests continue while all clients reconnect.
 fn client_threads() -> usize {
@@ -159,75 +152,11 @@ pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError
     let urls = [&*config.listen_peer_urls];
     let open = || {
         let files = Files::open(config, &config.tls.peer, "peer", &urls)?;
-        Ok(Peers {
-            acceptor: files.acceptor(&[], 1, PEER_HANDSHAKES_MAX)?,
+        Ok(PeerSecurity {
+            acceptor: files.acceptor(&[], 1, PeerSecurity::HANDSHAKES_MAX)?,
             dialer: files.dialer()?,
             source: config.peer_source_address,
         })
     };
     open().map(|peers| Arc::new(peers) as Arc<dyn Security>).map_err(ConfigError::Tls)
-}
-
-#[derive(Debug)]
-struct Peers {
-    acceptor: Option<Arc<Handshakes>>,
-    dialer: Dialer,
-    source: Option<IpAddr>,
-}
-
-impl Security for Peers {
-    fn accept(&self, stream: TcpStream, remote: SocketAddr) -> Accepting<'_> {
-        Box::pin(async move {
-            let acceptor = self.acceptor.as_ref().ok_or_else(|| {
-                io::Error::other("this member has no certificate; set --peer-cert-file")
-            })?;
-            let (stream, _) = acceptor.accept(stream, remote).await?;
-            Ok(Box::new(Stream::Tls(Box::new(stream))) as Box<dyn Duplex>)
-        })
-    }
-
-    fn source_address(&self) -> Option<IpAddr> {
-        self.source
-    }
-
-    fn dial(&self, host: &str) -> io::Result<Box<dyn Secured>> {
-        Ok(Box::new(Dialled(self.dialer.begin(host)?)))
-    }
-}
-
-/// An outgoing connection to another member.
-struct Dialled(ClientConnection);
-
-impl Secured for Dialled {
-    fn is_handshaking(&self) -> bool {
-        self.0.is_handshaking()
-    }
-
-    fn wants_write(&self) -> bool {
-        self.0.wants_write()
-    }
-
-    fn write_secured(&mut self, mut socket: &mut dyn Write) -> io::Result<usize> {
-        self.0.write_tls(&mut socket)
-    }
-
-    fn read_secured(&mut self, mut socket: &mut dyn Read) -> io::Result<usize> {
-        let count = self.0.read_tls(&mut socket)?;
-        let processed = self.0.process_new_packets();
-        processed.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-        Ok(count)
-    }
-
-    fn readable(&mut self) -> usize {
-        // The next read returns the error.
-        self.0.process_new_packets().map_or(0, |state| state.plaintext_bytes_to_read())
-    }
-
-    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.0.reader().read(bytes)
-    }
-
-    fn write(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.0.writer().write_vectored(slices)
-    }
 }

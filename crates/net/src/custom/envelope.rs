@@ -1,0 +1,188 @@
+//! The codec of envelopes (`docs/wire-format.md`, "Custom transports").
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use jangada_entry::{ADDRESS_BYTES_MAX, MEMBER_ADDRESSES_MAX};
+use jangada_raft::NodeId;
+
+use super::{DeliverError, Own};
+use crate::PeerMessage;
+use crate::handshake::RefusalCode;
+use crate::wire::{self, DecodeError, EncodeError, NEWEST_VERSION, OLDEST_VERSION};
+
+pub(super) const HEADER_BYTES: usize = 68;
+
+/// The checksum comes first, and covers all that follows except a message, which has its own.
+const CRC_BYTES: usize = 4;
+
+const MESSAGE: u8 = 1;
+const PING: u8 = 2;
+const PONG: u8 = 3;
+const MARKER: u8 = 4;
+const REMOVED: u8 = 5;
+const WIPED: u8 = 6;
+
+/// What an envelope says about its place between two members.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Route {
+    pub(super) version: u16,
+    pub(super) to: NodeId,
+    /// The sender's random ID of its link to the receiver.
+    pub(super) link_id: u64,
+    /// The receiver's ID of that link, as far as the sender knows it; else 0.
+    pub(super) to_link_id: u64,
+    /// The sequence number of a message within its class, or the number of a ping.
+    pub(super) number: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Envelope {
+    pub(super) from: NodeId,
+    pub(super) incarnation: u64,
+    pub(super) level: u16,
+    /// The newest protocol version that the sender supports.
+    pub(super) newest: u16,
+    pub(super) route: Route,
+    pub(super) body: Body,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Body {
+    Message(PeerMessage),
+    /// Has the sender's addresses, for a receiver whose log does not list it yet.
+    Ping(Vec<String>),
+    /// Repeats the number of a ping.
+    Pong([Progress; 3]),
+    /// Repeats the last sequence number of a class, so that the loss of that message shows.
+    Marker(u8),
+    Refusal(RefusalCode),
+}
+
+/// What has arrived of one class.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) struct Progress {
+    pub(super) last: u64,
+    /// How often a sequence number was skipped.
+    pub(super) gaps: u64,
+}
+
+fn header(own: &Own, route: Route, kind: u8, class: u8, body_bytes: usize) -> BytesMut {
+    let mut out = BytesMut::with_capacity(HEADER_BYTES + body_bytes);
+    out.put_u32_le(0);
+    out.put_u16_le(route.version);
+    out.put_u16_le(NEWEST_VERSION);
+    out.put_u16_le(own.level);
+    out.put_slice(&[kind, class]);
+    let Route { to, link_id, to_link_id, number, .. } = route;
+    for word in [own.cluster, own.member.0, to.0, own.incarnation, link_id, to_link_id, number] {
+        out.put_u64_le(word);
+    }
+    out
+}
+
+fn seal(out: &mut BytesMut) {
+    let crc = crc32c::crc32c(&out[CRC_BYTES..]);
+    out[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
+}
+
+pub(super) fn encode_message(
+    own: &Own,
+    route: Route,
+    message: &PeerMessage,
+) -> Result<Bytes, EncodeError> {
+    let size = wire::measure(message)?;
+    let mut out = header(own, route, MESSAGE, 0, size.total());
+    seal(&mut out);
+    wire::encode_head(own.group, message, size, &mut out);
+    wire::put_in_version(route.version, &mut out[HEADER_BYTES..]);
+    wire::payloads(message).for_each(|payload| out.put_slice(payload));
+    Ok(out.freeze())
+}
+
+/// Encodes any body but a message.
+pub(super) fn encode(own: &Own, route: Route, body: &Body) -> Bytes {
+    let (kind, class) = match body {
+        Body::Ping(_) => (PING, 0),
+        Body::Pong(_) => (PONG, 0),
+        Body::Marker(class) => (MARKER, *class),
+        Body::Refusal(RefusalCode::Removed) => (REMOVED, 0),
+        Body::Refusal(RefusalCode::Wiped) => (WIPED, 0),
+        Body::Refusal(_) | Body::Message(_) => unreachable!("links encode no other body here"),
+    };
+    let mut out = header(own, route, kind, class, 0);
+    match body {
+        Body::Ping(addresses) => {
+            for address in addresses {
+                out.put_u16_le(u16::try_from(address.len()).expect("addresses are bounded"));
+                out.put_slice(address.as_bytes());
+            }
+        }
+        Body::Pong(classes) => {
+            classes.iter().flat_map(|class| [class.last, class.gaps]).for_each(|word| {
+                out.put_u64_le(word);
+            });
+        }
+        _ => {}
+    }
+    seal(&mut out);
+    out.freeze()
+}
+
+impl Envelope {
+    pub(super) fn decode(own: &Own, mut bytes: Bytes) -> Result<Envelope, DeliverError> {
+        let mut head = bytes.get(..HEADER_BYTES).ok_or(DecodeError::Short)?;
+        let crc = head.get_u32_le();
+        let [version, newest, level] = [(); 3].map(|()| head.get_u16_le());
+        let [kind, class] = [(); 2].map(|()| head.get_u8());
+        let [cluster, from, to, incarnation, link_id, to_link_id, number] =
+            [(); 7].map(|()| head.get_u64_le());
+        let covered = if kind == MESSAGE { HEADER_BYTES } else { bytes.len() };
+        if crc32c::crc32c(&bytes[CRC_BYTES..covered]) != crc {
+            return Err(DecodeError::Checksum.into());
+        }
+        if !(OLDEST_VERSION..=NEWEST_VERSION).contains(&version) {
+            return Err(DeliverError::Version(version));
+        }
+        let (from, to) = (NodeId(from), NodeId(to));
+        if cluster != own.cluster || to != own.member || from == own.member {
+            return Err(DeliverError::Misdirected { cluster, member: to });
+        }
+        if wire::NUMBER_MAX < number {
+            return Err(DecodeError::Number(number).into());
+        }
+        bytes.advance(HEADER_BYTES);
+        let body = match kind {
+            MESSAGE if bytes.len() < wire::HEADER_BYTES => return Err(DecodeError::Short.into()),
+            MESSAGE => Body::Message(wire::decode_as(version, own.group, bytes)?),
+            PING => Body::Ping(addresses(&bytes)?),
+            PONG => Body::Pong(progress(&bytes)?),
+            MARKER if class < 3 => Body::Marker(class),
+            MARKER => return Err(DecodeError::Choice(class).into()),
+            REMOVED => Body::Refusal(RefusalCode::Removed),
+            WIPED => Body::Refusal(RefusalCode::Wiped),
+            unknown => return Err(DecodeError::Kind(unknown).into()),
+        };
+        let route = Route { version, to, link_id, to_link_id, number };
+        Ok(Envelope { from, incarnation, level, newest, route, body })
+    }
+}
+
+fn addresses(mut rest: &[u8]) -> Result<Vec<String>, DecodeError> {
+    let mut addresses = Vec::new();
+    while !rest.is_empty() {
+        let length = usize::from(rest.try_get_u16_le().map_err(|_| DecodeError::Short)?);
+        if ADDRESS_BYTES_MAX < length || addresses.len() == MEMBER_ADDRESSES_MAX {
+            return Err(DecodeError::Long);
+        }
+        let address = rest.split_off(..length).ok_or(DecodeError::Short)?;
+        addresses.push(String::from_utf8_lossy(address).into_owned());
+    }
+    Ok(addresses)
+}
+
+fn progress(mut rest: &[u8]) -> Result<[Progress; 3], DecodeError> {
+    let mut classes = [Progress::default(); 3];
+    for word in classes.iter_mut().flat_map(|class| [&mut class.last, &mut class.gaps]) {
+        *word = rest.try_get_u64_le().map_err(|_| DecodeError::Short)?;
+    }
+    if rest.is_empty() { Ok(classes) } else { Err(DecodeError::Long) }
+}

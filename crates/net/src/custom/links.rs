@@ -1,0 +1,324 @@
+//! The state between this member and each peer, as a component without a clock.
+//!
+//! Each side names its end of a link by a random ID, which a restart changes. A member learns the
+//! peer's ID only from a pong to a newer ping than any that was answered before. A delayed envelope
+//! of an earlier process therefore never replaces the ID of the present one.
+
+use std::collections::BTreeMap;
+
+use jangada_raft::{NodeId, Term};
+
+use super::envelope::{self, Body, Envelope, Progress, Route};
+use super::{Arrival, Own, PeerTransport};
+use crate::ConnectionClass::{self, Control, Entries, Snapshots};
+use crate::handshake::RefusalCode;
+use crate::wire::{NEWEST_VERSION, OLDEST_VERSION};
+use crate::{DownReason, Peer, PeerMessage, PeerStats, SendError, TransportEvent};
+
+/// Limits the peers that this member's log does not list yet. A lagging member must accept them,
+/// since one of them may lead (thesis §4.1). Few members are added while one lags.
+const GUESTS_MAX: usize = 16;
+
+/// The classes whose senders act on a loss. Control messages are repeated anyway.
+const WATCHED: [ConnectionClass; 2] = [Entries, Snapshots];
+
+pub(super) struct Links {
+    own: Own,
+    addresses: Vec<String>,
+    /// A peer is down after this many pings without a pong.
+    unanswered_max: u64,
+    transport: Box<dyn PeerTransport>,
+    links: BTreeMap<NodeId, Link>,
+    removed: Vec<NodeId>,
+    /// The incarnation that each listed peer first reported.
+    pub(super) incarnations: BTreeMap<NodeId, u64>,
+    pub(super) term_max: Term,
+    events: Vec<TransportEvent>,
+}
+
+struct Link {
+    peer: Peer,
+    is_guest: bool,
+    id: u64,
+    /// The peer's ID of the link; 0 before its first pong.
+    peer_id: u64,
+    version: u16,
+    ping_last: u64,
+    pong_last: u64,
+    unanswered: u64,
+    /// By class: the last sequence number sent, what the peer has reported, and what has arrived.
+    sent: [u64; 3],
+    reported: [Progress; 3],
+    received: [Progress; 3],
+    stats: PeerStats,
+}
+
+impl Link {
+    fn new(peer: Peer, is_guest: bool) -> Link {
+        Link {
+            stats: PeerStats { peer: peer.id, ..PeerStats::default() },
+            peer,
+            is_guest,
+            id: fastrand::u64(1..),
+            peer_id: 0,
+            version: OLDEST_VERSION,
+            ping_last: 0,
+            pong_last: 0,
+            unanswered: 0,
+            sent: [0; 3],
+            reported: Default::default(),
+            received: Default::default(),
+        }
+    }
+
+    fn route(&self, number: u64) -> Route {
+        let (version, to) = (self.version, self.peer.id);
+        Route { version, to, link_id: self.id, to_link_id: self.peer_id, number }
+    }
+
+    /// A full queue loses the ping, and the next tick sends another.
+    fn ping(&mut self, own: &Own, addresses: &[String], transport: &mut dyn PeerTransport) {
+        self.ping_last += 1;
+        // The peer may have been restarted with an older program.
+        let route = Route { version: OLDEST_VERSION, ..self.route(self.ping_last) };
+        let ping = envelope::encode(own, route, &Body::Ping(addresses.to_vec()));
+        let _ = transport.send(&self.peer, Control, ping);
+    }
+
+    fn is_current(&self, route: Route) -> bool {
+        self.peer_id != 0 && (route.link_id, route.to_link_id) == (self.peer_id, self.id)
+    }
+
+    fn down(&mut self, reason: DownReason, events: &mut Vec<TransportEvent>) {
+        if std::mem::take(&mut self.stats.up) {
+            let peer = self.peer.id;
+            self.stats.connections_lost += 1;
+            events.extend(WATCHED.map(|class| TransportEvent::ConnectionLost { peer, class }));
+            events.push(TransportEvent::Down { peer, reason });
+        }
+    }
+}
+
+impl Links {
+    pub(super) fn new(
+        own: Own,
+        addresses: Vec<String>,
+        unanswered_max: u64,
+        transport: Box<dyn PeerTransport>,
+    ) -> Links {
+        Links {
+            own,
+            addresses,
+            unanswered_max,
+            transport,
+            links: BTreeMap::new(),
+            removed: Vec::new(),
+            incarnations: BTreeMap::new(),
+            term_max: Term(u64::MAX),
+            events: Vec::new(),
+        }
+    }
+
+    pub(super) fn take_events(&mut self) -> Vec<TransportEvent> {
+        std::mem::take(&mut self.events)
+    }
+
+    pub(super) fn stats(&self) -> Vec<PeerStats> {
+        self.links.values().map(|link| link.stats.clone()).collect()
+    }
+
+    pub(super) fn set_peers(&mut self, peers: Vec<Peer>, removed: Vec<NodeId>) {
+        self.links.retain(|id, link| {
+            let is_listed = peers.iter().any(|peer| peer.id == *id);
+            let stays = is_listed || link.is_guest && !removed.contains(id);
+            if !stays {
+                self.transport.disconnect(*id);
+            }
+            stays
+        });
+        for peer in peers.into_iter().filter(|peer| peer.id != self.own.member) {
+            let link = self.links.entry(peer.id).or_insert_with(|| Link::new(peer.clone(), false));
+            link.is_guest = false;
+            if !peer.addresses.is_empty() {
+                link.peer = peer;
+            }
+        }
+        self.incarnations.retain(|id, _| !removed.contains(id));
+        self.removed = removed;
+    }
+
+    pub(super) fn send(&mut self, to: NodeId, message: &PeerMessage) -> Result<(), SendError> {
+        let link = self.links.get_mut(&to).ok_or(SendError::UnknownPeer)?;
+        if !link.stats.up {
+            link.stats.send_failures += 1;
+            return Err(SendError::NotConnected);
+        }
+        let class = message.class();
+        let route = link.route(link.sent[class as usize] + 1);
+        let bytes =
+            envelope::encode_message(&self.own, route, message).map_err(SendError::Message)?;
+        let length = bytes.len() as u64;
+        if self.transport.send(&link.peer, class, bytes).is_err() {
+            link.stats.send_failures += 1;
+            return Err(SendError::Full);
+        }
+        link.sent[class as usize] = route.number;
+        link.stats.sent_messages += 1;
+        link.stats.sent_bytes += length;
+        Ok(())
+    }
+
+    /// One ping interval has passed.
+    pub(super) fn tick(&mut self) {
+        self.links.retain(|id, link| {
+            if self.unanswered_max <= link.unanswered {
+                link.down(DownReason::Silent, &mut self.events);
+                if link.is_guest {
+                    self.transport.disconnect(*id);
+                    return false;
+                }
+            }
+            for class in WATCHED {
+                let sent = link.sent[class as usize];
+                if link.stats.up && link.reported[class as usize].last < sent {
+                    let marker = Body::Marker(class as u8);
+                    let marker = envelope::encode(&self.own, link.route(sent), &marker);
+                    let _ = self.transport.send(&link.peer, class, marker);
+                }
+            }
+            link.unanswered += 1;
+            link.ping(&self.own, &self.addresses, &mut *self.transport);
+            true
+        });
+    }
+
+    pub(super) fn receive(&mut self, arrival: Arrival) {
+        let (envelope, bytes) = match arrival {
+            Arrival::Envelope { envelope, bytes } => (envelope, bytes),
+            Arrival::Unreachable(peer) => {
+                let Some(link) = self.links.get_mut(&peer) else { return };
+                // A pong that was on its way must not revoke this.
+                link.pong_last = link.ping_last;
+                let reason = DownReason::Unreachable(std::io::ErrorKind::NotConnected);
+                return link.down(reason, &mut self.events);
+            }
+        };
+        let Envelope { from, route, .. } = envelope;
+        if let Some(code) = self.refusal(&envelope) {
+            return self.refuse(envelope, code);
+        }
+        if let Body::Ping(addresses) = envelope.body {
+            return self.answer(Peer { id: from, addresses }, route);
+        }
+        let Some(link) = self.links.get_mut(&from) else { return };
+        match envelope.body {
+            Body::Pong(reported) => self.pong_arrived(&envelope, reported),
+            Body::Refusal(code) if route.to_link_id == link.id && !link.is_guest => {
+                link.stats.refusals += 1;
+                self.events.push(TransportEvent::Rejected { by: from, code });
+            }
+            Body::Message(message) if link.is_current(route) => {
+                let received = &mut link.received[message.class() as usize];
+                if route.number <= received.last {
+                    return; // Repeated or overtaken.
+                }
+                received.gaps += u64::from(received.last + 1 < route.number);
+                received.last = route.number;
+                if self.term_max < message.term() {
+                    link.stats.receive_failures += 1;
+                    return;
+                }
+                link.stats.received_messages += 1;
+                link.stats.received_bytes += bytes as u64;
+                self.events.push(TransportEvent::Received { from, message });
+            }
+            Body::Marker(class) if link.is_current(route) => {
+                let received = &mut link.received[usize::from(class)];
+                received.gaps += u64::from(received.last < route.number);
+                received.last = received.last.max(route.number);
+            }
+            // From or for an earlier process.
+            Body::Message(_) | Body::Marker(_) | Body::Refusal(_) | Body::Ping(_) => {}
+        }
+    }
+
+    fn refusal(&self, envelope: &Envelope) -> Option<RefusalCode> {
+        let from = envelope.from;
+        if self.removed.contains(&from) {
+            return Some(RefusalCode::Removed);
+        }
+        let is_wiped = self.incarnations.get(&from).is_some_and(|met| *met != envelope.incarnation);
+        is_wiped.then_some(RefusalCode::Wiped)
+    }
+
+    /// Only pings get a refusal: they are few, and have the sender's addresses.
+    fn refuse(&mut self, envelope: Envelope, code: RefusalCode) {
+        let Envelope { from, route, body: Body::Ping(addresses), .. } = envelope else { return };
+        let route = Route { to: from, link_id: 0, to_link_id: route.link_id, ..route };
+        let refusal = envelope::encode(&self.own, route, &Body::Refusal(code));
+        if let Some(link) = self.links.get_mut(&from) {
+            link.stats.refusals += 1;
+            if link.stats.refusals == 1 && code == RefusalCode::Wiped {
+                let sentence = "rejected a peer that has lost its log; remove it from the cluster \
+                                and add it as a new member";
+                let (peer, sentence) = (Some(from), sentence.to_owned());
+                self.events.push(TransportEvent::Refused { peer, is_outgoing: false, sentence });
+            }
+            let _ = self.transport.send(&link.peer, Control, refusal);
+            return;
+        }
+        let _ = self.transport.send(&Peer { id: from, addresses }, Control, refusal);
+        self.transport.disconnect(from);
+    }
+
+    fn answer(&mut self, peer: Peer, ping: Route) {
+        let guests = self.links.values().filter(|link| link.is_guest).count();
+        if !self.links.contains_key(&peer.id) && GUESTS_MAX <= guests {
+            return;
+        }
+        let link = self.links.entry(peer.id).or_insert_with(|| Link::new(peer, true));
+        let is_known = link.peer_id == ping.link_id;
+        // Before the pong, so that the peer's pong arrives before its first message does.
+        if !is_known {
+            link.ping(&self.own, &self.addresses, &mut *self.transport);
+        }
+        let route = Route { to: link.peer.id, link_id: link.id, to_link_id: ping.link_id, ..ping };
+        let received = if is_known { link.received } else { Default::default() };
+        let pong = envelope::encode(&self.own, route, &Body::Pong(received));
+        let _ = self.transport.send(&link.peer, Control, pong);
+    }
+
+    fn pong_arrived(&mut self, envelope: &Envelope, reported: [Progress; 3]) {
+        let Envelope { from: peer, incarnation, level, newest, route, .. } = *envelope;
+        let link = self.links.get_mut(&peer).expect("the caller has found it");
+        let is_newest = link.pong_last < route.number && route.number <= link.ping_last;
+        if route.to_link_id != link.id || !is_newest {
+            return;
+        }
+        (link.pong_last, link.unanswered) = (route.number, 0);
+        if link.peer_id != route.link_id {
+            link.down(DownReason::Restarted, &mut self.events);
+            link.peer_id = route.link_id;
+            link.version = newest.clamp(OLDEST_VERSION, NEWEST_VERSION);
+            (link.sent, link.reported, link.received) = Default::default();
+        }
+        if !link.is_guest {
+            self.incarnations.insert(peer, incarnation);
+        }
+        let was_up = std::mem::replace(&mut link.stats.up, true);
+        if !was_up {
+            self.events.push(TransportEvent::Up { peer, incarnation, level });
+        }
+        for class in WATCHED {
+            let has_lost = link.reported[class as usize].gaps < reported[class as usize].gaps;
+            if was_up && has_lost {
+                link.stats.connections_lost += 1;
+                self.events.push(TransportEvent::ConnectionLost { peer, class });
+            }
+            if !was_up || has_lost {
+                self.events.push(TransportEvent::ConnectionUp { peer, class });
+            }
+        }
+        link.reported = reported;
+    }
+}

@@ -1,0 +1,105 @@
+//! The transport of a networked member: the built-in one over TCP, or the application's.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use jangada_net::custom::{CustomTransport, PeerTransport};
+use jangada_net::handshake::PublicKey;
+use jangada_net::transport::EventHandler;
+use jangada_net::{PeerListener, PeerMessage, PeerStats, SendError, TransportConfig};
+use jangada_raft::{NodeId, Term};
+
+use super::peers::Contacts;
+use crate::applied_state::PeerIncarnations;
+use crate::member::Options;
+
+/// What a transport starts from.
+pub(super) enum Carrier {
+    Tcp(Vec<PeerListener>),
+    Custom(Box<dyn PeerTransport>),
+}
+
+pub(super) enum Transport {
+    Tcp(jangada_net::Transport),
+    Custom(CustomTransport),
+}
+
+impl Transport {
+    pub(super) fn start(
+        config: TransportConfig,
+        carrier: Carrier,
+        options: &Options,
+        incarnations: &PeerIncarnations,
+        sink: EventHandler,
+    ) -> io::Result<Transport> {
+        match carrier {
+            Carrier::Tcp(listeners) => {
+                let tcp = jangada_net::Transport::start(config, listeners, sink)?;
+                incarnations.iter().for_each(|(peer, met)| tcp.expect_incarnation(peer, Some(met)));
+                Ok(Transport::Tcp(tcp))
+            }
+            Carrier::Custom(carrier) => {
+                let interval = Duration::from_micros(options.heartbeat_interval_us);
+                // The longest election timeout: a peer that is down must not shorten it.
+                let silence = Duration::from_micros(2 * options.election_timeout_us);
+                let custom = CustomTransport::start(config, carrier, interval, silence, sink)?;
+                incarnations.iter().for_each(|(peer, met)| custom.expect_incarnation(peer, met));
+                Ok(Transport::Custom(custom))
+            }
+        }
+    }
+
+    pub(super) fn send(&self, to: NodeId, message: &PeerMessage) -> Result<(), SendError> {
+        match self {
+            Transport::Tcp(tcp) => tcp.send(to, message),
+            Transport::Custom(custom) => custom.send(to, message),
+        }
+    }
+
+    pub(super) fn flush(&self) {
+        if let Transport::Tcp(tcp) = self {
+            tcp.flush();
+        }
+    }
+
+    pub(super) fn believe_terms_up_to(&self, term: Term) {
+        match self {
+            Transport::Tcp(tcp) => tcp.believe_terms_up_to(term),
+            Transport::Custom(custom) => custom.believe_terms_up_to(term),
+        }
+    }
+
+    pub(super) fn set_contacts(&self, contacts: Contacts) {
+        match self {
+            Transport::Tcp(tcp) => {
+                tcp.set_peers(contacts.peers, contacts.removed);
+                tcp.replace(contacts.replaces);
+                if let Some(member_list) = contacts.member_list {
+                    tcp.set_member_list(member_list);
+                }
+            }
+            Transport::Custom(custom) => custom.set_peers(contacts.peers, contacts.removed),
+        }
+    }
+
+    pub(super) fn changed_keys(&self) -> Option<BTreeMap<NodeId, PublicKey>> {
+        match self {
+            Transport::Tcp(tcp) => tcp.changed_keys(),
+            Transport::Custom(_) => None,
+        }
+    }
+
+    pub(super) fn stats(&self) -> Vec<PeerStats> {
+        match self {
+            Transport::Tcp(tcp) => tcp.stats(),
+            Transport::Custom(custom) => custom.stats(),
+        }
+    }
+
+    pub(super) fn end(&self, sentence: String) {
+        if let Transport::Tcp(tcp) = self {
+            tcp.end(sentence);
+        }
+    }
+}
