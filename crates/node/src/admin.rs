@@ -24,6 +24,11 @@ pub(crate) struct Responder<T> {
 }
 
 impl<T> Responder<T> {
+    /// Whether the future was dropped.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        Arc::strong_count(&self.slot) == 1
+    }
+
     pub(crate) fn answer(self, answer: T) {
         let mut slot = lock(&self.slot);
         slot.answer = Some(answer);
@@ -36,7 +41,10 @@ impl<T> Responder<T> {
 }
 
 /// The response to a request. The request is in flight from the call on, even if this is never
-/// polled. Dropping this does not cancel the request.
+/// polled.
+///
+/// # Cancel safety
+/// Dropping this loses the response, and does not cancel the request.
 pub struct ResponseFuture<T> {
     slot: Arc<Mutex<ResponseSlot<T>>>,
 }
@@ -192,6 +200,9 @@ impl<M: StateMachine> MembershipWatch<M> {
 
     /// Waits until the membership differs from the one last seen. Returns `None` once the member
     /// has stopped. Intermediate changes may be skipped.
+    ///
+    /// # Cancel safety
+    /// A change counts as seen only when it is returned, so dropping the future loses none.
     pub async fn changed(&mut self) -> Option<Arc<Membership>> {
         let MembershipWatch { handle, place, seen } = self;
         let next = std::future::poll_fn(|context| handle.poll_watch(*place, seen, context)).await;

@@ -59,6 +59,7 @@ pub(crate) struct Driver<M: StateMachine> {
 impl<M: StateMachine> Driver<M> {
     pub(crate) fn new(boot_id: u64, group: u64, member: Member<M>) -> (Driver<M>, Handle<M>) {
         let (pending, handle) = PendingRequests::new(boot_id, group, member.status());
+        handle.shared().confirm_startup();
         let (events, effects) = (Vec::new(), Vec::new());
         (Driver { member, pending, events, effects, stop_reason: None }, handle)
     }

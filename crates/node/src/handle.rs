@@ -1,4 +1,4 @@
-//! Client handles: proposals and linearizable reads as futures.
+//! Client handles: proposals and batches of reads as futures.
 //!
 //! Requests reach the member's event loop in batches. A proposal costs one slot in a ring, and a
 //! read shares its batch. Neither needs a channel or an allocation of its own.
@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
@@ -17,7 +16,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use bytes::{Bytes, BytesMut};
 use jangada_entry::{ENTRY_BYTES_MAX, EntryBuilder, EntryType, ProposalId};
 use jangada_net::LeaderCallRejection;
-use jangada_raft::{Configuration, NodeId, Term};
+use jangada_raft::{Configuration, Index, NodeId, Term};
 
 use crate::admin::PendingRequest;
 use crate::applied_state::Membership;
@@ -27,6 +26,7 @@ use crate::member::{
     ChangeError, Event, LeaderCall, LeaderCallError, ProposeError, ReadBatch, RequestId, Status,
     StopReason, TransferError,
 };
+use crate::queries::{MachineQuery, Query, ReadContext, ReadLevel};
 
 /// Far more than a server has connections, yet the ring stays in the tens of megabytes.
 const PROPOSALS_MAX: usize = 1 << 20;
@@ -40,8 +40,12 @@ const QUEUED_BYTES_MAX: usize = 256 << 20;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// No leader confirmed its leadership in time.
+    /// No leader confirmed its leadership in time, or this member did not catch up with it in time.
     NoLeader,
+    /// This member did not reach the index of [`ReadLevel::AtLeast`] in time. Ask another member.
+    Lagging,
+    /// Too many queries are in flight. Retry with backoff.
+    Busy,
     /// This member is quarantined: its state differs from the majority's. Ask another member.
     Quarantined,
     /// The member is stopping.
@@ -52,6 +56,10 @@ impl std::fmt::Display for ReadError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             ReadError::NoLeader => "no leader confirmed itself in time; try again",
+            ReadError::Lagging => {
+                "this member did not apply the requested index in time; ask another member"
+            }
+            ReadError::Busy => "too many queries are in flight; retry with backoff",
             ReadError::Quarantined => {
                 "this member is quarantined because its state differs from that of a majority; ask \
                  another member"
@@ -62,9 +70,6 @@ impl std::fmt::Display for ReadError {
 }
 
 impl std::error::Error for ReadError {}
-
-/// A query of the state machine, which the loop runs.
-type Query<M> = Box<dyn FnOnce(&M) + Send>;
 
 /// A handle to a running member. Cheap to clone, usable from any thread and any async runtime.
 pub struct Handle<M: StateMachine> {
@@ -89,6 +94,8 @@ pub(crate) struct Shared<M: StateMachine> {
     boot_id: u64,
     group: u64,
     caller_runs: OnceLock<Weak<dyn CallerRuns>>,
+    /// Each query in flight holds a reference.
+    pub(crate) query_permits: Arc<()>,
     inner: Mutex<Inner<M>>,
 }
 
@@ -100,16 +107,17 @@ struct Inner<M: StateMachine> {
     /// How many events the loop took when it last found any.
     taken: usize,
     proposals: Ring<M::Reply>,
-    /// The batch that new reads join.
+    /// The batch that new linearizable reads join.
     open: Option<Arc<Batch<M>>>,
     in_flight: BTreeMap<ReadBatch, Arc<Batch<M>>>,
     batch_last: u64,
+    startup: Startup,
     loop_waker: Option<Waker>,
     /// Requests of operators and of the application in flight.
     requests: BTreeMap<RequestId, PendingRequest>,
     request_id_last: u64,
     call_queue: LeaderCallQueue,
-    /// The tasks that wait for a membership change, by watch number.
+    /// The tasks that wait for a change of membership or leadership, by watch number.
     watches: BTreeMap<u64, Option<Waker>>,
     watch_last: u64,
     status: Status,
@@ -119,13 +127,26 @@ struct Inner<M: StateMachine> {
     stopped: bool,
 }
 
+/// Whether the member holds all that it may have served before it started ([`ReadLevel::Local`]).
+/// All of that was committed, so the first linearizable read covers it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Startup {
+    Unconfirmed,
+    /// A linearizable read is repeated until one succeeds.
+    Confirming,
+    CaughtUp,
+}
+
 /// Reads that the loop takes together.
 struct Batch<M> {
+    is_linearizable: bool,
     state: Mutex<BatchState<M>>,
 }
 
+type ReadOutcome = Result<(), ReadError>;
+
 struct BatchState<M> {
-    outcome: Option<Result<(), ReadError>>,
+    outcome: Option<ReadOutcome>,
     /// Each barrier that was polled has its index here.
     wakers: Vec<Waker>,
     queries: Vec<Query<M>>,
@@ -191,6 +212,7 @@ impl<M: StateMachine> Handle<M> {
             open: None,
             in_flight: BTreeMap::new(),
             batch_last: 0,
+            startup: Startup::Unconfirmed,
             loop_waker: None,
             requests: BTreeMap::new(),
             request_id_last: 0,
@@ -204,7 +226,8 @@ impl<M: StateMachine> Handle<M> {
             stopped: false,
         };
         let (caller_runs, inner) = (OnceLock::new(), Mutex::new(inner));
-        Handle { shared: Arc::new(Shared { boot_id, group, caller_runs, inner }) }
+        let query_permits = Arc::default();
+        Handle { shared: Arc::new(Shared { boot_id, group, caller_runs, query_permits, inner }) }
     }
 
     /// Proposes a command. The future resolves once *this* member has applied the command, so that
@@ -272,45 +295,16 @@ impl<M: StateMachine> Handle<M> {
     /// The read is in flight from this call on. All reads that arrive between two iterations of the
     /// member's loop share one round to the quorum.
     pub fn read_barrier(&self) -> ReadBarrier<M> {
-        self.join_batch(None)
+        self.join_batch(ReadLevel::Linearizable, None)
     }
 
-    /// Runs a query on the state machine, linearizably. The query runs on the member's event loop,
-    /// so keep it short. In one process, it may run within this call: see
-    /// [`LocalCluster`](crate::LocalCluster). A panic of the query resumes in the caller that waits
-    /// for the result.
-    pub fn read<T: Send + 'static>(
-        &self,
-        query: impl FnOnce(&M) -> T + Send + 'static,
-    ) -> Read<M, T> {
-        let answer = Arc::new(Mutex::new(None));
-        let place = answer.clone();
-        // The query only reads the state machine, so a panic leaves the state intact.
-        let query: Query<M> = Box::new(move |machine| {
-            let answered = catch_unwind(AssertUnwindSafe(|| query(machine)));
-            *lock(&place) = Some(answered);
-        });
-        Read { barrier: self.join_batch(Some(query)), answer }
-    }
-
-    fn join_batch(&self, query: Option<Query<M>>) -> ReadBarrier<M> {
+    pub(crate) fn join_batch(&self, level: ReadLevel, query: Option<Query<M>>) -> ReadBarrier<M> {
         let mut inner = lock(&self.shared.inner);
-        let batch = match &inner.open {
-            Some(batch) => batch.clone(),
-            None => {
-                let outcome = inner.stopped.then_some(Err(ReadError::Stopped));
-                let state = BatchState { outcome, wakers: Vec::new(), queries: Vec::new() };
-                let batch = Arc::new(Batch { state: Mutex::new(state) });
-                if !inner.stopped {
-                    inner.batch_last += 1;
-                    let number = ReadBatch(inner.batch_last);
-                    inner.in_flight.insert(number, batch.clone());
-                    inner.open = Some(batch.clone());
-                    inner.events.push(Event::Read(number));
-                }
-                batch
-            }
-        };
+        let batch = inner.batch_for(level);
+        if inner.stopped {
+            drop(inner); // before the query, which may own a future of this member
+            return ReadBarrier { batch, place: None };
+        }
         lock(&batch.state).queries.extend(query);
         let is_alone = inner.in_flight.len() == 1;
         self.shared.go_on(inner, is_alone);
@@ -382,10 +376,23 @@ impl<M: StateMachine> Handle<M> {
         seen: &Arc<Membership>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Arc<Membership>>> {
+        self.poll_status(place, context, |status| {
+            let membership = &status.applied_state.membership;
+            (membership != seen).then(|| membership.clone())
+        })
+    }
+
+    /// Ready with what `find` finds in the status, or with `None` once the member has stopped. Only
+    /// a change of the membership, role, term or leader wakes the task.
+    pub(crate) fn poll_status<T>(
+        &self,
+        place: u64,
+        context: &mut Context<'_>,
+        find: impl FnOnce(&Status) -> Option<T>,
+    ) -> Poll<Option<T>> {
         let mut inner = lock(&self.shared.inner);
-        let membership = &inner.status.applied_state.membership;
-        if membership != seen {
-            return Poll::Ready(Some(membership.clone()));
+        if let Some(found) = find(&inner.status) {
+            return Poll::Ready(Some(found));
         }
         if inner.stopped {
             return Poll::Ready(None);
@@ -413,6 +420,55 @@ impl<M: StateMachine> Handle<M> {
     }
 }
 
+impl<M: StateMachine> Inner<M> {
+    /// The batch for a read at this level. Only linearizable reads share one.
+    fn batch_for(&mut self, level: ReadLevel) -> Arc<Batch<M>> {
+        let at_least = match level {
+            ReadLevel::AtLeast(index) => Some(index),
+            ReadLevel::Local if self.startup == Startup::CaughtUp => Some(Index(0)),
+            ReadLevel::Local | ReadLevel::Linearizable => None,
+        };
+        if let (None, Some(batch)) = (at_least, &self.open) {
+            return batch.clone();
+        }
+        let outcome = self.stopped.then_some(Err(ReadError::Stopped));
+        let state = Mutex::new(BatchState { outcome, wakers: Vec::new(), queries: Vec::new() });
+        let batch = Arc::new(Batch { is_linearizable: at_least.is_none(), state });
+        if self.stopped {
+            return batch;
+        }
+        self.batch_last += 1;
+        let number = ReadBatch(self.batch_last);
+        self.in_flight.insert(number, batch.clone());
+        match at_least {
+            Some(index) => self.events.push(Event::ReadAtLeast { batch: number, index }),
+            None => {
+                self.open = Some(batch.clone());
+                self.events.push(Event::Read(number));
+            }
+        }
+        batch
+    }
+
+    /// Takes a batch that the member has answered, with the outcome for its reads.
+    fn end_batch(
+        &mut self,
+        number: ReadBatch,
+        outcome: ReadOutcome,
+    ) -> Option<(Arc<Batch<M>>, ReadOutcome)> {
+        let batch = self.in_flight.remove(&number)?;
+        match (outcome, batch.is_linearizable) {
+            (Ok(()), true) => self.startup = Startup::CaughtUp,
+            (Err(ReadError::NoLeader), false) => return Some((batch, Err(ReadError::Lagging))),
+            (Err(ReadError::NoLeader), true) if self.startup == Startup::Confirming => {
+                self.batch_for(ReadLevel::Linearizable);
+            }
+            _ => {}
+        }
+        Some((batch, outcome))
+    }
+}
+
 /// Releases the lock before it wakes the loop, which needs the lock at once.
 fn wake_loop<M: StateMachine>(mut inner: MutexGuard<'_, Inner<M>>) {
     let waker = inner.loop_waker.take();
@@ -435,6 +491,14 @@ impl<M: StateMachine> Shared<M> {
     /// Whether the member was removed from the cluster, as of the last applied entry.
     pub(crate) fn has_removed(&self, member: NodeId) -> bool {
         lock(&self.inner).status.applied_state.membership.removed().contains(&member)
+    }
+
+    /// Catches up with a leader as soon as there is one. The first local read may come much later,
+    /// when there is no quorum.
+    pub(crate) fn confirm_startup(&self) {
+        let mut inner = lock(&self.inner);
+        inner.startup = Startup::Confirming;
+        inner.batch_for(ReadLevel::Linearizable);
     }
 
     /// Lets clients run the members from now on.
@@ -497,11 +561,19 @@ impl<M: StateMachine> Shared<M> {
         Inbox::Filled
     }
 
-    /// Responds to clients, and publishes the member's status.
-    pub(crate) fn answer(&self, answers: &mut Answers<M::Reply>, machine: &M, status: Status) {
+    /// Responds to clients, and publishes the member's status. `run` receives the queries that may
+    /// now run on the state machine.
+    pub(crate) fn answer(
+        &self,
+        answers: &mut Answers<M::Reply>,
+        status: Status,
+        mut run: impl FnMut(MachineQuery<M>, ReadContext),
+    ) {
         let mut wake = std::mem::take(&mut answers.wakers);
         let mut inner = lock(&self.inner);
-        if status.applied_state.membership != inner.status.applied_state.membership {
+        if status.applied_state.membership != inner.status.applied_state.membership
+            || status.soft_state != inner.status.soft_state
+        {
             wake.extend(inner.watches.values_mut().filter_map(Option::take));
         }
         inner.status = status;
@@ -533,22 +605,20 @@ impl<M: StateMachine> Shared<M> {
                 inner.proposals.answer(sequence, Err(ProposeError::InDoubt), &mut wake);
             }
         }
-        // A batch stays in flight until its queries have run. If one panics, `close` still fails
-        // the other reads. Queries run without the lock, so that they may use a handle.
-        let batch_of = |(number, outcome): &(ReadBatch, Result<(), ReadError>)| {
-            inner.in_flight.get(number).map(|batch| (batch.clone(), *outcome))
-        };
-        let batches: Vec<_> = answers.reads.iter().filter_map(batch_of).collect();
+        let ended = |(number, outcome)| inner.end_batch(number, outcome);
+        let batches: Vec<_> = answers.reads.drain(..).filter_map(ended).collect();
+        let context = ReadContext::of(&inner.status);
+        // Queries run without the lock, so that they may use a handle.
         drop(inner);
         requests.into_iter().for_each(|(request, answer)| answer.give(request));
         wake.drain(..).for_each(Waker::wake);
-        for (batch, outcome) in &batches {
-            settle(batch, *outcome, Some(machine), &mut wake);
-        }
-        if !answers.reads.is_empty() {
-            let mut inner = lock(&self.inner);
-            for (number, _) in answers.reads.drain(..) {
-                inner.in_flight.remove(&number);
+        for (batch, outcome) in batches {
+            for query in settle(&batch, outcome, &mut wake) {
+                match (query, outcome) {
+                    (Query::Machine(query), Ok(())) => run(query, context),
+                    (Query::Machine(query), Err(error)) => query(Err(error)),
+                    (Query::Reader(query), _) => query(outcome.map(|()| context)),
+                }
             }
         }
         wake.drain(..).for_each(Waker::wake);
@@ -572,31 +642,30 @@ impl<M: StateMachine> Shared<M> {
         for sequence in inner.proposals.first..end {
             inner.proposals.answer(sequence, Err(ProposeError::Stopped), &mut wake);
         }
-        for batch in std::mem::take(&mut inner.in_flight).into_values() {
-            settle(&batch, Err(ReadError::Stopped), None, &mut wake);
-        }
+        let batches = std::mem::take(&mut inner.in_flight);
         let requests = std::mem::take(&mut inner.requests);
         wake.extend(inner.watches.values_mut().filter_map(Option::take));
         wake.extend(inner.call_queue.close());
         drop(inner);
+        for batch in batches.into_values() {
+            // A dropped query reports the stop to its client.
+            drop(settle(&batch, Err(ReadError::Stopped), &mut wake));
+        }
         requests.into_values().for_each(PendingRequest::stopped);
         wake.into_iter().for_each(Waker::wake);
     }
 }
 
+/// Resolves the batch's barriers, and returns its queries.
 fn settle<M>(
     batch: &Batch<M>,
     outcome: Result<(), ReadError>,
-    machine: Option<&M>,
     wake: &mut Vec<Waker>,
-) {
-    let queries = std::mem::take(&mut lock(&batch.state).queries);
-    if let (Ok(()), Some(machine)) = (outcome, machine) {
-        queries.into_iter().for_each(|query| query(machine));
-    }
+) -> Vec<Query<M>> {
     let mut state = lock(&batch.state);
     state.outcome = Some(outcome);
     wake.append(&mut state.wakers);
+    std::mem::take(&mut state.queries)
 }
 
 /// The responses of one iteration of the loop.
@@ -666,6 +735,10 @@ impl<R> Default for Answers<R> {
 /// A proposal in flight. Await it or drop it. The ring frees its slots in order, so a future that
 /// is kept without being polled holds the slots of all later proposals. After a million of them,
 /// the member rejects proposals as [busy](ProposeError::Busy).
+///
+/// # Cancel safety
+/// Dropping this loses the result, and does not cancel the command: treat it as
+/// [in doubt](ProposeError::InDoubt). To wait again after a timeout, await `&mut proposed`.
 pub struct Proposed<M: StateMachine> {
     shared: Arc<Shared<M>>,
     sequence: u64,
@@ -727,6 +800,9 @@ impl<M: StateMachine> Drop for Proposed<M> {
 }
 
 /// A linearizable read in flight.
+///
+/// # Cancel safety
+/// Dropping this has no effect on the member or on other reads.
 pub struct ReadBarrier<M: StateMachine> {
     batch: Arc<Batch<M>>,
     /// The index of its waker in the batch.
@@ -760,38 +836,6 @@ impl<M: StateMachine> Future for ReadBarrier<M> {
             }
         }
         Poll::Pending
-    }
-}
-
-/// A query of the state machine in flight.
-pub struct Read<M: StateMachine, T> {
-    barrier: ReadBarrier<M>,
-    answer: Arc<Mutex<Option<std::thread::Result<T>>>>,
-}
-
-impl<M: StateMachine, T> Read<M, T> {
-    /// Blocks the calling thread until the query has its result.
-    ///
-    /// # Errors
-    /// As the future.
-    pub fn wait(self) -> Result<T, ReadError> {
-        block_on(self)
-    }
-}
-
-impl<M: StateMachine, T> Future for Read<M, T> {
-    type Output = Result<T, ReadError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        match Pin::new(&mut self.barrier).poll(context) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-            Poll::Ready(Ok(())) => {
-                let answer = lock(&self.answer).take();
-                let answered = answer.expect("queries run before their batch is settled");
-                Poll::Ready(Ok(answered.unwrap_or_else(|panic| resume_unwind(panic))))
-            }
-        }
     }
 }
 

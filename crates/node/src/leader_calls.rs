@@ -92,6 +92,9 @@ impl<M: StateMachine> LeaderCallStream<M> {
     }
 
     /// Waits for the next call. Returns `None` once the member has stopped.
+    ///
+    /// # Cancel safety
+    /// A call leaves the queue only when it is returned, so dropping the future loses none.
     pub async fn next(&mut self) -> Option<LeaderCall> {
         std::future::poll_fn(|context| self.poll_next(context)).await
     }

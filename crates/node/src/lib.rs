@@ -51,7 +51,7 @@
 //!   log twice. If *you* propose it again, it may be applied twice, unless you use a session.
 //! - A read ([`Handle::read`], [`Handle::read_barrier`]) sees every write that any member
 //!   acknowledged before the read began (linearizable). It costs one round of heartbeats, which all
-//!   waiting reads share.
+//!   waiting reads share. [`Handle::read_at`] offers weaker levels that need no quorum.
 //! - A state machine that persists its state receives the node's [`AppliedState`] with every batch,
 //!   and stores both in one transaction. After a restart, only later entries are applied again.
 //!
@@ -112,6 +112,7 @@ mod driver;
 mod entry_cache;
 mod handle;
 mod leader_calls;
+mod leadership;
 mod local;
 mod log;
 mod log_store;
@@ -120,14 +121,17 @@ mod member;
 mod metadata;
 mod node;
 mod pending_requests;
+mod queries;
+mod readers;
 mod saved;
 mod sessions;
 mod snapshot;
 
 pub use admin::{MembershipWatch, ResponseFuture};
 pub use applied_state::{AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX};
-pub use handle::{Handle, Proposed, Read, ReadBarrier, ReadError};
+pub use handle::{Handle, Proposed, ReadBarrier, ReadError};
 pub use leader_calls::LeaderCallStream;
+pub use leadership::{Leadership, LeadershipWatch};
 pub use local::{LocalCluster, LocalMembers};
 pub use log::{Log, MemoryLog, last_time_ms};
 pub use log_store::{LogStore, LogWrite};
@@ -145,6 +149,8 @@ pub use node::{
     NodeMetrics, Opened, SyncObserver, open,
 };
 pub use pending_requests::PendingRequests;
+pub use queries::{Read, ReadContext, ReadLevel};
+pub use readers::{ReaderKind, Readers};
 pub use saved::{SavedError, SavedState, StateSaved, UnsavedState};
 pub use sessions::{
     Session, SessionAnswer, SessionCommand, SessionError, SessionId, SessionLimits, SessionRefusal,
@@ -170,6 +176,7 @@ debug_by_name! {
     ResponseFuture<T>,
     LeaderCallStream<M: StateMachine>,
     Handle<M: StateMachine>,
+    LeadershipWatch<M: StateMachine>,
     LocalCluster<M: StateMachine>,
     LocalMembers<M: StateMachine>,
     Member<M: StateMachine>,
@@ -179,6 +186,7 @@ debug_by_name! {
     Proposed<M: StateMachine>,
     Read<M: StateMachine, T>,
     ReadBarrier<M: StateMachine>,
+    Readers<M: StateMachine, R>,
     Session<M: StateMachine<Reply: StoredReply>>,
     PendingRequests<M: StateMachine>,
 }
@@ -195,7 +203,7 @@ pub use bytes::Bytes;
 pub use jangada_entry::Entry;
 pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};
 pub use jangada_net::{ConnectionClass, Peer};
-pub use jangada_raft::{CatchUp, Configuration, Index, MemberChange, NodeId};
+pub use jangada_raft::{CatchUp, Configuration, Index, MemberChange, NodeId, Term};
 
 /// The crates that a member consists of, for programs that drive or replace them.
 pub use {jangada_entry as entry, jangada_net as net, jangada_raft as raft, jangada_wal as wal};

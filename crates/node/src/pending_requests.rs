@@ -81,7 +81,8 @@ impl<M: StateMachine> PendingRequests<M> {
 
     /// Sends the kept responses to the clients, and publishes the member's status after its step.
     pub fn answer(&mut self, machine: &M, status: Status) {
-        self.shared.answer(&mut self.answers, machine, status);
+        self.shared
+            .answer(&mut self.answers, status, |query, context| query(Ok((machine, context))));
     }
 }
 

@@ -1,5 +1,5 @@
-//! Since when this member is connected to each peer. Only operators' tools act on this, never
-//! consensus.
+//! Since when this member is connected to each peer. Only operators' tools and clients act on this,
+//! never consensus.
 //!
 //! A process that hangs keeps its connections open. So a leader counts a peer as connected only
 //! while it answers heartbeats. Followers cannot tell, because they send one another nothing.
@@ -27,6 +27,8 @@ pub(super) struct Connections {
     /// Those that answer, and since when they are connected. Copied into each status, hence shared.
     connected: Arc<BTreeMap<NodeId, u64>>,
     leads: bool,
+    /// See [`Status::leader_contact_us`](super::Status::leader_contact_us).
+    pub(super) leader_contact_us: Option<u64>,
 }
 
 impl Connections {
@@ -108,6 +110,21 @@ impl<M: StateMachine> Member<M> {
         if self.leads() {
             self.input(Input::PeerUp(peer));
         }
+    }
+
+    /// On a leader: finds the latest time since which a quorum has responded.
+    pub(super) fn note_quorum_contact(&mut self) {
+        if !self.leads() {
+            return;
+        }
+        let open = &self.connections.open;
+        let has_quorum = |since_us: &u64| {
+            let has_responded = |id| open.get(&id).is_some_and(|peer| *since_us <= peer.heard_us);
+            self.raft.configuration().is_quorum(|id| id == self.id || has_responded(id))
+        };
+        let times = open.values().map(|peer| peer.heard_us).chain([self.now.monotonic_us]);
+        let contact_us = times.filter(has_quorum).max();
+        self.connections.leader_contact_us = self.connections.leader_contact_us.max(contact_us);
     }
 
     pub(super) fn tick_connections(&mut self) {

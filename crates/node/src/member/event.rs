@@ -130,6 +130,14 @@ pub enum Event {
     /// The member is about to stop, and tries to transfer leadership first. Answered by
     /// [`Effect::LeftLeadership`], within an election timeout.
     LeaveLeadership,
+    /// Clients of this member wait until it has applied an entry, which needs no quorum. Answered
+    /// like [`Event::Read`].
+    ReadAtLeast {
+        /// Identifies the reads.
+        batch: ReadBatch,
+        /// The entry.
+        index: Index,
+    },
 }
 
 /// What the application knows about space on the members' disks. The log's own disk is not part of
@@ -218,9 +226,10 @@ pub enum Effect<R> {
         /// The highest sequence number concerned.
         sequence_max: u64,
     },
-    /// This member has applied everything that was committed before the batch arrived.
+    /// This member has applied everything that was committed before the batch arrived, or the
+    /// entry of [`Event::ReadAtLeast`].
     ReadReady(ReadBatch),
-    /// No leader confirmed its leadership in time for this batch.
+    /// No leader confirmed its leadership in time for this batch, or this member lags.
     ReadExpired(ReadBatch),
     /// This member is quarantined and serves no reads.
     ReadRejected(ReadBatch),

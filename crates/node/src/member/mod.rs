@@ -314,12 +314,16 @@ impl<M: StateMachine> Member<M> {
                     .submissions
                     .push(Submission { term: Some(term), ..Submission::own(builder) });
             }
-            Event::Read(batch) if self.is_quarantined() => {
+            Event::Read(batch) | Event::ReadAtLeast { batch, .. } if self.is_quarantined() => {
                 self.effects.push(Effect::ReadRejected(batch));
             }
             Event::Read(batch) => {
                 let since_us = self.now.monotonic_us;
                 self.reads.arrived.push(Waiting { batch, since_us });
+            }
+            Event::ReadAtLeast { batch, index } => {
+                let since_us = self.now.monotonic_us;
+                self.reads.ready.push((index, Waiting { batch, since_us }));
             }
         }
     }
@@ -345,6 +349,9 @@ impl<M: StateMachine> Member<M> {
         if campaigns && (!self.may_lead() || self.skips_election()) {
             self.timers.restart(Timer::Election, self.now);
             return;
+        }
+        if timer == Timer::Heartbeat {
+            self.note_quorum_contact();
         }
         self.input(Input::Timer(timer));
     }
@@ -424,6 +431,7 @@ impl<M: StateMachine> Member<M> {
             self.mark_change_in_doubt();
         }
         if let Some(leader) = soft_state.leader {
+            self.connections.leader_contact_us = Some(self.now.monotonic_us);
             self.elections_settled();
             self.leader_seen_by_admin_requests(leader);
         }

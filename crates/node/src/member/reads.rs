@@ -4,6 +4,8 @@
 //! (thesis §6.4). On a follower, all waiting batches request one read index. A batch never joins a
 //! round that was opened before it arrived. Reads change nothing, so they are repeated after a
 //! leader change.
+//!
+//! A batch that names its own index skips all that, and only waits until the index is applied.
 
 use std::collections::VecDeque;
 
@@ -49,7 +51,7 @@ pub(super) struct Reads {
     request: Option<ReadIndexRequest>,
     request_last: u64,
     /// Batches with a known read index, which waits to be applied.
-    ready: Vec<(Index, Waiting)>,
+    pub(super) ready: Vec<(Index, Waiting)>,
     /// The consensus module's response to the read that it was just given.
     pub(super) outcome: Option<Output>,
     wait_us: u64,
@@ -234,7 +236,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(super) fn run_reads(&mut self) {
-        if self.reads.ready.is_empty() {
+        if self.reads.ready.is_empty() || self.is_installing() {
             return;
         }
         let effects = &mut self.effects;

@@ -88,6 +88,9 @@ impl<M: StateMachine> Member<M> {
         }
         if let PeerMessage::Raft(Message::Heartbeat(_)) | PeerMessage::Append { .. } = message {
             self.hears_leader(from);
+            if self.leader() == Some(from) {
+                self.connections.leader_contact_us = Some(self.now.monotonic_us);
+            }
         }
         match message {
             PeerMessage::HashRequest { index } => self.hash_asked(from, index),

@@ -62,6 +62,10 @@ pub struct Status {
     /// The connected peers, and since when on that clock. A leader counts only peers that have
     /// answered it within the last election timeout.
     pub connected: Arc<BTreeMap<NodeId, u64>>,
+    /// When this member last received a heartbeat or entries from its leader, on that clock. On a
+    /// leader: when a quorum last responded, as of its last heartbeat. `None` before the first
+    /// leader is known.
+    pub leader_contact_us: Option<u64>,
     /// The log's last entry.
     pub last: Index,
     /// The log ID before the first entry that the log retains.
@@ -114,6 +118,7 @@ impl<M: StateMachine> Member<M> {
             configuration: self.members.configuration.clone(),
             now_us: self.now.monotonic_us,
             connected: self.connections.connected(),
+            leader_contact_us: self.connections.leader_contact_us,
             last: self.raft.last_index(),
             last_purged: self.log.last_purged,
             machine_durable: self.machine_durable(),

@@ -150,6 +150,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         Event::StateSaved(saved) => saved.hash(into),
         Event::Propose(proposed) => builder(proposed, into),
         Event::Read(batch) => batch.hash(into),
+        Event::ReadAtLeast { batch, index } => (batch, index).hash(into),
     }
 }
 

@@ -104,10 +104,12 @@ impl<M: StateMachine> Member<M> {
     /// Whether nothing may be applied: a snapshot is replacing the state, or must replace it first,
     /// or the log lacks entries.
     pub(in crate::member) fn is_paused(&self) -> bool {
-        let finishing = |receiver: &SnapshotReceiver| receiver.phase == Phase::Finishing;
-        self.snapshots.receiver.as_ref().is_some_and(finishing)
-            || self.snapshots.needed.is_some()
-            || self.is_repairing()
+        self.is_installing() || self.snapshots.needed.is_some() || self.is_repairing()
+    }
+
+    /// Whether a snapshot is replacing the state, which then does not match the applied index.
+    pub(in crate::member) fn is_installing(&self) -> bool {
+        self.snapshots.receiver.as_ref().is_some_and(|receiver| receiver.phase == Phase::Finishing)
     }
 
     /// Whether the state machine needs entries that the log no longer holds. The member can neither
