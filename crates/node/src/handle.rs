@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
 use bytes::{Bytes, BytesMut};
-use jangada_entry::{ENTRY_BYTES_MAX, EntryBuilder, EntryType, ProposalId};
+use jangada_entry::{ENTRY_BYTES_MAX, EntryBuilder, EntryType, HEADER_BYTES, ProposalId};
 use jangada_net::LeaderCallRejection;
 use jangada_raft::{Configuration, Index, NodeId, Term};
 
@@ -27,6 +27,7 @@ use crate::member::{
     StopReason, TransferError,
 };
 use crate::queries::{MachineQuery, Query, ReadContext, ReadLevel};
+use crate::spans::RequestSpan;
 
 /// Far more than a server has connections, yet the ring stays in the tens of megabytes.
 const PROPOSALS_MAX: usize = 1 << 20;
@@ -247,14 +248,27 @@ impl<M: StateMachine> Handle<M> {
     /// [`ProposeError::UnsupportedVersion`] until the cluster version has reached the level that
     /// [`StateMachine::required_cluster_version`] requires for that encoding.
     pub fn propose_buffer(&self, buffer: BytesMut, version: u16) -> Proposed<M> {
-        self.propose_event(buffer, version, Event::Propose)
+        self.propose_traced(buffer, version, Event::Propose)
     }
 
     /// As [`Handle::propose_buffer`], but for this term only. If this member does not lead in
     /// `term`, the command fails with [`ProposeError::NoLeader`]. It is never forwarded and never
     /// waits for a leader.
     pub fn propose_in_term(&self, buffer: BytesMut, version: u16, term: Term) -> Proposed<M> {
-        self.propose_event(buffer, version, |builder| Event::ProposeInTerm { builder, term })
+        self.propose_traced(buffer, version, |builder| Event::ProposeInTerm { builder, term })
+    }
+
+    /// The span begins outside the lock, since a subscriber is user code.
+    fn propose_traced(
+        &self,
+        buffer: BytesMut,
+        version: u16,
+        event: impl FnOnce(EntryBuilder) -> Event,
+    ) -> Proposed<M> {
+        let span = RequestSpan::propose(buffer.len().saturating_sub(HEADER_BYTES), version);
+        let mut proposed = self.propose_event(buffer, version, event);
+        proposed.span = span;
+        proposed
     }
 
     fn propose_event(
@@ -286,7 +300,8 @@ impl<M: StateMachine> Handle<M> {
         inner.events.push(event(builder));
         let is_alone = inner.proposals.slots.len() == 1;
         self.shared.go_on(inner, is_alone);
-        Proposed { shared: self.shared.clone(), sequence, refused: None, has_left: false }
+        let (shared, span) = (self.shared.clone(), RequestSpan::default());
+        Proposed { shared, sequence, refused: None, has_left: false, span }
     }
 
     /// Waits until this member has applied every entry that was committed anywhere in the cluster
@@ -295,7 +310,8 @@ impl<M: StateMachine> Handle<M> {
     /// The read is in flight from this call on. All reads that arrive between two iterations of the
     /// member's loop share one round to the quorum.
     pub fn read_barrier(&self) -> ReadBarrier<M> {
-        self.join_batch(ReadLevel::Linearizable, None)
+        let span = RequestSpan::read(ReadLevel::Linearizable);
+        ReadBarrier { span, ..self.join_batch(ReadLevel::Linearizable, None) }
     }
 
     pub(crate) fn join_batch(&self, level: ReadLevel, query: Option<Query<M>>) -> ReadBarrier<M> {
@@ -303,12 +319,12 @@ impl<M: StateMachine> Handle<M> {
         let batch = inner.batch_for(level);
         if inner.stopped {
             drop(inner); // before the query, which may own a future of this member
-            return ReadBarrier { batch, place: None };
+            return ReadBarrier { batch, place: None, span: RequestSpan::default() };
         }
         lock(&batch.state).queries.extend(query);
         let is_alone = inner.in_flight.len() == 1;
         self.shared.go_on(inner, is_alone);
-        ReadBarrier { batch, place: None }
+        ReadBarrier { batch, place: None, span: RequestSpan::default() }
     }
 
     /// The member's status after its last step.
@@ -745,11 +761,18 @@ pub struct Proposed<M: StateMachine> {
     refused: Option<ProposeError>,
     /// The future has returned its result, and its slot is free.
     has_left: bool,
+    span: RequestSpan,
 }
 
 impl<M: StateMachine> Proposed<M> {
     fn refused(shared: Arc<Shared<M>>, reason: ProposeError) -> Proposed<M> {
-        Proposed { shared, sequence: 0, refused: Some(reason), has_left: true }
+        Proposed {
+            shared,
+            sequence: 0,
+            refused: Some(reason),
+            has_left: true,
+            span: RequestSpan::default(),
+        }
     }
 
     /// Blocks the calling thread until the proposal has its result.
@@ -764,8 +787,16 @@ impl<M: StateMachine> Proposed<M> {
 impl<M: StateMachine> Future for Proposed<M> {
     type Output = Result<M::Reply, ProposeError>;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Proposed { shared, sequence, refused, has_left } = self.get_mut();
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let poll = self.poll_slot(context);
+        self.span.observe(&poll);
+        poll
+    }
+}
+
+impl<M: StateMachine> Proposed<M> {
+    fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Result<M::Reply, ProposeError>> {
+        let Proposed { shared, sequence, refused, has_left, .. } = self;
         if let Some(reason) = refused {
             return Poll::Ready(Err(*reason));
         }
@@ -807,6 +838,7 @@ pub struct ReadBarrier<M: StateMachine> {
     batch: Arc<Batch<M>>,
     /// The index of its waker in the batch.
     place: Option<usize>,
+    span: RequestSpan,
 }
 
 impl<M: StateMachine> ReadBarrier<M> {
@@ -823,9 +855,11 @@ impl<M: StateMachine> Future for ReadBarrier<M> {
     type Output = Result<(), ReadError>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let ReadBarrier { batch, place } = self.get_mut();
+        let ReadBarrier { batch, place, span } = self.get_mut();
         let mut state = lock(&batch.state);
         if let Some(outcome) = state.outcome {
+            drop(state);
+            span.observe(&Poll::Ready(outcome));
             return Poll::Ready(outcome);
         }
         match place {

@@ -126,6 +126,7 @@ mod readers;
 mod saved;
 mod sessions;
 mod snapshot;
+mod spans;
 
 pub use admin::{MembershipWatch, ResponseFuture};
 pub use applied_state::{AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX};

@@ -17,6 +17,7 @@ use crate::admin::{Responder, ResponseFuture};
 use crate::handle::{Handle, ReadError, block_on};
 use crate::machine::StateMachine;
 use crate::member::Status;
+use crate::spans::RequestSpan;
 
 /// Limits the queries of a member that wait or run: far more than it has clients, yet their
 /// closures stay within megabytes.
@@ -195,7 +196,8 @@ impl<M: StateMachine> Handle<M> {
         query: impl FnOnce(QueryResponder<T>) -> Query<M>,
     ) -> Read<M, T> {
         let permits = &self.shared().query_permits;
-        let (read, responder) = Read::new(Some(permits.clone()));
+        let (mut read, responder) = Read::new(Some(permits.clone()));
+        read.span = RequestSpan::read(level);
         // The member holds one reference itself.
         if QUERIES_MAX + 1 < Arc::strong_count(permits) {
             responder.respond(Err(ReadError::Busy));
@@ -225,13 +227,14 @@ impl<M: StateMachine> Handle<M> {
 pub struct Read<M: StateMachine, T> {
     response: ResponseFuture<Outcome<T>>,
     machine: PhantomData<fn() -> M>,
+    span: RequestSpan,
 }
 
 impl<M: StateMachine, T> Read<M, T> {
     fn new(permit: Option<Arc<()>>) -> (Read<M, T>, QueryResponder<T>) {
         let (response, responder) = ResponseFuture::new();
         let responder = QueryResponder { responder: Some(responder), _permit: permit };
-        (Read { response, machine: PhantomData }, responder)
+        (Read { response, machine: PhantomData, span: RequestSpan::default() }, responder)
     }
 
     /// Blocks the calling thread until the query has its result.
@@ -248,6 +251,7 @@ impl<M: StateMachine, T> Future for Read<M, T> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let outcome = Pin::new(&mut self.response).poll(context);
+        self.span.observe(&outcome);
         outcome.map_ok(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 }

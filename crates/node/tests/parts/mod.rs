@@ -1,7 +1,8 @@
 //! Members with a custom log and a custom transport, both of which misbehave within their
-//! contracts; TLS; metrics.
+//! contracts; TLS; metrics and spans.
 
 mod doubles;
+mod spans;
 
 use std::collections::BTreeSet;
 use std::error::Error;
