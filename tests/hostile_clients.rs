@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jangada_server::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
-use support::cluster::{Plan, Program};
+use support::cluster::{Plan, Program, get_http};
 use support::raw::{
     DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, RST_STREAM, Raw, SETTINGS, frame, head,
     message,
@@ -106,6 +106,35 @@ fn a_client_that_reads_nothing_costs_bounded_memory_and_delays_no_other() {
         assert!(end.is_some(), "the answer comes");
     });
 }
+
+#[test]
+fn unread_previous_values_cost_bounded_memory() {
+    run(LIMIT, async {
+        let mut server = Target::start().await;
+        let value = "v".repeat(1 << 20);
+        for number in 0..200 {
+            server.client.put_key(&format!("{number:03}"), &value).await.expect("it serves");
+        }
+        let mut raw = Raw::open(&server.address).await;
+        for number in 0..200 {
+            // An empty value, and `prev_kv`.
+            let put = [b"\x0a\x03", format!("{number:03}").as_bytes(), b"\x20\x01"].concat();
+            raw.call(2 * number + 1, PUT, &message(7, &put)).await;
+        }
+        until(async || {
+            let last = server.client.get_key("199").await.expect("it serves");
+            last.is_some_and(|value| value.is_empty()).then_some(())
+        })
+        .await;
+        let metrics = get_http(&server.address, "/metrics").await.expect("it serves");
+        let sent = metrics.lines().find_map(|line| line.strip_prefix(SENT_BYTES));
+        let sent: f64 = sent.and_then(|sent| sent.trim().parse().ok()).expect("it is counted");
+        assert!(sent < f64::from(64 << 20), "{sent} bytes of responses wait for the client");
+    });
+}
+
+/// Counts a response when it is encoded.
+const SENT_BYTES: &str = "etcd_network_client_grpc_sent_bytes_total ";
 
 /// The memory for one client's unread responses: half of what all clients may take, and as much
 /// while they are made.

@@ -8,6 +8,7 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -40,6 +41,14 @@ const LARGEST_REQUESTS: usize = 8;
 /// total is small for a host that serves so many.
 const CLIENTS_AT_ONCE: usize = 4;
 
+/// Memory for one client's watchers: half a million with short keys. Further ones are rejected,
+/// since watchers stay and waiting would not help.
+const WATCHER_BYTES_MAX: usize = 256 << 20;
+
+/// A compressed message is outside the budget from its last byte until there is room to decompress
+/// it. One client has this many at a time.
+const COMPRESSED_MESSAGES_MAX: usize = 16;
+
 /// Each takes a thread, and memory for its response.
 const LONG_READS_MAX: usize = 4;
 
@@ -62,6 +71,7 @@ struct Member {
     permits: Arc<Semaphore>,
     large_responses: LargeResponses,
     budget: Budget,
+    watcher_bytes: AtomicUsize,
     clients: Mutex<Clients>,
 }
 
@@ -95,6 +105,8 @@ struct Client {
     large_responses: LargeResponses,
     budget: Budget,
     unread: Arc<Unread>,
+    watcher_bytes: AtomicUsize,
+    compressed_messages: Arc<Semaphore>,
     /// When the client may next run work that blocks others.
     may_block: tokio::sync::Mutex<Option<Instant>>,
 }
@@ -119,6 +131,40 @@ pub(crate) struct LargeResponsePermit {
     _permits: [OwnedSemaphorePermit; 2],
 }
 
+/// The memory of one stream's watchers, counted for its client until this is dropped.
+#[derive(Debug)]
+pub(crate) struct WatcherMemory {
+    share: Share,
+    bytes: usize,
+}
+
+impl WatcherMemory {
+    /// Whether the client may create another watcher.
+    pub(crate) fn has_room(&self) -> bool {
+        let [of_client, of_all] = self.counts().map(|count| count.load(Ordering::Relaxed));
+        of_client < WATCHER_BYTES_MAX && of_all < CLIENTS_AT_ONCE * WATCHER_BYTES_MAX
+    }
+
+    pub(crate) fn set(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        if before != bytes {
+            for count in self.counts() {
+                count.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed);
+            }
+        }
+    }
+
+    fn counts(&self) -> [&AtomicUsize; 2] {
+        [&self.share.client.watcher_bytes, &self.share.member.watcher_bytes]
+    }
+}
+
+impl Drop for WatcherMemory {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
 async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed")
 }
@@ -131,8 +177,9 @@ impl Admission {
         let client_bytes = CLIENT_BYTES_MAX.max(LARGEST_REQUESTS * largest);
         let budget = Budget::new(CLIENTS_AT_ONCE * client_bytes, client_bytes);
         let large_responses = LargeResponses::new(LONG_READS_MAX, SNAPSHOTS_MAX);
-        let clients = Mutex::default();
-        Admission { member: Arc::new(Member { permits, large_responses, budget, clients }) }
+        let (watcher_bytes, clients) = Default::default();
+        let member = Member { permits, large_responses, budget, watcher_bytes, clients };
+        Admission { member: Arc::new(member) }
     }
 
     pub(crate) fn connection(&self, remote: Option<&SocketAddr>) -> Share {
@@ -153,10 +200,15 @@ pub(crate) fn client(remote: Option<&SocketAddr>) -> IpAddr {
 
 impl Member {
     fn new_client(&self) -> Client {
-        let (unread, may_block) = Default::default();
-        let permit = Arc::new(Semaphore::new(1));
-        let large_responses = LargeResponses::new(1, 1);
-        Client { permit, large_responses, budget: self.budget.for_client(), unread, may_block }
+        Client {
+            permit: Arc::new(Semaphore::new(1)),
+            large_responses: LargeResponses::new(1, 1),
+            budget: self.budget.for_client(),
+            unread: Arc::default(),
+            watcher_bytes: AtomicUsize::new(0),
+            compressed_messages: Arc::new(Semaphore::new(COMPRESSED_MESSAGES_MAX)),
+            may_block: tokio::sync::Mutex::default(),
+        }
     }
 }
 
@@ -209,6 +261,14 @@ impl Share {
             pause(wait).await;
         }
         *next = Some(Instant::now() + WAITING_PART * takes);
+    }
+
+    pub(crate) async fn compressed_message(&self) -> OwnedSemaphorePermit {
+        acquire(&self.client.compressed_messages).await
+    }
+
+    pub(crate) fn watcher_memory(&self) -> WatcherMemory {
+        WatcherMemory { share: self.clone(), bytes: 0 }
     }
 
     pub(crate) fn unread(&self) -> &Arc<Unread> {
@@ -289,6 +349,27 @@ mod tests {
         assert_eq!((block(&greedy[1]).await, block(&greedy[0]).await), (1, 2));
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(block(&greedy[1]).await, 7, "it has waited long enough");
+    }
+
+    #[test]
+    fn the_watchers_of_one_client_leave_memory_for_others() {
+        let admission = admission(1);
+        let stream = |client: usize| {
+            admission.connection(Some(&from(&format!("10.0.0.{client}")))).watcher_memory()
+        };
+        let mut full = Vec::new();
+        for client in 0..CLIENTS_AT_ONCE {
+            let mut memory = stream(client);
+            assert!(memory.has_room());
+            memory.set(WATCHER_BYTES_MAX);
+            assert!(!stream(client).has_room(), "another stream of the same client");
+            full.push(memory);
+        }
+        assert!(!stream(99).has_room());
+        full[0].set(1);
+        assert!(stream(0).has_room() && !stream(1).has_room());
+        drop(full);
+        assert!(stream(1).has_room());
     }
 
     #[test]

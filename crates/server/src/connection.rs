@@ -36,7 +36,6 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use crate::admission;
 use crate::api_service::{ApiService, Client};
 use crate::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::context::Transport;
@@ -410,7 +409,7 @@ async fn accept(
     slots: &Arc<ConnectionSlots>,
 ) -> io::Result<(TcpStream, SocketAddr, Option<ConnectionSlot>)> {
     let (stream, remote) = listener.accept().await?;
-    let slot = slots.take(admission::client(Some(&remote))).await;
+    let slot = slots.take(remote.ip()).await;
     Ok((stream, remote, slot))
 }
 

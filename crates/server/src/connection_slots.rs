@@ -21,8 +21,9 @@ const KEPT_PART: usize = 8;
 /// Each client may keep this many connections, however few slots there are: enough for one program.
 const KEPT_MIN: usize = 4;
 
+/// The slots of one or more ports, shared fairly between client addresses.
 #[derive(Debug)]
-pub(crate) struct ConnectionSlots {
+pub struct ConnectionSlots {
     max: usize,
     state: Mutex<State>,
     freed: Notify,
@@ -39,7 +40,7 @@ struct State {
 
 /// Released when all clones are dropped. An upgraded connection keeps its slot.
 #[derive(Clone, Debug)]
-pub(crate) struct ConnectionSlot(Arc<Held>);
+pub struct ConnectionSlot(Arc<Held>);
 
 #[derive(Debug)]
 struct Held {
@@ -60,16 +61,19 @@ enum Full {
 }
 
 impl ConnectionSlots {
-    pub(crate) fn new(max: usize) -> Arc<ConnectionSlots> {
+    /// Slots for `max` connections.
+    #[must_use]
+    pub fn new(max: usize) -> Arc<ConnectionSlots> {
         let (state, freed) = Default::default();
         Arc::new(ConnectionSlots { max, state, freed })
     }
 
     /// Waits for a slot. Returns `None` if all are taken and the client has its share.
-    pub(crate) async fn take(
+    pub async fn take(
         self: &Arc<ConnectionSlots>,
         client: IpAddr,
     ) -> Option<ConnectionSlot> {
+        let client = jangada::net::site(client);
         loop {
             // Registered before the check, so that no release in between is missed.
             let freed = self.freed.notified();
@@ -120,8 +124,8 @@ impl State {
 }
 
 impl ConnectionSlot {
-    /// Returns `None` if the connection has to close first.
-    pub(crate) async fn hold<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    /// Runs `work`. Returns `None` if the connection has to close first.
+    pub async fn hold<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             () = self.0.has_to_go.notified() => None,

@@ -45,6 +45,7 @@ mod slow;
 
 pub use api_service::ApiService;
 pub use connection::tune_socket;
+pub use connection_slots::{ConnectionSlot, ConnectionSlots};
 pub use grpc::body::StreamBody;
 pub use jangada_proto as proto;
 pub use member::{

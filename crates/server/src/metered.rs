@@ -63,11 +63,11 @@ impl Meter {
         self.lock().message_bytes_max = Some(message_bytes_max);
     }
 
-    /// Resets the count: the library has handed out all messages.
+    /// Resets the count: the library has handed out all messages. Its buffer never shrinks, so the
+    /// connection keeps the memory that it has taken.
     pub(crate) fn was_taken(&self) {
         let mut state = self.lock();
-        (state.read, state.taken) = (0, None);
-        (state.reservation, state.deadline) = (None, None);
+        (state.read, state.reservation, state.deadline) = (0, None, None);
     }
 
     /// A control frame may come between the fragments of a message, which still counts then.

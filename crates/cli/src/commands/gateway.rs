@@ -3,16 +3,19 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use jangada_server::ConnectionSlots;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 
 use crate::arguments::{self, GatewayStart, Tls};
 use crate::client::{CONNECT_TIMEOUT, Client, authority_of};
 use crate::failure::Failure;
 use crate::signals::Signals;
 
-/// Each connection takes 16 KiB of buffers. Further ones wait in the kernel's accept queue.
+/// Each connection takes 16 KiB of buffers and two files.
 const CONNECTIONS_MAX: usize = 16 << 10;
+
+/// Files that are left for the listener, the runtime and name lookups.
+const OWN_FILES: u64 = 32;
 
 /// How long to wait after accept failed for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -94,21 +97,23 @@ fn is_local(ip: std::net::IpAddr) -> bool {
 }
 
 async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Duration) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    let pairs = files.map_or(usize::MAX, |files| files.saturating_sub(OWN_FILES) as usize / 2);
+    let slots = ConnectionSlots::new(pairs.clamp(1, CONNECTIONS_MAX));
     for first in (0..members.len()).cycle() {
-        let slot = Arc::clone(&slots).acquire_owned().await;
-        let Ok((mut client, _)) = listener.accept().await else {
+        let Ok((mut client, remote)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
+        let Some(slot) = slots.take(remote.ip()).await else { continue };
         let members = Arc::clone(&members);
-        tokio::spawn(async move {
-            let _slot = slot;
+        let relay = async move {
             let mut member = connect(&members, first, retry_delay).await?;
             jangada_server::tune_socket(&client);
             jangada_server::tune_socket(&member);
             tokio::io::copy_bidirectional(&mut client, &mut member).await.ok()
-        });
+        };
+        tokio::spawn(async move { slot.hold(relay).await });
     }
 }
 

@@ -32,6 +32,9 @@ use crate::data::interval::Interval;
 /// this opens another stream.
 pub const WATCHERS_MAX: usize = 1 << 16;
 
+/// What a watcher takes in the tables of its stream and of the store, without its key.
+const WATCHER_BYTES: usize = 512;
+
 /// The parameters of a watcher.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WatchRequest {
@@ -209,6 +212,13 @@ impl WatchStream {
     #[must_use]
     pub fn len(&self) -> usize {
         self.ids.len()
+    }
+
+    /// About how much memory the watchers take, in bytes. The slots of ended watchers are kept for
+    /// new ones, and count.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        (self.watchers.len() + self.ending.len()) * WATCHER_BYTES + self.named_bytes
     }
 
     /// Whether there are no watchers.

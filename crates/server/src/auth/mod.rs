@@ -403,6 +403,23 @@ impl Guard {
         Ok((Some(auth_info), Authorized(api.store().auth_version())))
     }
 
+    /// As [`Guard::caller`], for a request that writes. A client without credentials gets
+    /// [`ApiError::UserEmpty`], so that it can neither fill the log nor raise the quota's alarm.
+    pub(crate) async fn writer<B: MemberApi>(
+        &self,
+        api: &B,
+        credentials: Credentials<'_>,
+    ) -> Result<Option<AuthInfo>, ApiError> {
+        match self.caller(api, credentials).await? {
+            Some(auth_info) if auth_info.is_anonymous() => {
+                // This member may not have applied yet that authentication was disabled.
+                Box::pin(api.read_barrier()).await?;
+                if api.store().is_auth_enabled() { Err(ApiError::UserEmpty) } else { Ok(None) }
+            }
+            caller => Ok(caller),
+        }
+    }
+
     /// Adds the user to the command (invariant 1), or else marks it as a client's. Otherwise it
     /// would pass for a member's own if authentication is enabled before it is applied.
     pub(crate) async fn add_auth_info<B: MemberApi>(
@@ -411,7 +428,7 @@ impl Guard {
         credentials: Credentials<'_>,
         command: Command,
     ) -> Result<Command, ApiError> {
-        Ok(match self.caller(api, credentials).await? {
+        Ok(match self.writer(api, credentials).await? {
             Some(auth_info) => Command::Authenticated(auth_info, Box::new(command)),
             None if matches!(command, Command::Compact { .. } | Command::Alarm { .. }) => {
                 Command::Authenticated(AuthInfo::anonymous(), Box::new(command))

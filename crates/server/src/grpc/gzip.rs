@@ -66,10 +66,12 @@ pub(super) fn requests<B: MemberApi>(
         let Some((flag, length)) = wire.prefix().await? else { return Ok(None) };
         framing::check_prefix(flag & !COMPRESSED, length, message_bytes_max(&context))?;
         check_sender(&context, method, credentials.borrow(), length).await?;
-        let mut message = wire.rest(length).await?;
-        if flag == COMPRESSED {
-            message = decompress(&context, method, credentials.borrow(), message).await?;
-        }
+        let mut message = if flag == COMPRESSED {
+            let _permit = context.share.compressed_message().await;
+            decompress(&context, method, credentials.borrow(), wire.rest(length).await?).await?
+        } else {
+            wire.rest(length).await?
+        };
         // Watchers keep parts of their requests, which must not hold the client's budget.
         if method.description().flow == Flow::Bidirectional {
             message = Bytes::copy_from_slice(&message);

@@ -15,6 +15,7 @@ use tonic::Status;
 use super::encoded_response::{self, EncodedResponse, RangeEncoder};
 use super::{Received, framing, header::header};
 use crate::auth::{Authorized, Credentials};
+use crate::backlog::COUNTED_BYTES;
 use crate::context::Context;
 use crate::convert;
 use crate::errors::{ApiError, RequestError};
@@ -103,6 +104,7 @@ async fn encode<B: MemberApi, M: prost::Message>(
 ) -> Result<Bytes, Status> {
     let encode = move || framing::encode(&response());
     if bytes <= INLINE_BYTES_MAX {
+        room_for(context, bytes).await;
         return encode();
     }
     let most = context.api.sizes().in_use.max(TXN_BYTES_MAX);
@@ -113,6 +115,14 @@ async fn encode<B: MemberApi, M: prost::Message>(
         context.work_offloaded(encode).await
     })
     .await
+}
+
+/// Waits before a large result of a write is copied into its response. Until then the result shares
+/// its values with the store.
+async fn room_for<B: MemberApi>(context: &Context<B>, bytes: usize) {
+    if COUNTED_BYTES <= bytes {
+        context.backlog.room().await;
+    }
 }
 
 fn bytes_of(kvs: &[KeyValue]) -> usize {
@@ -186,8 +196,8 @@ pub(crate) async fn put<B: MemberApi>(
 ) -> Result<Bytes, Status> {
     let put = convert::put(request.message)?;
     check_size(context, request.bytes)?;
+    let auth_info = context.guard.writer(&context.api, credentials).await?;
     check_quota(context, jangada_kv::put_cost(&put.key, &put.value)).await?;
-    let auth_info = context.guard.caller(&context.api, credentials).await?;
     let bytes = jangada_kv::put_bytes_max(&put.key, &put.value)
         + auth_info.as_ref().map_or(0, RequestHeader::bytes_max);
     let mut buffer = jangada_entry::EntryBuilder::buffer(bytes);
@@ -202,6 +212,9 @@ pub(crate) async fn put<B: MemberApi>(
     let (revision, answer) = answer(reply)?;
     let CommandResponse::Put(response) = answer else { panic!("a put is answered as a put") };
     context.metrics.puts.increment();
+    if response.prev_kv.is_some() {
+        Box::pin(room_for(context, bytes_of(response.prev_kv.as_slice()))).await;
+    }
     framing::encode(&convert::put_response(response, header(&context.api, revision)))
 }
 
@@ -247,10 +260,8 @@ pub(crate) async fn txn<B: MemberApi>(
     if matches!(context.api.status().startup, Startup::Joining | Startup::Crashed) {
         barrier(context).await?;
     }
-    let command = Command::Txn(txn);
-    check_quota(context, jangada_kv::cost(&command)).await?;
     wait_to_scan(context, reach).await;
-    let (revision, answer) = propose_for(context, credentials, command).await?;
+    let (revision, answer) = propose_for(context, credentials, Command::Txn(txn)).await?;
     let CommandResponse::Txn(response) = answer else {
         panic!("a transaction is answered as a transaction")
     };
@@ -347,12 +358,14 @@ pub(crate) async fn barrier<B: MemberApi>(context: &Context<B>) -> Result<(), Ap
     })
 }
 
+/// Proposes a client's command, with its user and within the quota.
 pub(super) async fn propose_for<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     command: Command,
 ) -> Result<(i64, CommandResponse), ApiError> {
     let command = context.guard.add_auth_info(&context.api, credentials, command).await?;
+    check_quota(context, jangada_kv::cost(&command)).await?;
     propose(context, command).await
 }
 
@@ -380,10 +393,7 @@ fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), Ap
 
 /// Rejects a write that exceeds the quota, and raises the alarm. The state machine obeys only the
 /// replicated alarm, not this member's quota. A request that adds no data always fits.
-pub(super) async fn check_quota<B: MemberApi>(
-    context: &Context<B>,
-    cost: u64,
-) -> Result<(), ApiError> {
+async fn check_quota<B: MemberApi>(context: &Context<B>, cost: u64) -> Result<(), ApiError> {
     let Context { api, .. } = context;
     let Some(quota) = api.quota().filter(|_| 0 < cost) else { return Ok(()) };
     let in_use = || api.store().read().size_in_use();

@@ -60,7 +60,6 @@ pub(super) async fn granted<B: MemberApi>(
         tried += 1;
         let own = if id == 0 { context.api.new_lease_id() } else { id };
         let command = Command::Lease(LeaseCommand::Grant { id: own, ttl });
-        kv::check_quota(context, jangada_kv::cost(&command)).await?;
         match kv::propose_for(context, credentials, command).await {
             Ok((revision, CommandResponse::Lease(LeaseResponse::Granted(lease)))) => {
                 context.metrics.leases.granted.increment();

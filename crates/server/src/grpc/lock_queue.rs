@@ -103,7 +103,6 @@ pub(super) async fn transact<B: MemberApi>(
     transaction: TxnRequest,
 ) -> Result<(i64, TxnResponse), ApiError> {
     let command = Command::Txn(transaction);
-    kv::check_quota(context, jangada_kv::cost(&command)).await?;
     match kv::propose_for(context, credentials, command).await? {
         (revision, CommandResponse::Txn(response)) => Ok((revision, response)),
         (_, other) => panic!("a transaction is answered as one, not by {other:?}"),

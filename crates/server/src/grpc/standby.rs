@@ -32,7 +32,6 @@ pub(crate) async fn step<B: MemberApi>(
     };
     if let Some(step) = step {
         let command = Command::Standby(command(step));
-        kv::check_quota(context, jangada_kv::cost(&command)).await?;
         (revision, epoch) = match kv::propose_for(context, credentials, command).await? {
             (revision, CommandResponse::Standby(epoch)) => (revision, epoch),
             other => panic!("a standby's command is answered as one, not by {other:?}"),

@@ -63,9 +63,13 @@ pub(crate) fn variables() -> Value {
     })
 }
 
-/// Excludes the file that is open for counting.
 fn open_files() -> Option<f64> {
+    // Since Linux 6.2 the folder's size is their number. A listing takes a microsecond for each.
+    if let size @ 1.. = std::fs::metadata("/proc/self/fd").ok()?.len() {
+        return Some(size as f64);
+    }
     let entries = std::fs::read_dir("/proc/self/fd").ok()?;
+    // One of them is open for the listing.
     Some(entries.count().saturating_sub(1) as f64)
 }
 

@@ -2,7 +2,7 @@
 
 use jangada_kv::auth::{AuthCommand, TOKEN_KEY_BYTES, TokenKey};
 use jangada_kv::{AlarmAction, AlarmKind, Command};
-use jangada_server::errors::ApiError as E;
+use jangada_server::errors::{ApiError as E, RequestError};
 use jangada_server::proto::authpb::{Permission, UserAddOptions, permission::Type};
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_server::proto::v3lockpb::LockRequest;
@@ -319,6 +319,25 @@ async fn a_request_is_judged_by_its_token() {
     user.put("c").await.expect("u may by now");
     root.run("role-delete more").await.expect("root may");
     refused(user.put("c").await);
+}
+
+#[tokio::test]
+async fn a_write_without_credentials_reaches_neither_the_log_nor_the_quota() {
+    let (server, anonymous, ..) = enabled().await;
+    // A proposal would fail with another error, and so would the alarm's.
+    server.fake.script(|script| {
+        (script.proposals, script.quota) = (Some(RequestError::Timeout), Some(1));
+    });
+    let mut kv = KvClient::new(anonymous.channel.clone());
+    let put = pb::PutRequest { key: bytes("a"), ..Default::default() };
+    let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+    let txn = pb::TxnRequest { success: vec![put], ..Default::default() };
+    let delete = pb::DeleteRangeRequest { key: bytes("a"), ..Default::default() };
+    assert_refused(anonymous.put("a").await, E::UserEmpty);
+    assert_refused(kv.txn(txn).await, E::UserEmpty);
+    assert_refused(kv.delete_range(delete).await, E::UserEmpty);
+    assert_refused(kv.compact(pb::CompactionRequest::default()).await, E::UserEmpty);
+    assert_refused(anonymous.run("role-add x").await, E::UserEmpty);
 }
 
 #[tokio::test]

@@ -437,6 +437,17 @@ impl Oracle {
                 require(self.could_be(open, answered, Err(error)), || "he may".to_owned())?;
                 self.never_happened(open)?;
             }
+            // A write without credentials does not reach the log.
+            ApiError::UserEmpty if open.proposal_id.is_none() && kind.is_logged() => {
+                let credential = open.credential.clone().unwrap_or_default();
+                let is_stranger = |moment| {
+                    let users = self.model.users_at(moment);
+                    let caller = users.identify(&credential);
+                    users.enabled && caller.is_ok_and(|caller| caller.is_anonymous())
+                };
+                let right = self.was(open.acknowledged, answered, is_stranger);
+                require(right, || "it has credentials, or needs none".to_owned())?;
+            }
             // The member must first know everything that was acknowledged.
             ApiError::InvalidAuthToken => {
                 let credential = open.credential.clone().unwrap_or_default();

@@ -22,6 +22,7 @@ use super::leader::LeaderWatch;
 use super::outgoing::{Outgoing, SHARED_BYTES};
 use super::requests::{NO_WATCHER, answer};
 use super::ticks::Ticks;
+use crate::admission::WatcherMemory;
 use crate::auth::{Credentials, OpenCall, ended};
 use crate::context::Context;
 use crate::errors::{ApiError, status_text};
@@ -65,6 +66,7 @@ pub(super) struct WatchBody<B: MemberApi, R> {
     requests: R,
     requests_open: bool,
     stream: WatchStream,
+    memory: WatcherMemory,
     /// While the next events are being read from the storage engine. A stream that ends gives up
     /// its place in the queue.
     reading: Option<Reading>,
@@ -93,6 +95,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             .then(|| LeaderWatch::new(&context.api, election_timeout));
         WatchBody {
             stream: WatchStream::new(context.api.store()),
+            memory: context.share.watcher_memory(),
             context: context.clone(),
             user: OpenCall::new(context.api.store(), credentials),
             judging: None,
@@ -140,7 +143,10 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             let period = progress_period(&self.context);
             self.progress = Some(Ticks::new(&self.context.api, period));
         }
-        match answer(&self.context, &mut self.user, &mut self.stream, request) {
+        let response =
+            answer(&self.context, &mut self.user, &mut self.stream, &self.memory, request);
+        self.memory.set(self.stream.memory_bytes());
+        match response {
             Some(response) => self.send(&response, Vec::new(), 0),
             None => Ok(()),
         }

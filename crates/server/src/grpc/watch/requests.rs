@@ -3,6 +3,7 @@
 use jangada_kv::auth::Access;
 use jangada_kv::{WatchRefusal, WatchRequest, WatchStream};
 
+use crate::admission::WatcherMemory;
 use crate::auth::OpenCall;
 use crate::context::Context;
 use crate::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE, status_text};
@@ -20,10 +21,11 @@ pub(super) fn answer<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
     stream: &mut WatchStream,
+    memory: &WatcherMemory,
     request: pb::WatchRequest,
 ) -> Option<pb::WatchResponse> {
     match request.request_union? {
-        RequestUnion::CreateRequest(request) => Some(create(context, user, stream, request)),
+        RequestUnion::CreateRequest(request) => Some(create(context, user, stream, memory, request)),
         RequestUnion::CancelRequest(request) => {
             // As in etcd, there is no response about an unknown watcher.
             stream.cancel(request.watch_id).then(|| pb::WatchResponse {
@@ -44,10 +46,11 @@ fn create<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
     stream: &mut WatchStream,
+    memory: &WatcherMemory,
     request: pb::WatchCreateRequest,
 ) -> pb::WatchResponse {
     let header = Some(header(&context.api, stream.revision()));
-    let made = make(context, user, stream, request);
+    let made = make(context, user, stream, memory, request);
     let created = pb::WatchResponse { header, created: true, ..pb::WatchResponse::default() };
     match made {
         Ok(watch_id) => pb::WatchResponse { watch_id, ..created },
@@ -61,6 +64,7 @@ fn make<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
     stream: &mut WatchStream,
+    memory: &WatcherMemory,
     request: pb::WatchCreateRequest,
 ) -> Result<i64, String> {
     let filters = |filter: FilterType| request.filters.contains(&(filter as i32));
@@ -71,6 +75,9 @@ fn make<B: MemberApi>(
         // Authorises exactly the range that will be watched.
         let access = Access::Read(&key, &request.range_end);
         user.permit_new(&context.guard, &context.api, access).map_err(status_text)?;
+    }
+    if !memory.has_room() {
+        return Err(ApiError::TooManyRequests.text().to_owned());
     }
     let watch = WatchRequest {
         id: request.watch_id,
