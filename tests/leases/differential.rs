@@ -113,7 +113,7 @@ impl Clients {
                 let listed: Response<_> = leases.lease_leases(LeaseLeasesRequest {}).await?;
                 let mut ids: Vec<i64> =
                     listed.into_inner().leases.iter().map(|lease| lease.id).collect();
-                // A known difference: etcd lists them by their remaining time.
+                // The order depends on when each cluster received its requests.
                 ids.sort_unstable();
                 format!("{ids:?}")
             }

@@ -1,12 +1,12 @@
 //! The Lease service, with etcd's order of checks. The leader counts TTLs, and other members
 //! forward requests to it (`crate::lease`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use jangada_kv::auth::{Access, AuthInfo};
 use jangada_kv::{
-    Command, CommandResponse, KvError, LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResponse,
+    Command, CommandResponse, KvError, LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResponse, LeaseUid,
 };
 use tonic::Status;
 
@@ -17,6 +17,7 @@ use super::{Received, framing, kv, standby};
 use crate::auth::{Credentials, OwnedCredentials};
 use crate::context::Context;
 use crate::errors::ApiError;
+use crate::lease::LEASES_ASKED_MAX;
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
@@ -131,7 +132,8 @@ pub(crate) async fn time_to_live<B: MemberApi>(
     framing::encode(&response)
 }
 
-/// Lists the leases, ordered by ID.
+/// Lists the leases by their remaining time, as etcd's leader does. The leader counts in whole
+/// seconds, so within a second the order is that of the grants.
 pub(crate) async fn leases<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -140,17 +142,38 @@ pub(crate) async fn leases<B: MemberApi>(
     kv::barrier(context).await?;
     let count = context.api.store().read().lease_count();
     kv::wait_to_scan(context, count as u64).await;
+    context.guard.authorize(&context.api, credentials, Access::Known).await?;
+    let remaining = remaining_times(context).await;
     let authorized = context.guard.authorize(&context.api, credentials, Access::Leases).await?;
-    let (revision, leases) = {
+    let (revision, mut leases) = {
         let guard = context.api.store().read();
         (guard.revision(), guard.leases())
     };
     authorized.still_holds(context.api.store())?;
+    leases.sort_by_cached_key(|Lease { uid, ttl, .. }| {
+        (remaining.get(uid).copied().unwrap_or(*ttl), uid.granted)
+    });
     let leases = leases.into_iter().map(|lease| pb::LeaseStatus { id: lease.uid.id });
     framing::encode(&pb::LeaseLeasesResponse {
         header: Some(header(&context.api, revision)),
         leases: leases.collect(),
     })
+}
+
+/// The remaining seconds of the leases, as far as the leader reports them. A standby counts none.
+async fn remaining_times<B: MemberApi>(context: &Context<B>) -> BTreeMap<LeaseUid, i64> {
+    let mut remaining = BTreeMap::new();
+    let leases = context.api.store().read().leases();
+    if leases.len() < 2 || standby::refuse(context).is_err() {
+        return remaining;
+    }
+    for leases in leases.chunks(LEASES_ASKED_MAX) {
+        let ids = leases.iter().map(|lease| lease.uid.id).collect();
+        let Ok(seconds) = context.api.leases_remaining(ids).await else { break };
+        let known = leases.iter().zip(seconds);
+        remaining.extend(known.filter_map(|(lease, seconds)| Some((lease.uid, seconds?))));
+    }
+    remaining
 }
 
 /// Responds in the order of the requests. Those that arrive together share one leader call, because

@@ -47,6 +47,17 @@ async fn ids(client: &mut LeaseClient<Channel>) -> Vec<i64> {
 }
 
 #[tokio::test]
+async fn leases_are_listed_by_their_remaining_time() {
+    let server = Server::start().await;
+    let mut client = client(&server).await;
+    assert!(ids(&mut client).await.is_empty());
+    for (id, ttl) in [(1, 90), (4, 60), (-3, 60), (2, 30)] {
+        grant(&mut client, id, ttl).await.expect("it is granted");
+    }
+    assert_eq!(ids(&mut client).await, [2, 4, -3, 1]);
+}
+
+#[tokio::test]
 async fn a_lease_is_granted_under_the_id_and_for_the_time_asked_for() {
     let server = Server::start().await;
     let mut client = client(&server).await;
@@ -120,17 +131,6 @@ async fn the_time_to_live_tells_the_keys_if_it_is_asked_for_them() {
     assert_eq!(time_to_live(&mut client, 7, false).await.keys.len(), 0);
     let gone = time_to_live(&mut client, 8, true).await;
     assert_eq!((gone.id, gone.ttl, gone.granted_ttl, gone.keys.len()), (8, -1, 0, 0));
-}
-
-#[tokio::test]
-async fn leases_are_listed_in_the_order_of_their_ids() {
-    let server = Server::start().await;
-    let mut client = client(&server).await;
-    assert!(ids(&mut client).await.is_empty());
-    for id in [9, -2, 4] {
-        grant(&mut client, id, 60).await.expect("it is granted");
-    }
-    assert_eq!(ids(&mut client).await, [-2, 4, 9]);
 }
 
 #[tokio::test]

@@ -31,7 +31,12 @@ pub(super) fn decode(request: &Request, bytes: &Bytes) -> Result<Option<ApiRespo
         Request::Alarm(_) => ApiResponse::Alarm(message(bytes)?),
         Request::LeaseGrant(_) => ApiResponse::LeaseGrant(message(bytes)?),
         Request::LeaseRevoke(_) => ApiResponse::LeaseRevoke(message(bytes)?),
-        Request::LeaseLeases => ApiResponse::LeaseLeases(message(bytes)?),
+        Request::LeaseLeases => {
+            // The order follows the leader's clock, which the model does not have.
+            let mut listed: pb::LeaseLeasesResponse = message(bytes)?;
+            listed.leases.sort_by_key(|lease| lease.id);
+            ApiResponse::LeaseLeases(listed)
+        }
         // All these responses contain only a header.
         Request::Auth(_) => ApiResponse::Auth(message(bytes)?),
         Request::Look(Look::Status) => ApiResponse::AuthStatus(message(bytes)?),
