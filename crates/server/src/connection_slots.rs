@@ -69,10 +69,7 @@ impl ConnectionSlots {
     }
 
     /// Waits for a slot. Returns `None` if all are taken and the client has its share.
-    pub async fn take(
-        self: &Arc<ConnectionSlots>,
-        client: IpAddr,
-    ) -> Option<ConnectionSlot> {
+    pub async fn take(self: &Arc<ConnectionSlots>, client: IpAddr) -> Option<ConnectionSlot> {
         let client = jangada::net::site(client);
         loop {
             // Registered before the check, so that no release in between is missed.

@@ -133,7 +133,7 @@ impl Default for Users {
 }
 
 impl Caller {
-    fn is_anonymous(&self) -> bool {
+    pub(super) fn is_anonymous(&self) -> bool {
         self.name.is_empty() || self.revision == 0
     }
 }

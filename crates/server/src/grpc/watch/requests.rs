@@ -25,7 +25,9 @@ pub(super) fn answer<B: MemberApi>(
     request: pb::WatchRequest,
 ) -> Option<pb::WatchResponse> {
     match request.request_union? {
-        RequestUnion::CreateRequest(request) => Some(create(context, user, stream, memory, request)),
+        RequestUnion::CreateRequest(request) => {
+            Some(create(context, user, stream, memory, request))
+        }
         RequestUnion::CancelRequest(request) => {
             // As in etcd, there is no response about an unknown watcher.
             stream.cancel(request.watch_id).then(|| pb::WatchResponse {
