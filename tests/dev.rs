@@ -122,6 +122,7 @@ fn dev_serves_survives_a_killed_member_and_keeps_its_data() {
         let endpoints = dev.endpoints();
         let expected = [base, base + 20_000, base + 30_000].map(|port| format!("127.0.0.1:{port}"));
         assert_eq!(endpoints, expected.join(","));
+        dev.process.logged(&format!("See the cluster at http://127.0.0.1:{base}/\n")).await;
         see_commands(&endpoints);
 
         let (pid, _) = dev.members()[0];

@@ -1,4 +1,4 @@
-//! Plain responses and the check of origins, for the HTTP endpoints and the JSON gateway.
+//! Plain responses and the check of origins, for the HTTP endpoints, the gateway and the page.
 
 use http::{HeaderValue, Request, Response, StatusCode, header};
 
@@ -32,4 +32,14 @@ pub(crate) fn text(status: StatusCode, line: &str) -> HttpResponse {
         .headers_mut()
         .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
+}
+
+pub(crate) fn method_not_allowed() -> HttpResponse {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+    response
+}
+
+pub(crate) fn not_found() -> HttpResponse {
+    text(StatusCode::NOT_FOUND, "404 page not found")
 }

@@ -35,6 +35,7 @@ mod metered;
 pub mod methods;
 mod metrics;
 mod names;
+mod overview;
 pub mod prometheus;
 mod protocol;
 mod request_text;
@@ -42,6 +43,7 @@ mod rlimit;
 pub mod settings;
 pub mod shutdown;
 mod slow;
+mod ui;
 
 pub use api_service::ApiService;
 pub use connection::tune_socket;

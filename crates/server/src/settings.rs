@@ -38,6 +38,17 @@ impl Default for WatchResponseLimits {
     }
 }
 
+/// What the member's web page may do (`--ui`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UiMode {
+    /// There is no page, and the member takes no samples for it.
+    Off,
+    /// The page changes nothing.
+    Read,
+    /// The page can also write and delete keys, and revoke leases.
+    Write,
+}
+
 /// The API's settings.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
@@ -74,6 +85,8 @@ pub struct Settings {
     pub learners_max: usize,
     /// Whether to serve the JSON gateway (`--enable-grpc-gateway`).
     pub grpc_gateway: bool,
+    /// What the web page may do (`--ui`). It is served only together with the JSON gateway.
+    pub ui: UiMode,
     /// The allowed origins for cross-origin requests (`--cors`); `*` for all.
     pub cors: Vec<String>,
     /// The allowed `Host` headers of HTTP requests (`--host-whitelist`); `*` for all.
@@ -115,6 +128,13 @@ impl Default for Versions {
     }
 }
 
+impl Settings {
+    /// The page is a client of the gateway. Without one, it would open the API to browsers.
+    pub(crate) fn has_page(&self) -> bool {
+        self.grpc_gateway && self.ui != UiMode::Off
+    }
+}
+
 impl Default for Settings {
     fn default() -> Settings {
         Settings {
@@ -133,6 +153,7 @@ impl Default for Settings {
             strict_reconfig: true,
             learners_max: 1,
             grpc_gateway: true,
+            ui: UiMode::Read,
             cors: vec!["*".to_owned()],
             host_whitelist: vec!["*".to_owned()],
             auth: AuthSettings::default(),

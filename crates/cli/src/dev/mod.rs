@@ -168,6 +168,7 @@ impl Cluster {
         let leader = leader_among(&client, &endpoints).await.ok().map(|(endpoint, _)| endpoint);
         let mut out = io::stdout().lock();
         let (bold, plain) = if out.is_terminal() { ("\x1b[1m", "\x1b[0m") } else { ("", "") };
+        writeln!(out, "{bold}See the cluster at http://{}/{plain}\n", endpoints[0])?;
         writeln!(
             out,
             "{bold}{} ready{plain} in {:.1} s; data and logs in {}\n",

@@ -131,6 +131,8 @@ fn text_of(kind: Kind, node: &Node) -> Result<Option<String>, String> {
         Node::Null => Ok(None),
         Node::String(text) if text.is_empty() => Ok(None),
         Node::String(text) => Ok(Some(text.clone())),
+        // YAML reads the word `off` as a boolean.
+        Node::Bool(false) if matches!(kind, Kind::Choice(["off", ..])) => Ok(Some("off".into())),
         Node::Bool(flag) => Ok(Some(flag.to_string())),
         // etcd's configuration file has durations as integer nanoseconds.
         Node::Number(number) if kind == Kind::Duration => Ok(Some(format!("{number}ns"))),
@@ -182,6 +184,12 @@ mod tests {
         };
         check("grpc-keepalive-timeout: 5000000000");
         check("grpc-keepalive-timeout: 5s");
+    }
+
+    #[test]
+    fn the_word_off_needs_no_quotes() {
+        let settings = parse_text("ui: off").expect("good YAML");
+        assert_eq!(settings["ui"], Value::Text("off".to_owned()));
     }
 
     #[test]

@@ -63,7 +63,7 @@ pub use warning::Warning;
 
 use crate::config::discovery::Discovery;
 use crate::jwt::Jwt;
-use crate::settings::{AuthSettings, TokenSettings};
+use crate::settings::{AuthSettings, TokenSettings, UiMode};
 
 /// etcd's maximum for `--election-timeout`.
 const ELECTION_MS_MAX: u64 = 50_000;
@@ -201,6 +201,8 @@ pub struct Config {
     pub tls: Tls,
     /// Whether to serve the JSON gateway.
     pub grpc_gateway: bool,
+    /// What the web page may do.
+    pub ui: UiMode,
     /// Whether to reject membership changes that leave too few running members.
     pub strict_reconfig: bool,
     /// How much history automatic compaction keeps; `None` disables it.
@@ -296,6 +298,11 @@ impl Config {
             snapshot_catchup_bytes: settings.integer("snapshot-catchup-bytes").unsigned_abs(),
             tls,
             grpc_gateway: settings.flag("enable-grpc-gateway"),
+            ui: match settings.text("ui") {
+                "off" => UiMode::Off,
+                "write" => UiMode::Write,
+                _ => UiMode::Read,
+            },
             strict_reconfig: settings.flag("strict-reconfig-check"),
             auto_compaction: AutoCompaction::from_settings(settings)?,
             metrics_extensive: settings.text("metrics") == "extensive",

@@ -439,6 +439,12 @@ const MONITORING: &[Setting] = &[
         "",
         "additional addresses for metrics and health checks",
     ),
+    Setting::supported(
+        "ui",
+        Choice(&["off", "read", "write"]),
+        "read",
+        "the web page at /: off, read, or write to let it change keys and leases",
+    ),
     Setting::ignored("logger", Text, "zap", "there is only one logger"),
     Setting::ignored(
         "enable-log-rotation",

@@ -26,6 +26,7 @@ use crate::member_api::MemberApi;
 use crate::methods::{Flow, Method};
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use errors::{ErrorFormat, status_of};
+pub(crate) use paths::method_of;
 use request::{JsonMessages, Refused, Rest};
 use timeout::Deadline;
 use translate::Translator;
@@ -41,7 +42,7 @@ pub(crate) async fn answer<B: MemberApi>(
 ) -> HttpResponse {
     let context = &context.for_request(request.extensions());
     let errors = ErrorFormat::of(&context.settings.version);
-    let Some(method) = paths::method_of(request.uri().path()) else {
+    let Some(method) = method_of(request.uri().path()) else {
         return errors.not_found();
     };
     if websocket::is_asked_for(request.headers()) {
@@ -58,6 +59,11 @@ pub(crate) async fn answer<B: MemberApi>(
     let sender =
         Sender { metadata: metadata(&head.headers), remote: head.extensions.get().copied() };
     answer_post(context, method, sender, deadline, body, Rest::Read).await
+}
+
+/// An error in the gateway's format.
+pub(crate) fn error<B>(context: &Context<B>, status: &Status) -> HttpResponse {
+    ErrorFormat::of(&context.settings.version).response(status)
 }
 
 struct Sender {

@@ -58,7 +58,7 @@ pub(crate) const PATHS: &[(&str, Method)] = &[
 ];
 
 /// As in etcd, `/v3beta/` is an alias of `/v3/`.
-pub(super) fn method_of(path: &str) -> Option<Method> {
+pub(crate) fn method_of(path: &str) -> Option<Method> {
     let rest = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
     let found = PATHS.iter().find(|(path, _)| path.strip_prefix("/v3/") == Some(rest));
     found.map(|(_, method)| *method)

@@ -70,13 +70,13 @@ pub(crate) async fn range<B: MemberApi>(
 }
 
 /// The most keys to read inline: about a millisecond.
-const LONG_KEYS: u64 = 4096;
+pub(crate) const LONG_KEYS: u64 = 4096;
 
 /// The maximum time per key for reading and returning it, during which no entries are applied.
 const KEY_TIME: Duration = Duration::from_nanos(500);
 
 /// Waits until the client may cause a scan of `keys` keys, during which no entries are applied.
-pub(super) async fn wait_to_scan<B: MemberApi>(context: &Context<B>, keys: u64) {
+pub(crate) async fn wait_to_scan<B: MemberApi>(context: &Context<B>, keys: u64) {
     if LONG_KEYS < keys {
         let takes = KEY_TIME.saturating_mul(u32::try_from(keys).unwrap_or(u32::MAX));
         let pause = |time| context.api.pause(time);
@@ -334,7 +334,7 @@ pub(crate) async fn compact<B: MemberApi>(
 
 /// Waits until a linearizable read may proceed. Fails with [`ApiError::Crashed`] if a client could
 /// see an older revision than before.
-pub(super) async fn before_read<B: MemberApi>(
+pub(crate) async fn before_read<B: MemberApi>(
     context: &Context<B>,
     serializable: bool,
 ) -> Result<(), ApiError> {

@@ -290,7 +290,7 @@ impl<B: MemberApi> Drop for QueuePosition<'_, B> {
 }
 
 /// Hexadecimal with a sign, as Go formats it.
-fn hexadecimal(lease: i64) -> String {
+pub(crate) fn hexadecimal(lease: i64) -> String {
     let sign = if lease < 0 { "-" } else { "" };
     format!("{sign}{:x}", lease.unsigned_abs())
 }

@@ -52,6 +52,8 @@ use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use crate::shutdown::Ended;
 pub(crate) use encoded_response::EncodedResponse;
 use gzip::Encoding;
+pub(crate) use kv::{LONG_KEYS, barrier, before_read, wait_to_scan};
+pub(crate) use lock_queue::hexadecimal as lease_id_text;
 use once_then_pending::OnceThenPending;
 use outgoing::Outgoing;
 use slow_call::TimedCall;
@@ -247,7 +249,10 @@ async fn unary<B: MemberApi>(
 ) -> Result<EncodedResponse, Status> {
     let timed = TimedCall::begin(&context.metrics.slow, method, credentials, &message);
     let answered = answer_unary(context, method, credentials, message).await;
-    timed.end(&answered);
+    let took = timed.end(&answered);
+    if answered.is_ok() {
+        context.metrics.overview.note_call(method, took);
+    }
     answered
 }
 
@@ -498,7 +503,7 @@ async fn decode_checked<B: MemberApi, M: Message + Default + 'static>(
 }
 
 /// Checks a call before its message: its metadata and its user.
-async fn check_call<B: MemberApi>(
+pub(crate) async fn check_call<B: MemberApi>(
     context: &Context<B>,
     method: Method,
     credentials: Credentials<'_>,

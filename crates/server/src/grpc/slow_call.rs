@@ -3,7 +3,7 @@
 //! Invariant: the log line contains no values, passwords or tokens.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jangada_kv::{RequestOp, TxnRequest};
@@ -54,13 +54,16 @@ impl<'a> TimedCall<'a> {
         TimedCall { slow, method, remote, began, request_bytes, request, has_ended: false }
     }
 
-    pub(super) fn end(mut self, answered: &Result<EncodedResponse, Status>) {
+    /// Returns the call's duration.
+    pub(super) fn end(mut self, answered: &Result<EncodedResponse, Status>) -> Duration {
         self.has_ended = true;
-        self.report(answered.as_ref().map(EncodedResponse::message_bytes).map_err(Status::message));
+        let took = self.began.elapsed();
+        let response = answered.as_ref().map(EncodedResponse::message_bytes);
+        self.report(took, response.map_err(Status::message));
+        took
     }
 
-    fn report(&self, response: Result<usize, &str>) {
-        let took = self.began.elapsed();
+    fn report(&self, took: Duration, response: Result<usize, &str>) {
         let (is_slow_call, is_slow_apply) =
             (self.slow.is_slow_call(took), self.slow.is_slow_apply(took));
         if !is_slow_call && !is_slow_apply {
@@ -91,7 +94,7 @@ impl<'a> TimedCall<'a> {
 impl Drop for TimedCall<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
-            self.report(Err("context canceled"));
+            self.report(self.began.elapsed(), Err("context canceled"));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The API over HTTP: health, metrics, version and the JSON gateway. Errors look like those of Go's
-//! library. All but the gateway is read-only.
+//! The API over HTTP: health, metrics, version, the JSON gateway and the web page. Errors look like
+//! those of Go's library. All but the gateway and the page is read-only.
 
 mod health;
 
@@ -16,10 +16,13 @@ use tower::Service;
 use crate::context::{Context, Transport};
 use crate::gateway;
 use crate::grpc::body::Body;
-use crate::http_common::{HttpResponse, allowed_origin, text, with_type};
+use crate::http_common::{
+    HttpResponse, allowed_origin, method_not_allowed, not_found, text, with_type,
+};
 use crate::member_api::MemberApi;
 use crate::metrics;
 use crate::settings::Settings;
+use crate::ui;
 
 fn metrics_paths<B: MemberApi>() -> Router<Context<B>> {
     Router::new()
@@ -44,6 +47,10 @@ pub(crate) fn router<B: MemberApi>(context: Context<B>) -> Router {
         true => router
             .route("/v3/{*path}", any(through_gateway::<B>))
             .route("/v3beta/{*path}", any(through_gateway::<B>)),
+        false => router,
+    };
+    let router = match context.settings.has_page() {
+        true => router.route("/", any(page::<B>)).route("/ui/{*path}", any(page::<B>)),
         false => router,
     };
     router.with_state(context)
@@ -120,6 +127,13 @@ async fn through_gateway<B: MemberApi>(
     gateway::answer(&context, request).await
 }
 
+async fn page<B: MemberApi>(
+    State(context): State<Context<B>>,
+    request: Request<axum::body::Body>,
+) -> HttpResponse {
+    ui::answer(&context, request).await
+}
+
 /// How long writing all metrics takes. It runs on the member's thread, because a thread with a
 /// lower priority could hold a lock that the member waits for.
 const EXPOSITION_TIME: Duration = Duration::from_millis(1);
@@ -156,16 +170,6 @@ fn without_port(host: &str) -> &str {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
     }
-}
-
-fn method_not_allowed() -> HttpResponse {
-    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
-    response
-}
-
-fn not_found() -> HttpResponse {
-    text(StatusCode::NOT_FOUND, "404 page not found")
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Handles leader calls about leases, time, connectivity and full disks, and drives [`Lessor`] and
-//! [`Disks`](super::disks::Disks).
+//! Handles leader calls about leases, time, connectivity, full disks and reports, and drives
+//! [`Lessor`] and [`Disks`](super::disks::Disks).
 //!
 //! A request about leases is answered only after this member has confirmed its leadership in a
 //! round that began after the request arrived. Waiting requests share a round.
@@ -24,6 +24,7 @@ use crate::machine::KvMachine;
 use crate::member_api::MemberApi;
 use crate::membership::Connectivity;
 use crate::metrics::Metrics;
+use crate::overview::{self, Exchange, Leading};
 
 /// A fifth of etcd's interval. A step is cheap, because it processes only leases that are due.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -98,6 +99,8 @@ impl<T: Timer> LessorDriver<T> {
             if left.is_zero() {
                 self.advance();
                 advanced = self.timer.now();
+                let state = self.handle.with_status(|status| status.soft_state);
+                self.metrics.overview.note_leader(state.term.0, state.leader.map(|id| id.0));
                 if looked + DISK_INTERVAL <= advanced {
                     looked = advanced;
                     self.look_at_disks();
@@ -112,6 +115,10 @@ impl<T: Timer> LessorDriver<T> {
             if let Some(report) = DiskReport::decode(&bytes) {
                 let response = self.disk_reported(from, report);
                 self.handle.respond(from, Some(response.encode()));
+                continue;
+            }
+            if let Some(exchange) = overview::decode(&bytes) {
+                self.handle.respond(from, self.exchange_reports(from, exchange));
                 continue;
             }
             let desk = Rc::clone(&self);
@@ -203,6 +210,26 @@ impl<T: Timer> LessorDriver<T> {
             }
         }
         DiskResponse { applied, full: disks.full() }
+    }
+
+    /// `None` if this member no longer leads.
+    fn exchange_reports(&self, from: LeaderCaller, exchange: Exchange) -> Option<Bytes> {
+        let from = match from {
+            LeaderCaller::Own(_) => self.own,
+            LeaderCaller::Peer { peer, .. } => peer.0,
+        };
+        let (leading, configuration) = self.handle.with_status(|status| {
+            let connected = status.connected.keys().map(|peer| peer.0).chain([self.own]).collect();
+            let leading =
+                Leading { term: status.soft_state.term.0, commit: status.commit.0, connected };
+            let leads = status.soft_state.role == RoleKind::Leader;
+            leads.then(|| (leading, Arc::clone(&status.configuration)))
+        })?;
+        let table = self.metrics.overview.update(|board, now_ms| {
+            board.retain(|member| configuration.is_member(NodeId(member)));
+            board.respond(now_ms, from, exchange, leading)
+        });
+        Some(overview::encode(&table))
     }
 
     fn names(&self, members: &[u64]) -> String {

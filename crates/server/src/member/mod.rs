@@ -22,6 +22,7 @@ mod machine;
 mod membership_log;
 mod probe;
 mod quorum;
+mod reporter;
 mod reports;
 mod restore;
 mod security;
@@ -354,6 +355,7 @@ fn settings(config: &Config) -> Settings {
         strict_reconfig: config.strict_reconfig,
         learners_max: limits.learners_max,
         grpc_gateway: config.grpc_gateway,
+        ui: config.ui,
         watch_progress_interval: limits.watch_progress_interval,
         election_timeout: config.election_timeout,
         ..defaults

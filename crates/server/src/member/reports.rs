@@ -84,6 +84,8 @@ impl Reports {
         // Followers send one another nothing, but leaders and candidates get responses.
         let expects_messages = leader.map_or(configuration.voters.contains(&own), |id| id == own);
         let connected = self.responsive(now, metrics, expects_messages);
+        let silent = self.received.keys().filter(|peer| !connected.contains(peer));
+        self.metrics.overview.board().silent = silent.map(|peer| peer.0).collect();
         let reach = Reach { own, leader, configuration, connected: &connected };
         let Some(report) = self.quorum.step(now, &reach) else { return };
         let sentence = report.sentence(|id| names::name_of(id.0));

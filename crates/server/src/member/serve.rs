@@ -23,7 +23,8 @@ use super::local_member::{LocalMember, TokioTimer};
 use super::machine::KvMachine;
 use super::reports::Reports;
 use super::{
-    CleanShutdown, RunError, certificates, checks, compaction, membership_log, probe, texts,
+    CleanShutdown, RunError, certificates, checks, compaction, membership_log, probe, reporter,
+    texts,
 };
 use crate::config::{Config, Listener, Listeners, MemberId, Scheme};
 use crate::connection::{ClientListener, Security, serve_secured};
@@ -88,6 +89,8 @@ pub(super) async fn serve(
     let spawn = |other| drop(tokio::task::spawn_local(other));
     let certificates = certificates::watch(certificates::files(&config), Arc::clone(&metrics));
     let certificates = tokio::task::spawn_local(certificates);
+    let reporter = reporter::run(api.clone(), Arc::clone(&metrics));
+    let reporter = service.settings().has_page().then(|| tokio::task::spawn_local(reporter));
     let reports = Reports::new(election_timeout, Arc::clone(&metrics));
     let lessor = Lessor::new(election_timeout);
     let lessor = LessorDriver::new(&api, metrics, lessor, TokioTimer, Box::new(spawn));
@@ -115,6 +118,7 @@ pub(super) async fn serve(
         probing.abort();
         certificates.abort();
         compacting.inspect(|compacting| compacting.abort());
+        reporter.inspect(|reporter| reporter.abort());
         lessor.abort();
         stop.send_replace(true);
         for accepting in accepting {

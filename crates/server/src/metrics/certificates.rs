@@ -20,6 +20,11 @@ impl Certificates {
         *self.locked() = certificates;
     }
 
+    /// When the first certificate expires, in seconds since the Unix epoch.
+    pub(crate) fn first_expiry(&self) -> Option<i64> {
+        self.locked().iter().map(|(_, expiry)| expiry.not_after).min()
+    }
+
     fn locked(&self) -> MutexGuard<'_, Vec<(PathBuf, Expiry)>> {
         self.0.lock().expect("writing metrics does not panic")
     }

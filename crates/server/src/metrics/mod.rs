@@ -15,6 +15,7 @@ use jangada_kv::{Alarm, AlarmKind};
 
 use crate::errors::ApiError;
 use crate::member_api::{MemberApi, Startup};
+use crate::overview::Overview;
 use crate::prometheus::{Counter, Exposition, Gauge, Histogram, Kind};
 use crate::settings::Settings;
 use crate::slow::{SlowRequests, SlowSyncs};
@@ -22,7 +23,7 @@ use crate::slow::{SlowRequests, SlowSyncs};
 use calls::Calls;
 use certificates::Certificates;
 use leases::Leases;
-pub(crate) use process::variables;
+pub(crate) use process::{resident_bytes, variables};
 use round_trips::RoundTrips;
 
 /// The checks of `/livez` and `/readyz`, as the endpoint's and the check's name.
@@ -94,6 +95,8 @@ pub struct Metrics {
     pub leases: Leases,
     /// Metrics of gRPC calls.
     pub calls: Calls,
+    /// What the web page shows of the cluster.
+    pub overview: Overview,
 }
 
 /// Results of the promotions that this member received.
@@ -164,6 +167,7 @@ impl Default for Metrics {
             promotions: Promotions::default(),
             leases: Leases::default(),
             calls: Calls::default(),
+            overview: Overview::default(),
         }
     }
 }

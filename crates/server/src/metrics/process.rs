@@ -63,6 +63,11 @@ pub(crate) fn variables() -> Value {
     })
 }
 
+/// 0 on systems without `/proc`.
+pub(crate) fn resident_bytes() -> u64 {
+    memory().unwrap_or_default().1 as u64
+}
+
 fn open_files() -> Option<f64> {
     // Since Linux 6.2 the folder's size is their number. A listing takes a microsecond for each.
     if let size @ 1.. = std::fs::metadata("/proc/self/fd").ok()?.len() {

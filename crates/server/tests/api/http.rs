@@ -31,7 +31,7 @@ async fn an_address_for_metrics_serves_nothing_else() {
     for path in ["/metrics", "/health", "/livez", "/readyz/serializable_read"] {
         assert_eq!(server.get(path).await.status, 200, "{path}");
     }
-    for path in ["/version", "/v3/kv/range", "/v3beta/kv/range"] {
+    for path in ["/version", "/v3/kv/range", "/v3beta/kv/range", "/", "/ui/data/cluster"] {
         assert_eq!(server.http("POST", path, "").await.status, 404, "{path}");
     }
     let put = PutRequest { key: bytes("a"), ..Default::default() };
@@ -112,7 +112,7 @@ async fn readyz_names_each_check_that_fails() {
 #[tokio::test]
 async fn unknown_paths_and_methods_get_the_responses_of_go() {
     let server = Server::start().await;
-    for path in ["/", "/v2/keys", "/config/local/log", "/health/x"] {
+    for path in ["/ui/x", "/v2/keys", "/config/local/log", "/health/x"] {
         let answer = server.get(path).await;
         assert_eq!((answer.status, answer.body.as_str()), (404, "404 page not found\n"), "{path}");
     }

@@ -1,0 +1,132 @@
+//! The leader call for reports (`docs/wire-format.md`).
+//!
+//! Its messages are JSON, in which unknown fields are ignored and missing ones are zero. So members
+//! of different versions understand each other, and the page reads the same fields.
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The first byte of both messages, which tells them from other leader calls.
+const TAG_REPORT: u8 = 6;
+
+/// What a member reports about itself. Each value is also in its status or its metrics.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    pub(crate) version: String,
+    pub(crate) uptime_ms: i64,
+    pub(crate) applied: u64,
+    pub(crate) is_quarantined: bool,
+    pub(crate) needs_snapshot: bool,
+    pub(crate) is_disk_full: bool,
+    /// How long the current write to the log has lasted.
+    pub(crate) log_stalled_ms: u64,
+    pub(crate) log_bytes: u64,
+    pub(crate) store_file_bytes: u64,
+    /// 0 for none.
+    pub(crate) quota_bytes: u64,
+    pub(crate) watchers: u64,
+    pub(crate) slow_watchers: u64,
+    /// Seconds until the first of its certificates expires; negative if it has expired.
+    pub(crate) certificate_left_s: Option<i64>,
+    pub(crate) load: Load,
+}
+
+/// The work of a member or a cluster in the last ten seconds, and its present size. A duration is
+/// `None` if there was nothing to measure.
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Load {
+    pub(crate) writes_per_s: f32,
+    pub(crate) reads_per_s: f32,
+    pub(crate) write_p50_ms: Option<f32>,
+    pub(crate) write_p99_ms: Option<f32>,
+    pub(crate) read_p50_ms: Option<f32>,
+    pub(crate) read_p99_ms: Option<f32>,
+    pub(crate) sync_mean_ms: Option<f32>,
+    /// The part of the store that counts towards the quota.
+    pub(crate) store_bytes: u64,
+    pub(crate) memory_bytes: u64,
+}
+
+impl Load {
+    /// The load of two members together: rates add up, and otherwise the higher value counts.
+    pub(super) fn and(self, other: Load) -> Load {
+        let higher = |own: Option<f32>, other| [own, other].into_iter().flatten().reduce(f32::max);
+        Load {
+            writes_per_s: self.writes_per_s + other.writes_per_s,
+            reads_per_s: self.reads_per_s + other.reads_per_s,
+            write_p50_ms: higher(self.write_p50_ms, other.write_p50_ms),
+            write_p99_ms: higher(self.write_p99_ms, other.write_p99_ms),
+            read_p50_ms: higher(self.read_p50_ms, other.read_p50_ms),
+            read_p99_ms: higher(self.read_p99_ms, other.read_p99_ms),
+            sync_mean_ms: higher(self.sync_mean_ms, other.sync_mean_ms),
+            store_bytes: self.store_bytes.max(other.store_bytes),
+            memory_bytes: self.memory_bytes.max(other.memory_bytes),
+        }
+    }
+}
+
+/// The request.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Exchange {
+    /// Whether the sender's own page is open.
+    pub(crate) is_viewed: bool,
+    pub(crate) report: Report,
+}
+
+/// The response.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Table {
+    pub(super) term: u64,
+    /// Whether the page of any member is open.
+    pub(super) is_watched: bool,
+    /// The leader, and the members that answer its heartbeats.
+    pub(super) connected: Vec<u64>,
+    pub(super) rows: Vec<Row>,
+}
+
+/// The latest report of one member.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Row {
+    pub(super) member: u64,
+    pub(crate) age_ms: u32,
+    /// The entries that the leader had committed and the member had not applied at that time.
+    pub(crate) behind: u64,
+    pub(crate) report: Report,
+}
+
+pub(crate) fn encode(message: &impl Serialize) -> Bytes {
+    let mut bytes = vec![TAG_REPORT];
+    serde_json::to_writer(&mut bytes, message).expect("a report has only text as keys");
+    bytes.into()
+}
+
+/// `None` for another leader call, or a malformed message.
+pub(crate) fn decode<M: DeserializeOwned>(bytes: &[u8]) -> Option<M> {
+    serde_json::from_slice(bytes.strip_prefix(&[TAG_REPORT])?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lease::LeaseInternalRequest;
+
+    #[test]
+    fn a_report_of_another_version_is_understood() {
+        let exchange: Exchange =
+            decode(b"\x06{\"report\":{\"applied\":7,\"later\":[1]}}").expect("it is well formed");
+        assert_eq!(exchange.report, Report { applied: 7, ..Report::default() });
+        assert_eq!(decode(&encode(&exchange)), Some(exchange));
+    }
+
+    #[test]
+    fn a_report_is_not_taken_for_another_leader_call() {
+        assert!(LeaseInternalRequest::decode(&encode(&Exchange::default())).is_err());
+        assert_eq!(decode::<Exchange>(b"\x05{}"), None);
+    }
+}

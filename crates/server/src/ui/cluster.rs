@@ -1,0 +1,121 @@
+//! The state of the cluster and its history. Both come from this member's memory, so they are
+//! available without a leader.
+
+use std::time::Duration;
+
+use jangada_kv::AlarmKind;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::auth::Credentials;
+use crate::context::Context;
+use crate::errors::ApiError;
+use crate::member_api::{MemberApi, Startup};
+use crate::membership::{Connection, Member};
+use crate::methods::Method;
+use crate::overview::Board;
+use crate::settings::UiMode;
+use crate::{grpc, names};
+
+/// About how long the event thread takes to write an hour of samples.
+const HISTORY_TIME: Duration = Duration::from_millis(1);
+
+/// Checks the user as `Status` and `MemberList` do.
+async fn authorize<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+) -> Result<(), ApiError> {
+    // A new member may not know yet that authentication is enabled. Until it has heard from a
+    // leader, it knows only its own flags.
+    let status = context.api.status();
+    if status.startup == Startup::Joining && (0 < status.applied_index || status.leader.is_some()) {
+        grpc::barrier(context).await?;
+    }
+    grpc::check_call(context, Method::Status, credentials).await
+}
+
+pub(super) async fn state<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+) -> Result<String, Status> {
+    let Context { api, metrics, settings, .. } = context;
+    if api.store().is_auth_enabled() && !credentials.headers.contains_key("authorization") {
+        return Ok(json!({"needs_login": true}).to_string());
+    }
+    let caller = context.guard.caller(api, credentials).await?;
+    authorize(context, credentials).await?;
+    metrics.overview.update(Board::view);
+
+    let (status, members) = (api.status(), api.members());
+    let store = api.store().read();
+    let alarms = store.alarms().into_iter().map(|alarm| {
+        let kind = if alarm.kind == AlarmKind::NoSpace { "NOSPACE" } else { "CORRUPT" };
+        json!({"kind": kind, "member": names::name_of(alarm.member)})
+    });
+    let (board, now_ms) = (metrics.overview.board(), metrics.overview.now_ms());
+    let is_reachable = |member: &Member| {
+        let is_connected = member.connection != Connection::None;
+        let Some(leader) = status.leader else {
+            return is_connected && !board.silent.contains(&member.id);
+        };
+        // Followers send one another nothing, so only the leader notices a frozen one.
+        let is_own_link = [member.id, leader].contains(&status.member_id) || member.id == leader;
+        let reached = board.reached_by_leader(now_ms, status.term).filter(|_| !is_own_link);
+        reached.map_or(is_connected, |reached| reached.contains(&member.id))
+    };
+    let members = members.iter().map(|member| {
+        let row = board.row(now_ms, member.id);
+        let has_started = !member.name.is_empty();
+        json!({
+            "id": hexadecimal(member.id),
+            "name": if has_started { member.name.clone() } else { names::name_of(member.id) },
+            "has_started": has_started,
+            "client_urls": member.client_urls,
+            "peer_urls": member.peer_urls,
+            "is_learner": member.is_learner,
+            "votes": board.voters.contains(&member.id),
+            "is_reachable": is_reachable(member),
+            "report_age_ms": row.as_ref().map(|row| row.age_ms),
+            "behind": row.as_ref().map(|row| row.behind),
+            "report": row.map(|row| row.report),
+        })
+    });
+    let terms = board.terms().iter().map(|term| {
+        json!({"at_ms": term.at_ms, "term": term.term, "leader": term.leader.map(names::name_of)})
+    });
+    let state = json!({
+        "now_ms": now_ms,
+        "user": caller.map(|caller| caller.user),
+        "auth_revision": store.auth().revision(),
+        "may_write": settings.ui == UiMode::Write,
+        "cluster": hexadecimal(status.cluster_id),
+        "own": hexadecimal(status.member_id),
+        "leader": status.leader.map(hexadecimal),
+        "term": status.term,
+        "commit": status.commit_index,
+        "revision": store.revision(),
+        "compact_revision": store.compact_revision(),
+        "keys": store.keys(),
+        "is_standby": store.standby_epoch().is_some(),
+        "alarms": alarms.collect::<Value>(),
+        "members": members.collect::<Value>(),
+        "terms": terms.collect::<Value>(),
+        "load": board.load(now_ms),
+    });
+    Ok(state.to_string())
+}
+
+pub(super) async fn history<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+) -> Result<String, Status> {
+    context.share.may_block(HISTORY_TIME, |time| context.api.pause(time)).await;
+    authorize(context, credentials).await?;
+    let samples = serde_json::to_string(context.metrics.overview.board().samples());
+    Ok(samples.expect("a sample has only text as keys"))
+}
+
+/// JavaScript's numbers cannot hold an ID.
+fn hexadecimal(id: u64) -> String {
+    format!("{id:x}")
+}

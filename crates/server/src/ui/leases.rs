@@ -1,0 +1,245 @@
+//! Leases with their keys, and locks and elections with their queues.
+//!
+//! The store does not know locks. A key `NAME/LEASE` that is attached to that lease shows that
+//! `NAME` is one (`docs/locks-and-elections.md`). Keys and values are base64, as in the gateway.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use jangada_kv::auth::{Access, AuthInfo};
+use jangada_kv::{KeyValue, KvError, Lease, RangeRequest, ReadGuard, SortOrder, SortTarget};
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::auth::Credentials;
+use crate::context::Context;
+use crate::errors::ApiError;
+use crate::grpc::{self, lease_id_text};
+use crate::member_api::MemberApi;
+use crate::methods::Method;
+
+/// The most leases or locks in a response. A search finds the others.
+const LISTED_MAX: usize = 100;
+
+/// The most keys shown of one lease or one queue.
+const KEYS_MAX: usize = 8;
+
+/// Only this much of a key or a value is shown and searched.
+const TEXT_BYTES_MAX: usize = 512;
+
+/// The leases that are examined before other requests run: some hundred microseconds.
+const SLICE_LEASES: usize = 512;
+
+/// A response lacks the remaining times if the leader takes longer.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The leases whose ID or one of whose keys contains `filter`.
+///
+/// A user that may not list all leases sees those whose keys it may read. Reading the keys would
+/// show their IDs, too. It must not see a lease without keys, which every user may revoke.
+pub(super) async fn leases<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    filter: &[u8],
+) -> Result<String, Status> {
+    let user = user(context, credentials, Method::LeaseLeases).await?;
+    grpc::barrier(context).await?;
+    let (mut listed, mut count, mut sees_all) = (Vec::new(), 0_u64, None);
+    let scanned = scan(context, |store, lease| {
+        let id = lease.uid.id;
+        let sees_all = match sees_all {
+            Some(sees_all) => sees_all,
+            None => *sees_all.insert(may(store, &user, Access::Leases)?),
+        };
+        let keys = || store.lease_keys(id).into_iter().flatten();
+        let key_count = store.lease_keys(id).map_or(0, |keys| keys.len());
+        let is_visible = (sees_all || 0 < key_count) && may(store, &user, Access::LeaseRead(id))?;
+        let is_named = filter.is_empty() || contains(lease_id_text(id).as_bytes(), filter);
+        let mut found = keys().filter(|key| is_named || contains(key, filter)).peekable();
+        if !is_visible || !is_named && found.peek().is_none() {
+            return Ok(());
+        }
+        count += 1;
+        if listed.len() < LISTED_MAX {
+            let keys: Vec<String> = found.take(KEYS_MAX).map(|key| shown(key)).collect();
+            listed.push((lease, key_count, keys));
+        }
+        Ok(())
+    });
+    scanned.await?;
+    let remaining = remaining(context, listed.iter().map(|(lease, ..)| lease.uid.id)).await;
+    let leases = listed.into_iter().map(|(Lease { uid, ttl, .. }, key_count, keys)| {
+        json!({
+            "id": lease_id_text(uid.id),
+            "ttl_s": ttl,
+            "remaining_s": remaining.get(&uid.id),
+            "key_count": key_count,
+            "keys": keys,
+        })
+    });
+    Ok(json!({"count": count, "leases": leases.collect::<Value>()}).to_string())
+}
+
+/// The locks and elections whose name contains `filter`, and whose whole queue the user may read.
+/// As a serializable read, it needs no leader.
+pub(super) async fn locks<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    filter: &[u8],
+) -> Result<String, Status> {
+    let user = user(context, credentials, Method::Range).await?;
+    grpc::before_read(context, true).await?;
+    let mut names = BTreeSet::new();
+    let scanned = scan(context, |store, lease| {
+        let suffix = format!("/{}", lease_id_text(lease.uid.id));
+        for key in store.lease_keys(lease.uid.id).into_iter().flatten() {
+            let name = key.strip_suffix(suffix.as_bytes());
+            let name = name.filter(|name| name.len() <= TEXT_BYTES_MAX && contains(name, filter));
+            let Some(name) = name else { continue };
+            let RangeRequest { key: first, range_end, .. } = queue_of(name);
+            if may(store, &user, Access::Read(&first, &range_end))? {
+                names.insert(key.slice(..name.len()));
+            }
+            // One more shows that the list is incomplete.
+            if LISTED_MAX + 1 < names.len() {
+                names.pop_last();
+            }
+        }
+        Ok(())
+    });
+    scanned.await?;
+
+    let queues: Vec<_> = names.iter().take(LISTED_MAX).map(|name| (name, queue_of(name))).collect();
+    let store = context.api.store();
+    let mut found = Vec::new();
+    let mut examined = 0;
+    for (name, range) in queues {
+        examined += store.read().keys_examined_by(&range);
+        if grpc::LONG_KEYS < examined {
+            grpc::wait_to_scan(context, std::mem::take(&mut examined)).await;
+        }
+        let store = store.read();
+        store.permit(&user, Access::Read(&range.key, &range.range_end)).map_err(ApiError::from)?;
+        let queue = store.range(&range).map_err(ApiError::from)?;
+        let waiters = queue.kvs.iter().map(|kv| (kv.lease, waiter(&store, &user, kv)));
+        found.push((name, queue.count, waiters.collect::<Vec<_>>()));
+    }
+    let leases = found.iter().flat_map(|(.., waiters)| waiters).map(|(lease, _)| *lease);
+    let leases: BTreeSet<i64> = leases.collect();
+    let remaining = remaining(context, leases.into_iter()).await;
+    let locks = found.into_iter().filter(|(_, count, _)| 0 < *count).map(|(name, count, queue)| {
+        let queue = queue.into_iter().map(|(lease, mut waiter)| {
+            waiter["remaining_s"] = json!(remaining.get(&lease));
+            waiter
+        });
+        json!({"name": shown(name), "count": count, "queue": queue.collect::<Value>()})
+    });
+    Ok(json!({"more": LISTED_MAX < names.len(), "locks": locks.collect::<Value>()}).to_string())
+}
+
+/// The first keys of a queue. Every key with the prefix counts, as it does for the lock's clients.
+fn queue_of(name: &[u8]) -> RangeRequest {
+    RangeRequest {
+        key: [name, b"/"].concat().into(),
+        range_end: [name, b"0"].concat().into(),
+        limit: KEYS_MAX as i64,
+        sort_order: SortOrder::Ascend,
+        sort_target: SortTarget::Create,
+        ..RangeRequest::default()
+    }
+}
+
+/// A lock's key does not name its client. Other keys of the same lease often do.
+fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
+    let suffix = format!("/{}", lease_id_text(kv.lease));
+    let is_shown = |key: &&Bytes| {
+        **key != kv.key
+            && !key.ends_with(suffix.as_bytes())
+            && store.permit(user, Access::Read(key, &[])).is_ok()
+    };
+    let mut others = store.lease_keys(kv.lease).into_iter().flatten().take(KEYS_MAX);
+    json!({
+        "key": shown(&kv.key),
+        "value": shown(&kv.value),
+        "create_revision": kv.create_revision,
+        "lease": (kv.lease != 0).then(|| lease_id_text(kv.lease)),
+        "other_key": others.find(is_shown).map(|key| shown(key)),
+    })
+}
+
+/// The user of a request that passes the checks of `method`; anonymous without authentication.
+async fn user<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    method: Method,
+) -> Result<AuthInfo, ApiError> {
+    grpc::check_call(context, method, credentials).await?;
+    let user = context.guard.caller(&context.api, credentials).await?;
+    let user = user.unwrap_or_else(AuthInfo::anonymous);
+    context.api.store().read().permit(&user, Access::Known)?;
+    Ok(user)
+}
+
+/// Fails if the user has to log in again.
+fn may(store: &ReadGuard<'_>, user: &AuthInfo, access: Access<'_>) -> Result<bool, KvError> {
+    match store.permit(user, access) {
+        Err(KvError::PermissionDenied) => Ok(false),
+        verdict => verdict.map(|()| true),
+    }
+}
+
+/// Visits all leases, within the client's share of the event thread.
+async fn scan<B: MemberApi>(
+    context: &Context<B>,
+    mut visit: impl FnMut(&ReadGuard<'_>, Lease) -> Result<(), KvError>,
+) -> Result<(), ApiError> {
+    let store = context.api.store();
+    let count = store.read().lease_count();
+    grpc::wait_to_scan(context, count as u64).await;
+    let (leases, attached) = {
+        let store = store.read();
+        let leases = store.leases();
+        let keys = leases.iter().filter_map(|lease| store.lease_keys(lease.uid.id));
+        let attached: usize = keys.map(|keys| keys.len()).sum();
+        (leases, attached)
+    };
+    grpc::wait_to_scan(context, attached as u64).await;
+    for slice in leases.chunks(SLICE_LEASES) {
+        tokio::task::yield_now().await;
+        let store = store.read();
+        slice.iter().try_for_each(|lease| visit(&store, *lease))?;
+    }
+    Ok(())
+}
+
+/// The remaining seconds of leases, as the leader counts them. A learner refuses `LeaseTimeToLive`,
+/// and so does a standby.
+async fn remaining<B: MemberApi>(
+    context: &Context<B>,
+    ids: impl Iterator<Item = i64>,
+) -> BTreeMap<i64, i64> {
+    let (api, ids) = (&context.api, ids.collect::<Vec<_>>());
+    let (status, is_standby) = (api.status(), api.store().read().standby_epoch().is_some());
+    if ids.is_empty() || status.leader.is_none() || status.is_learner || is_standby {
+        return BTreeMap::new();
+    }
+    let seconds = tokio::select! {
+        seconds = api.leases_remaining(ids.clone()) => seconds.unwrap_or_default(),
+        () = api.pause(LEADER_TIMEOUT) => Vec::new(),
+    };
+    ids.into_iter().zip(seconds).filter_map(|(id, seconds)| Some((id, seconds?))).collect()
+}
+
+fn beginning(text: &[u8]) -> &[u8] {
+    &text[..text.len().min(TEXT_BYTES_MAX)]
+}
+
+fn contains(text: &[u8], part: &[u8]) -> bool {
+    part.is_empty() || beginning(text).windows(part.len()).any(|window| window == part)
+}
+
+fn shown(text: &[u8]) -> String {
+    BASE64_STANDARD.encode(beginning(text))
+}
