@@ -10,6 +10,8 @@
 //! runtime (tokio, two worker threads) are the same for all. A run starts a new cluster, lets it
 //! warm up, and measures. The log is never compacted.
 //!
+//! Jangada's state machines run inline, except in the subjects named "workers".
+//!
 //! The baseline is a task that directly applies what clients send to it, with the same state
 //! machine and without replication.
 
@@ -21,6 +23,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use clap::Parser;
+use jangada::Placement;
 use jangada_measure::{Arguments, Metric, Subject, Suite};
 use mimalloc::MiMalloc;
 
@@ -56,10 +59,16 @@ fn main() {
     for proposers in proposers {
         let mut subjects = vec![
             Subject::new("jangada, as a task", move |time| {
-                run(Jangada::as_task(), proposers, time)
+                run(Jangada::as_task(Placement::Inline), proposers, time)
             }),
             Subject::new("jangada, own thread", move |time| {
-                run(Jangada::on_thread(), proposers, time)
+                run(Jangada::on_thread(Placement::Inline), proposers, time)
+            }),
+            Subject::new("jangada, as a task, workers", move |time| {
+                run(Jangada::as_task(Placement::Worker), proposers, time)
+            }),
+            Subject::new("jangada, own thread, workers", move |time| {
+                run(Jangada::on_thread(Placement::Worker), proposers, time)
             }),
             Subject::new("openraft 0.9", move |time| run(OpenRaft::start(), proposers, time)),
             Subject::new("raft-rs 0.7", move |time| run(RaftRs::start(), proposers, time)),

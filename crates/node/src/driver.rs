@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::task::Waker;
+use std::thread::JoinHandle;
 
 use jangada_net::PeerMessage;
 use jangada_raft::{Index, NodeId, SoftState};
 
 use crate::handle::{Handle, Inbox};
-use crate::machine::StateMachine;
+use crate::machine::{Placement, StateMachine};
 use crate::member::{
     Effect, Event, LogBatch, LogPurge, LogRead, Member, Now, Peers, RepairCommand, SnapshotWork,
     StopReason,
@@ -15,6 +16,7 @@ use crate::member::{
 use crate::metadata::Quarantine;
 use crate::pending_requests::PendingRequests;
 use crate::saved::UnsavedState;
+use crate::worker::Worker;
 
 pub(crate) trait Io {
     /// Persists a batch; [`Event::LogWritten`] follows.
@@ -51,6 +53,7 @@ pub(crate) trait Io {
 pub(crate) struct Driver<M: StateMachine> {
     member: Member<M>,
     pending: PendingRequests<M>,
+    worker: Option<Worker<M>>,
     events: Vec<Event>,
     effects: Vec<Effect<M::Reply>>,
     stop_reason: Option<StopReason>,
@@ -61,7 +64,19 @@ impl<M: StateMachine> Driver<M> {
         let (pending, handle) = PendingRequests::new(boot_id, group, member.status());
         handle.shared().confirm_startup();
         let (events, effects) = (Vec::new(), Vec::new());
-        (Driver { member, pending, events, effects, stop_reason: None }, handle)
+        (Driver { member, pending, worker: None, events, effects, stop_reason: None }, handle)
+    }
+
+    /// Starts a worker unless the state machine runs inline. Its thread ends after the driver, and
+    /// may hold the state machine until then.
+    pub(crate) fn start_worker(&mut self) -> std::io::Result<Option<JoinHandle<()>>> {
+        if self.member.machine().placement() == Placement::Inline {
+            return Ok(None);
+        }
+        let (worker, thread) = Worker::start(self.pending.shared().clone())?;
+        self.member.use_worker();
+        self.worker = Some(worker);
+        Ok(Some(thread))
     }
 
     /// Takes the clients' requests. If there are none, registers the waker.
@@ -98,13 +113,22 @@ impl<M: StateMachine> Driver<M> {
 
     /// Runs one iteration. Returns whether a client received a response.
     pub(crate) fn step(&mut self, now: Now, io: &mut impl Io) -> bool {
+        if let Some(worker) = &mut self.worker {
+            worker.collect(&mut self.member);
+        }
         self.member.take(now, &mut self.events, &mut self.effects);
         let mut answered = self.carry_out(io);
         io.flush();
         self.member.apply_committed(&mut self.effects);
         answered |= self.carry_out(io);
         let status = self.member.status();
-        self.pending.answer(self.member.machine(), status);
+        match &mut self.worker {
+            None => self.pending.answer(self.member.machine(), status),
+            Some(worker) => {
+                self.pending.answer_later(status, &mut worker.queries);
+                worker.dispatch(&mut self.member);
+            }
+        }
         answered
     }
 

@@ -33,8 +33,8 @@ use crate::spans::RequestSpan;
 const PROPOSALS_MAX: usize = 1 << 20;
 
 /// Limits the bytes of proposals that the loop has not taken yet. The loop takes them every few
-/// milliseconds unless the state machine blocks it. Clients then time out and retry, and no other
-/// limit counts the commands that they abandoned.
+/// milliseconds unless an inline state machine blocks it. Clients then time out and retry, and no
+/// other limit counts the commands that they abandoned.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 /// Why a read was not served.

@@ -39,7 +39,8 @@
 //!   connections. Requests then reach the member without a thread switch.
 //!
 //! In each case, a [`Handle`] proposes and reads. It is cheap to clone and works with any async
-//! runtime, or without one ([`Proposed::wait`]).
+//! runtime, or without one ([`Proposed::wait`]). The state machine runs on a thread of its own and
+//! may take any time, unless it asks for another [`Placement`].
 //!
 //! # Guarantees
 //!
@@ -127,6 +128,7 @@ mod saved;
 mod sessions;
 mod snapshot;
 mod spans;
+mod worker;
 
 pub use admin::{MembershipWatch, ResponseFuture};
 pub use applied_state::{AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX};
@@ -136,13 +138,13 @@ pub use leadership::{Leadership, LeadershipWatch};
 pub use local::{LocalCluster, LocalMembers};
 pub use log::{Log, MemoryLog, last_time_ms};
 pub use log_store::{LogStore, LogWrite};
-pub use machine::{ApplyResult, StateMachine};
+pub use machine::{ApplyResult, Placement, StateMachine};
 pub use member::{
     Bound, ChangeError, Effect, Event, FEATURE_LEVEL, LeaderCall, LeaderCallError, LeaderCaller,
-    LogBatch, LogPurge, LogRead, LogReader, LogWritten, Member, MemberStart, Now, Options,
-    Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, ReadBatch, RepairCommand,
-    RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning, Status,
-    StopReason, TransferError,
+    LogBatch, LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member, MemberStart, Now,
+    Options, Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, ReadBatch,
+    RepairCommand, RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning,
+    Status, StopReason, TransferError,
 };
 pub use metadata::{MemberMetadata, Quarantine};
 pub use node::{
@@ -180,6 +182,7 @@ debug_by_name! {
     LeadershipWatch<M: StateMachine>,
     LocalCluster<M: StateMachine>,
     LocalMembers<M: StateMachine>,
+    MachineWork<M: StateMachine>,
     Member<M: StateMachine>,
     MembershipWatch<M: StateMachine>,
     Node<M: StateMachine>,

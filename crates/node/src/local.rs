@@ -1,9 +1,9 @@
 //! The in-process runtime: all members of a cluster on one thread or task, connected through
 //! memory. It suits embedding, tests and benchmarks.
 //!
-//! Waking the loop and being woken by it takes longer than members in memory need for a command. A
-//! client that is alone therefore runs them itself within [`Handle::propose`]. With several
-//! clients, the loop runs them, since batches cost less.
+//! Waking the loop and being woken by it takes longer than members in memory need for a command. If
+//! all state machines run inline, a client that is alone therefore runs the members itself within
+//! [`Handle::propose`]. With several clients, the loop runs them, since batches cost less.
 //!
 //! Logs are purged up to what all members have applied, because no member restarts or joins later.
 
@@ -15,6 +15,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Poll, Waker};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use jangada_entry::CONFIGURATION_MEMBERS_MAX;
@@ -39,11 +40,13 @@ use crate::snapshot::StepResult;
 /// A cluster within this process. Its thread ends when this is dropped. Stopping one member by its
 /// handle ([`Handle::stop`]) stops all of them.
 ///
-/// A client that is alone runs the members itself, within [`Handle::propose`] or [`Handle::read`].
-/// Hold no lock there that the state machine, a query or a waker takes.
+/// Each state machine has a worker thread. If all of them run [inline](crate::Placement::Inline)
+/// instead, a client that is alone runs the members itself, within [`Handle::propose`] or
+/// [`Handle::read`]. Hold no lock there that the state machine, a query or a waker takes.
 pub struct LocalCluster<M: StateMachine> {
     handles: Vec<Handle<M>>,
-    thread: Option<std::thread::JoinHandle<()>>,
+    /// The loop's thread, and the workers.
+    threads: Vec<JoinHandle<()>>,
 }
 
 impl<M: StateMachine> LocalCluster<M> {
@@ -58,13 +61,14 @@ impl<M: StateMachine> LocalCluster<M> {
         options: Options,
         machine: impl FnMut(NodeId) -> M,
     ) -> Result<LocalCluster<M>, StartError> {
-        let LocalMembers { cluster, handles } = LocalMembers::open(members, options, machine)?;
-        let lender = Lender::open(cluster, &handles);
+        let LocalMembers { cluster, handles, workers } =
+            LocalMembers::open(members, options, machine)?;
+        let lender = Lender::open(cluster, &handles, &workers);
         let thread = std::thread::Builder::new()
             .name("jangada-local".into())
             .spawn(move || run_on_this_thread(&lender.0))
             .expect("the host can start a thread");
-        Ok(LocalCluster { handles, thread: Some(thread) })
+        Ok(LocalCluster { handles, threads: std::iter::once(thread).chain(workers).collect() })
     }
 
     /// A handle to each member, in the order of their IDs.
@@ -77,7 +81,7 @@ impl<M: StateMachine> LocalCluster<M> {
 impl<M: StateMachine> Drop for LocalCluster<M> {
     fn drop(&mut self) {
         self.handles.iter().for_each(Handle::stop);
-        if let Some(thread) = self.thread.take() {
+        for thread in self.threads.drain(..) {
             let panicked = thread.join().is_err();
             assert!(!panicked || std::thread::panicking(), "the members' thread has panicked");
         }
@@ -85,7 +89,7 @@ impl<M: StateMachine> Drop for LocalCluster<M> {
 }
 
 /// As [`LocalCluster`], including its rule about locks, for your own event loop. The members run as
-/// one of its tasks and need no thread.
+/// one of its tasks, and need no thread if their state machines run inline.
 ///
 /// ```
 /// # use jangada::{Entry, LocalMembers, Options, ApplyResult, StateMachine};
@@ -116,6 +120,7 @@ impl<M: StateMachine> Drop for LocalCluster<M> {
 pub struct LocalMembers<M: StateMachine> {
     handles: Vec<Handle<M>>,
     cluster: Cluster<M>,
+    workers: Vec<JoinHandle<()>>,
 }
 
 impl<M: StateMachine> LocalMembers<M> {
@@ -139,6 +144,7 @@ impl<M: StateMachine> LocalMembers<M> {
         let ids: Vec<NodeId> = (1..=members).map(NodeId).collect();
         let mut nodes = Vec::new();
         let mut handles = Vec::new();
+        let mut workers = Vec::new();
         for id in &ids {
             let start = MemberStart {
                 id: *id,
@@ -159,6 +165,7 @@ impl<M: StateMachine> LocalMembers<M> {
             };
             let member = Member::new(clock.now(), start, machine(*id))?.writing_at_once();
             let (mut driver, handle) = Driver::new(id.0, 0, member);
+            workers.extend(driver.start_worker().expect("the host can start a thread"));
             for peer in ids.iter().filter(|peer| *peer != id) {
                 let (incarnation, level) = (peer.0, FEATURE_LEVEL);
                 driver.push(Event::HandshakeCompleted { peer: *peer, incarnation, level });
@@ -177,7 +184,7 @@ impl<M: StateMachine> LocalMembers<M> {
             armed_us: 0,
             panic: None,
         };
-        Ok(LocalMembers { handles, cluster })
+        Ok(LocalMembers { handles, cluster, workers })
     }
 
     /// A handle to each member, in the order of their IDs.
@@ -193,7 +200,7 @@ impl<M: StateMachine> LocalMembers<M> {
     /// # Panics
     /// Without a tokio runtime that has timers.
     pub async fn run(self) {
-        let hold = Lender::open(self.cluster, &self.handles);
+        let hold = Lender::open(self.cluster, &self.handles, &self.workers);
         let lender = &hold.0;
         let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
@@ -244,10 +251,11 @@ impl<M: StateMachine> Drop for Hold<M> {
 }
 
 impl<M: StateMachine> Lender<M> {
-    fn open(cluster: Cluster<M>, handles: &[Handle<M>]) -> Hold<M> {
+    /// With workers, a client could not finish its request itself, so it does not begin it.
+    fn open(cluster: Cluster<M>, handles: &[Handle<M>], workers: &[JoinHandle<()>]) -> Hold<M> {
         let (cluster, is_wanted) = (Mutex::new(cluster), AtomicBool::new(false));
         let lender = Arc::new(Lender { cluster, is_wanted });
-        for handle in handles {
+        for handle in handles.iter().filter(|_| workers.is_empty()) {
             let lent: Weak<Lender<M>> = Arc::downgrade(&lender);
             handle.shared().lend(lent);
         }

@@ -16,6 +16,19 @@ pub struct ApplyResult<R> {
     pub digest: u64,
 }
 
+/// Where a state machine and its queries run: see [`StateMachine::placement`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub enum Placement {
+    /// On a thread of its own. Batches, queries and snapshots may take any time, and the member
+    /// still sends heartbeats, votes and replicates. Each batch costs two thread switches.
+    #[default]
+    Worker,
+    /// On the member's thread, which does nothing else in the meantime. A call that takes an
+    /// election timeout deposes a leader. Only for state machines and queries that take
+    /// microseconds.
+    Inline,
+}
+
 /// A deterministic state machine (§2): the same commands in the same order lead to the same state
 /// and the same results on every member.
 ///
@@ -50,6 +63,15 @@ pub trait StateMachine: Send + 'static {
         0
     }
 
+    /// Where the state machine runs. Asked once, at the start.
+    ///
+    /// Its methods are never called concurrently. Even with a worker, these run on the member's
+    /// thread and must return at once: [`StateMachine::is_essential`],
+    /// [`StateMachine::is_write_stalled`] and [`StateMachine::durable_index`].
+    fn placement(&self) -> Placement {
+        Placement::Worker
+    }
+
     /// Applies committed commands in order and pushes one result for each.
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Self::Reply>>);
 
@@ -78,7 +100,7 @@ pub trait StateMachine: Send + 'static {
     fn log_durable(&mut self, _index: Index) {}
 
     /// Whether writes are stalled: the state machine's disk lags, and the backlog fills memory.
-    /// While this is true, the node applies nothing, and the log keeps new entries.
+    /// While this is true, the node begins no batch, and the log keeps new entries.
     fn is_write_stalled(&self) -> bool {
         false
     }
@@ -96,9 +118,9 @@ pub trait StateMachine: Send + 'static {
 
     /// Writes the whole state to `out`, for [`SnapshotSupport::Whole`].
     ///
-    /// Runs on the member's own thread. Until it returns, the member applies nothing, responds to
-    /// no request and sends no heartbeat. That suits states which are written in a few
-    /// milliseconds, which means some megabytes. For larger states, implement
+    /// Until it returns, the member applies nothing and runs no query. An
+    /// [inline](Placement::Inline) state machine also delays heartbeats. That suits states which
+    /// are written in a few milliseconds, which means some megabytes. For larger states, implement
     /// [`StateMachine::view`] as well. The node calls this for each follower that needs a snapshot,
     /// and otherwise after [`Options::save_after_bytes`](crate::Options) of commands at the
     /// earliest.
@@ -115,7 +137,7 @@ pub trait StateMachine: Send + 'static {
     /// what [`StateMachine::save`] would write, but later and on another thread. It replaces
     /// `save`.
     ///
-    /// Only creating the view blocks the member, so it should be cheap compared with writing the
+    /// Only creating the view delays applying, so it should be cheap compared with writing the
     /// state. Clone a persistent collection, or an `Arc` of each large part that is copied on the
     /// next write. The view's memory stays in use until it is written, which takes as long as the
     /// disk needs.
@@ -125,8 +147,8 @@ pub trait StateMachine: Send + 'static {
 
     /// Replaces the whole state with a state that [`StateMachine::save`] has written, on this or
     /// another member, for [`SnapshotSupport::Whole`]. The node calls it at the start, and on a
-    /// follower that has received a snapshot. That follower neither applies entries nor responds
-    /// until this returns.
+    /// follower that has received a snapshot. That follower neither applies entries nor runs
+    /// queries until this returns.
     ///
     /// # Errors
     /// [`SnapshotError::Invalid`] if the bytes are not a state. The previous state must then
@@ -159,7 +181,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// The last opened stage has finished. From now on, the state machine's state is the staged
-    /// one, including [`StateMachine::durable_index`]. This must be fast: lengthy work belongs to
-    /// the stage.
+    /// one, including [`StateMachine::durable_index`]. Lengthy work belongs to the stage, above
+    /// all if the state machine runs [inline](Placement::Inline).
     fn installed(&mut self) {}
 }

@@ -7,6 +7,7 @@ use std::task::Waker;
 use crate::handle::{Answered, Answers, Handle, Inbox, ReadError, Shared};
 use crate::machine::StateMachine;
 use crate::member::{Effect, Event, Status};
+use crate::queries::MachineQuery;
 
 /// The loop's side of all handles to one member. When it is dropped, requests in flight fail with
 /// [`ProposeError::Stopped`](crate::ProposeError).
@@ -77,6 +78,15 @@ impl<M: StateMachine> PendingRequests<M> {
             other => return Some(other),
         }
         None
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared<M>> {
+        &self.shared
+    }
+
+    /// As [`PendingRequests::answer`], but leaves the queries to a worker.
+    pub(crate) fn answer_later(&mut self, status: Status, queries: &mut Vec<MachineQuery<M>>) {
+        self.shared.answer(&mut self.answers, status, |query, _| queries.push(query));
     }
 
     /// Sends the kept responses to the clients, and publishes the member's status after its step.

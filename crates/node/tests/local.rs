@@ -9,8 +9,8 @@ use std::task::{Context, Waker};
 use bytes::Bytes;
 use jangada::{
     ApplyResult, Chunk, Entry, Index, LocalCluster, LocalMembers, MemberChange, NodeId, Options,
-    ProposeError, ReadError, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
-    StartError, StateMachine, StepResult, StopReason,
+    Placement, ProposeError, ReadError, SnapshotError, SnapshotReader, SnapshotStage,
+    SnapshotSupport, StartError, StateMachine, StepResult, StopReason,
 };
 
 #[derive(Default)]
@@ -18,6 +18,10 @@ struct Sum(u64);
 
 impl StateMachine for Sum {
     type Reply = u64;
+    /// Clients may then run the members themselves. `slow_machines` has the tests of workers.
+    fn placement(&self) -> Placement {
+        Placement::Inline
+    }
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
         for command in commands {
             self.0 += command.payload().len() as u64;
@@ -253,6 +257,11 @@ impl StateMachine for Behind {
         }
     }
 
+    /// A worker could be about to apply a batch when the test sets the flag.
+    fn placement(&self) -> Placement {
+        Placement::Inline
+    }
+
     fn is_write_stalled(&self) -> bool {
         self.1.load(Ordering::SeqCst)
     }
@@ -273,10 +282,13 @@ fn no_entries_are_applied_during_a_write_stall() {
     assert_eq!(proposed.wait(), Ok(2));
 }
 
-struct Broken;
+struct Broken(Placement);
 
 impl StateMachine for Broken {
     type Reply = ();
+    fn placement(&self) -> Placement {
+        self.0
+    }
     fn apply(&mut self, commands: &[Entry], _: &mut Vec<ApplyResult<()>>) {
         assert!(commands.is_empty(), "a broken invariant");
     }
@@ -284,14 +296,17 @@ impl StateMachine for Broken {
 
 #[test]
 fn a_panic_of_the_state_machine_fails_all_waiting_calls() {
-    let cluster = LocalCluster::start(3, Options::default(), |_| Broken).expect("it starts");
-    let handle = cluster.handles()[0].clone();
-    let waiting: Vec<_> = (0..10).map(|_| handle.propose(b"a")).collect();
-    for proposed in waiting {
-        assert_eq!(proposed.wait(), Err(ProposeError::Stopped));
+    for placement in [Placement::Worker, Placement::Inline] {
+        let cluster =
+            LocalCluster::start(3, Options::default(), |_| Broken(placement)).expect("it starts");
+        let handle = cluster.handles()[0].clone();
+        let waiting: Vec<_> = (0..10).map(|_| handle.propose(b"a")).collect();
+        for proposed in waiting {
+            assert_eq!(proposed.wait(), Err(ProposeError::Stopped));
+        }
+        assert_eq!(handle.read_barrier().wait(), Err(ReadError::Stopped));
+        end_of_panicked(cluster);
     }
-    assert_eq!(handle.read_barrier().wait(), Err(ReadError::Stopped));
-    end_of_panicked(cluster);
 }
 
 /// Whether a proposal has its result when it is first polled. Waits for it if not, so that the
@@ -320,7 +335,8 @@ fn a_lone_client_need_not_wait_for_the_loop() {
 
 #[test]
 fn a_panic_that_a_client_meets_is_the_loops() {
-    let cluster = LocalCluster::start(1, Options::default(), |_| Broken).expect("it starts");
+    let cluster = LocalCluster::start(1, Options::default(), |_| Broken(Placement::Inline))
+        .expect("it starts");
     let handle = cluster.handles()[0].clone();
     handle.read_barrier().wait().expect("a leader is found");
     assert_eq!(handle.propose(b"a").wait(), Err(ProposeError::Stopped));

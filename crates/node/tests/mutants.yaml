@@ -247,3 +247,11 @@ mutants:
       let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;
       // Version and limits stay, and no session follows.
       let table = Bytes::from([&table[..10], &[0; 4]].concat());
+
+- name: busy_worker_receives_the_batch_again
+  bug: A batch that a worker is still applying is given to it again
+  finders: [counter world]
+  edits:
+  - file: crates/node/src/member/applying.rs
+    before: if self.applier.is_busy() {
+    after: if false {

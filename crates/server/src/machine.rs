@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jangada::{
-    ApplyResult, Entry, Index, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
-    StateMachine, StateView,
+    ApplyResult, Entry, Index, Placement, SnapshotError, SnapshotReader, SnapshotStage,
+    SnapshotSupport, StateMachine, StateView,
 };
 use jangada_kv::{
     Command, CommittedCommand, LeaseCommand, ReadHandle, Reply, RequestOp, StandbyCommand,
@@ -81,6 +81,11 @@ fn puts(transaction: &TxnRequest) -> bool {
 
 impl StateMachine for KvMachine {
     type Reply = Reply;
+
+    /// Commands take microseconds, and reads use the store's own handle.
+    fn placement(&self) -> Placement {
+        Placement::Inline
+    }
 
     /// Panics on an unknown command: skipping it would make this member diverge.
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Reply>>) {

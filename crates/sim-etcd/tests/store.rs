@@ -1,8 +1,10 @@
 //! Runs many seeds with the production store, and checks every history.
 
+use jangada::Placement;
 use jangada_sim::faults::{FAULTS, Fault};
 use jangada_sim::{
-    Choices, CorruptionCounts, Failure, FaultCounts, FaultRates, Report, WorldOptions, run,
+    Choices, CorruptionCounts, Failure, FaultCounts, FaultRates, Plan, Report, Seed, WorldOptions,
+    run,
 };
 use jangada_sim_etcd::store::StoreApplication;
 use jangada_sim_etcd::store_clients::{Judges, StoreClients, StoreLoad};
@@ -51,7 +53,7 @@ fn histories_are_linearizable_with_random_faults() {
         return;
     }
     assert!(0 < puts && 0 < reads && 0 < compactions);
-    for fault in FAULTS.into_iter().filter(|fault| !fault.needs_api()) {
+    for fault in FAULTS.into_iter().filter(|fault| !fault.needs_api() && !fault.needs_worker()) {
         // A fault that is still missing gets runs of its own, with the restarts that reveal it.
         for seed in 0..40 {
             if 0 < faults.of(fault) {
@@ -64,6 +66,29 @@ fn histories_are_linearizable_with_random_faults() {
         }
         assert!(0 < faults.of(fault), "{} never happened: {faults}", fault.name());
     }
+}
+
+/// The server runs its store inline. It stands here for any state machine that persists its state
+/// and streams its snapshots.
+#[test]
+fn histories_are_linearizable_with_the_store_on_a_slow_worker() {
+    let first = variable("JANGADA_SIM_SEED").unwrap_or(0);
+    let (mut slow, mut snapshots) = (0, 0);
+    for seed in first..first + variable("JANGADA_SIM_SEEDS").unwrap_or(16) {
+        let lines_max = variable("JANGADA_SIM_LINES").unwrap_or(0) as usize;
+        let plan = Plan { seed: Seed::Number(seed), lines_max, ..Plan::default() };
+        let rates = plan.rates().with(Fault::MachineSlow, 300).with(Fault::ProcessKilled, 10_000);
+        let mut options =
+            WorldOptions { rates, placement: Some(Placement::Worker), ..plan.world() };
+        options.member.trailing_bytes_max = 0;
+        let mut clients = StoreClients::new(StoreLoad::default());
+        let report = run(StoreApplication, options, plan.seed.choices(), 20_000_000, &mut clients)
+            .unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+        slow += report.faults.of(Fault::MachineSlow);
+        snapshots += report.deeds.snapshots;
+    }
+    println!("{slow} slow calls, {snapshots} snapshots");
+    assert!(0 < slow && 0 < snapshots);
 }
 
 /// The other members continue meanwhile, and no acknowledged write is lost.

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use jangada::{
-    ApplyResult, Bound, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
+    ApplyResult, Bound, Placement, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
     StateMachine, StateView,
 };
 use jangada_entry::{Entry, EntryBuilder, EntryType, Header};
@@ -134,6 +134,10 @@ impl<M> Witness<M> {
 
 impl<M: StateMachine> StateMachine for Witness<M> {
     type Reply = M::Reply;
+
+    fn placement(&self) -> Placement {
+        self.machine.placement()
+    }
 
     fn recovered(&self) -> Option<Bytes> {
         self.machine.recovered()

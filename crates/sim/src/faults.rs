@@ -103,10 +103,12 @@ pub enum Fault {
     ClusterForced,
     /// The operator replaces all members by a restored backup.
     BackupRestored,
+    /// A state machine on a worker takes seconds for a batch, a query or a snapshot.
+    MachineSlow,
 }
 
 /// Every fault, in order.
-pub const FAULTS: [Fault; 45] = [
+pub const FAULTS: [Fault; 46] = [
     Fault::MessageLost,
     Fault::MessageDuplicated,
     Fault::MessageReordered,
@@ -152,6 +154,7 @@ pub const FAULTS: [Fault; 45] = [
     Fault::MemberCloned,
     Fault::ClusterForced,
     Fault::BackupRestored,
+    Fault::MachineSlow,
 ];
 
 /// The operator's actions, as opposed to failures.
@@ -179,6 +182,7 @@ const NEEDS: [(Fault, Fault); 4] = [
 ///
 /// - message faults: per message
 /// - slow syncs: per sync
+/// - slow state machines: per batch or query; work on snapshots is slow more often
 /// - bit flips in the log: per start of a process
 /// - lost names and unreadable sectors: per name or sector that is not durable at a power failure
 /// - all others: per fault period, and per member if the fault affects a single one
@@ -249,6 +253,7 @@ impl Fault {
             Fault::MemberCloned => "member-cloned",
             Fault::ClusterForced => "cluster-forced",
             Fault::BackupRestored => "backup-restored",
+            Fault::MachineSlow => "machine-slow",
         }
     }
 
@@ -307,6 +312,7 @@ impl Fault {
             Fault::MemberCloned => "a member's host is cloned, and both copies run",
             Fault::ClusterForced => "all members but one are lost, which forms a new cluster",
             Fault::BackupRestored => "a backup is restored in place of all members",
+            Fault::MachineSlow => "a state machine on a worker takes seconds for a call",
         }
     }
 
@@ -334,6 +340,13 @@ impl Fault {
     #[must_use]
     pub fn needs_engine(self) -> bool {
         self == Fault::EngineBitFlipped
+    }
+
+    /// Whether the fault needs a state machine that runs on a worker. An inline one that takes
+    /// seconds is [`Fault::Paused`].
+    #[must_use]
+    pub fn needs_worker(self) -> bool {
+        self == Fault::MachineSlow
     }
 
     /// The highest rate that a seed draws, in parts per million. With this fault alone at this rate
@@ -366,6 +379,7 @@ impl Fault {
             Fault::DiskRolledBack | Fault::MemberCloned => 2_000,
             Fault::ClusterForced | Fault::BackupRestored => 4_000,
             Fault::MembershipRequested => 60_000,
+            Fault::MachineSlow => 500,
         }
     }
 }
@@ -382,7 +396,10 @@ impl FaultRates {
     #[must_use]
     pub fn swarm(choices: &mut Choices, allowed: &[Fault]) -> FaultRates {
         let mut rates = FaultRates::none();
+        // Runs without a worker do not depend on the faults of one.
+        let mut of_workers = choices.apart(Fault::MachineSlow as u64);
         for fault in FAULTS {
+            let choices = if fault.needs_worker() { &mut of_workers } else { &mut *choices };
             let on = choices.below(4) == 0;
             let parts = choices.between(1, u64::from(fault.rate_max())) as u32;
             if on && allowed.contains(&fault) {

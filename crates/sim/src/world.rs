@@ -4,7 +4,7 @@
 //! | part | responsible for |
 //! |---|---|
 //! | `steps` | delivering events to members and carrying out their effects |
-//! | `jobs` | the work of their logs and state machines |
+//! | `jobs`, `workers` | the work of their logs and state machines |
 //! | `processes`, `node` | starting and ending their processes |
 //! | `connections`, [`net`], `handshakes` | the network |
 //! | `requests` | client requests |
@@ -47,10 +47,11 @@ mod jobs;
 mod processes;
 mod requests;
 mod steps;
+mod workers;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use jangada::{StateMachine, Status};
+use jangada::{Placement, StateMachine, Status};
 use jangada_net::PeerMessage;
 use jangada_raft::{Index, NodeId};
 
@@ -92,6 +93,8 @@ pub struct WorldOptions {
     pub suppressed: Suppressed,
     /// The members' limits and intervals.
     pub member: jangada::Options,
+    /// Where the state machines run; `None` for where they ask to.
+    pub placement: Option<Placement>,
     /// The program versions of which each process gets one; empty for the current version only.
     pub programs: Vec<Program>,
     /// How many of the newest trace lines to keep as text.
@@ -105,6 +108,7 @@ impl Default for WorldOptions {
             rates: FaultRates::none(),
             suppressed: Suppressed::new(),
             member: jangada::Options::default(),
+            placement: None,
             programs: Vec::new(),
             lines_max: 0,
         }
@@ -131,6 +135,10 @@ pub(crate) enum ScheduledEvent {
         member: NodeId,
         life: u64,
         at_us: u64,
+    },
+    MachineWorked {
+        member: NodeId,
+        life: u64,
     },
     Start(NodeId),
     Chaos,
@@ -340,7 +348,7 @@ impl<A: Application> World<A> {
     #[must_use]
     pub fn machine_itself(&self, member: NodeId) -> Option<&A::StateMachine> {
         let running = self.nodes[&member].running.as_ref()?;
-        Some(running.member.machine().machine())
+        Some(running.machine())
     }
 
     /// The status of a running member.
@@ -403,6 +411,9 @@ impl<A: Application> World<A> {
             }
             ScheduledEvent::Work { member, life, at_us } => {
                 self.in_its_cluster(member, |world| world.work(member, life, at_us))?;
+            }
+            ScheduledEvent::MachineWorked { member, life } => {
+                self.in_its_cluster(member, |world| world.machine_worked(member, life))?;
             }
             ScheduledEvent::Start(member) => {
                 self.in_its_cluster(member, |world| world.start(member))?

@@ -1,10 +1,12 @@
 //! Runs many seeds with members on simulated disks and a simulated network.
 
 use jangada_sim::application::tally::TallyApplication;
+use jangada_sim::clients::Clients;
 use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::run::sweep::survivable;
-use jangada_sim::{Choices, Failure, FaultCounts, FaultRates, Report, WorldOptions, run};
+use jangada_sim::world::World;
+use jangada_sim::{Choices, Failure, Fault, FaultCounts, FaultRates, Report, WorldOptions, run};
 
 fn simulate(
     seed: u64,
@@ -48,6 +50,31 @@ fn every_seed_holds_with_random_faults() {
     for fault in FAULTS.into_iter().filter(|fault| !fault.needs_engine() && !fault.needs_api()) {
         assert!(0 < faults.of(fault), "{} never happened: {faults}", fault.name());
     }
+}
+
+/// Runs for 30 s with one fault. Returns how often it happened, and how many leaders there were.
+fn leaders_despite(fault: Fault, seed: u64) -> (u64, u64) {
+    let rates = FaultRates::none().with(fault, fault.rate_max());
+    let options = WorldOptions { rates, ..WorldOptions::default() };
+    let mut world = World::new(TallyApplication, options, Choices::of_seed(seed));
+    let mut clients = TallyClients::new(6);
+    clients.begin(&mut world);
+    while world.advance(30_000_000).unwrap_or_else(|violation| panic!("seed {seed}: {violation}")) {
+        clients.turn(&mut world).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+    }
+    assert!(0 < clients.acknowledged() && 0 < clients.reads());
+    let leaders = |member| world.status(member).expect("it runs").leader_changes;
+    (world.counts().of(fault), world.members().into_iter().map(leaders).max().unwrap_or(0))
+}
+
+/// A pause is what a slow call does to a member whose state machine runs inline.
+#[test]
+fn a_state_machine_that_takes_seconds_deposes_no_leader_but_a_pause_does() {
+    for seed in 0..5 {
+        let (slow, leaders) = leaders_despite(Fault::MachineSlow, seed);
+        assert!(0 < slow && leaders == 1, "seed {seed}: {slow} slow calls, {leaders} leaders");
+    }
+    assert!(1 < leaders_despite(Fault::Paused, 0).1);
 }
 
 /// Seeds that once failed, with the bug that each revealed.

@@ -31,3 +31,26 @@ fn the_counter_is_exact_with_random_faults() {
         assert!(0 < faults.of(fault), "{} never happened: {faults}", fault.name());
     }
 }
+
+/// `save` and `load` take seconds while members crash, lag and elect leaders.
+#[test]
+fn the_counter_is_exact_with_slow_snapshots() {
+    let first = std::env::var("JANGADA_SIM_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
+    let seeds = std::env::var("JANGADA_SIM_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(12);
+    let (mut slow, mut snapshots) = (0, 0);
+    for seed in first..first + seeds {
+        let rates = FaultRates::none()
+            .with(Fault::MachineSlow, 200)
+            .with(Fault::PowerLost, 5_000)
+            .with(Fault::Partition, 20_000)
+            .with(Fault::LeadershipMoved, 20_000);
+        let options = WorldOptions { rates, member: member_options(), ..WorldOptions::default() };
+        let mut clients = ExactlyOnceClients::new(6);
+        let report = run(ExactlyOnce, options, Choices::of_seed(seed), 30_000_000, &mut clients)
+            .unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+        slow += report.faults.of(Fault::MachineSlow);
+        snapshots += report.deeds.snapshots;
+    }
+    println!("{slow} slow calls, {snapshots} snapshots");
+    assert!(0 < slow && 0 < snapshots);
+}

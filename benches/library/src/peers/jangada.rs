@@ -1,7 +1,8 @@
 //! Jangada: the library's own cluster in memory, on a thread of its own or as a task.
 
 use jangada::{
-    ApplyResult, Entry, Handle, LocalCluster, LocalMembers, Options, ProposeError, StateMachine,
+    ApplyResult, Entry, Handle, LocalCluster, LocalMembers, Options, Placement, ProposeError,
+    StateMachine,
 };
 use tokio::task::JoinHandle;
 
@@ -9,11 +10,14 @@ use crate::MEMBERS;
 use crate::clients::Cluster;
 use crate::store::{Put, Store};
 
-#[derive(Default)]
-struct StoreMachine(Store);
+struct StoreMachine(Store, Placement);
 
 impl StateMachine for StoreMachine {
     type Reply = u64;
+
+    fn placement(&self) -> Placement {
+        self.1
+    }
 
     fn apply(&mut self, commands: &[Entry], outcomes: &mut Vec<ApplyResult<u64>>) {
         outcomes.extend(commands.iter().map(|command| {
@@ -40,16 +44,17 @@ fn options() -> Options {
 }
 
 impl Jangada {
-    pub async fn on_thread() -> Jangada {
-        let cluster = LocalCluster::start(MEMBERS, options(), |_| StoreMachine::default())
-            .expect("empty members start");
+    pub async fn on_thread(placement: Placement) -> Jangada {
+        let machine = |_| StoreMachine(Store::default(), placement);
+        let cluster =
+            LocalCluster::start(MEMBERS, options(), machine).expect("empty members start");
         let leader = leader(cluster.handles()).await;
         Jangada { leader, _keeper: Keeper::Thread { _cluster: cluster } }
     }
 
-    pub async fn as_task() -> Jangada {
-        let members = LocalMembers::open(MEMBERS, options(), |_| StoreMachine::default())
-            .expect("empty members start");
+    pub async fn as_task(placement: Placement) -> Jangada {
+        let machine = |_| StoreMachine(Store::default(), placement);
+        let members = LocalMembers::open(MEMBERS, options(), machine).expect("empty members start");
         let handles = members.handles().to_vec();
         let task = tokio::spawn(members.run());
         let leader = leader(&handles).await;

@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use jangada_entry::{Entry, EntryBuilder, EntryType, ProposalId};
+use jangada_entry::{Entry, EntryType, ProposalId, decode_configuration, decode_version};
 use jangada_raft::{Configuration, Index};
 
 use super::snapshots::WholeReader;
@@ -20,6 +20,12 @@ use crate::applied_state::{AppliedState, Membership};
 use crate::machine::{ApplyResult, StateMachine};
 use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState};
+
+/// What an applied entry means for the member itself.
+pub(super) enum Change {
+    Membership { index: Index, before: Arc<Membership>, after: Arc<Membership> },
+    Version(u16),
+}
 
 pub(super) struct Applier<M: StateMachine> {
     machine: M,
@@ -56,6 +62,20 @@ impl<M: StateMachine> Applier<M> {
         self.hashes.at(index)
     }
 
+    /// Takes the hashes so far, which the member needs while it has lent the applier.
+    pub(super) fn take_hashes(&mut self) -> RecentHashes {
+        let later = RecentHashes { hashes: VecDeque::new(), last: self.applied(), continues: true };
+        std::mem::replace(&mut self.hashes, later)
+    }
+
+    /// Puts back what [`Applier::take_hashes`] took, unless a snapshot has replaced that state.
+    pub(super) fn restore_hashes(&mut self, earlier: RecentHashes) {
+        if self.hashes.continues {
+            let later = std::mem::replace(&mut self.hashes, earlier);
+            self.hashes.extend(later);
+        }
+    }
+
     // ---- applying ----
 
     /// Whether the state machine stalls writes.
@@ -63,14 +83,36 @@ impl<M: StateMachine> Applier<M> {
         self.machine.is_write_stalled()
     }
 
-    /// Whether the leader must accept this entry while space is short.
-    pub(super) fn is_essential(&self, builder: &EntryBuilder) -> bool {
-        builder.kind() != EntryType::Command
-            || self.machine.is_essential(builder.version(), builder.payload())
+    /// Applies the entries, and has the state machine store the applied state with them.
+    pub(super) fn apply_batch(
+        &mut self,
+        entries: &[Entry],
+        reply: impl FnMut(ProposalId, M::Reply),
+    ) -> Vec<Change> {
+        self.apply(entries, reply);
+        let mut changes = Vec::new();
+        for entry in entries {
+            match entry.kind() {
+                EntryType::Configuration => {
+                    let configuration = decode_configuration(entry.payload())
+                        .expect("a configuration is read before its entry enters the log");
+                    let before = self.configure(configuration);
+                    let (index, after) = (entry.log_id().index, self.state.membership.clone());
+                    changes.push(Change::Membership { index, before, after });
+                }
+                EntryType::Version => {
+                    let version = decode_version(entry.payload()).expect("a version is two bytes");
+                    self.raise_version(version);
+                    changes.push(Change::Version(version));
+                }
+                EntryType::NoOp | EntryType::Command => {}
+            }
+        }
+        self.machine.end_batch(self.state.applied.index, self.state.encode());
+        changes
     }
 
-    /// [`Applier::end_batch`] must follow.
-    pub(super) fn apply(&mut self, entries: &[Entry], mut reply: impl FnMut(ProposalId, M::Reply)) {
+    fn apply(&mut self, entries: &[Entry], mut reply: impl FnMut(ProposalId, M::Reply)) {
         let is_command = |entry: &&Entry| entry.kind() == EntryType::Command;
         let commands = entries.iter().filter(is_command).count();
         if commands == entries.len() {
@@ -97,18 +139,13 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Returns the previous membership.
-    pub(super) fn configure(&mut self, next: Configuration) -> Arc<Membership> {
+    fn configure(&mut self, next: Configuration) -> Arc<Membership> {
         let membership = Arc::new(self.state.membership.followed_by(next));
         std::mem::replace(&mut self.state.membership, membership)
     }
 
-    pub(super) fn raise_version(&mut self, version: u16) {
+    fn raise_version(&mut self, version: u16) {
         self.state.version = self.state.version.max(version);
-    }
-
-    /// Has the state machine store the applied state with the batch.
-    pub(super) fn end_batch(&mut self) {
-        self.machine.end_batch(self.state.applied.index, self.state.encode());
     }
 
     // ---- durability ----
@@ -121,9 +158,8 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Whether all that is applied may be persisted.
-    pub(super) fn may_persist(&self) -> bool {
-        self.state.applied.index <= self.log_safe
+    pub(super) fn log_safe(&self) -> Index {
+        self.log_safe
     }
 
     /// The last index that the state machine itself has persisted.
@@ -186,15 +222,17 @@ impl<M: StateMachine> Applier<M> {
 /// is asked again a second later.
 const RECENT_MAX: usize = 4096;
 
-#[derive(Debug)]
-struct RecentHashes {
+#[derive(Debug, Default)]
+pub(super) struct RecentHashes {
     hashes: VecDeque<u64>,
     last: Index,
+    /// Whether these follow hashes that the member keeps.
+    continues: bool,
 }
 
 impl RecentHashes {
     fn new(applied: Index, hash: u64) -> RecentHashes {
-        RecentHashes { hashes: VecDeque::from([hash]), last: applied }
+        RecentHashes { hashes: VecDeque::from([hash]), last: applied, continues: false }
     }
 
     fn push(&mut self, hash: u64) {
@@ -205,7 +243,13 @@ impl RecentHashes {
         self.hashes.push_back(hash);
     }
 
-    fn at(&self, index: Index) -> Option<u64> {
+    /// If `later` has dropped its first hashes, it is full and displaces all of these.
+    fn extend(&mut self, later: RecentHashes) {
+        later.hashes.into_iter().for_each(|hash| self.push(hash));
+        self.last = later.last;
+    }
+
+    pub(super) fn at(&self, index: Index) -> Option<u64> {
         let back = usize::try_from(self.last.0.checked_sub(index.0)?).ok()?;
         self.hashes.get(self.hashes.len().checked_sub(back + 1)?).copied()
     }
@@ -228,5 +272,19 @@ mod tests {
         }
         assert_eq!(hashes.at(Index(19)), None);
         assert_eq!(hashes.at(Index(20)), Some(20));
+    }
+
+    #[test]
+    fn hashes_of_a_lent_applier_follow_the_earlier_ones() {
+        for count in [0, 5, RECENT_MAX as u64 + 5] {
+            let mut hashes = RecentHashes::new(Index(10), 10);
+            let mut later = RecentHashes { last: Index(10), ..RecentHashes::default() };
+            (11..=10 + count).for_each(|index| later.push(index));
+            hashes.extend(later);
+            for index in 10..=10 + count {
+                let is_recent = 10 + count - index < RECENT_MAX as u64;
+                assert_eq!(hashes.at(Index(index)), is_recent.then_some(index));
+            }
+        }
     }
 }

@@ -1,8 +1,9 @@
 //! Applies committed entries (member invariant 2).
 
-use jangada_entry::{Entry, EntryType};
+use jangada_entry::{Entry, ProposalId};
 use jangada_raft::{Input, RoleKind};
 
+use super::applier::{Applier, Change};
 use super::{Effect, LogRead, LogReader, Member, Now};
 use crate::machine::StateMachine;
 
@@ -47,6 +48,11 @@ impl<M: StateMachine> Member<M> {
             self.applying.write_stall = None;
             return;
         }
+        if self.applier.is_busy() {
+            // The state machine cannot be asked now, and a past deadline would make the loop spin.
+            self.applying.write_stall.iter_mut().for_each(|it| it.asked_us = self.now.monotonic_us);
+            return;
+        }
         if self.applier.is_write_stalled() {
             return self.wait_for_machine();
         }
@@ -59,7 +65,8 @@ impl<M: StateMachine> Member<M> {
         if self.log.entry_cache.holds(from) {
             let entries = self.log.entry_cache.read(from, commit, bytes_max);
             self.apply_entries(entries);
-            self.applying.has_more = self.applier.applied() < self.raft.commit_index();
+            self.applying.has_more =
+                !self.applier.is_busy() && self.applier.applied() < self.raft.commit_index();
             return;
         }
         self.applying.is_reading = true;
@@ -99,19 +106,59 @@ impl<M: StateMachine> Member<M> {
         let last = entries.last().expect("at least one entry is read").log_id();
         self.snapshots.saver.applied(entries.iter().map(|f| f.bytes().len() as u64).sum());
         assert!(last.index <= self.raft.commit_index(), "member invariant 2: only committed");
-        let (boot_id, effects) = (self.boot_id, &mut self.effects);
-        self.applier.apply(&entries, |proposal_id, reply| {
-            if proposal_id.boot_id == boot_id {
-                effects.push(Effect::Reply { sequence: proposal_id.sequence, reply });
+        let boot_id = self.boot_id;
+        if let Some(applier) = self.applier.inline() {
+            let changes = apply_for(boot_id, applier, &entries, &mut self.effects);
+            return self.follow_changes(changes);
+        }
+        let task = move |applier: &mut Applier<M>| {
+            let mut replies = Vec::new();
+            let changes = apply_for(boot_id, applier, &entries, &mut replies);
+            (replies, changes)
+        };
+        self.with_machine("apply", task, |member, (mut replies, changes)| {
+            // The state was found to be wrong in the meantime, and the commands are in doubt.
+            if !member.is_quarantined() {
+                member.effects.append(&mut replies);
             }
+            member.follow_changes(changes);
         });
-        for entry in &entries {
-            match entry.kind() {
-                EntryType::Configuration => self.apply_configuration(entry),
-                EntryType::Version => self.apply_version(entry),
-                EntryType::NoOp | EntryType::Command => {}
+    }
+
+    fn follow_changes(&mut self, changes: Vec<Change>) {
+        if changes.is_empty() {
+            return;
+        }
+        let mut versions = Vec::new();
+        for change in changes {
+            match change {
+                Change::Membership { index, before, after } => {
+                    self.configuration_applied(index, &before, &after);
+                }
+                Change::Version(version) => versions.push(version),
             }
         }
-        self.applier.end_batch();
+        self.members_changed();
+        versions.into_iter().for_each(|version| self.version_applied(version));
     }
+
+    /// Whether a leader's state machine lags so far that further commands must wait.
+    pub(super) fn has_backlog(&self) -> bool {
+        let unapplied = || self.raft.commit_index().0.saturating_sub(self.applier.applied().0);
+        self.applier.has_worker() && self.options.unapplied_entries_max <= unapplied()
+    }
+}
+
+/// Applies a batch, and replies to the clients of the process with this boot ID.
+fn apply_for<M: StateMachine>(
+    boot_id: u64,
+    applier: &mut Applier<M>,
+    entries: &[Entry],
+    effects: &mut Vec<Effect<M::Reply>>,
+) -> Vec<Change> {
+    applier.apply_batch(entries, |proposal_id: ProposalId, reply| {
+        if proposal_id.boot_id == boot_id {
+            effects.push(Effect::Reply { sequence: proposal_id.sequence, reply });
+        }
+    })
 }

@@ -138,6 +138,8 @@ pub enum Event {
         /// The entry.
         index: Index,
     },
+    /// The driver has called [`Member::return_machine`](super::Member::return_machine).
+    MachineReturned,
 }
 
 /// What the application knows about space on the members' disks. The log's own disk is not part of

@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use jangada_entry::{Entry, decode_configuration};
 use jangada_net::{AdminError, AdminRequest, AdminResponse, ConfigurationTag};
 use jangada_raft::{
     ChangeMembershipError, Configuration, Index, Input, LogId, MemberChange, NodeId,
@@ -18,7 +17,7 @@ use jangada_raft::{
 
 use super::admin::AdminCaller;
 use super::{Effect, Member, PeerRejection, Peers, StopReason};
-use crate::applied_state::members_of;
+use crate::applied_state::{Membership, members_of};
 use crate::machine::StateMachine;
 
 /// How many election timeouts a removed member stays connected. The leader sends it entries for two
@@ -160,22 +159,24 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Applies a configuration entry (membership invariant 2).
-    pub(super) fn apply_configuration(&mut self, entry: &Entry) {
-        let configuration = decode_configuration(entry.payload())
-            .expect("a configuration is read before its entry enters the log");
-        let before = self.applier.configure(configuration);
-        self.members.index = entry.log_id().index;
+    /// A configuration entry was applied (membership invariant 2). [`Member::members_changed`] must
+    /// follow.
+    pub(super) fn configuration_applied(
+        &mut self,
+        index: Index,
+        before: &Membership,
+        after: &Membership,
+    ) {
+        self.members.index = index;
         let until_us =
             self.now.monotonic_us + DEPARTING_TIMEOUTS * self.options.election_timeout_us;
-        for removed in self.applier.state().membership.removed() {
+        for removed in after.removed() {
             if !before.removed().contains(removed) {
                 let addresses = before.configuration().addresses.get(removed);
                 let addresses = addresses.cloned().unwrap_or_default();
                 self.members.departing.insert(*removed, DepartingPeer { addresses, until_us });
             }
         }
-        self.members_changed();
     }
 
     pub(super) fn members_changed(&mut self) {

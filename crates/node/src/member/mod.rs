@@ -20,6 +20,7 @@ mod disk;
 mod event;
 mod hashes;
 mod leader_calls;
+mod lending;
 mod log;
 mod log_repair;
 mod membership;
@@ -48,6 +49,7 @@ pub use event::{
     Effect, Event, PeerRejection, Peers, ProposeError, RequestId, SpaceReport, StopReason,
 };
 pub use leader_calls::{LeaderCall, LeaderCallError, LeaderCaller};
+pub use lending::MachineWork;
 pub use log::{LogBatch, LogPurge, LogRead, LogReader, LogWritten};
 pub use log_repair::{RepairCommand, RepairResult};
 pub use options::Options;
@@ -61,12 +63,12 @@ pub use version::FEATURE_LEVEL;
 use crate::machine::StateMachine;
 use crate::metadata::MemberMetadata;
 use admin::AdminRequests;
-use applier::Applier;
 use applying::Applying;
 use connections::Connections;
 use disk::StallDetector;
 use hashes::Hashes;
 use leader_calls::LeaderCalls;
+use lending::ApplierSlot;
 use log_repair::LogRepair;
 use membership::{Configured, Members};
 use own_log::OwnLog;
@@ -99,7 +101,7 @@ pub struct Member<M: StateMachine> {
     leader_changes: u64,
 
     // The state machine.
-    applier: Applier<M>,
+    applier: ApplierSlot<M>,
     applying: Applying,
     hashes: Hashes,
     snapshots: SnapshotTransfers,
@@ -229,9 +231,12 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// The state machine, for inspection.
+    ///
+    /// # Panics
+    /// Between [`Member::lend_machine`] and [`Member::return_machine`].
     #[must_use]
     pub fn machine(&self) -> &M {
-        self.applier.machine()
+        self.applier.machine().expect("the state machine is not lent")
     }
 
     /// Whether nothing is in flight: no write, no read, and no waiting proposal.
@@ -244,6 +249,7 @@ impl<M: StateMachine> Member<M> {
             && self.leader_calls.len() == 0
             && self.snapshots.is_idle()
             && !self.is_repairing()
+            && !self.applier.is_busy()
             && self.applier.applied() == self.raft.commit_index()
     }
 
@@ -291,6 +297,7 @@ impl<M: StateMachine> Member<M> {
             Event::NotForwarded { leader, proposals } => self.not_forwarded(leader, proposals),
             Event::SnapshotsLost(peer) => self.snapshots_lost(peer),
             Event::SnapshotWorked(work) => self.snapshot_worked(work),
+            Event::MachineReturned => self.machine_returned(),
             Event::StateSaved(saved) => self.state_saved(saved),
             Event::Repaired(result) => self.log_repaired(result),
             Event::LogRead { reader: LogReader::Repair(peer), entries } => {

@@ -24,9 +24,12 @@ pub struct Options {
     /// The most bytes of commands that wait for a leader, or on the leader for room in its log.
     /// Further commands are rejected as [busy](crate::ProposeError::Busy). By default 64 MiB.
     pub held_bytes_max: u64,
-    /// The most bytes of entries that are applied in one step, so that heartbeats are not delayed.
-    /// By default 4 MiB.
+    /// The most bytes of entries that are applied in one batch. Replies and queries wait for its
+    /// end, and so do heartbeats if the state machine runs inline. By default 4 MiB.
     pub apply_bytes_max: u64,
+    /// How many committed entries may wait for a leader's state machine on a worker. Further
+    /// commands wait before they enter the log. By default 65,536.
+    pub unapplied_entries_max: u64,
     /// The most bytes of entries that the log retains for lagging followers although the state
     /// machine has persisted them. A follower that needs older entries receives a snapshot. By
     /// default 64 MiB.
@@ -64,6 +67,9 @@ impl Default for Options {
             held_bytes_max: 64 << 20,
             // A few milliseconds of work.
             apply_bytes_max: 4 << 20,
+            // More than the commands of all clients together, and what a database applies within
+            // seconds.
+            unapplied_entries_max: 1 << 16,
             // A restart of a member, or a network failure of one minute, at one megabyte per
             // second.
             trailing_bytes_max: 64 << 20,
@@ -91,6 +97,7 @@ impl Options {
         let (heartbeat_us, timeout_us) = (self.heartbeat_interval_us, self.election_timeout_us);
         let positive = [
             ("heartbeat_interval_us", heartbeat_us),
+            ("unapplied_entries_max", self.unapplied_entries_max),
             ("stall_abort_us", self.stall_abort_us),
             ("snapshot_chunk_bytes", self.snapshot_chunk_bytes as u64),
             ("limits.inflight_messages_max", self.limits.inflight_messages_max as u64),

@@ -229,6 +229,10 @@ impl<M: StateMachine> Member<M> {
         if unsettled_bytes_max < self.log.entry_cache.bytes() || self.applier.is_write_stalled() {
             return 0;
         }
+        // While space is short, the state machine decides which commands may enter the log.
+        if self.has_backlog() || self.applier.is_lent() && self.refuses_for_space() {
+            return 0;
+        }
         self.options.limits.uncommitted_bytes_max.saturating_sub(self.raft.uncommitted_bytes())
     }
 

@@ -13,6 +13,7 @@ use super::connections::Connections;
 use super::disk::StallDetector;
 use super::hashes::Hashes;
 use super::leader_calls::LeaderCalls;
+use super::lending::ApplierSlot;
 use super::log_repair::LogRepair;
 use super::membership::Members;
 use super::own_log::OwnLog;
@@ -222,7 +223,7 @@ impl<M: StateMachine> Member<M> {
             disk: StallDetector::new(now.monotonic_us),
             hashes: Hashes::default(),
             snapshots: SnapshotTransfers::new(saver, needed),
-            applier: Applier::new(machine, applied_state),
+            applier: ApplierSlot::new(Applier::new(machine, applied_state)),
             outputs: Vec::new(),
             effects: Vec::new(),
         };

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use jangada_entry::{Entry, EntryType, ProposalId, decode_version, encode_version};
+use jangada_entry::{EntryType, ProposalId, encode_version};
 use jangada_raft::{NodeId, Term};
 
 use super::proposals::{Submission, entry_builder};
@@ -70,10 +70,7 @@ impl<M: StateMachine> Member<M> {
         self.proposals.submissions.push(Submission::own(builder));
     }
 
-    pub(super) fn apply_version(&mut self, entry: &Entry) {
-        let version = decode_version(entry.payload()).expect("a version is two bytes");
-        self.applier.raise_version(version);
-        self.members_changed();
+    pub(super) fn version_applied(&mut self, version: u16) {
         if self.levels.own < version {
             self.end(StopReason::Version { cluster: version, own: self.levels.own });
         }

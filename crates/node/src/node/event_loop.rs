@@ -1,5 +1,5 @@
-//! The event thread runs the member's loop and the transport. The log and snapshots have threads of
-//! their own.
+//! The event thread runs the member's loop and the transport. The log, snapshots and the state
+//! machine have threads of their own.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -46,9 +46,10 @@ impl<M: StateMachine> Opened<M> {
     /// If the operating system refuses a thread or a socket. [`NodeError::Ended`] if the member was
     /// removed, or cannot be a member any more for another reason.
     pub async fn run(self) -> Result<(), NodeError> {
-        let Opened { driver, handle, clock, log, disk, metrics, .. } = self;
+        let Opened { mut driver, handle, clock, log, disk, metrics, .. } = self;
         let stall_abort_us = driver.member().options().stall_abort_us;
         let shared = handle.shared().clone();
+        let worker_thread = driver.start_worker().map_err(NodeError::System)?;
         let (snapshot_disk, boots_disk) = (disk.clone(), disk.clone());
         let (jobs, log_thread) =
             log_thread::start(log, disk, shared.clone(), self.sync_observer, metrics.clone())?;
@@ -85,6 +86,12 @@ impl<M: StateMachine> Opened<M> {
         let logged = tokio::task::spawn_blocking(|| log_thread.join());
         let patience = Duration::from_micros(stall_abort_us);
         let Ok(logged) = tokio::time::timeout(patience, logged).await else { stuck(patience) };
+        // The state machine's files must be closed before the caller opens them again.
+        if let Some(thread) = worker_thread
+            && let Ok(Err(panic)) = tokio::task::spawn_blocking(|| thread.join()).await
+        {
+            std::panic::resume_unwind(panic);
+        }
         if !matches!((saved, logged), (Ok(Ok(())), Ok(Ok(())))) {
             let panicked = "the thread for the log or for snapshots has panicked";
             return Err(NodeError::System(std::io::Error::other(panicked)));

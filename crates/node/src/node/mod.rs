@@ -6,12 +6,13 @@
 //! | thread | does | module |
 //! |---|---|---|
 //! | the caller's, or `jangada-node` | the event loop, connections and clients | `event_loop` |
+//! | `jangada-worker` | the state machine and its queries, unless they run inline | `worker` |
 //! | `jangada-log` | writes, syncs and reads the log | `log_thread` |
 //! | `jangada-prepare` | preallocates segments of the log | `log_thread` |
 //! | `jangada-snapshot` | reads, stages and saves snapshots, and small files | `snapshot_thread` |
 //!
-//! A thread switch costs some 5 microseconds. A batch therefore makes only two: to the log thread
-//! and back.
+//! A thread switch costs some 5 microseconds. A batch therefore makes only two to the log thread
+//! and back, and two more if the state machine runs on a worker.
 //!
 //! A failed disk stops the process: after a failed write or sync nothing is known about the file
 //! (Rebello et al., ATC '20).
@@ -103,7 +104,8 @@ impl<M: StateMachine> Node<M> {
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Stops the member and waits until its log is closed.
+    /// Stops the member, and waits until its log is closed and its state machine is dropped. A
+    /// batch or a query that has begun runs to its end first.
     ///
     /// # Errors
     /// Why the member has stopped, if it did so by itself.

@@ -143,6 +143,9 @@ fn lock(window: &Mutex<Window>) -> MutexGuard<'_, Window> {
 }
 
 /// A command of a session in flight.
+///
+/// # Cancel safety
+/// Dropping this ends the retries. A command that was polled before is applied at most once.
 #[must_use = "a command is proposed when it is awaited"]
 pub struct SessionAnswer<'a, R>(Pin<Box<dyn Future<Output = Result<R, SessionError>> + Send + 'a>>);
 

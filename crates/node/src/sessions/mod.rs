@@ -27,7 +27,7 @@ pub use reply::StoredReply;
 pub use table::{SessionLimits, SessionsError};
 
 use crate::applied_state::mix;
-use crate::machine::{ApplyResult, StateMachine};
+use crate::machine::{ApplyResult, Placement, StateMachine};
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, StateView};
 use snapshot::{Reader, Stage, Staged};
 use table::{Stored, Table, Verdict};
@@ -276,6 +276,10 @@ impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
             let result = self.apply_one(command);
             results.push(result);
         }
+    }
+
+    fn placement(&self) -> Placement {
+        self.machine.placement()
     }
 
     fn recovered(&self) -> Option<Bytes> {

@@ -5,3 +5,4 @@
 mod journals;
 mod reads;
 mod support;
+mod workers;

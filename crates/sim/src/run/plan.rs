@@ -114,6 +114,7 @@ impl Plan {
             rates: self.rates(),
             suppressed: self.suppressed.clone(),
             member: self.limits(),
+            placement: None,
             programs: Vec::new(),
             lines_max: self.lines_max,
         }

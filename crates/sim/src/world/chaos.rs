@@ -260,7 +260,7 @@ impl<A: Application> World<A> {
         let files = node.disk.listing();
         let engine = files.iter().map(|(name, _)| name).find(|name| is_of_engine(name)).cloned();
         let applied = match &node.running {
-            Some(running) => running.member.machine().durable_index(),
+            Some(running) => running.machine().durable_index(),
             None => Index(0),
         };
         let of_engine = fault == Fault::EngineBitFlipped || self.choices.below(2) == 0;

@@ -35,7 +35,7 @@ impl<A: Application> World<A> {
         self.look_at_given_up()?;
         for member in self.members() {
             let Some(running) = &self.nodes[&member].running else { continue };
-            let last_applied = running.member.machine().machine();
+            let last_applied = running.machine();
             self.bounds.tell("log bytes", running.log_bytes());
             for bound in self.application.bounds(last_applied) {
                 self.bounds.see(bound)?;

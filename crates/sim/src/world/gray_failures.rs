@@ -247,7 +247,7 @@ impl<A: Application> World<A> {
         self.operator.deeds.quarantined += 1;
         self.tell(Who::Member(member), format_args!("is quarantined"));
         let node = &self.nodes[&member];
-        let machine = node.running.as_ref().map(|running| running.member.machine().snapshots());
+        let machine = node.running.as_ref().map(|running| running.machine().snapshots());
         if machine == Some(SnapshotSupport::None) {
             let after_us = self.choices.between(RESTART_US.0, RESTART_US.1);
             let life = self.nodes[&member].life;

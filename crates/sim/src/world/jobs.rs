@@ -23,7 +23,7 @@ pub(super) const WORK_US: u64 = 1_000;
 const PREPARE_US: (u64, u64) = (1_000, 50_000);
 
 /// How often to check whether a paused process continues.
-const PAUSE_LOOK_US: u64 = 100_000;
+pub(super) const PAUSE_LOOK_US: u64 = 100_000;
 
 pub(super) const FULL_RETRY_US: u64 = 100_000;
 

@@ -29,6 +29,7 @@ use crate::world::addresses::{KnownPeers, first_address};
 use crate::world::clocks::Clocks;
 use crate::world::gray_failures::{PendingWrite, Stall};
 use crate::world::programs::Program;
+use crate::world::workers::SimWorker;
 
 /// Segments are small, so that short runs start and purge some.
 const SEGMENT_BYTES: (u64, u64) = (64 << 10, 256 << 10);
@@ -127,6 +128,8 @@ pub(crate) struct Running<A: Application> {
     wal: Wal<DiskHandle>,
     handle: DiskHandle,
     worker: A::Worker,
+    /// `None` if the state machine runs inline.
+    pub(super) machine_worker: Option<SimWorker<A::StateMachine>>,
     pub(crate) boot_id: u64,
     pub(crate) since_us: u64,
     /// The number of starts on this disk; `None` if the disk was full.
@@ -317,6 +320,7 @@ impl<A: Application> SimNode<A> {
             wal,
             handle,
             worker,
+            machine_worker: None,
             boot_id,
             since_us: now_us,
             boots,
@@ -506,6 +510,12 @@ impl<A: Application> Running<A> {
                 Ok(LogOutcome::More)
             }
         }
+    }
+
+    /// The state machine, wherever it is.
+    pub(crate) fn machine(&self) -> &A::StateMachine {
+        let job = self.machine_worker.as_ref().and_then(|worker| worker.job.as_ref());
+        job.map_or_else(|| self.member.machine(), |(work, _)| work.machine()).machine()
     }
 
     pub(crate) fn is_busy(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Starts and ends the processes of members, and handles what happened to their disks.
 
+use jangada::{Placement, StateMachine};
 use jangada_raft::{LogId, NodeId};
 
 use crate::application::Application;
@@ -14,6 +15,7 @@ use crate::world::liveness::LeftOut;
 use crate::world::net::Ending;
 use crate::world::node::{Job, Opened, Running};
 use crate::world::timeline::Who;
+use crate::world::workers::SimWorker;
 use crate::world::{Happened, ScheduledEvent, World, copies};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,7 +59,7 @@ impl<A: Application> World<A> {
             self.counts.count(Fault::BitFlipped);
             self.corrupted(member, flipped);
         }
-        let running = match started {
+        let mut running = match started {
             Ok(running) => running,
             Err(upset) => {
                 // The process may have crashed after it had made its member the only voter.
@@ -71,6 +73,10 @@ impl<A: Application> World<A> {
                 return self.failed_to_start(member, upset);
             }
         };
+        if self.options.placement.unwrap_or(running.machine().placement()) == Placement::Worker {
+            running.member.use_worker();
+            running.machine_worker = Some(SimWorker::new());
+        }
         let (hard_state, log) = (running.hard_state, running.log.clone());
         let boot_id = running.boot_id;
         self.ledger.opened(member, &running.report);

@@ -1,8 +1,9 @@
 //! The rule of service: while a quorum of healthy, connected members exists, writes succeed.
 //! Clients report their writes here.
 //!
-//! 1. A member is healthy while its process runs, its disk accepts writes, and its data is intact.
-//!    A process that ends leaves the quorum, even if it restarts at once.
+//! 1. A member is healthy while its process runs, its disk accepts writes, its data is intact, and
+//!    its state machine is not slow. A process that ends leaves the quorum, even if it restarts at
+//!    once.
 //! 2. Each voter of a quorum that has been healthy and connected for [`TIMEOUTS_MAX`] election
 //!    timeouts must complete a write in that time.
 //! 3. A membership change that passes the server's checks leaves a quorum of running members, if
@@ -58,7 +59,8 @@ impl<A: Application> World<A> {
         let running = node.running.as_ref()?;
         let now_us = self.now_us();
         let stalls = node.stall.is_some_and(|stall| now_us < stall.until_us);
-        let stands_still = now_us < node.paused_until_us;
+        let slow_until_us = running.machine_worker.as_ref().map_or(0, |it| it.slow_until_us);
+        let stands_still = now_us < node.paused_until_us.max(slow_until_us);
         let disk_fails = node.disk.is_limited() || node.disk.failure().is_some();
         let corrupted = self.ledger.is_struck(member) || node.refused;
         let cloned = 1 < self.machines_of(member).count();

@@ -74,19 +74,8 @@ impl<A: Application> World<A> {
         if let Err(panic) = stepped {
             return self.stops_for_good(member, panic);
         }
-        let sight = take(&running.seen);
         self.look_at_members(member)?;
-        if sight.erred {
-            self.diverges(member);
-        }
-        let astray = self.has_diverged(member);
-        for command in sight.commands {
-            self.invariants.applies(member, command, astray)?;
-            if self.applied_max < command.log_id.index {
-                self.applied_max = command.log_id.index;
-                self.new_commands.iter_mut().for_each(|commands| commands.push_back(command));
-            }
-        }
+        self.look_at_applied(member)?;
         for effect in effects.drain(..) {
             // If an effect ends the member, its earlier effects are already carried out.
             if self.nodes[&member].running.is_none() {
@@ -94,6 +83,7 @@ impl<A: Application> World<A> {
             }
             self.effect(member, effect)?;
         }
+        self.lend_machine(member);
         let Some(running) = self.nodes.get_mut(&member).and_then(|node| node.running.as_mut())
         else {
             return Ok(());
@@ -106,6 +96,24 @@ impl<A: Application> World<A> {
         self.start_job(member);
         let late = self.choices.between(TIMER_LATE_US.0, TIMER_LATE_US.1);
         self.step_by(member, next_us + late);
+        Ok(())
+    }
+
+    /// Checks the commands that the state machine has applied since the last call.
+    pub(super) fn look_at_applied(&mut self, member: NodeId) -> Result<(), Violation> {
+        let Some(running) = &self.nodes[&member].running else { return Ok(()) };
+        let sight = take(&running.seen);
+        if sight.erred {
+            self.diverges(member);
+        }
+        let astray = self.has_diverged(member);
+        for command in sight.commands {
+            self.invariants.applies(member, command, astray)?;
+            if self.applied_max < command.log_id.index {
+                self.applied_max = command.log_id.index;
+                self.new_commands.iter_mut().for_each(|commands| commands.push_back(command));
+            }
+        }
         Ok(())
     }
 
@@ -181,12 +189,10 @@ impl<A: Application> World<A> {
             Effect::InDoubt { sequence_max } => {
                 self.happened.push_back(Happened::Doubtful { boot_id, sequence_max });
             }
-            Effect::ReadReady(batch) if self.has_diverged(member) => {
-                self.happened.push_back(Happened::ReadExpired { member, batch });
-            }
-            Effect::ReadReady(batch) => {
-                self.happened.push_back(Happened::ReadReady { member, batch });
-            }
+            Effect::ReadReady(batch) => match &mut running.machine_worker {
+                Some(worker) => worker.waiting.push(batch),
+                None => self.read_runs(member, batch),
+            },
             Effect::ReadExpired(batch) | Effect::ReadRejected(batch) => {
                 self.happened.push_back(Happened::ReadExpired { member, batch });
             }

@@ -60,7 +60,7 @@ pub(super) struct SnapshotTransfers {
     /// failures.
     wanted: BTreeMap<NodeId, Wanted>,
     sender: BTreeMap<NodeId, SnapshotSender>,
-    /// The transfers for which a chunk is being read. Some may have been given up since.
+    /// The transfers for which a view is being opened or read. Some may have been given up since.
     reading: BTreeSet<(NodeId, u64)>,
     failed_us: BTreeMap<NodeId, u64>,
     transfer_last: u64,

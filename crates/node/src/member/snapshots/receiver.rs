@@ -288,29 +288,50 @@ impl<M: StateMachine> Member<M> {
             return self.hold_it_already(last.index);
         }
         let kept = self.snapshots.kept.take().filter(|_| resumes);
-        let (stage, resume) = match (kept, self.applier.offers()) {
-            (Some(kept), _) => (kept.stage, Some(kept.resume)),
-            (None, SnapshotSupport::Whole) => (Stage::Whole(Vec::new()), None),
-            (None, _) => match self.applier.stage() {
-                Ok(stage) => (Stage::Streamed(stage), None),
-                Err(SnapshotError::Broken(sentence)) => panic!("{sentence}"),
-                Err(error) => {
-                    tracing::warn!("cannot stage a snapshot: {error}");
-                    return self.refuse_snapshot(SnapshotRefusal::Busy);
-                }
-            },
-        };
-        let was_kept = resume.is_some();
-        let receiver = self.snapshots.receiver.as_mut().expect("a chunk of it has just come");
-        if resumes && !was_kept {
+        if resumes && kept.is_none() {
             // The chunks that it continues are gone.
             return self.refuse_snapshot(SnapshotRefusal::Stale);
         }
-        receiver.stage = Some(stage);
-        receiver.resume = resume;
+        let receiver = self.snapshots.receiver.as_mut().expect("a chunk of it has just come");
+        (receiver.stage, receiver.resume) = match (kept, self.applier.offers()) {
+            (Some(kept), _) => (Some(kept.stage), Some(kept.resume)),
+            (None, SnapshotSupport::Whole) => (Some(Stage::Whole(Vec::new())), None),
+            (None, _) => (None, None),
+        };
         receiver.head = Some(Head { last, applied_state, record_bytes });
-        let from = receiver.from;
+        let (from, transfer, has_stage) =
+            (receiver.from, receiver.transfer, receiver.stage.is_some());
         self.snapshots.receive_begins(from);
+        if !has_stage {
+            let opened = move |member: &mut Self, stage| member.stage_opened(from, transfer, stage);
+            self.with_machine("stage", |applier| applier.stage(), opened);
+        }
+    }
+
+    fn stage_opened(
+        &mut self,
+        from: NodeId,
+        transfer: u64,
+        stage: Result<Box<dyn SnapshotStage>, SnapshotError>,
+    ) {
+        if let Err(SnapshotError::Broken(sentence)) = &stage {
+            panic!("{sentence}");
+        }
+        if self.snapshots.returning.take_if(|returning| *returning == (from, transfer)).is_some() {
+            return;
+        }
+        let receiver = self.snapshots.receiver.as_mut().expect("its stage was being opened");
+        match stage {
+            Ok(stage) => {
+                receiver.stage = Some(Stage::Streamed(stage));
+                self.stage_next();
+            }
+            Err(error) => {
+                tracing::warn!("cannot stage a snapshot: {error}");
+                receiver.head = None; // no work in progress returns the stage
+                self.refuse_snapshot(SnapshotRefusal::Busy);
+            }
+        }
     }
 
     /// Whether this member needs a snapshot that covers `last`.
@@ -478,7 +499,8 @@ impl<M: StateMachine> Member<M> {
             return self.hold_it_already(last.index);
         }
         let term_is_durable = term <= self.raft.term() && self.raft.is_hard_state_durable();
-        if phase != Phase::Complete || !term_is_durable || self.applying.is_reading {
+        let is_applying = self.applying.is_reading || self.applier.is_busy();
+        if phase != Phase::Complete || !term_is_durable || is_applying {
             return;
         }
         let receiver = self.snapshots.receiver.as_mut().expect("there is one");
@@ -492,38 +514,55 @@ impl<M: StateMachine> Member<M> {
                 let task = Task::Stage { stage, command: StageCommand::Finish, outcome: None };
                 self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
             }
-            Stage::Whole(state) => match self.applier.load(&state) {
-                Ok(()) => {
-                    let (applied, record) = (last.index, record_bytes);
-                    let state = Bytes::from(state).into();
-                    self.effects.push(Effect::SaveState(UnsavedState { applied, record, state }));
-                }
-                Err(error) => self.not_installed(&error),
-            },
+            Stage::Whole(state) => self.with_machine(
+                "load",
+                move |applier| applier.load(&state).map(|()| Bytes::from(state).into()),
+                move |member, loaded| match loaded {
+                    Ok(state) => {
+                        let (applied, record) = (last.index, record_bytes);
+                        let state = UnsavedState { applied, record, state };
+                        member.effects.push(Effect::SaveState(state));
+                    }
+                    Err(error) => member.not_installed(&error),
+                },
+            ),
         }
     }
 
     /// The state that was saved for a state machine that persists nothing may be the snapshot.
-    pub(super) fn installed_state_saved(&mut self, applied: Index) {
+    /// Returns whether it is.
+    pub(super) fn installed_state_saved(&mut self, applied: Index) -> bool {
         let is_it = |receiver: &SnapshotReceiver| {
             receiver.phase == Phase::Finishing
                 && receiver.head.as_ref().is_some_and(|head| head.last.index == applied)
         };
         let whole = self.applier.offers() == SnapshotSupport::Whole;
-        if whole && self.snapshots.receiver.as_ref().is_some_and(is_it) {
+        let is_snapshot = whole && self.snapshots.receiver.as_ref().is_some_and(is_it);
+        if is_snapshot {
             self.finished();
         }
+        is_snapshot
     }
 
     /// The state machine has persisted the snapshot. The applied state follows, and then the
     /// consensus module (invariant 1).
     fn finished(&mut self) {
+        let head = self.snapshots.receiver.as_ref().and_then(|receiver| receiver.head.as_ref());
+        let state = head.expect("what is finished has a head").applied_state.clone();
+        self.with_machine(
+            "installed",
+            |applier| applier.installed(state),
+            |member, ()| member.installed(),
+        );
+    }
+
+    fn installed(&mut self) {
         let receiver = self.snapshots.receiver.take().expect("it was being finished");
         let SnapshotReceiver { from, transfer, head, .. } = receiver;
         let Head { last, applied_state, .. } = head.expect("what is finished has a head");
         let configuration = applied_state.membership.configuration().clone();
         self.time.saw(applied_state.time_ms, self.now);
-        self.applier.installed(applied_state);
+        self.snapshots.saver.saved = self.snapshots.saver.saved.max(last.index);
         self.members.index = last.index;
         self.snapshots.installed += 1;
         self.snapshots.receive_succeeded(from);

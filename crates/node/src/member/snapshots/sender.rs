@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use jangada_net::{PeerMessage, SnapshotChunk, SnapshotMessage, SnapshotMeta, SnapshotRefusal};
 use jangada_raft::{Index, Input, LogId, NodeId, RoleKind, Term};
 
@@ -44,8 +45,17 @@ pub(super) struct SnapshotSender {
     /// When the peer's last message arrived, and when this member last sent it a sign of life.
     heard_us: u64,
     told_us: u64,
-    /// Set once the peer has accepted.
+    /// Whether the peer has accepted, so that the state machine was asked for a view.
+    is_accepted: bool,
+    /// Set once there is a view.
     stream: Option<Stream>,
+}
+
+impl SnapshotSender {
+    /// Whether the peer waits for this member's state machine.
+    fn is_reading(&self) -> bool {
+        self.stream.as_ref().map_or(self.is_accepted, Stream::is_being_read)
+    }
 }
 
 struct Stream {
@@ -142,8 +152,7 @@ impl<M: StateMachine> Member<M> {
         let now_us = self.now.monotonic_us;
         let mut offers = Vec::new();
         for (peer, sender) in &mut self.snapshots.sender {
-            let reads = sender.stream.as_ref().is_some_and(Stream::is_being_read);
-            if reads && sender.told_us + ALIVE_US <= now_us {
+            if sender.is_reading() && sender.told_us + ALIVE_US <= now_us {
                 sender.told_us = now_us;
                 let SnapshotSender { transfer, term, .. } = *sender;
                 offers.push((*peer, SnapshotMessage::Offer { transfer, term }));
@@ -176,8 +185,16 @@ impl<M: StateMachine> Member<M> {
             self.snapshots.transfer_last += 1;
             let (transfer, term) = (self.snapshots.transfer_last, self.raft.term());
             let (heard_us, told_us) = (now_us, now_us);
-            let sender =
-                SnapshotSender { transfer, term, by, at_least, heard_us, told_us, stream: None };
+            let sender = SnapshotSender {
+                transfer,
+                term,
+                by,
+                at_least,
+                heard_us,
+                told_us,
+                is_accepted: false,
+                stream: None,
+            };
             self.snapshots.sender.insert(peer, sender);
             let offer = SnapshotMessage::Offer { transfer, term };
             self.send(peer, PeerMessage::Snapshot(offer));
@@ -192,7 +209,7 @@ impl<M: StateMachine> Member<M> {
         };
         let sender = snapshots.sender.values().map(|sender| match &sender.stream {
             Some(stream) if waits(stream) => snapshots.free_us,
-            Some(stream) if stream.is_being_read() => sender.told_us + ALIVE_US,
+            _ if sender.is_reading() => sender.told_us + ALIVE_US,
             _ => sender.heard_us + SILENCE_US,
         });
         let may_offer = self.may_offer();
@@ -214,8 +231,9 @@ impl<M: StateMachine> Member<M> {
         let Some(sender) = known.filter(|sender| sender.transfer == transfer) else { return };
         sender.heard_us = now_us;
         match message {
-            SnapshotMessage::Accept { resume, .. } if sender.stream.is_none() => {
-                self.begin_stream(peer, resume.as_deref());
+            SnapshotMessage::Accept { resume, .. } if !sender.is_accepted => {
+                sender.is_accepted = true;
+                self.open_view(peer, transfer, resume);
             }
             SnapshotMessage::Staged { number, .. } => {
                 if let Some(stream) = &mut sender.stream {
@@ -236,10 +254,32 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    fn begin_stream(&mut self, peer: NodeId, resume: Option<&[u8]>) {
-        let reader = match self.applier.view(resume) {
-            Ok(reader) => reader,
+    fn open_view(&mut self, peer: NodeId, transfer: u64, resume: Option<Bytes>) {
+        // A member may win an election while it installs a snapshot. Its state then does not match
+        // its applied state.
+        if self.is_installing() {
+            return self.sending_failed(peer);
+        }
+        self.snapshots.reading.insert((peer, transfer));
+        self.with_machine(
+            "snapshot",
+            move |applier| applier.view(resume.as_deref()),
+            move |member, view| member.begin_stream(peer, transfer, view),
+        );
+    }
+
+    fn begin_stream(
+        &mut self,
+        peer: NodeId,
+        transfer: u64,
+        view: Result<Box<dyn SnapshotReader>, SnapshotError>,
+    ) {
+        self.snapshots.reading.remove(&(peer, transfer));
+        let is_given_up = self.snapshots.sender.get(&peer).is_none_or(|it| it.transfer != transfer);
+        let reader = match view {
             Err(SnapshotError::Broken(sentence)) => panic!("{sentence}"),
+            _ if is_given_up => return,
+            Ok(reader) => reader,
             Err(_) => return self.sending_failed(peer),
         };
         let record = reader.applied_state();

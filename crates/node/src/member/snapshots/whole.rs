@@ -64,15 +64,19 @@ impl<M: StateMachine> Member<M> {
         let saver = &mut self.snapshots.saver;
         saver.saving = true;
         saver.since_bytes = 0;
-        self.effects.push(Effect::SaveState(self.applier.unsaved()));
+        let saves = |member: &mut Member<M>, state| member.effects.push(Effect::SaveState(state));
+        self.with_machine("save", |applier| applier.unsaved(), saves);
     }
 
     pub(in crate::member) fn state_saved(&mut self, StateSaved { applied, bytes }: StateSaved) {
         let saver = &mut self.snapshots.saver;
         saver.saving = false;
-        saver.saved = saver.saved.max(applied);
         saver.state_bytes = bytes;
-        self.installed_state_saved(applied);
+        // A snapshot counts once the consensus module knows of it. Until then the log may hold
+        // another entry at its index, and must not be purged up to that one.
+        if !self.installed_state_saved(applied) {
+            self.snapshots.saver.saved = self.snapshots.saver.saved.max(applied);
+        }
     }
 
     pub(super) fn is_saving(&self) -> bool {

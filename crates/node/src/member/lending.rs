@@ -1,0 +1,278 @@
+//! Lends the state machine to a worker, one task at a time
+//! (`docs/adr/012-state-machine-worker.md`).
+//!
+//! The [`Applier`] moves to the worker with each task and comes back with the result, so nothing is
+//! shared or locked. In the meantime the member acts on a summary of the state that it lent. A
+//! member without a worker runs each task at once.
+//!
+//! Invariants:
+//! 1. Tasks run in the order in which they were requested.
+//! 2. The member learns the new state and the task's result in the same step.
+//! 3. The state machine stays until the end of that step. Decisions that need it are thus delayed
+//!    by one task at most, however busy it is.
+
+use std::collections::VecDeque;
+
+use jangada_entry::{EntryBuilder, EntryType};
+use jangada_raft::Index;
+
+use super::Member;
+use super::applier::{Applier, RecentHashes};
+use crate::applied_state::AppliedState;
+use crate::machine::StateMachine;
+use crate::snapshot::SnapshotSupport;
+
+/// Runs on the worker, and returns what the member then does.
+type Task<M> = Box<dyn FnOnce(&mut Applier<M>) -> Completion<M> + Send>;
+
+type Completion<M> = Box<dyn FnOnce(&mut Member<M>) + Send>;
+
+/// The state machine on its way to a worker and back: see [`Member::lend_machine`].
+pub struct MachineWork<M: StateMachine> {
+    applier: Box<Applier<M>>,
+    log_safe: Index,
+    name: &'static str,
+    task: Option<Task<M>>,
+    completion: Option<Completion<M>>,
+    admits_queries: bool,
+}
+
+impl<M: StateMachine> MachineWork<M> {
+    /// The state machine. Until [`MachineWork::run`], it matches the member's status.
+    #[must_use]
+    pub fn machine(&self) -> &M {
+        self.applier.machine()
+    }
+
+    /// Whether queries may run on the state machine before [`MachineWork::run`]. They may not while
+    /// its state is being replaced, or known to be wrong.
+    #[must_use]
+    pub fn admits_queries(&self) -> bool {
+        self.admits_queries
+    }
+
+    /// The method of the state machine that the work is for, such as `apply` or `load`.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// Does the work, which may take any time.
+    pub fn run(&mut self) {
+        self.applier.log_is_safe(self.log_safe);
+        if let Some(task) = self.task.take() {
+            self.completion = Some(task(&mut self.applier));
+        }
+    }
+}
+
+/// The applier, or what the member knows of it while it is lent.
+pub(super) struct ApplierSlot<M: StateMachine> {
+    location: Location<M>,
+    offers: SnapshotSupport,
+    has_worker: bool,
+    /// What the state machine learns with its next work, at the latest.
+    log_safe: Index,
+    /// At most one batch and one save, and a task for each snapshot transfer or backup.
+    tasks: VecDeque<(&'static str, Task<M>)>,
+    /// Waits for [`Event::MachineReturned`](super::Event::MachineReturned).
+    returned: Option<MachineWork<M>>,
+}
+
+enum Location<M: StateMachine> {
+    Here(Box<Applier<M>>),
+    Lent(Summary),
+}
+
+/// The applier as of the moment at which it was lent.
+struct Summary {
+    state: AppliedState,
+    hashes: RecentHashes,
+    durable_index: Index,
+    is_write_stalled: bool,
+}
+
+impl<M: StateMachine> ApplierSlot<M> {
+    pub(super) fn new(applier: Applier<M>) -> ApplierSlot<M> {
+        ApplierSlot {
+            offers: applier.offers(),
+            log_safe: applier.log_safe(),
+            location: Location::Here(Box::new(applier)),
+            has_worker: false,
+            tasks: VecDeque::new(),
+            returned: None,
+        }
+    }
+
+    fn here(&self) -> Option<&Applier<M>> {
+        match &self.location {
+            Location::Here(applier) => Some(applier),
+            Location::Lent(_) => None,
+        }
+    }
+
+    /// The applier of a member without a worker.
+    pub(super) fn inline(&mut self) -> Option<&mut Applier<M>> {
+        match &mut self.location {
+            Location::Here(applier) if !self.has_worker => Some(applier),
+            _ => None,
+        }
+    }
+
+    pub(super) fn machine(&self) -> Option<&M> {
+        let returned = || self.returned.as_ref().map(MachineWork::machine);
+        self.here().map(Applier::machine).or_else(returned)
+    }
+
+    pub(super) fn has_worker(&self) -> bool {
+        self.has_worker
+    }
+
+    pub(super) fn is_lent(&self) -> bool {
+        self.here().is_none()
+    }
+
+    /// Whether the state may still change because of earlier requests.
+    pub(super) fn is_busy(&self) -> bool {
+        self.is_lent() || !self.tasks.is_empty()
+    }
+
+    pub(super) fn state(&self) -> &AppliedState {
+        match &self.location {
+            Location::Here(applier) => applier.state(),
+            Location::Lent(summary) => &summary.state,
+        }
+    }
+
+    pub(super) fn applied(&self) -> Index {
+        self.state().applied.index
+    }
+
+    /// The running hash as of an entry, if that is one of the newest.
+    pub(super) fn hash_at(&self, index: Index) -> Option<u64> {
+        match &self.location {
+            Location::Here(applier) => applier.hash_at(index),
+            Location::Lent(summary) => summary.hashes.at(index),
+        }
+    }
+
+    pub(super) fn is_write_stalled(&self) -> bool {
+        match &self.location {
+            Location::Here(applier) => applier.is_write_stalled(),
+            Location::Lent(summary) => summary.is_write_stalled,
+        }
+    }
+
+    pub(super) fn durable_index(&self) -> Index {
+        match &self.location {
+            Location::Here(applier) => applier.durable_index(),
+            Location::Lent(summary) => summary.durable_index,
+        }
+    }
+
+    pub(super) fn offers(&self) -> SnapshotSupport {
+        self.offers
+    }
+
+    /// Whether the leader must accept this entry while space is short.
+    pub(super) fn is_essential(&self, builder: &EntryBuilder) -> bool {
+        let machine = || self.here().expect("commands wait for the state machine").machine();
+        builder.kind() != EntryType::Command
+            || machine().is_essential(builder.version(), builder.payload())
+    }
+
+    /// This member's own log has persisted all entries up to `index`, and they are committed.
+    pub(super) fn log_is_safe(&mut self, index: Index) {
+        if self.log_safe < index {
+            self.log_safe = index;
+            if let Some(applier) = self.inline() {
+                applier.log_is_safe(index);
+            }
+        }
+    }
+
+    /// Whether a task that is requested now finds only a state that may be persisted.
+    pub(super) fn may_persist(&self) -> bool {
+        let is_safe = |it: &Applier<M>| it.applied() <= self.log_safe.max(it.log_safe());
+        !self.is_busy() && self.here().is_some_and(is_safe)
+    }
+}
+
+impl<M: StateMachine> Member<M> {
+    /// From now on, no step runs a method of the state machine that may take long. The driver calls
+    /// [`Member::lend_machine`] after each step instead.
+    pub fn use_worker(&mut self) {
+        self.applier.has_worker = true;
+    }
+
+    /// Gives the state machine away if there is work for it, or if `queries` that are
+    /// [ready](super::Effect::ReadReady) wait for it. `None` without [`Member::use_worker`], and
+    /// while it is lent.
+    ///
+    /// On any thread, the driver runs its queries if the work [admits](MachineWork::admits_queries)
+    /// them, and then [`MachineWork::run`]. It passes the work to [`Member::return_machine`].
+    pub fn lend_machine(&mut self, queries: usize) -> Option<MachineWork<M>> {
+        let admits_queries = !self.is_installing() && !self.is_quarantined();
+        let slot = &mut self.applier;
+        let Location::Here(applier) = &mut slot.location else { return None };
+        let has_work = !slot.tasks.is_empty() || applier.log_safe() < slot.log_safe;
+        if !slot.has_worker || !(has_work || admits_queries && 0 < queries) {
+            return None;
+        }
+        let summary = Location::Lent(Summary {
+            state: applier.state().clone(),
+            hashes: applier.take_hashes(),
+            durable_index: applier.durable_index(),
+            is_write_stalled: applier.is_write_stalled(),
+        });
+        let Location::Here(applier) = std::mem::replace(&mut slot.location, summary) else {
+            unreachable!("the applier was just seen here")
+        };
+        let (name, task) = slot.tasks.pop_front().unzip();
+        let (name, log_safe) = (name.unwrap_or("log_durable"), slot.log_safe);
+        Some(MachineWork { applier, log_safe, name, task, completion: None, admits_queries })
+    }
+
+    /// Takes the state machine back. The member acts on that with the
+    /// [`Event::MachineReturned`](super::Event::MachineReturned) that the driver reports next.
+    ///
+    /// # Panics
+    /// If the work has not run.
+    pub fn return_machine(&mut self, work: MachineWork<M>) {
+        assert!(work.task.is_none(), "returned work is done");
+        self.applier.returned = Some(work);
+    }
+
+    /// Lending invariant 2.
+    pub(super) fn machine_returned(&mut self) {
+        let work = self.applier.returned.take().expect("the driver has returned the work");
+        let MachineWork { mut applier, completion, .. } = work;
+        let Location::Lent(summary) = &mut self.applier.location else {
+            unreachable!("only what was lent is returned")
+        };
+        applier.restore_hashes(std::mem::take(&mut summary.hashes));
+        self.applier.location = Location::Here(applier);
+        if let Some(completion) = completion {
+            completion(self);
+        }
+    }
+
+    /// Runs `task` where the state machine runs, and then `completion` here: at once, or in a later
+    /// step. `name` is the method of the state machine that it is for.
+    pub(super) fn with_machine<T: Send + 'static>(
+        &mut self,
+        name: &'static str,
+        task: impl FnOnce(&mut Applier<M>) -> T + Send + 'static,
+        completion: impl FnOnce(&mut Member<M>, T) + Send + 'static,
+    ) {
+        if let Some(applier) = self.applier.inline() {
+            let result = task(applier);
+            return completion(self, result);
+        }
+        let task: Task<M> = Box::new(|applier| {
+            let result = task(applier);
+            Box::new(|member| completion(member, result))
+        });
+        self.applier.tasks.push_back((name, task));
+    }
+}

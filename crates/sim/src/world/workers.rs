@@ -1,0 +1,118 @@
+//! The timing of a state machine on a worker. As in the runtimes, a job runs all waiting queries
+//! and then one task. Each of the two takes drawn time, during which the member continues.
+
+use jangada::{Event, MachineWork, ReadBatch, StateMachine};
+use jangada_raft::NodeId;
+
+use crate::application::{Application, Witness};
+use crate::faults::Fault;
+use crate::invariants::Violation;
+use crate::world::jobs::{PAUSE_LOOK_US, WORK_US};
+use crate::world::panics::caught;
+use crate::world::timeline::Who;
+use crate::world::{Happened, ScheduledEvent, World};
+
+/// From a thread switch to the longest normal sync, so that either may end first.
+const TASK_US: (u64, u64) = (5, 2_000);
+
+/// From half an election timeout to several.
+const SLOW_US: (u64, u64) = (500_000, 6_000_000);
+
+/// Tasks for snapshots are rare, so they are slow this many times as often.
+const SNAPSHOT_TIMES: u32 = 400;
+
+/// The worker of a process.
+pub(crate) struct SimWorker<M: StateMachine> {
+    /// Reads that are ready, and wait for the state machine.
+    pub(crate) waiting: Vec<ReadBatch>,
+    /// The job in progress, and its reads that have not run yet.
+    pub(crate) job: Option<(MachineWork<Witness<M>>, Vec<ReadBatch>)>,
+    pub(crate) slow_until_us: u64,
+}
+
+impl<M: StateMachine> SimWorker<M> {
+    pub(crate) fn new() -> SimWorker<M> {
+        SimWorker { waiting: Vec::new(), job: None, slow_until_us: 0 }
+    }
+}
+
+impl<A: Application> World<A> {
+    /// Follows each step.
+    pub(super) fn lend_machine(&mut self, member: NodeId) {
+        let node = self.nodes.get_mut(&member).expect("there is such a member");
+        let Some(running) = node.running.as_mut() else { return };
+        let Some(worker) = &mut running.machine_worker else { return };
+        if running.member.quarantine().is_some() {
+            let rejected = |batch| Happened::ReadExpired { member, batch };
+            self.happened.extend(worker.waiting.drain(..).map(rejected));
+        }
+        let Some(work) = running.member.lend_machine(worker.waiting.len()) else { return };
+        let reads =
+            if work.admits_queries() { std::mem::take(&mut worker.waiting) } else { vec![] };
+        worker.job = Some((work, reads));
+        self.draw_time(member);
+    }
+
+    /// Schedules the end of the job's queries, or of its task if they have run.
+    fn draw_time(&mut self, member: NodeId) {
+        let node = self.nodes.get_mut(&member).expect("there is such a member");
+        let worker = node.running.as_mut().and_then(|running| running.machine_worker.as_mut());
+        let worker = worker.expect("it has a job");
+        let (work, reads) = worker.job.as_ref().expect("it has a job");
+        let name = if reads.is_empty() { work.name() } else { "a query" };
+        let is_frequent = matches!(name, "a query" | "apply" | "log_durable");
+        let times = if is_frequent { 1 } else { SNAPSHOT_TIMES };
+        let is_slow =
+            self.injector.should_inject_times(Fault::MachineSlow, times, &mut self.choices);
+        let range = if is_slow { SLOW_US } else { TASK_US };
+        let until_us = self.queue.now_us() + self.choices.between(range.0, range.1);
+        self.queue.push(until_us, ScheduledEvent::MachineWorked { member, life: node.life });
+        if is_slow {
+            worker.slow_until_us = until_us;
+            self.counts.count(Fault::MachineSlow);
+            let seconds = until_us as f64 / 1e6;
+            self.tell(
+                Who::Member(member),
+                format_args!("is busy with {name} until {seconds:.3} s"),
+            );
+        }
+    }
+
+    pub(super) fn machine_worked(&mut self, member: NodeId, life: u64) -> Result<(), Violation> {
+        let now_us = self.queue.now_us();
+        let node = self.nodes.get_mut(&member).expect("there is such a member");
+        if node.life != life {
+            return Ok(());
+        }
+        if now_us < node.paused_until_us {
+            let until_us = node.paused_until_us.min(now_us + PAUSE_LOOK_US);
+            self.queue.push(until_us, ScheduledEvent::MachineWorked { member, life });
+            return Ok(());
+        }
+        let running = node.running.as_mut().expect("its life has not ended");
+        let worker = running.machine_worker.as_mut().expect("it has a job");
+        let (work, reads) = worker.job.as_mut().expect("it has a job");
+        if !reads.is_empty() {
+            // The clients look at the state machine after this event, and before the task runs.
+            std::mem::take(reads).into_iter().for_each(|batch| self.read_runs(member, batch));
+            self.draw_time(member);
+            return Ok(());
+        }
+        if let Err(panic) = caught(|| work.run()) {
+            return self.stops_for_good(member, panic);
+        }
+        let (work, _) = worker.job.take().expect("it has a job");
+        running.member.return_machine(work);
+        self.look_at_applied(member)?;
+        self.work_by(member, now_us + WORK_US);
+        self.deliver(member, Event::MachineReturned);
+        Ok(())
+    }
+
+    pub(super) fn read_runs(&mut self, member: NodeId, batch: ReadBatch) {
+        self.happened.push_back(match self.has_diverged(member) {
+            true => Happened::ReadExpired { member, batch },
+            false => Happened::ReadReady { member, batch },
+        });
+    }
+}
