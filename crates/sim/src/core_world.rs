@@ -8,6 +8,8 @@
 //! [`run`] injects faults, then stops them. The members must then elect a leader within
 //! [`LEADER_US`] and finish all work within [`FINISH_US`].
 
+pub mod sandbox;
+
 mod changes;
 mod chaos;
 mod network;
@@ -28,6 +30,7 @@ use crate::faults::{Fault, FaultCounts, FaultRates};
 use crate::invariants::{Violation, require};
 use crate::specification::{Fact, Glimpse, Name, Specification, observe, recovery};
 use crate::world::fault_injector::{FaultInjector, Suppressed};
+use crate::world::observer::{Conditions, Observation, cut_links, emit};
 use crate::world::panics::caught;
 use crate::world::queue::{Queue, take_first};
 use crate::world::trace::Trace;
@@ -361,6 +364,22 @@ impl CoreWorld {
     }
 
     fn happens(&mut self, event: CoreEvent) -> Result<(), Violation> {
+        self.process(event)?;
+        let now_us = self.queue.now_us();
+        emit(now_us, || {
+            let members: Vec<NodeId> = self.members().collect();
+            let nodes = || self.nodes.iter();
+            Observation::Conditions(Conditions {
+                down: nodes().filter(|node| node.raft.is_none()).map(|node| node.id).collect(),
+                paused: nodes().filter(|it| now_us < it.paused_until_us).map(|it| it.id).collect(),
+                slow: Vec::new(),
+                cut: cut_links(&members, |from, to| self.network.is_cut(from, to)),
+            })
+        });
+        Ok(())
+    }
+
+    fn process(&mut self, event: CoreEvent) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         match event {
             CoreEvent::Arrive { from, to, message } => {
@@ -515,6 +534,7 @@ impl CoreWorld {
         let mut scratch = std::mem::take(&mut self.scratch);
         let Scratch { outputs, facts, credits, released } = &mut scratch;
         let raft = self.nodes[id.0 as usize - 1].raft.as_mut().expect("it runs");
+        emit(self.queue.now_us(), || Observation::step(id, raft.clone(), input.clone()));
         let before = Glimpse::of(raft);
         raft.step(input.clone(), outputs);
         raft.check_invariants();
@@ -617,6 +637,7 @@ impl CoreWorld {
 
     fn sends(&mut self, from: NodeId, to: NodeId, message: Message) {
         let now_us = self.queue.now_us();
+        emit(now_us, || Observation::sent(from, to, message.clone()));
         let faults = (&mut self.injector, &mut self.counts);
         match self.network.send((from, to), now_us, &mut self.choices, faults) {
             Way::Lost => {}

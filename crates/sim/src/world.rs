@@ -11,7 +11,7 @@
 //! | `chaos`, [`fault_injector`], `gray_failures`, `copies` | fault injection |
 //! | `operator`, `staff`, [`forced`], [`restored`] | the operator's actions |
 //! | `checks`, `service`, `liveness` | checking the [`Invariants`] |
-//! | [`trace`], [`timeline`], `panics` | recording what happens |
+//! | [`trace`], [`timeline`], [`observer`], `observed`, `panics` | recording what happens |
 //!
 //! 1. Only events of the queue change the world, so the queue's order determines the run.
 //! 2. The trace contains every event that reaches a member and every effect of it.
@@ -20,6 +20,7 @@
 pub mod fault_injector;
 pub mod forced;
 pub mod net;
+pub mod observer;
 pub mod programs;
 pub mod queue;
 pub mod restored;
@@ -44,6 +45,7 @@ pub(crate) mod staff;
 
 mod connections;
 mod jobs;
+mod observed;
 mod processes;
 mod requests;
 mod steps;
@@ -432,6 +434,7 @@ impl<A: Application> World<A> {
             ScheduledEvent::Timer(token) => self.happened.push_back(Happened::Timer(token)),
         }
         self.timeline.counts(self.queue.now_us(), &self.counts);
+        self.observe_conditions();
         Ok(true)
     }
 

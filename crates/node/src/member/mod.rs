@@ -126,6 +126,8 @@ pub struct Member<M: StateMachine> {
     connections: Connections,
     levels: Levels,
 
+    /// `None` unless [`Member::keep_raft_inputs`] was called.
+    raft_inputs: Option<Vec<(Raft, Input)>>,
     outputs: Vec<Output>,
     effects: Vec<Effect<M::Reply>>,
 }
@@ -228,6 +230,17 @@ impl<M: StateMachine> Member<M> {
     #[must_use]
     pub fn raft(&self) -> &Raft {
         &self.raft
+    }
+
+    /// From now on, keeps each input of the consensus module with the module's state before it, for
+    /// a debugger. Call [`Member::take_raft_inputs`] after each step, or they accumulate.
+    pub fn keep_raft_inputs(&mut self) {
+        self.raft_inputs.get_or_insert_default();
+    }
+
+    /// The inputs that were kept since the last call, oldest first.
+    pub fn take_raft_inputs(&mut self) -> Vec<(Raft, Input)> {
+        self.raft_inputs.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// The state machine, for inspection.
@@ -371,6 +384,9 @@ impl<M: StateMachine> Member<M> {
     fn input(&mut self, input: Input) {
         if self.is_repairing() {
             return; // log repair invariant 1
+        }
+        if let Some(inputs) = &mut self.raft_inputs {
+            inputs.push((self.raft.clone(), input.clone()));
         }
         let mut outputs = std::mem::take(&mut self.outputs);
         self.raft.step(input, &mut outputs);

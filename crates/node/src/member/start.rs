@@ -224,6 +224,7 @@ impl<M: StateMachine> Member<M> {
             hashes: Hashes::default(),
             snapshots: SnapshotTransfers::new(saver, needed),
             applier: ApplierSlot::new(Applier::new(machine, applied_state)),
+            raft_inputs: None,
             outputs: Vec::new(),
             effects: Vec::new(),
         };

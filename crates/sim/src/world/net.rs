@@ -249,6 +249,11 @@ impl<M: Clone + Debug> SimNetwork<M> {
         }
     }
 
+    /// Whether a partition blocks this direction.
+    pub(crate) fn blocks(&self, from: NodeId, to: NodeId) -> bool {
+        self.cut.contains(&(from, to))
+    }
+
     /// Whether a handshake between these two would succeed now.
     #[must_use]
     pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {

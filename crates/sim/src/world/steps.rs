@@ -13,6 +13,7 @@ use crate::world::gray_failures::may_work;
 use crate::world::jobs::WORK_US;
 use crate::world::net::Repeat;
 use crate::world::node::Job;
+use crate::world::observer::is_observed;
 use crate::world::panics::caught;
 use crate::world::{Happened, ScheduledEvent, World, fingerprint};
 
@@ -70,7 +71,11 @@ impl<A: Application> World<A> {
         let Some(running) = node.running.as_mut() else { return Ok(()) };
         let mut effects = std::mem::take(&mut running.effects);
         self.bounds.arrives(&running.inbox);
+        if is_observed() {
+            running.member.keep_raft_inputs();
+        }
         let stepped = caught(|| running.member.step(now, &mut running.inbox, &mut effects));
+        self.observe_steps(member);
         if let Err(panic) = stepped {
             return self.stops_for_good(member, panic);
         }
@@ -147,6 +152,7 @@ impl<A: Application> World<A> {
             }
             Effect::SaveState(state) => running.jobs.push_back(Job::Save(state.write())),
             Effect::Send { to, message } => {
+                self.observe_send(member, to, &message);
                 match &message {
                     PeerMessage::Raft(message) => self.invariants.says(member, to, message)?,
                     PeerMessage::Snapshot(message) => self.says_of_snapshot(member, to, message),

@@ -10,6 +10,7 @@ use jangada_entry::ProposalId;
 use jangada_raft::{NodeId, RoleKind, SoftState, Term};
 
 use crate::faults::{FAULTS, Fault, FaultCounts};
+use crate::world::observer::{Observation, emit};
 
 /// A few minutes of a run with many faults.
 const LINES_MAX: usize = 2_000;
@@ -203,6 +204,13 @@ impl Timeline {
     }
 
     fn push(&mut self, at_us: u64, who: Who, text: String) {
+        emit(at_us, || match who {
+            Who::World => Observation::Note { member: None, text: text.clone() },
+            Who::Member(id) => Observation::Note { member: Some(id), text: format!("{id} {text}") },
+            Who::Clients(id) => {
+                Observation::Response { member: id, text: format!("client of {id}: {text}") }
+            }
+        });
         self.numbered += 1;
         let line = Line { at_us, who, text, number: self.numbered };
         let (lines, lines_max) = match who {
