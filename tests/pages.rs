@@ -7,4 +7,5 @@ mod support;
 mod pages {
     pub(crate) mod browser;
     mod live;
+    mod play;
 }

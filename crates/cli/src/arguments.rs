@@ -75,7 +75,7 @@ impl Command {
         match self {
             Command::Server { .. } | Command::Dev(_) | Command::Completion(_) => false,
             Command::Version | Command::Cert(_) => false,
-            Command::Log(_) | Command::Sim(_) => false,
+            Command::Log(_) | Command::Sim(_) | Command::Play(_) => false,
             #[cfg(not(feature = "lab"))]
             Command::Bench(_) => false,
             Command::Snapshot(snapshot) => matches!(snapshot.command, SnapshotCommand::Save { .. }),
@@ -368,6 +368,10 @@ Examples:
     #[cfg(feature = "lab")]
     #[command(after_help = SIM_AFTER_HELP)]
     Sim(Sim),
+    /// Watch Raft in a browser, and break it.
+    #[cfg(feature = "lab")]
+    #[command(after_help = PLAY_AFTER_HELP)]
+    Play(Play),
     /// Benchmarks; not in this build: cargo run --release --features lab -- bench
     #[cfg(not(feature = "lab"))]
     #[command(disable_help_flag = true)]
@@ -376,6 +380,10 @@ Examples:
     #[cfg(not(feature = "lab"))]
     #[command(disable_help_flag = true)]
     Sim(NotBuilt),
+    /// Raft, live; not in this build: cargo run --release --features lab -- play
+    #[cfg(not(feature = "lab"))]
+    #[command(disable_help_flag = true)]
+    Play(NotBuilt),
 }
 
 /// What follows a command that this build lacks: any options, so that the error is about the build.

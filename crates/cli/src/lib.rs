@@ -92,10 +92,14 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
         Command::Bench(bench) => commands::bench::run(client, bench),
         #[cfg(feature = "lab")]
         Command::Sim(sim) => commands::sim::run(client, sim),
+        #[cfg(feature = "lab")]
+        Command::Play(play) => commands::play::run(play),
         #[cfg(not(feature = "lab"))]
         Command::Bench(_) => commands::not_built::run("bench"),
         #[cfg(not(feature = "lab"))]
         Command::Sim(_) => commands::not_built::run("sim"),
+        #[cfg(not(feature = "lab"))]
+        Command::Play(_) => commands::not_built::run("play"),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use serde::Deserialize;
@@ -98,6 +98,24 @@ impl Copy {
             .filter(|artifact: &Artifact| artifact.target.name == "finders")
             .find_map(|artifact| artifact.executable);
         Finders::of_program(finders.ok_or("cargo names no program of the finders")?)
+    }
+
+    /// Runs a story of `jangada play` with an active mutant, and returns its recording. This builds
+    /// the library and the simulator without optimisation, and nothing of the server.
+    pub(crate) fn record(&self, mutant: &Mutant, story: &Path) -> Result<String, String> {
+        let mut build = self.command("cargo build --workspace --example record", &[])?;
+        for package in ["jangada", "jangada-net", "jangada-play", "jangada-sim", "jangada-wal"] {
+            build.args(["--config", &format!("profile.dev.package.{package}.opt-level=0")]);
+        }
+        if !build.status().map_err(|error| format!("cargo does not start: {error}"))?.success() {
+            return Err(format!("the copy in {} does not build", self.sources.display()));
+        }
+        let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
+        let mut record = Command::new(self.target.join(profile).join("examples/record"));
+        let output = record.arg(story).env(ACTIVE, &mutant.name).stderr(Stdio::inherit()).output();
+        let output = output.ok().filter(|output| output.status.success());
+        let output = output.ok_or(format!("{} cannot be recorded", story.display()))?;
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     /// Runs a command with an active mutant. Returns the line that shows that the mutant was found.

@@ -5,6 +5,7 @@
 //! cargo run -p jangada-mutants -- half_is_a_quorum    one of them
 //! cargo run -p jangada-mutants -- --quick             those that each change looks for
 //! cargo run -p jangada-mutants -- --check             none: do they fit the sources?
+//! cargo run -p jangada-mutants -- --record            record the stories of `jangada play`
 //! cargo run --release -p jangada-mutants              in a build for release
 //! ```
 //!
@@ -18,6 +19,7 @@ mod hunt;
 mod insert;
 mod mutant;
 mod page;
+mod record;
 mod sources;
 
 use std::path::{Path, PathBuf};
@@ -46,6 +48,12 @@ struct Arguments {
     /// Write the results to docs/mutants.md
     #[arg(long, conflicts_with_all = ["names", "quick"])]
     write: bool,
+    /// Write the recordings of known bugs that `jangada play` shows
+    #[arg(long, exclusive = true)]
+    record: bool,
+    /// Only check that these recordings are up to date
+    #[arg(long, exclusive = true)]
+    check_recordings: bool,
 }
 
 fn main() -> ExitCode {
@@ -66,7 +74,7 @@ fn root() -> PathBuf {
 
 /// Returns whether the checks have found what they must.
 fn run(arguments: &Arguments) -> Result<bool, String> {
-    let Arguments { names, quick, sound, check, write } = arguments;
+    let Arguments { names, quick, sound, check, write, record, check_recordings } = arguments;
     let mut sources = Sources::read(&root())?;
     let mutants = Mutant::all(&sources)?;
     if let Some(unknown) = names.iter().find(|name| mutants.iter().all(|it| it.name != **name)) {
@@ -83,6 +91,10 @@ fn run(arguments: &Arguments) -> Result<bool, String> {
     };
     let chosen: Vec<&Mutant> = mutants.iter().filter(is_chosen).collect();
     let copy = Copy::write(sources)?;
+    if *record || *check_recordings {
+        let mode = if *record { record::Mode::Write } else { record::Mode::Compare };
+        return record::record(&mutants, &copy, mode);
+    }
     let finders = copy.build(&chosen)?;
     finders.check_names(&mutants)?;
     if *sound {

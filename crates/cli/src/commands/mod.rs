@@ -20,6 +20,8 @@ pub(crate) mod migrate;
 pub(crate) mod mirror;
 #[cfg(any(not(feature = "lab"), test))]
 pub(crate) mod not_built;
+#[cfg(feature = "lab")]
+pub(crate) mod play;
 pub(crate) mod role;
 #[cfg(feature = "lab")]
 pub(crate) mod sim;

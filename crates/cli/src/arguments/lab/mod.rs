@@ -1,6 +1,7 @@
 //! Options of the simulator and the benchmarks.
 
 mod bench;
+mod play;
 mod sim;
 mod sim_check;
 
@@ -8,6 +9,7 @@ pub(crate) use bench::{
     BaselineBench, Bench, BenchCommand, Compare, ConnectionsBench, Failover, HostileBench, Keys,
     LeasesBench, Load, Measurable, Measured, Restart, Snapshot, WatchBench,
 };
+pub(crate) use play::{PLAY_AFTER_HELP, Play};
 pub(crate) use sim::{SIM_AFTER_HELP, Sim, SimCommand, Sweep};
 pub(crate) use sim_check::Check;
 

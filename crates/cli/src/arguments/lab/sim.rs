@@ -30,6 +30,7 @@ Examples:
   jangada sim --faults message-lost,power-lost=0.02 --world store
   jangada sim --seed 1017 --seeds 1 --world store --trace 200
   jangada sim --replay store-1017.regression    repeat a failure
+  jangada sim --replay FILE --play              step through it in a browser
   jangada sim faults                            list all faults
   jangada sim check                             run the model checker
 
@@ -117,6 +118,9 @@ pub(crate) struct Sweep {
           conflicts_with_all = ["seed", "seeds", "until_failure", "minutes", "hours", "seconds",
                                 "members", "clients", "faults", "world", "save"])]
     pub(crate) replay: Option<PathBuf>,
+    /// Show the replay in a browser
+    #[arg(long, requires = "replay", conflicts_with = "trace")]
+    pub(crate) play: bool,
 }
 
 fn worlds() -> impl Iterator<Item = PossibleValue> {

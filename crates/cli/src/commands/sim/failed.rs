@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write as _};
 use std::path::Path;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use jangada_play::record_seed;
 use jangada_sim::run::explore::{FailureReport, dissect, tell};
 use jangada_sim::run::regression::Regression;
 use jangada_sim::run::shrink::Attempts;
@@ -15,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::interrupt::Interrupt;
 use crate::arguments::{Client, Format, Sweep};
+use crate::commands::play;
 use crate::failure::Failure;
 use crate::output;
 
@@ -69,6 +71,9 @@ pub(super) fn replay(client: &Client, wish: &Sweep, file: &Path) -> Result<(), F
             regression.world
         )));
     };
+    if wish.play {
+        return play::show(&record_seed(&regression.name, world, &regression.plan));
+    }
     let failure_report =
         world.run(&regression.plan).err().map(|failure| tell(world, &regression.plan, &failure));
     if client.output == Some(Format::Json) {
@@ -125,6 +130,7 @@ impl Report<'_> {
             ));
         }
         line(format!("The run above:    jangada sim --replay {file}"));
+        line(format!("In a browser:     jangada sim --replay {file} --play"));
         line(format!("As it was found:  {}", command(self.first)));
         text.truncate(text.trim_end().len());
         text

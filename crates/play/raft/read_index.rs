@@ -1,0 +1,1 @@
+../../raft/src/read_index.rs
