@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use jangada_entry::EntryBuilder;
 use jangada_net::ConfigurationTag;
 use jangada_raft::{Configuration, MemberChange, NodeId};
 
 use crate::applied_state::Membership;
-use crate::handle::{Handle, block_on, lock};
+use crate::handle::{Handle, Proposed, block_on, lock};
 use crate::machine::StateMachine;
 use crate::member::{ChangeError, Event, LeaderCallError, StopReason, TransferError};
 
@@ -180,7 +181,23 @@ impl<M: StateMachine> Handle<M> {
     /// then supports that level, and always will.
     #[must_use]
     pub fn supports_version(&self, level: u16) -> bool {
-        level <= self.with_status(|status| status.applied_state.version)
+        level <= self.with_status(|status| status.applied_state.versions().feature_level)
+    }
+
+    /// The highest [`StateMachine::COMMAND_VERSION`] that every member supports, as of the last
+    /// entry that this member has applied. It begins at 1 and only rises. Newer commands fail with
+    /// [`ProposeError::UnsupportedVersion`](crate::ProposeError::UnsupportedVersion).
+    #[must_use]
+    pub fn command_version(&self) -> u16 {
+        self.with_status(|status| status.applied_state.versions().commands)
+    }
+
+    /// As [`Handle::propose`], for a command in the encoding `version`. It is rejected while that
+    /// is above [`Handle::command_version`].
+    pub fn propose_version(&self, command: &[u8], version: u16) -> Proposed<M> {
+        let mut buffer = EntryBuilder::buffer(command.len());
+        buffer.extend_from_slice(command);
+        self.propose_buffer(buffer, version)
     }
 }
 

@@ -11,6 +11,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{ConfigurationError, decode_configuration, encode_configuration};
 use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 
+use crate::versions::Versions;
+
 /// The version of the encoding of [`PeerIncarnations`].
 const VERSION: u16 = 1;
 
@@ -34,8 +36,8 @@ pub struct AppliedState {
     pub time_ms: u64,
     /// The running hash, which chains index, term and effect digest of every entry.
     pub hash: u64,
-    /// The cluster version: the feature level that every member supports. It only rises. 0 until a
-    /// leader has determined it.
+    /// The cluster version: the encoded [`Versions`] that every member supports. They only rise. 0
+    /// until a leader has determined them.
     pub version: u16,
     /// The membership as of the last applied entry.
     pub membership: Arc<Membership>,
@@ -176,6 +178,12 @@ pub(crate) fn mix(a: u64, b: u64) -> u64 {
 }
 
 impl AppliedState {
+    /// The feature level and the command version that every member supports.
+    #[must_use]
+    pub fn versions(&self) -> Versions {
+        Versions::decode(self.version)
+    }
+
     /// Adds one applied entry.
     pub fn chain(&mut self, log_id: LogId, time_ms: u64, digest: u64) {
         assert!(log_id.index == self.applied.index.next(), "entries are applied in order");

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -97,6 +98,7 @@ pub(crate) struct Shared<M: StateMachine> {
     caller_runs: OnceLock<Weak<dyn CallerRuns>>,
     /// Each query in flight holds a reference.
     pub(crate) query_permits: Arc<()>,
+    pub(crate) is_backing_up: AtomicBool,
     inner: Mutex<Inner<M>>,
 }
 
@@ -227,8 +229,9 @@ impl<M: StateMachine> Handle<M> {
             stopped: false,
         };
         let (caller_runs, inner) = (OnceLock::new(), Mutex::new(inner));
-        let query_permits = Arc::default();
-        Handle { shared: Arc::new(Shared { boot_id, group, caller_runs, query_permits, inner }) }
+        let (query_permits, is_backing_up) = Default::default();
+        let shared = Shared { boot_id, group, caller_runs, query_permits, is_backing_up, inner };
+        Handle { shared: Arc::new(shared) }
     }
 
     /// Proposes a command. The future resolves once *this* member has applied the command, so that
@@ -245,8 +248,8 @@ impl<M: StateMachine> Handle<M> {
 
     /// Proposes a command that was written into an [`EntryBuilder::buffer`], without copying it.
     /// `version` tells the state machine how the command is encoded. The proposal fails with
-    /// [`ProposeError::UnsupportedVersion`] until the cluster version has reached the level that
-    /// [`StateMachine::required_cluster_version`] requires for that encoding.
+    /// [`ProposeError::UnsupportedVersion`] until [`Handle::command_version`] has reached it, and
+    /// the cluster version the level that [`StateMachine::required_cluster_version`] requires.
     pub fn propose_buffer(&self, buffer: BytesMut, version: u16) -> Proposed<M> {
         self.propose_traced(buffer, version, Event::Propose)
     }
@@ -285,7 +288,8 @@ impl<M: StateMachine> Handle<M> {
         if inner.stopped {
             return Proposed::refused(self.shared.clone(), ProposeError::Stopped);
         }
-        if inner.status.applied_state.version < level {
+        let cluster = inner.status.applied_state.versions();
+        if cluster.feature_level < level || cluster.commands < version {
             return Proposed::refused(self.shared.clone(), ProposeError::UnsupportedVersion);
         }
         let queued_bytes = inner.queued_bytes + buffer.len();
@@ -545,6 +549,15 @@ impl<M: StateMachine> Shared<M> {
         let mut inner = lock(&self.inner);
         inner.events.push(event);
         wake_loop(inner);
+    }
+
+    /// Drops the event if the loop would never take it.
+    pub(crate) fn push_unless_stopped(&self, event: Event) {
+        let mut inner = lock(&self.inner);
+        if !inner.stopped {
+            inner.events.push(event);
+            wake_loop(inner);
+        }
     }
 
     /// The sequence number of the last proposal; 0 before the first.

@@ -56,6 +56,13 @@
 //! - A state machine that persists its state receives the node's [`AppliedState`] with every batch,
 //!   and stores both in one transaction. After a restart, only later entries are applied again.
 //!
+//! # State on disk, backups and upgrades
+//!
+//! A [`DurableStateMachine`] keeps its state in SQLite, RocksDB or files of its own.
+//! [`Handle::backup`] and [`restore`] copy the state into a new cluster.
+//! [`StateMachine::COMMAND_VERSION`] holds new commands back until all members are upgraded, and
+//! members compare their [`StateMachine::checksum`]. The guide `docs/library.md` explains each.
+//!
 //! # Exactly once
 //!
 //! [`Sessions`] wraps a state machine and stores its replies. A [`Session`] repeats a command
@@ -108,8 +115,10 @@ struct Readme;
 
 mod admin;
 mod applied_state;
+mod backup;
 mod clock;
 mod driver;
+mod durable;
 mod entry_cache;
 mod handle;
 mod leader_calls;
@@ -128,10 +137,13 @@ mod saved;
 mod sessions;
 mod snapshot;
 mod spans;
+mod versions;
 mod worker;
 
 pub use admin::{MembershipWatch, ResponseFuture};
 pub use applied_state::{AppliedState, Membership, MetadataError, PeerIncarnations, REMOVED_MAX};
+pub use backup::{BackupError, BackupSummary};
+pub use durable::{Durable, DurableStateMachine, StorageError};
 pub use handle::{Handle, Proposed, ReadBarrier, ReadError};
 pub use leader_calls::LeaderCallStream;
 pub use leadership::{Leadership, LeadershipWatch};
@@ -140,16 +152,16 @@ pub use log::{Log, MemoryLog, last_time_ms};
 pub use log_store::{LogStore, LogWrite};
 pub use machine::{ApplyResult, Placement, StateMachine};
 pub use member::{
-    Bound, ChangeError, Effect, Event, FEATURE_LEVEL, LeaderCall, LeaderCallError, LeaderCaller,
-    LogBatch, LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member, MemberStart, Now,
-    Options, Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, ReadBatch,
-    RepairCommand, RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning,
-    Status, StopReason, TransferError,
+    Bound, ChangeError, Effect, Event, LeaderCall, LeaderCallError, LeaderCaller, LogBatch,
+    LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member, MemberStart, Now, Options, Overshoot,
+    PeerRejection, PeerSnapshots, Peers, ProposeError, ReadBatch, RepairCommand, RepairResult,
+    RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning, Status, StopReason,
+    TransferError, ViewRequest,
 };
 pub use metadata::{MemberMetadata, Quarantine};
 pub use node::{
     Config, ForceError, InitialClusterState, LogWrites, MemberAddress, Metrics, Node, NodeError,
-    NodeMetrics, Opened, SyncObserver, open,
+    NodeMetrics, Opened, RestoreError, SyncObserver, open, restore,
 };
 pub use pending_requests::PendingRequests;
 pub use queries::{Read, ReadContext, ReadLevel};
@@ -163,6 +175,7 @@ pub use snapshot::{
     CHUNK_BYTES_MAX, Chunk, RESUME_BYTES_MAX, SnapshotError, SnapshotReader, SnapshotStage,
     SnapshotSupport, StateView, StepResult, WholeState,
 };
+pub use versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions};
 
 /// Implements `Debug` with the type's name alone, for types that hold a state machine or a waker.
 macro_rules! debug_by_name {

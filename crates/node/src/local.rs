@@ -30,8 +30,8 @@ use crate::handle::{CallerRuns, Handle, Inbox, Unpark, lock};
 use crate::log::{Log, MemoryLog};
 use crate::machine::StateMachine;
 use crate::member::{
-    Event, FEATURE_LEVEL, LogBatch, LogPurge, LogRead, Member, MemberStart, Now, Options,
-    PeerRejection, Peers, RepairCommand, SnapshotWork, StartError,
+    Event, LogBatch, LogPurge, LogRead, Member, MemberStart, Now, Options, PeerRejection, Peers,
+    RepairCommand, SnapshotWork, StartError,
 };
 use crate::metadata::Quarantine;
 use crate::saved::{StateSaved, UnsavedState};
@@ -155,7 +155,7 @@ impl<M: StateMachine> LocalMembers<M> {
                 log: LogIdRange::empty(LogId::default()),
                 time_ms: 0,
                 metadata: bytes::Bytes::new(),
-                level: FEATURE_LEVEL,
+                level: crate::Versions::of::<M>().encode(),
                 options,
                 seed: id.0,
                 configurations: Vec::new(),
@@ -167,7 +167,7 @@ impl<M: StateMachine> LocalMembers<M> {
             let (mut driver, handle) = Driver::new(id.0, 0, member);
             workers.extend(driver.start_worker().expect("the host can start a thread"));
             for peer in ids.iter().filter(|peer| *peer != id) {
-                let (incarnation, level) = (peer.0, FEATURE_LEVEL);
+                let (incarnation, level) = (peer.0, crate::Versions::of::<M>().encode());
                 driver.push(Event::HandshakeCompleted { peer: *peer, incarnation, level });
                 driver.push(Event::PeerUp(*peer));
             }

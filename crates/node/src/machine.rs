@@ -29,6 +29,10 @@ pub enum Placement {
     Inline,
 }
 
+/// The default of [`StateMachine::CHECKSUM_INTERVAL`]. A checksum of some megabytes then costs less
+/// than the commands in between.
+pub(crate) const CHECKSUM_INTERVAL: u64 = 1 << 16;
+
 /// A deterministic state machine (§2): the same commands in the same order lead to the same state
 /// and the same results on every member.
 ///
@@ -39,8 +43,9 @@ pub enum Placement {
 /// - In memory, with snapshots: [`StateMachine::snapshots`] returns [`SnapshotSupport::Whole`], and
 ///   [`StateMachine::save`] and [`StateMachine::load`] convert the state. The node keeps snapshot
 ///   files and purges the log up to them.
-/// - On disk: the other methods, too. The node purges the log up to what the state machine has
-///   persisted, and sends a snapshot to a follower that needs purged entries.
+/// - On disk: implement [`DurableStateMachine`](crate::DurableStateMachine) instead. The other
+///   methods here are for storage engines that commit in the background and stream their own
+///   snapshots.
 ///
 /// Use no clock, no randomness and no iteration in hash order. Time comes from the log:
 /// [`jangada_entry::Header::time_ms`]. A panic means a broken invariant. It stops the member, fails
@@ -49,12 +54,29 @@ pub trait StateMachine: Send + 'static {
     /// The reply to a command.
     type Reply: Send + 'static;
 
+    /// The newest encoding of commands that [`StateMachine::apply`] understands, from 1 to
+    /// [`COMMAND_VERSION_MAX`](crate::COMMAND_VERSION_MAX). It must understand all earlier ones,
+    /// too: [`jangada_entry::Header::version`] tells them apart.
+    ///
+    /// The [cluster's command version](crate::Handle::command_version) rises once all members
+    /// support a higher one. Until then, newer commands are rejected, and members can be
+    /// downgraded. Afterwards, older programs do not run in this cluster.
+    const COMMAND_VERSION: u16 = 1;
+
+    /// The number of log entries from one [`StateMachine::checksum`] to the next. It must be the
+    /// same in all programs that ever apply this cluster's log.
+    const CHECKSUM_INTERVAL: u64 = CHECKSUM_INTERVAL;
+
+    /// Whether the state machine persists each batch in [`StateMachine::end_batch`], without
+    /// waiting for [`StateMachine::log_durable`]. It then receives an entry only once this member's
+    /// own log holds it durably.
+    const COMMITS_EACH_BATCH: bool = false;
+
     /// The lowest cluster version at which every member understands commands of this encoding: see
     /// [`Handle::supports_version`](crate::Handle::supports_version). Earlier proposals are
     /// rejected. The cluster version is this library's own
-    /// ([`FEATURE_LEVEL`](crate::FEATURE_LEVEL)) and does not cover your encodings. Upgrade all
-    /// members to a program that reads a new encoding before any member runs a program that writes
-    /// it.
+    /// ([`FEATURE_LEVEL`](crate::FEATURE_LEVEL)). For your own encodings, see
+    /// [`StateMachine::COMMAND_VERSION`].
     #[must_use]
     fn required_cluster_version(_version: u16) -> u16
     where
@@ -74,6 +96,18 @@ pub trait StateMachine: Send + 'static {
 
     /// Applies committed commands in order and pushes one result for each.
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Self::Reply>>);
+
+    /// A checksum of the whole state, or `None` if there is none. Every member computes it between
+    /// the same two entries, every [`StateMachine::CHECKSUM_INTERVAL`] entries, and chains it into
+    /// its running hash. This reveals differences that no [digest](ApplyResult::digest) shows. A
+    /// member that differs from the majority is quarantined until a snapshot replaces its state.
+    ///
+    /// All programs in a cluster must return the same for equal states. To add or change a checksum
+    /// later, raise [`StateMachine::COMMAND_VERSION`], and keep the old result while the cluster's
+    /// `command_version` is lower.
+    fn checksum(&self, _command_version: u16) -> Option<u64> {
+        None
+    }
 
     /// The node's applied state as of the last batch that was durable when the state machine was
     /// opened, or `None` if it starts empty. A state machine that persists nothing always starts

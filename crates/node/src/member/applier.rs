@@ -15,11 +15,13 @@ use std::sync::Arc;
 use jangada_entry::{Entry, EntryType, ProposalId, decode_configuration, decode_version};
 use jangada_raft::{Configuration, Index};
 
+use super::batches::is_checksum_due;
 use super::snapshots::WholeReader;
-use crate::applied_state::{AppliedState, Membership};
+use crate::applied_state::{AppliedState, Membership, mix};
 use crate::machine::{ApplyResult, StateMachine};
 use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState};
+use crate::versions::Versions;
 
 /// What an applied entry means for the member itself.
 pub(super) enum Change {
@@ -113,6 +115,11 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn apply(&mut self, entries: &[Entry], mut reply: impl FnMut(ProposalId, M::Reply)) {
+        let is_due = entries.first().is_some_and(is_checksum_due::<M>);
+        let command_version = self.state.versions().commands;
+        if is_due && let Some(checksum) = self.machine.checksum(command_version) {
+            self.state.hash = mix(self.state.hash, checksum);
+        }
         let is_command = |entry: &&Entry| entry.kind() == EntryType::Command;
         let commands = entries.iter().filter(is_command).count();
         if commands == entries.len() {
@@ -145,7 +152,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn raise_version(&mut self, version: u16) {
-        self.state.version = self.state.version.max(version);
+        self.state.version = self.state.versions().raised(Versions::decode(version)).encode();
     }
 
     // ---- durability ----

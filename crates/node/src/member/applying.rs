@@ -4,6 +4,7 @@ use jangada_entry::{Entry, ProposalId};
 use jangada_raft::{Input, RoleKind};
 
 use super::applier::{Applier, Change};
+use super::batches::batch_len;
 use super::{Effect, LogRead, LogReader, Member, Now};
 use crate::machine::StateMachine;
 
@@ -40,7 +41,7 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn apply(&mut self) {
         self.applying.has_more = false;
         let applied = self.applier.applied();
-        let commit = self.raft.commit_index();
+        let commit = self.last_applicable();
         // A snapshot will replace the state, so nothing more is applied to it.
         let waits = self.is_paused() || self.is_quarantined();
         let holds_back = self.raft.role() == RoleKind::Leader && !self.proposals.held.is_empty();
@@ -66,7 +67,7 @@ impl<M: StateMachine> Member<M> {
             let entries = self.log.entry_cache.read(from, commit, bytes_max);
             self.apply_entries(entries);
             self.applying.has_more =
-                !self.applier.is_busy() && self.applier.applied() < self.raft.commit_index();
+                !self.applier.is_busy() && self.applier.applied() < self.last_applicable();
             return;
         }
         self.applying.is_reading = true;
@@ -102,7 +103,8 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Applies committed entries in order (member invariant 2).
-    pub(super) fn apply_entries(&mut self, entries: Vec<Entry>) {
+    pub(super) fn apply_entries(&mut self, mut entries: Vec<Entry>) {
+        entries.truncate(batch_len::<M>(&entries));
         let last = entries.last().expect("at least one entry is read").log_id();
         self.snapshots.saver.applied(entries.iter().map(|f| f.bytes().len() as u64).sum());
         assert!(last.index <= self.raft.commit_index(), "member invariant 2: only committed");

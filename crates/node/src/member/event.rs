@@ -11,11 +11,12 @@ use jangada_raft::{Configuration, Index, LogId, MemberChange, NodeId, SoftState,
 
 use super::{
     ChangeError, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead, LogReader,
-    LogWritten, ReadBatch, RepairCommand, RepairResult, SnapshotWork, TransferError,
+    LogWritten, ReadBatch, RepairCommand, RepairResult, SnapshotWork, TransferError, ViewRequest,
 };
 use crate::applied_state::Membership;
 use crate::metadata::Quarantine;
 use crate::saved::{StateSaved, UnsavedState};
+use crate::versions::Versions;
 
 /// An event that the driver passes to a member.
 #[derive(Debug)]
@@ -33,7 +34,7 @@ pub enum Event {
         peer: NodeId,
         /// The incarnation ID of the peer's data directory.
         incarnation: u64,
-        /// The highest feature level that the peer supports; 0 if it reported none.
+        /// The encoded [`Versions`] that the peer supports; 0 if it reported none.
         level: u16,
     },
     /// A peer rejected this member's handshake.
@@ -78,6 +79,8 @@ pub enum Event {
     LogPurged(LogId),
     /// Work on a snapshot is complete.
     SnapshotWorked(SnapshotWork),
+    /// A backup needs a snapshot of the state machine.
+    View(ViewRequest),
     /// The log has carried out a repair command.
     Repaired(RepairResult),
     /// The state that had to be saved is durable.
@@ -366,8 +369,10 @@ impl std::fmt::Display for StopReason {
             ),
             StopReason::Version { cluster, own } => write!(
                 f,
-                "the cluster version is {cluster}, but this program supports only versions up to \
-                 {own}, so it has stopped; start the program that the other members run"
+                "the cluster version is {}, but this program supports only versions up to {}, so \
+                 it has stopped; start the program that the other members run",
+                Versions::decode(*cluster),
+                Versions::decode(*own)
             ),
         }
     }

@@ -14,6 +14,7 @@
 mod admin;
 mod applier;
 mod applying;
+mod batches;
 mod bounds;
 mod connections;
 mod disk;
@@ -54,11 +55,10 @@ pub use log::{LogBatch, LogPurge, LogRead, LogReader, LogWritten};
 pub use log_repair::{RepairCommand, RepairResult};
 pub use options::Options;
 pub use reads::ReadBatch;
-pub use snapshots::{PeerSnapshots, SnapshotWork};
+pub use snapshots::{PeerSnapshots, SnapshotWork, ViewRequest};
 pub use start::{MemberStart, StartError};
 pub use status::{StartupWarning, Status};
 pub use timers::Now;
-pub use version::FEATURE_LEVEL;
 
 use crate::machine::StateMachine;
 use crate::metadata::MemberMetadata;
@@ -311,6 +311,7 @@ impl<M: StateMachine> Member<M> {
             Event::SnapshotsLost(peer) => self.snapshots_lost(peer),
             Event::SnapshotWorked(work) => self.snapshot_worked(work),
             Event::MachineReturned => self.machine_returned(),
+            Event::View(request) => self.view_requested(request),
             Event::StateSaved(saved) => self.state_saved(saved),
             Event::Repaired(result) => self.log_repaired(result),
             Event::LogRead { reader: LogReader::Repair(peer), entries } => {

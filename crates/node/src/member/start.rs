@@ -32,6 +32,7 @@ use crate::machine::StateMachine;
 use crate::metadata::MemberMetadata;
 use crate::saved::SavedState;
 use crate::snapshot::{SnapshotError, SnapshotSupport};
+use crate::versions::{Versions, supports};
 
 /// What a member starts from.
 #[derive(Debug)]
@@ -55,8 +56,7 @@ pub struct MemberStart {
     pub time_ms: u64,
     /// The member's metadata from its log.
     pub metadata: bytes::Bytes,
-    /// The highest feature level that this program supports:
-    /// [`FEATURE_LEVEL`](crate::FEATURE_LEVEL).
+    /// The encoded [`Versions`] that this program supports, as its handshakes announce them.
     pub level: u16,
     /// The log IDs of entries whose payloads are corrupted.
     pub faulty: Vec<LogId>,
@@ -131,9 +131,10 @@ impl std::fmt::Display for StartError {
             StartError::Metadata(error) => error.fmt(f),
             StartError::Version { cluster, own } => write!(
                 f,
-                "the cluster version is {cluster}, but this program supports only versions up to \
-                 {own}; start the program that the other members run (a cluster version is never \
-                 lowered)"
+                "the cluster version is {}, but this program supports only versions up to {}; \
+                 start the program that the other members run (a cluster version is never lowered)",
+                Versions::decode(*cluster),
+                Versions::decode(*own)
             ),
             StartError::Removed(id) => StopReason::Removed(*id).fmt(f),
             StartError::Alone { ends } => write!(
@@ -267,7 +268,7 @@ fn check(
     applied_state: &AppliedState,
     offers: SnapshotSupport,
 ) -> Result<Option<Index>, StartError> {
-    if start.level < applied_state.version {
+    if !supports(start.level, applied_state.version) {
         return Err(StartError::Version { cluster: applied_state.version, own: start.level });
     }
     if applied_state.membership.removed().contains(&start.id) {

@@ -1,5 +1,5 @@
-//! The cluster version: a feature level that every member supports. It gates new commands and
-//! formats.
+//! The cluster version: the feature level and the command version that every member supports. It
+//! gates new commands and formats. All levels here are encoded [`Versions`].
 //!
 //! An entry raises it as soon as all members support more. It never falls, since data written in
 //! the meantime may need it.
@@ -13,10 +13,7 @@ use super::proposals::{Submission, entry_builder};
 use super::{Member, StopReason};
 use crate::applied_state::members_of;
 use crate::machine::StateMachine;
-
-/// The feature level of this program. Each format or command that earlier programs do not
-/// understand raises it by one. It is used only once the cluster version has reached that level.
-pub const FEATURE_LEVEL: u16 = 1;
+use crate::versions::{Versions, supports};
 
 const PAYLOAD_VERSION: u16 = 1;
 
@@ -45,7 +42,8 @@ impl<M: StateMachine> Member<M> {
 
     /// Proposes the highest version that all members of the configuration support, if that is new.
     pub(super) fn raise_version(&mut self) {
-        if !self.leads() || self.levels.own <= self.applier.state().version {
+        let cluster = self.applier.state().version;
+        if !self.leads() || supports(cluster, self.levels.own) {
             return;
         }
         let configuration = self.raft.configuration();
@@ -53,9 +51,10 @@ impl<M: StateMachine> Member<M> {
             true => self.levels.own,
             false => self.levels.peers.get(&id).copied().unwrap_or(0),
         };
-        let common = members_of(configuration).map(spoken).min().unwrap_or(0);
+        let spoken = members_of(configuration).map(spoken).map(Versions::decode);
+        let common = spoken.reduce(Versions::common).map_or(0, Versions::encode);
         let wanted = (self.raft.term(), common);
-        if common <= self.applier.state().version || self.levels.proposed == wanted {
+        if supports(cluster, common) || self.levels.proposed == wanted {
             return;
         }
         self.levels.proposed = wanted;
@@ -71,7 +70,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(super) fn version_applied(&mut self, version: u16) {
-        if self.levels.own < version {
+        if !supports(self.levels.own, version) {
             self.end(StopReason::Version { cluster: version, own: self.levels.own });
         }
     }

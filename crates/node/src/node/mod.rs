@@ -30,6 +30,7 @@ mod log_thread;
 mod metrics;
 mod open;
 mod peers;
+mod restore;
 mod snapshot_thread;
 mod transport;
 
@@ -47,6 +48,7 @@ pub use forced::{ForceError, continue_alone};
 pub use metrics::{LogWrites, Metrics, NodeMetrics};
 pub use open::{Opened, open, own_list_entry};
 pub use peers::{Contacts, Directory};
+pub use restore::{RestoreError, restore};
 
 /// A member on a thread of its own, for programs that have no event loop to share. It stops when
 /// this is dropped.

@@ -31,9 +31,10 @@ use crate::handle::Handle;
 use crate::log::last_time_ms;
 use crate::log_store::{LogStore, StoredLog};
 use crate::machine::StateMachine;
-use crate::member::{FEATURE_LEVEL, Member, MemberStart, StartError, StopReason};
+use crate::member::{Member, MemberStart, StartError, StopReason};
 use crate::metadata::MemberMetadata;
 use crate::saved::SavedState;
+use crate::versions::Versions;
 
 /// A member that has been opened and waits to be run.
 pub struct Opened<M: StateMachine> {
@@ -117,7 +118,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         log: recovered.range.clone(),
         time_ms,
         metadata: recovered.metadata.clone(),
-        level: FEATURE_LEVEL,
+        level: Versions::of::<M>().encode(),
         faulty: recovered.faulty.clone(),
         recovering: recovered.recovering,
         saved,
@@ -149,7 +150,7 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         incarnation: recovered.identity.incarnation,
         advertised: directory.advertised(),
         seeds,
-        level: FEATURE_LEVEL,
+        level: Versions::of::<M>().encode(),
         boots: boots.map_or(0, |boots| boots.count),
         peers: directory.peers(&peers),
         limits: config.transport_limits,

@@ -42,6 +42,9 @@ pub enum SessionError {
     },
     /// The command was applied, once. Its reply was lost, and was too large to be stored.
     ReplyLost,
+    /// The session was resumed with a serial number that it had left behind. The command was not
+    /// applied by this call.
+    StaleSerial,
     /// The command is larger than an entry may be. It was not applied.
     TooLarge,
     /// Not all members support the command's version. It was not applied.
@@ -67,6 +70,10 @@ impl std::fmt::Display for SessionError {
             }
             SessionError::ReplyLost => {
                 "the command was applied once; the reply was lost and exceeded the storage limit"
+            }
+            SessionError::StaleSerial => {
+                "the session has used this serial number and acknowledged its reply; resume it in \
+                 one process only, with the serial number of its first command without a reply"
             }
             SessionError::NoSpace { .. } => {
                 "the disk of the leader's log is nearly full; free some space and retry"
@@ -104,6 +111,8 @@ pub struct Session<M: StateMachine<Reply: StoredReply>> {
     at: AtomicUsize,
     id: SessionId,
     window: Mutex<Window>,
+    /// Whether an earlier process may have proposed the same commands.
+    is_resumed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -186,11 +195,42 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
             let opened = ask(&handles, &at, 1, || SessionCommand::Open).await;
             match opened.reply? {
                 SessionReply::Opened(id) => {
-                    Ok(Session { handles, at, id, window: Mutex::default() })
+                    Ok(Session { handles, at, id, window: Mutex::default(), is_resumed: false })
                 }
                 _ => unreachable!("a session is opened, or there is no answer"),
             }
         }))
+    }
+
+    /// Continues a session of an earlier process, on any member. That process must have stored the
+    /// [ID](Session::id), and each command with its [serial number](Session::next_serial) before
+    /// proposing it.
+    ///
+    /// `next_serial` is the serial number of the first command whose reply it has not recorded.
+    /// Propose that command and all later ones again, in their order. Each that was applied gets
+    /// its stored reply. A different command would get that reply, too, and not be applied.
+    ///
+    /// Fails with [`SessionError::Expired`] if the session has ended.
+    pub fn resume<'a>(
+        handles: impl IntoIterator<Item = Handle<Sessions<M>>>,
+        id: SessionId,
+        next_serial: u64,
+    ) -> SessionAnswer<'a, Session<M>> {
+        let serial_last = next_serial.saturating_sub(1);
+        let window = Window { serial_last, answered_up_to: serial_last, ..Window::default() };
+        let (handles, at) = (handles.into_iter().collect(), AtomicUsize::new(0));
+        let session = Session { handles, at, id, window: Mutex::new(window), is_resumed: true };
+        SessionAnswer(Box::pin(async move {
+            session.keep_alive().await?;
+            Ok(session)
+        }))
+    }
+
+    /// The serial number of the next command, from 1. A command takes its number when its future is
+    /// first polled and fewer than 32 are in flight.
+    #[must_use]
+    pub fn next_serial(&self) -> u64 {
+        lock(&self.window).serial_last + 1
     }
 
     /// The session's ID.
@@ -233,8 +273,9 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
             match reply? {
                 SessionReply::Applied(reply) => Ok(reply),
                 SessionReply::Refused(SessionRefusal::Unknown) => {
-                    Err(SessionError::Expired { in_doubt })
+                    Err(SessionError::Expired { in_doubt: in_doubt || self.is_resumed })
                 }
+                SessionReply::Refused(SessionRefusal::Answered) => Err(SessionError::StaleSerial),
                 SessionReply::Refused(SessionRefusal::NotKept) => Err(SessionError::ReplyLost),
                 _ => unreachable!("a session's command is applied, or its session has ended"),
             }
@@ -247,7 +288,7 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
             let make = || SessionCommand::KeepAlive(self.id);
             match ask(&self.handles, &self.at, 1, make).await.reply? {
                 SessionReply::KeptAlive => Ok(()),
-                _ => Err(SessionError::Expired { in_doubt: false }),
+                _ => Err(SessionError::Expired { in_doubt: self.is_resumed }),
             }
         }))
     }

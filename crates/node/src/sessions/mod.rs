@@ -267,6 +267,10 @@ impl<M: StateMachine> Sessions<M> {
 impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
     type Reply = SessionReply<M::Reply>;
 
+    const COMMAND_VERSION: u16 = M::COMMAND_VERSION;
+    const CHECKSUM_INTERVAL: u64 = M::CHECKSUM_INTERVAL;
+    const COMMITS_EACH_BATCH: bool = M::COMMITS_EACH_BATCH;
+
     fn required_cluster_version(version: u16) -> u16 {
         M::required_cluster_version(version)
     }
@@ -280,6 +284,11 @@ impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
 
     fn placement(&self) -> Placement {
         self.machine.placement()
+    }
+
+    /// The digests of the commands already cover every change of the table.
+    fn checksum(&self, command_version: u16) -> Option<u64> {
+        self.machine.checksum(command_version)
     }
 
     fn recovered(&self) -> Option<Bytes> {

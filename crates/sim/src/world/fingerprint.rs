@@ -147,6 +147,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         Event::LogPurged(log_id) => log_id.hash(into),
         Event::Repaired(result) => into.text(format_args!("{result:?}")),
         Event::SnapshotWorked(work) => work.name().hash(into),
+        Event::View(_) => {}
         Event::StateSaved(saved) => saved.hash(into),
         Event::Propose(proposed) => builder(proposed, into),
         Event::Read(batch) => batch.hash(into),

@@ -6,6 +6,7 @@
 mod counts;
 mod receiver;
 mod sender;
+mod view;
 mod whole;
 mod work;
 
@@ -21,6 +22,7 @@ use crate::machine::StateMachine;
 pub use counts::PeerSnapshots;
 use receiver::{Kept, Responded, SnapshotReceiver, Stage};
 use sender::{SnapshotSender, Wanted};
+pub use view::ViewRequest;
 pub(super) use whole::{SnapshotSaver, WholeReader};
 pub use work::SnapshotWork;
 use work::Task;

@@ -27,6 +27,7 @@ use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
 use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport};
+use crate::versions::supports;
 
 pub(super) enum Stage {
     /// In the state machine's own stage.
@@ -278,7 +279,8 @@ impl<M: StateMachine> Member<M> {
         let applied_state = match AppliedState::decode(&record_bytes) {
             // This program may not understand the state of a later cluster version.
             Ok(applied_state)
-                if applied_state.applied == last && applied_state.version <= self.levels.own =>
+                if applied_state.applied == last
+                    && supports(self.levels.own, applied_state.version) =>
             {
                 applied_state
             }

@@ -1,0 +1,271 @@
+//! Backups: a snapshot of one member as a stream of bytes. `node/restore.rs` restores them.
+//!
+//! All numbers are little-endian:
+//!
+//! | bytes | field |
+//! |---|---|
+//! | 8 | magic: `jngbckup` |
+//! | 2 | version: 1 |
+//! | 1 | 1 for a whole state, 2 for the chunks of a streamed one |
+//! | | parts: the node's applied state, and then each chunk of the snapshot |
+//!
+//! | bytes of a part | field |
+//! |---|---|
+//! | 1 | 1 in the last part, otherwise 0 |
+//! | 4 | length of the content |
+//! | | content |
+//! | 4 | CRC-32C of all earlier bytes of the backup, except checksums |
+//!
+//! So a state machine never receives a corrupted chunk, and a truncated backup is detected.
+
+use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use jangada_raft::LogId;
+
+use crate::admin::ResponseFuture;
+use crate::applied_state::AppliedState;
+use crate::handle::{Handle, ReadError};
+use crate::machine::StateMachine;
+use crate::member::{Event, ViewRequest};
+use crate::snapshot::{CHUNK_BYTES_MAX, SnapshotError, SnapshotSupport};
+
+const MAGIC: [u8; 8] = *b"jngbckup";
+const VERSION: u16 = 1;
+
+/// Large enough to make the nine bytes of a part negligible.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// What a backup holds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct BackupSummary {
+    /// The last entry whose effects it holds.
+    pub applied: LogId,
+    /// The cluster time of that entry, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// Its size in bytes.
+    pub bytes: u64,
+    /// Its last checksum, which covers all of it.
+    pub checksum: u32,
+}
+
+/// Why there is no backup. What was written so far cannot be restored.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The member has no leader, is quarantined or is stopping.
+    Read(ReadError),
+    /// The state machine supports no snapshots.
+    Unsupported,
+    /// The state machine has no snapshot at present.
+    Snapshot(SnapshotError),
+    /// This member is writing another backup.
+    Busy,
+    /// The backup cannot be written.
+    Io(io::Error),
+}
+
+impl std::fmt::Display for BackupError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            BackupError::Read(error) => write!(f, "no backup: {error}"),
+            BackupError::Unsupported => f.write_str(
+                "no backup: the state machine supports no snapshots; implement \
+                 StateMachine::snapshots, or DurableStateMachine",
+            ),
+            BackupError::Snapshot(error) => write!(f, "no backup: {error}"),
+            BackupError::Busy => {
+                f.write_str("this member is writing another backup; wait until it is complete")
+            }
+            BackupError::Io(error) => write!(f, "cannot write the backup: {error}"),
+        }
+    }
+}
+
+impl std::error::Error for BackupError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            BackupError::Read(error) => Some(error),
+            BackupError::Snapshot(error) => Some(error),
+            BackupError::Io(error) => Some(error),
+            BackupError::Unsupported | BackupError::Busy => None,
+        }
+    }
+}
+
+type Backup = ResponseFuture<Result<BackupSummary, BackupError>>;
+
+impl<M: StateMachine> Handle<M> {
+    /// Writes a backup of this member's state, sessions included, for [`restore`](crate::restore).
+    /// Any member can, leader or not. The backup holds every command that was acknowledged before
+    /// this call, which needs a quorum. The exception is a state machine with its own
+    /// [`StateMachine::snapshot`], which may return an older state.
+    ///
+    /// A thread writes to `to` while the member continues, then flushes and drops it. To sync a
+    /// file afterwards, pass a [`std::fs::File::try_clone`]. Dropping the future does not cancel
+    /// the backup; an error of `to` does.
+    pub fn backup(&self, to: impl Write + Send + 'static) -> Backup {
+        let barrier = self.read_barrier();
+        self.spawn_backup(to, move || barrier.wait())
+    }
+
+    /// As [`Handle::backup`], but without a quorum: of whatever this member has applied. Check
+    /// [`BackupSummary::time_ms`] to see how old that is.
+    pub fn backup_local(&self, to: impl Write + Send + 'static) -> Backup {
+        self.spawn_backup(to, || Ok(()))
+    }
+
+    fn spawn_backup(
+        &self,
+        to: impl Write + Send + 'static,
+        catch_up: impl FnOnce() -> Result<(), ReadError> + Send + 'static,
+    ) -> Backup {
+        let failed = |error| {
+            let (response, responder) = ResponseFuture::new();
+            responder.answer(Err(error));
+            response
+        };
+        // Each backup needs a thread, and a copy of the state on disk or in memory.
+        if self.shared().is_backing_up.swap(true, Ordering::AcqRel) {
+            return failed(BackupError::Busy);
+        }
+        let (handle, (response, responder)) = (self.clone(), ResponseFuture::new());
+        let thread = std::thread::Builder::new().name("jangada-backup".into()).spawn(move || {
+            let written = catch_unwind(AssertUnwindSafe(|| {
+                catch_up().map_err(BackupError::Read)?;
+                handle.write_backup(to)
+            }));
+            let panicked = |_| Err(BackupError::Io(io::Error::other("its thread has panicked")));
+            handle.shared().is_backing_up.store(false, Ordering::Release);
+            responder.answer(written.unwrap_or_else(panicked));
+        });
+        if let Err(error) = thread {
+            self.shared().is_backing_up.store(false, Ordering::Release);
+            return failed(BackupError::Io(error));
+        }
+        response
+    }
+
+    fn write_backup(&self, to: impl Write) -> Result<BackupSummary, BackupError> {
+        if self.with_status(|status| status.quarantine.is_some()) {
+            return Err(BackupError::Read(ReadError::Quarantined));
+        }
+        let (request, response) = ViewRequest::new();
+        self.shared().push_unless_stopped(Event::View(request));
+        let (support, view) = response.recv().map_err(|_| BackupError::Read(ReadError::Stopped))?;
+        let kind = kind_of(support).ok_or(BackupError::Unsupported)?;
+        let mut view = view.map_err(BackupError::Snapshot)?;
+        let record = view.applied_state();
+        let state = AppliedState::decode(&record).expect("a snapshot has the stored applied state");
+        let mut stream = Stream { inner: to, bytes: 0, crc: 0 };
+        let header = [&MAGIC[..], &VERSION.to_le_bytes(), &[kind]].concat();
+        stream.write(&header).map_err(BackupError::Io)?;
+        stream.write_part(&Part { content: record, is_last: false }).map_err(BackupError::Io)?;
+        loop {
+            let chunk = view.next(CHUNK_BYTES).map_err(BackupError::Snapshot)?;
+            let part = Part { content: chunk.bytes, is_last: chunk.is_last };
+            stream.write_part(&part).map_err(BackupError::Io)?;
+            if part.is_last {
+                stream.inner.flush().map_err(BackupError::Io)?;
+                return Ok(stream.summary(&state));
+            }
+        }
+    }
+}
+
+/// The byte in the header.
+pub(crate) fn kind_of(support: SnapshotSupport) -> Option<u8> {
+    match support {
+        SnapshotSupport::None => None,
+        SnapshotSupport::Whole => Some(1),
+        SnapshotSupport::Streamed => Some(2),
+    }
+}
+
+pub(crate) struct Part {
+    pub(crate) content: Bytes,
+    pub(crate) is_last: bool,
+}
+
+/// A backup that is being written or read.
+pub(crate) struct Stream<T> {
+    inner: T,
+    bytes: u64,
+    crc: u32,
+}
+
+impl<T> Stream<T> {
+    pub(crate) fn summary(&self, state: &AppliedState) -> BackupSummary {
+        let AppliedState { applied, time_ms, .. } = *state;
+        BackupSummary { applied, time_ms, bytes: self.bytes, checksum: self.crc }
+    }
+
+    fn count(&mut self, bytes: &[u8]) {
+        self.bytes += bytes.len() as u64;
+        self.crc = crc32c::crc32c_append(self.crc, bytes);
+    }
+}
+
+impl<W: Write> Stream<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.count(bytes);
+        self.inner.write_all(bytes)
+    }
+
+    fn write_part(&mut self, part: &Part) -> io::Result<()> {
+        let length = u32::try_from(part.content.len()).map_err(io::Error::other)?;
+        self.write(&[&[u8::from(part.is_last)][..], &length.to_le_bytes()].concat())?;
+        self.write(&part.content)?;
+        self.bytes += 4;
+        self.inner.write_all(&self.crc.to_le_bytes())
+    }
+}
+
+fn invalid(what: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.into())
+}
+
+impl<R: Read> Stream<R> {
+    /// Reads the header, and returns the kind of snapshot in it.
+    pub(crate) fn open(inner: R) -> io::Result<(Stream<R>, u8)> {
+        let mut stream = Stream { inner, bytes: 0, crc: 0 };
+        if stream.read(MAGIC.len())? != MAGIC {
+            return Err(invalid("it is no backup of a Jangada state machine"));
+        }
+        let rest = stream.read(3)?;
+        match u16::from_le_bytes([rest[0], rest[1]]) {
+            VERSION => Ok((stream, rest[2])),
+            version => Err(invalid(format!("it has version {version}; use a newer program"))),
+        }
+    }
+
+    pub(crate) fn read_part(&mut self) -> io::Result<Part> {
+        let start = self.bytes;
+        let corrupted = || invalid(format!("it is corrupted after byte {start}; use another copy"));
+        let head = self.read(5)?;
+        let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
+        if CHUNK_BYTES_MAX < length {
+            return Err(corrupted());
+        }
+        let content = self.read(length)?.into();
+        let crc = self.crc;
+        if self.read(4)? != crc.to_le_bytes() {
+            return Err(corrupted());
+        }
+        self.crc = crc;
+        Ok(Part { content, is_last: head[0] == 1 })
+    }
+
+    fn read(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length];
+        self.inner.read_exact(&mut bytes).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => invalid("it is truncated; use another copy"),
+            _ => error,
+        })?;
+        self.count(&bytes);
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,45 @@
+//! Decides which committed entries a state machine may receive, and where a batch ends.
+//!
+//! Invariants:
+//! 1. A state machine that commits each batch receives only entries that this member's own log
+//!    holds durably.
+//! 2. No entry is applied after one that raises the cluster version above what this program
+//!    supports.
+//! 3. An entry at which the checksum is due begins a batch, so that the checksum covers the same
+//!    entries on every member.
+
+use jangada_entry::{Entry, EntryType};
+use jangada_raft::Index;
+
+use super::Member;
+use crate::machine::StateMachine;
+use crate::versions::supports;
+
+impl<M: StateMachine> Member<M> {
+    /// The last entry that may be applied now; never below the applied index.
+    pub(super) fn last_applicable(&self) -> Index {
+        let (applied, commit) = (self.applier.applied(), self.raft.commit_index());
+        if !supports(self.levels.own, self.applier.state().version) {
+            return applied; // invariant 2
+        }
+        match M::COMMITS_EACH_BATCH {
+            true => commit.min(self.raft.durable_index()).max(applied),
+            false => commit,
+        }
+    }
+}
+
+/// Whether the checksum of the state before this entry goes into the running hash.
+pub(super) fn is_checksum_due<M: StateMachine>(entry: &Entry) -> bool {
+    entry.log_id().index.0.is_multiple_of(M::CHECKSUM_INTERVAL)
+}
+
+/// How many of these entries form the next batch (invariants 2 and 3).
+pub(super) fn batch_len<M: StateMachine>(entries: &[Entry]) -> usize {
+    const { assert!(0 < M::CHECKSUM_INTERVAL, "CHECKSUM_INTERVAL must be at least 1") };
+    let Some(first) = entries.first() else { return 0 };
+    let until_checksum = M::CHECKSUM_INTERVAL - first.log_id().index.0 % M::CHECKSUM_INTERVAL;
+    let len = entries.len().min(usize::try_from(until_checksum).unwrap_or(usize::MAX));
+    let version = entries[..len].iter().position(|entry| entry.kind() == EntryType::Version);
+    version.map_or(len, |at| at + 1)
+}

@@ -1,0 +1,42 @@
+//! Views of the state machine for backups.
+
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use super::super::Member;
+use crate::machine::StateMachine;
+use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotSupport};
+
+type View = (SnapshotSupport, Result<Box<dyn SnapshotReader>, SnapshotError>);
+
+/// A request of [`Handle::backup`](crate::Handle::backup) for a snapshot of the state machine.
+#[derive(Debug)]
+pub struct ViewRequest(SyncSender<View>);
+
+impl ViewRequest {
+    /// The receiver fails if the request is dropped, as by a member that stops.
+    pub(crate) fn new() -> (ViewRequest, Receiver<View>) {
+        let (sender, receiver) = sync_channel(1);
+        (ViewRequest(sender), receiver)
+    }
+}
+
+impl<M: StateMachine> Member<M> {
+    pub(in crate::member) fn view_requested(&mut self, request: ViewRequest) {
+        let support = self.applier.offers();
+        // The channel has room for the one response, and its receiver waits for it.
+        let respond = move |view| drop(request.0.send((support, view)));
+        // While a snapshot is installed, the state may not match the applied state.
+        if self.is_paused() || self.is_quarantined() {
+            return respond(Err(SnapshotError::Unavailable));
+        }
+        self.with_machine(
+            "snapshot",
+            |applier| applier.view(None),
+            move |member, view| match view {
+                Err(SnapshotError::Broken(sentence)) => panic!("{sentence}"),
+                _ if member.is_quarantined() => respond(Err(SnapshotError::Unavailable)),
+                view => respond(view),
+            },
+        );
+    }
+}

@@ -1,0 +1,103 @@
+//! The two versions that gate a rolling upgrade: this library's feature level, and the command
+//! version of the application.
+//!
+//! Handshakes, version entries and the applied state carry both in one number. Builds that know
+//! only feature levels read a raised command version as a level that they do not support, and stop.
+
+use crate::machine::StateMachine;
+
+/// The feature level of this program. Each format or command that earlier programs do not
+/// understand raises it by one. It is used only once the cluster version has reached that level.
+pub const FEATURE_LEVEL: u16 = 1;
+
+/// The highest [`StateMachine::COMMAND_VERSION`], since it is encoded in one byte.
+pub const COMMAND_VERSION_MAX: u16 = 256;
+
+/// What a program supports, or what all members of a cluster support.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Versions {
+    /// This library's feature level, at most 255; 0 if it is not known yet.
+    pub feature_level: u16,
+    /// The application's command version, from 1 to [`COMMAND_VERSION_MAX`].
+    pub commands: u16,
+}
+
+impl Versions {
+    /// What this program supports with the state machine `M`.
+    #[must_use]
+    pub fn of<M: StateMachine>() -> Versions {
+        const {
+            assert!(
+                0 < M::COMMAND_VERSION && M::COMMAND_VERSION <= COMMAND_VERSION_MAX,
+                "COMMAND_VERSION must be from 1 to 256"
+            );
+        }
+        Versions { feature_level: FEATURE_LEVEL, commands: M::COMMAND_VERSION }
+    }
+
+    /// The feature level in the low byte, and the command version minus one in the high byte.
+    #[must_use]
+    pub fn encode(self) -> u16 {
+        (self.commands - 1) << 8 | self.feature_level
+    }
+
+    /// Decodes what [`Versions::encode`] returns. Every number is valid.
+    #[must_use]
+    pub fn decode(encoded: u16) -> Versions {
+        Versions { feature_level: encoded & 0xff, commands: (encoded >> 8) + 1 }
+    }
+
+    /// What both support.
+    pub(crate) fn common(self, other: Versions) -> Versions {
+        Versions {
+            feature_level: self.feature_level.min(other.feature_level),
+            commands: self.commands.min(other.commands),
+        }
+    }
+
+    /// The higher of each version.
+    pub(crate) fn raised(self, other: Versions) -> Versions {
+        Versions {
+            feature_level: self.feature_level.max(other.feature_level),
+            commands: self.commands.max(other.commands),
+        }
+    }
+}
+
+/// Whether a program can run in a cluster. Both numbers are encoded [`Versions`].
+pub(crate) fn supports(program: u16, cluster: u16) -> bool {
+    let cluster = Versions::decode(cluster);
+    Versions::decode(program).common(cluster) == cluster
+}
+
+impl std::fmt::Display for Versions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.commands {
+            1 => write!(f, "{}", self.feature_level),
+            commands => write!(f, "{} with command version {commands}", self.feature_level),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encoded(feature_level: u16, commands: u16) -> u16 {
+        Versions { feature_level, commands }.encode()
+    }
+
+    #[test]
+    fn command_version_1_is_encoded_as_the_feature_level_alone() {
+        assert_eq!([encoded(0, 1), encoded(7, 1), encoded(1, 2)], [0, 7, 257]);
+        assert!((0..=u16::MAX).all(|number| Versions::decode(number).encode() == number));
+    }
+
+    #[test]
+    fn a_program_must_support_both_versions_of_its_cluster() {
+        assert!(supports(encoded(2, 2), encoded(2, 1)));
+        assert!(supports(encoded(2, 2), encoded(1, 2)));
+        assert!(!supports(encoded(1, 3), encoded(2, 1)));
+        assert!(!supports(encoded(3, 1), encoded(1, 2)));
+    }
+}
