@@ -2,7 +2,9 @@
 //! [`Simulation`](crate::Simulation) takes any state machine. The server's store is in the package
 //! `jangada-sim-etcd`.
 
+pub mod comparison;
 pub mod exactly_once;
+pub mod files;
 pub mod tally;
 
 use std::fmt::Debug;
@@ -11,12 +13,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use jangada::{
-    ApplyResult, Bound, Placement, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
+    AppliedState, ApplyResult, Bound, Placement, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
     StateMachine, StateView,
 };
 use jangada_entry::{Entry, EntryBuilder, EntryType, Header};
 use jangada_raft::{Index, NodeId};
 
+use crate::application::comparison::{Comparison, Replica};
 use crate::disk::DiskHandle;
 use crate::invariants::AppliedCommand;
 
@@ -61,6 +64,12 @@ pub trait Application {
     fn describe(&self, command: &[u8]) -> String {
         format!("\"{}\"", command.escape_ascii())
     }
+
+    /// Compares the members' replies and whole states, as a [`Simulation`](crate::Simulation) does.
+    #[doc(hidden)]
+    fn comparison(&self) -> Option<&Comparison> {
+        None
+    }
 }
 
 /// The observations of a [`Witness`] that the world has not processed yet.
@@ -96,12 +105,19 @@ pub struct Witness<M> {
     machine: M,
     mistaken: fn(&[u8]) -> Option<Bytes>,
     seen: Seen,
+    replica: Option<Replica>,
 }
 
-impl<M> Witness<M> {
-    pub(crate) fn new(machine: M, mistaken: fn(&[u8]) -> Option<Bytes>) -> (Witness<M>, Seen) {
+impl<M: StateMachine> Witness<M> {
+    pub(crate) fn new<A>(machine: M, application: &A, member: NodeId) -> (Witness<M>, Seen)
+    where
+        A: Application<StateMachine = M>,
+    {
         let seen = Seen::default();
-        (Witness { machine, mistaken, seen: Arc::clone(&seen) }, seen)
+        let follow =
+            |comparison: &Comparison| comparison.follow(format!("member {member}"), &machine);
+        let replica = application.comparison().map(follow);
+        (Witness { machine, mistaken: A::mistaken, seen: Arc::clone(&seen), replica }, seen)
     }
 
     /// The wrapped state machine.
@@ -132,8 +148,16 @@ impl<M> Witness<M> {
     }
 }
 
-impl<M: StateMachine> StateMachine for Witness<M> {
+impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
     type Reply = M::Reply;
+
+    const COMMAND_VERSION: u16 = M::COMMAND_VERSION;
+    const CHECKSUM_INTERVAL: u64 = M::CHECKSUM_INTERVAL;
+    const COMMITS_EACH_BATCH: bool = M::COMMITS_EACH_BATCH;
+
+    fn checksum(&self, command_version: u16) -> Option<u64> {
+        self.machine.checksum(command_version)
+    }
 
     fn placement(&self) -> Placement {
         self.machine.placement()
@@ -146,8 +170,14 @@ impl<M: StateMachine> StateMachine for Witness<M> {
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<M::Reply>>) {
         let before = results.len();
         let taken = self.as_taken(commands);
+        if let Some(replica) = &self.replica {
+            replica.applying(commands);
+        }
         self.machine.apply(taken.as_deref().unwrap_or(commands), results);
         assert!(results.len() - before == commands.len(), "one outcome for each command");
+        if let Some(replica) = &mut self.replica {
+            replica.applied(commands, &results[before..]);
+        }
         let mut sight = lock(&self.seen);
         for (entry, result) in commands.iter().zip(&results[before..]) {
             let header = entry.header();
@@ -166,7 +196,11 @@ impl<M: StateMachine> StateMachine for Witness<M> {
     }
 
     fn end_batch(&mut self, applied: Index, record: Bytes) {
-        self.machine.end_batch(applied, record);
+        self.machine.end_batch(applied, record.clone());
+        if let Some(replica) = &mut self.replica {
+            let state = AppliedState::decode(&record).expect("the member has just encoded it");
+            replica.compare_state(&self.machine, state.applied);
+        }
     }
 
     fn log_durable(&mut self, index: Index) {
@@ -194,6 +228,7 @@ impl<M: StateMachine> StateMachine for Witness<M> {
     }
 
     fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
+        self.replica.iter_mut().for_each(Replica::loaded_snapshot);
         self.machine.load(state)
     }
 
@@ -209,6 +244,7 @@ impl<M: StateMachine> StateMachine for Witness<M> {
     }
 
     fn installed(&mut self) {
+        self.replica.iter_mut().for_each(Replica::loaded_snapshot);
         self.machine.installed();
     }
 }

@@ -77,8 +77,13 @@ pub(crate) const MOMENTS: [Moment; 5] = [
     Moment::Resized,
 ];
 
+/// The files of a real directory, which stands for a part of a simulated disk. Each has its
+/// relative path and its bytes; `None` for a directory.
+pub(crate) type DirectoryImage = Arc<[(std::path::PathBuf, Option<Vec<u8>>)]>;
+
 #[derive(Debug, Default)]
 struct State {
+    directory_image: Option<DirectoryImage>,
     names: BTreeMap<String, Shared>,
     durable_names: BTreeMap<String, Shared>,
     pending: Vec<NameChange>,
@@ -495,7 +500,8 @@ impl SimDisk {
             (name.clone(), Arc::new(Mutex::new(lock(file).durable_copy())))
         };
         let names: BTreeMap<String, Shared> = state.durable_names.iter().map(copy).collect();
-        let state = State { durable_names: names.clone(), names, ..State::default() };
+        let (durable_names, directory_image) = (names.clone(), state.directory_image.clone());
+        let state = State { durable_names, names, directory_image, ..State::default() };
         SimDisk { state: Arc::new(Mutex::new(state)) }
     }
 
@@ -517,6 +523,18 @@ impl DiskHandle {
         match self.open(name) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.create(name),
             result => result,
+        }
+    }
+
+    pub(crate) fn directory_image(&self) -> Option<DirectoryImage> {
+        lock(&self.state).directory_image.clone()
+    }
+
+    /// Does nothing if the process has ended.
+    pub(crate) fn keep_directory_image(&self, image: DirectoryImage) {
+        let mut state = lock(&self.state);
+        if state.check_alive(self.life).is_ok() {
+            state.directory_image = Some(image);
         }
     }
 

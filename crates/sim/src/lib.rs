@@ -74,6 +74,7 @@ pub mod world;
 mod exit_reason;
 
 pub use application::Application;
+pub use application::files::{Simulated, open_durable};
 pub use bounds::Bounds;
 pub use choices::Choices;
 pub use clients::Clients;

@@ -1,5 +1,6 @@
 //! Runs one seed: the world with its clients, the calm phase at the end, and the report.
 
+mod determinism;
 pub mod explore;
 pub mod plan;
 pub mod regression;
@@ -111,11 +112,7 @@ pub fn run<A: Application>(
             return Ok(report(&world, Rest::default()));
         }
         Ok(Err(violation)) => (violation.invariant.to_owned(), violation.to_string()),
-        Err(panic) => {
-            let invariant = format!("the assertion at {}", panic.place);
-            let reason = format!("a part stopped at {}: {}", panic.place, panic.said);
-            (invariant, reason)
-        }
+        Err(panic) => panic.into_failure(),
     };
     Err(Box::new(Failure {
         invariant,

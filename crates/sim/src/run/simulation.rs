@@ -3,28 +3,34 @@
 //! A [`Simulation`] supplies an [`Application`] and clients. It is a [`Scenario`], so sweeps run
 //! it, print a timeline of each failure, and shrink the failing run.
 //!
-//! Each command must have the same position and effect on every member, across restarts. All work
-//! must finish once faults stop. [`Simulation::check`] and [`Simulation::reads`] add the state
-//! machine's own invariants.
+//! Each command must have the same position, reply and effect on every member, across restarts, and
+//! the members' whole states must be equal. All work must finish once faults stop.
+//! [`Simulation::check`] and [`Simulation::reads`] add the state machine's own invariants.
+//!
+//! Before its first run, a simulation checks the state machine alone, which takes a second. That
+//! finds most states that depend on a clock, on randomness or on a field that is not saved.
 
 use std::fmt::Debug;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use jangada::StateMachine;
 use jangada_raft::NodeId;
 
 use crate::application::Application;
+use crate::application::comparison::{Comparison, SAME_STATE, Words, state_of};
 use crate::choices::Choices;
 use crate::clients::Clients;
 use crate::clients::pending_requests::{PendingRequests, Response};
 use crate::disk::DiskHandle;
 use crate::failure::Failure;
 use crate::invariants::Violation;
+use crate::run::determinism::{self, Make, Open};
 use crate::run::plan::Plan;
 use crate::run::scenario::{Held, Scenario, held};
 use crate::world::World;
+use crate::world::panics::caught;
 use crate::world::timeline::Who;
 
 const CLIENTS: u64 = 4;
@@ -34,6 +40,9 @@ const THINK_US: (u64, u64) = (0, 40_000);
 
 /// Delay before a client tries another member, in microseconds.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
+
+/// The members' whole states are compared once in this many entries, since that reads all of them.
+const STATE_STRIDE: u64 = 16;
 
 /// The outcomes of the clients' commands so far.
 #[derive(Clone, Debug, Default)]
@@ -45,10 +54,7 @@ pub struct Sent {
     pub in_doubt: Vec<Bytes>,
 }
 
-type Open<M> = dyn Fn(&DiskHandle, NodeId) -> io::Result<M> + Send + Sync;
-type Make = dyn Fn(&mut Choices, u64) -> Vec<u8> + Send + Sync;
 type Check<M> = dyn Fn(&M, &Sent) -> Result<(), String> + Send + Sync;
-type Words = dyn Fn(&[u8]) -> String + Send + Sync;
 type ReadCheck<M> = dyn Fn(&M, &[Bytes]) -> Result<(), String> + Send + Sync;
 
 /// A state machine and the behaviour of its clients.
@@ -58,8 +64,12 @@ pub struct Simulation<M> {
     commands: Arc<Make>,
     checks: Vec<(&'static str, Arc<Check<M>>)>,
     reads: Option<(&'static str, Arc<ReadCheck<M>>)>,
-    words: Option<Arc<Words>>,
+    words: Arc<Words>,
     retries: bool,
+    /// The result of checking the state machine alone.
+    alone: Arc<OnceLock<Result<(), Box<Failure>>>>,
+    /// Set during a run.
+    comparison: Option<Comparison>,
 }
 
 impl<M> std::fmt::Debug for Simulation<M> {
@@ -78,6 +88,8 @@ impl<M> Clone for Simulation<M> {
             reads: self.reads.clone(),
             words: self.words.clone(),
             retries: self.retries,
+            alone: Arc::clone(&self.alone),
+            comparison: self.comparison.clone(),
         }
     }
 }
@@ -94,7 +106,8 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
     }
 
     /// Simulates a state machine that persists its state. Each start of a member calls `open` with
-    /// the member's disk. A power failure discards data that was not synced.
+    /// the member's disk. A power failure discards data that was not synced. For a
+    /// [`jangada::DurableStateMachine`], pass that disk to [`open_durable`](crate::open_durable).
     pub fn durable(
         name: &'static str,
         open: impl Fn(&DiskHandle, NodeId) -> io::Result<M> + Send + Sync + 'static,
@@ -106,8 +119,10 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
             commands: Arc::new(commands),
             checks: Vec::new(),
             reads: None,
-            words: None,
+            words: Arc::new(|command| format!("\"{}\"", command.escape_ascii())),
             retries: false,
+            alone: Arc::default(),
+            comparison: None,
         }
     }
 
@@ -119,10 +134,11 @@ impl<M: StateMachine<Reply: Debug>> Simulation<M> {
         self
     }
 
-    /// Formats a command for timelines. By default they show its bytes.
+    /// Formats a command for timelines and reports. By default they show its bytes.
     #[must_use]
     pub fn describe(mut self, words: impl Fn(&[u8]) -> String + Send + Sync + 'static) -> Self {
-        self.words = Some(Arc::new(words));
+        self.words = Arc::new(words);
+        self.alone = Arc::default();
         self
     }
 
@@ -161,8 +177,36 @@ impl<M: StateMachine<Reply: Debug>> Scenario for Simulation<M> {
     }
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
-        held(self.clone(), plan, Proposers::new(self.clone(), plan.clients.unwrap_or(CLIENTS)))
+        self.alone.get_or_init(|| self.check_alone()).clone()?;
+        let comparison = Comparison::new(self.words.clone(), STATE_STRIDE);
+        let simulation = Simulation { comparison: Some(comparison.clone()), ..self.clone() };
+        let clients = Proposers::new(simulation.clone(), plan.clients.unwrap_or(CLIENTS));
+        held(simulation, plan, clients).map_err(|failure| explained(*failure, &comparison))
     }
+}
+
+impl<M: StateMachine<Reply: Debug>> Simulation<M> {
+    fn check_alone(&self) -> Result<(), Box<Failure>> {
+        let comparison = Comparison::new(self.words.clone(), 1);
+        let checked = caught(|| determinism::check(&*self.open, &*self.commands, &comparison));
+        let (invariant, reason) = match checked {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(violation)) => (violation.invariant.to_owned(), violation.to_string()),
+            Err(panic) => panic.into_failure(),
+        };
+        Err(explained(Failure { invariant, reason, ..Failure::default() }, &comparison))
+    }
+}
+
+/// Prefers the application's own words. The world's checks know commands only by their checksums.
+fn explained(mut failure: Failure, comparison: &Comparison) -> Box<Failure> {
+    if let Some(difference) = comparison.difference() {
+        (failure.invariant, failure.reason) =
+            (difference.invariant.to_owned(), difference.to_string());
+    } else if let Some(interrupted) = comparison.interrupted() {
+        failure.reason = format!("{interrupted}: {}", failure.reason);
+    }
+    Box::new(failure)
 }
 
 impl<M: StateMachine<Reply: Debug>> Application for Simulation<M> {
@@ -174,10 +218,11 @@ impl<M: StateMachine<Reply: Debug>> Application for Simulation<M> {
     }
 
     fn describe(&self, command: &[u8]) -> String {
-        match &self.words {
-            Some(words) => words(command),
-            None => format!("\"{}\"", command.escape_ascii()),
-        }
+        (self.words)(command)
+    }
+
+    fn comparison(&self) -> Option<&Comparison> {
+        self.comparison.as_ref()
     }
 
     fn work(&self, (): &mut (), _: u64) -> io::Result<Option<u64>> {
@@ -228,7 +273,9 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
         if self.is_finished && self.again[client].is_none() {
             return;
         }
-        let members = world.members();
+        // A removed member may never learn of it. Each request to it takes seconds to fail.
+        let standing = self.is_finished.then(|| world.standing_members());
+        let members = standing.filter(|it| !it.is_empty()).unwrap_or_else(|| world.members());
         let member = *world.choices().pick(&members);
         let reads = self.again[client].is_none() && self.simulation.reads.is_some();
         if reads && world.choices().below(4) == 0 {
@@ -244,7 +291,7 @@ impl<M: StateMachine<Reply: Debug>> Proposers<M> {
             self.numbered += 1;
             (self.simulation.commands)(world.choices(), self.numbered).into()
         });
-        match world.propose(member, &command, 1) {
+        match world.propose(member, &command, M::COMMAND_VERSION) {
             Some(origin) => self.pending.proposed(origin, SentRequest::Command { client, command }),
             None => {
                 self.again[client] = Some(command);
@@ -314,7 +361,7 @@ impl<M: StateMachine<Reply: Debug>> Clients<Simulation<M>> for Proposers<M> {
                 self.answered(world, answer)?;
             }
         }
-        Ok(())
+        self.simulation.comparison.as_ref().and_then(Comparison::difference).map_or(Ok(()), Err)
     }
 
     fn finish(&mut self) {
@@ -330,8 +377,15 @@ impl<M: StateMachine<Reply: Debug>> Clients<Simulation<M>> for Proposers<M> {
     }
 
     fn judge(&mut self, world: &mut World<Simulation<M>>) -> Result<(), Violation> {
+        let mut first = None;
         for member in world.standing_members() {
             let Some(machine) = world.machine(member) else { continue };
+            let state = state_of(machine);
+            let (other, expected) = *first.get_or_insert((member, state));
+            if state != expected {
+                let seen = format!("at the end, its state differs from that of member {other}");
+                return Err(violated(SAME_STATE, member, seen));
+            }
             for (invariant, holds) in &self.simulation.checks {
                 holds(machine, &self.sent).map_err(|seen| violated(invariant, member, seen))?;
             }

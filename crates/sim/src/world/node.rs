@@ -9,9 +9,9 @@ use std::ops::Range as Span;
 
 use jangada::runtime::{Boots, Directory, Moves, OwnAddresses, continue_alone, own_list_entry};
 use jangada::{
-    AppliedState, Effect, Event, FEATURE_LEVEL, InitialClusterState, Log, LogBatch, LogPurge,
-    LogRead, LogWritten, Member, MemberAddress, MemberStart, Now, RepairCommand, SavedState,
-    SnapshotWork, StartError, StateMachine, StepResult, last_time_ms,
+    AppliedState, Effect, Event, InitialClusterState, Log, LogBatch, LogPurge, LogRead, LogWritten,
+    Member, MemberAddress, MemberStart, Now, RepairCommand, SavedState, SnapshotWork, StartError,
+    StateMachine, StepResult, Versions, last_time_ms,
 };
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_raft::{Configuration, HardState, Index, LogIdRange, NodeId, RoleKind, Term};
@@ -183,7 +183,10 @@ impl<A: Application> SimNode<A> {
             id,
             machine: id,
             origin,
-            program: Program { wire: NEWEST_VERSION, level: FEATURE_LEVEL },
+            program: Program {
+                wire: NEWEST_VERSION,
+                level: Versions::of::<A::StateMachine>().encode(),
+            },
             gone: false,
             given_up: false,
             forces: false,
@@ -309,7 +312,7 @@ impl<A: Application> SimNode<A> {
             options,
             seed,
         };
-        let (machine, seen) = Witness::new(machine, A::mistaken);
+        let (machine, seen) = Witness::new(machine, application, self.id);
         let member = Member::new(now, start, machine).map_err(|error| match error {
             StartError::Removed(id) => ExitReason::Removed(id),
             StartError::Version { .. } => ExitReason::TooOld,

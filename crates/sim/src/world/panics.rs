@@ -11,6 +11,12 @@ pub(crate) struct Panic {
 }
 
 impl Panic {
+    /// The invariant and the reason of a [`Failure`](crate::Failure).
+    pub(crate) fn into_failure(self) -> (String, String) {
+        let Panic { place, said } = self;
+        (format!("the assertion at {place}"), format!("a part stopped at {place}: {said}"))
+    }
+
     /// Resumes the panic, so that an outer [`caught`] returns it.
     pub(crate) fn goes_on(self) -> ! {
         CAUGHT.set(Some(self));

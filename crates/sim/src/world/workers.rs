@@ -1,6 +1,8 @@
 //! The timing of a state machine on a worker. As in the runtimes, a job runs all waiting queries
 //! and then one task. Each of the two takes drawn time, during which the member continues.
 
+use std::fmt::Debug;
+
 use jangada::{Event, MachineWork, ReadBatch, StateMachine};
 use jangada_raft::NodeId;
 
@@ -22,7 +24,7 @@ const SLOW_US: (u64, u64) = (500_000, 6_000_000);
 const SNAPSHOT_TIMES: u32 = 400;
 
 /// The worker of a process.
-pub(crate) struct SimWorker<M: StateMachine> {
+pub(crate) struct SimWorker<M: StateMachine<Reply: Debug>> {
     /// Reads that are ready, and wait for the state machine.
     pub(crate) waiting: Vec<ReadBatch>,
     /// The job in progress, and its reads that have not run yet.
@@ -30,7 +32,7 @@ pub(crate) struct SimWorker<M: StateMachine> {
     pub(crate) slow_until_us: u64,
 }
 
-impl<M: StateMachine> SimWorker<M> {
+impl<M: StateMachine<Reply: Debug>> SimWorker<M> {
     pub(crate) fn new() -> SimWorker<M> {
         SimWorker { waiting: Vec::new(), job: None, slow_until_us: 0 }
     }
