@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use jangada::{
-    AppliedState, ApplyResult, Bound, Placement, SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport,
-    StateMachine, StateView,
+    AppliedState, ApplyResult, Bound, Placement, SnapshotError, SnapshotReader, SnapshotStage,
+    SnapshotSupport, StateMachine, StateView,
 };
 use jangada_entry::{Entry, EntryBuilder, EntryType, Header};
 use jangada_raft::{Index, NodeId};

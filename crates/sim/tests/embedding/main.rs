@@ -1,0 +1,5 @@
+//! Simulates the state machines of applications.
+
+#[rustfmt::skip]
+mod guide;
+mod planted_bugs;

@@ -1,0 +1,167 @@
+//! Runs the SQL of clients, so that it has the same effect on every member.
+
+use std::fmt::Write;
+use std::path::Path;
+
+use jangada::Entry;
+use rusqlite::functions::FunctionFlags;
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, Error, ErrorCode, OpenFlags, Row};
+
+/// The result of a query is held in memory.
+const RESULT_BYTES_MAX: usize = 64 << 20;
+
+/// Functions that read a clock, random numbers, or the state of one connection or program.
+const NONDETERMINISTIC: &str = "random randomblob date time datetime julianday unixepoch strftime \
+    timediff current_date current_time current_timestamp changes total_changes last_insert_rowid \
+    sqlite_version sqlite_source_id";
+
+/// Replaces the functions, since an authorizer does not see those in a column's `DEFAULT`.
+pub fn forbid_nondeterministic_functions(connection: &Connection) -> Result<(), Error> {
+    for name in NONDETERMINISTIC.split_whitespace() {
+        let refuse = move |_: &mut rusqlite::functions::Context<'_>| {
+            let advice = format!("{name}() may differ between members; send its value instead");
+            Err::<i64, _>(Error::UserFunctionError(advice.into()))
+        };
+        connection.create_scalar_function(name, -1, FunctionFlags::SQLITE_UTF8, refuse)?;
+    }
+    Ok(())
+}
+
+/// Applies a command completely or not at all. The outer error is a failure of the storage.
+///
+/// A command of version 1 is SQL. One of version 2 has a line with its author first, and is
+/// recorded in the table `jangada_audit`.
+pub fn execute(connection: &mut Connection, command: &Entry) -> Result<Result<u64, String>, Error> {
+    let (header, text) = (command.header(), String::from_utf8_lossy(command.payload()));
+    let (author, sql) = match text.split_once('\n').filter(|_| header.version == 2) {
+        Some((author, sql)) => (Some(author), sql),
+        None => (None, &*text),
+    };
+    // `OR ROLLBACK` would undo the earlier commands of the batch, and batches differ by member.
+    if sql.to_ascii_lowercase().contains("rollback") {
+        return Ok(Err("the word ROLLBACK is not allowed; a failed command is undone".to_owned()));
+    }
+    connection.execute_batch("SAVEPOINT command")?;
+    let before = connection.total_changes();
+    connection.authorizer(Some(authorize))?;
+    let executed = connection.execute_batch(sql);
+    connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
+    let changed = connection.total_changes() - before;
+    let record = |author| audit(connection, header.time_ms, author, sql);
+    if let Err(error) = executed.and_then(|()| author.map_or(Ok(()), record)) {
+        if is_storage_failure(&error) {
+            return Err(error);
+        }
+        connection.execute_batch("ROLLBACK TO command; RELEASE command")?;
+        return Ok(Err(error.to_string()));
+    }
+    connection.execute_batch("RELEASE command")?;
+    Ok(Ok(changed))
+}
+
+/// The schema changes with the first command of version 2, and not when a member is upgraded. So it
+/// changes at the same entry on every member.
+fn audit(connection: &Connection, time_ms: u64, author: &str, sql: &str) -> Result<(), Error> {
+    connection.execute_batch(
+        "CREATE TABLE IF NOT EXISTS jangada_audit (time_ms INTEGER, author TEXT, sql TEXT)",
+    )?;
+    let row = (time_ms.cast_signed(), author, sql);
+    connection.execute("INSERT INTO jangada_audit VALUES (?, ?, ?)", row).map(drop)
+}
+
+/// Whether another member might not meet this error.
+fn is_storage_failure(error: &Error) -> bool {
+    use ErrorCode::*;
+    error.sqlite_error_code().is_some_and(|code| {
+        !matches!(
+            code,
+            Unknown | ConstraintViolation | TypeMismatch | TooBig | AuthorizationForStatementDenied
+        )
+    })
+}
+
+/// Allows what stays within the transaction and the database, and leaves our own tables alone.
+fn authorize(context: AuthContext<'_>) -> Authorization {
+    use AuthAction::*;
+    let is_ours = |name: &str| name.to_ascii_lowercase().starts_with("jangada_");
+    let is_allowed = match context.action {
+        // Members have different marks while they apply the same command, and different pages.
+        Read { table_name, .. } => {
+            !["jangada_mark", "dbstat"].iter().any(|name| name.eq_ignore_ascii_case(table_name))
+        }
+        CreateIndex { index_name: name, table_name }
+        | CreateTrigger { trigger_name: name, table_name } => {
+            !is_ours(name) && !is_ours(table_name) && context.database_name == Some("main")
+        }
+        CreateTable { table_name: name } | CreateView { view_name: name } => {
+            !is_ours(name) && context.database_name == Some("main")
+        }
+        AlterTable { table_name, .. }
+        | DropTable { table_name }
+        | Insert { table_name }
+        | Update { table_name, .. }
+        | Delete { table_name } => !is_ours(table_name),
+        DropIndex { .. } | DropTrigger { .. } | DropView { .. } | Reindex { .. } => true,
+        Select | Function { .. } | Recursive => true,
+        _ => false,
+    };
+    if is_allowed { Authorization::Allow } else { Authorization::Deny }
+}
+
+/// Opens a connection for queries, which runs next to the one that applies commands.
+pub fn open_reader(file: &Path) -> Result<Connection, Error> {
+    let mut connection = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    connection.authorizer(Some(authorize))?;
+    Ok(connection)
+}
+
+/// Returns one line for each row, with tabs between the values.
+pub fn query(connection: &Connection, sql: &str) -> Result<String, Box<dyn std::error::Error>> {
+    let mut statement = connection.prepare(sql)?;
+    let (mut rows, mut text) = (statement.query([])?, String::new());
+    while let Some(row) = rows.next()? {
+        write_row(row, &mut text)?;
+        if RESULT_BYTES_MAX < text.len() {
+            return Err(format!("the result exceeds {RESULT_BYTES_MAX} bytes; add a LIMIT").into());
+        }
+    }
+    Ok(text)
+}
+
+/// Adds the checksums of all rows and definitions, so that their order does not matter.
+pub fn checksum(connection: &Connection) -> Result<u64, Error> {
+    let tables = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name != 'jangada_mark'";
+    let mut selects = vec!["SELECT name, sql FROM sqlite_schema".to_owned()];
+    for name in connection.prepare(tables)?.query_map([], |row| row.get::<_, String>(0))? {
+        selects.push(format!("SELECT * FROM \"{}\"", name?.replace('"', "\"\"")));
+    }
+    let mut sum = 0_u64;
+    for select in selects {
+        let mut statement = connection.prepare(&select)?;
+        let mut rows = statement.query([])?;
+        while let Some(row) = rows.next()? {
+            let mut text = select.clone();
+            write_row(row, &mut text)?;
+            sum = sum.wrapping_add(crc32c::crc32c(text.as_bytes()).into());
+        }
+    }
+    Ok(sum)
+}
+
+fn write_row(row: &Row<'_>, text: &mut String) -> Result<(), Error> {
+    let columns = row.as_ref().column_count();
+    for column in 0..columns {
+        let written = match row.get_ref(column)? {
+            ValueRef::Null => write!(text, "NULL"),
+            ValueRef::Integer(number) => write!(text, "{number}"),
+            ValueRef::Real(number) => write!(text, "{number:?}"),
+            ValueRef::Text(bytes) => write!(text, "{}", String::from_utf8_lossy(bytes)),
+            ValueRef::Blob(bytes) => bytes.iter().try_for_each(|byte| write!(text, "{byte:02x}")),
+        };
+        written.expect("a string grows");
+        text.push(if column + 1 == columns { '\n' } else { '\t' });
+    }
+    Ok(())
+}

@@ -1,0 +1,4 @@
+//! Tests the database as processes, and in the simulator.
+
+mod processes;
+mod simulation;
