@@ -25,5 +25,5 @@ until 3 leader
 wait 8
 expect 1 leader
 expect said election safety
-say Two leaders in term 1: Election Safety is broken. Each may now put a different command at the
-  same index and term, and no member could tell the two apart.
+say Two leaders in term 1, because 2 forgot its vote for 1 and voted again. Election Safety is
+  broken: each may now put a different command at the same index and term.

@@ -98,8 +98,9 @@ wait 4
 expect said 5 refuses to vote for 1: its log ends in term 7, the candidate's in term 6
 expect said 4 refuses to vote for 1: both logs end in term 6
 expect said 7 votes for 1
-say Members 4 and 5 have refused, because their logs are more up to date. The log of 7 is longer
-  than that of 1, but ends in an older term, so 7 has agreed (§5.4.1). Now 1 sends its no-op.
+say Members 4 and 5 have refused, because their logs are more up to date. The log of 7 had one
+  entry more than that of 1, but ends in an older term, so 7 has agreed (§5.4.1). Now 1 has appended
+  its no-op, and sends it.
 wait 12
 expect said 4 drops entry 11
 expect said 5 drops entries 11 to 12

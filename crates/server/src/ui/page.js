@@ -555,7 +555,8 @@ function problemsOf(cluster) {
     const links = otherPages(cluster);
     add("bad", `An election needs ${needed} of ${voters} voters, and ${own.name} reaches only ` +
       `${reached === 1 && own.votes ? "itself" : reached}. Writes are refused.`,
-    `Start ${namesOf(gone)}, or repair the network to the peer port. If a majority is lost for ` +
+    `Start ${needed - reached < gone.length ? `at least ${needed - reached} of ` : ""}` +
+      `${namesOf(gone)}, or repair the network to the peer port. If a majority is lost for ` +
       "good, see “Recover from quorum loss” in the operations guide.",
     links.length && [" If the others run, they may have a leader:", links]);
   } else if (!leader) {
@@ -565,7 +566,8 @@ function problemsOf(cluster) {
   for (const member of leader ? gone : []) {
     const risk = member.votes && reached === needed ? " One more failure stops all writes." : "";
     const what = member.has_started ? "is unreachable" : "has never been seen";
-    add("warn", `${member.name} ${what}.${risk}`, "Start it, or repair the network to " +
+    add("warn", `${member.name} ${what}.${risk}`, "Start it, or repair the network to its " +
+      "peer port, " +
       `${member.peer_urls.join(", ")}. If it is lost for good, replace it: ` +
       `\`jangada member remove ${member.id}\`, then \`jangada member add\`.`);
   }
@@ -701,8 +703,8 @@ function memberCard(member, problem) {
       badge(roleTone, role)),
     h(`p.progress.${tone}`, { title: report && `Applied: ${number(report.applied)}` }, progress),
     facts([
-      ["Writes", live(({ load }) => rate(load.writes_per_s))],
-      ["Reads", live(({ load }) => rate(load.reads_per_s))],
+      ["Client writes", live(({ load }) => rate(load.writes_per_s))],
+      ["Client reads", live(({ load }) => rate(load.reads_per_s))],
       ["Watchers", live((report) => number(report.watchers))],
       ["Store file", live((report) => size(report.store_file_bytes))],
       ["Memory", live(({ load }) => size(load.memory_bytes))],
@@ -1232,7 +1234,7 @@ function lockCard({ name, count: total, queue }) {
   const waiter = ({ key, value, lease, other_key, remaining_s, create_revision }, at) => {
     const role = at ? badge("plain", "waits") : badge("good", isElection ? "leads" : "holds");
     const who = value ? h("strong", preview(atob(value)))
-      : other_key && h("strong", "the owner of ", keyLink(atob(other_key)));
+      : other_key && h("strong", "the client with the key ", keyLink(atob(other_key)));
     const session = lease
       ? ["lease ", leaseLink(lease)]
       : [keyLink(atob(key)), " has no lease and never expires"];
