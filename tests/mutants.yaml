@@ -13,7 +13,7 @@ mutants:
 
 - name: bulk_load_is_refused
   bug: A bulk load is refused with "too many requests" instead of waiting for the disks
-  find: cargo test --workspace --test disk commands_wait_in_order_during_a_write_stall
+  find: cargo test --workspace --test node commands_wait_in_order_during_a_write_stall
   prints: no command is rejected
   edits:
   - file: crates/node/src/member/proposals.rs

@@ -1,18 +1,14 @@
 //! Operators' requests to a single member.
 
-#[path = "histories/operators.rs"]
-mod operators;
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod single_member;
-
+use crate::operators;
 use jangada::net::{ConfigurationTag, PeerMessage};
 use jangada::raft::{Message, NodeId};
 use jangada::{
     ChangeError, Event, MemoryLog, Options, PeerRejection, RequestId, StopReason, TransferError,
 };
 
-use operators::{change, put_to, transfer, wanted};
-use single_member::{Harness, Observed, SELF, THREE, TWO, heartbeat};
+use crate::operators::{change, put_to, transfer, wanted};
+use crate::single_member::{Harness, Observed, SELF, THREE, TWO, heartbeat};
 
 #[test]
 fn an_admin_request_waits_for_a_leader_and_is_sent_once() {

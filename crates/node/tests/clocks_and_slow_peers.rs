@@ -1,12 +1,10 @@
 //! Clocks that jump, and a peer that hangs: neither harms a member.
 
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod single_member;
-
+use crate::single_member;
+use crate::single_member::{Harness, Observed, THREE, TWO, builder, matched, propose};
 use jangada::net::PeerMessage;
 use jangada::raft::{HeartbeatResponse, Message, NodeId, ReadRound, RoleKind, Term};
 use jangada::{Event, LogRead, LogReader, Options, ReadBatch};
-use single_member::{Harness, Observed, THREE, TWO, builder, matched, propose};
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -1,13 +1,10 @@
 //! When followers learn the commit index.
 
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod single_member;
-
+use crate::single_member::{Harness, TWO, matched, propose};
 use bytes::Bytes;
 use jangada::Event;
 use jangada::entry::{EntryType, ProposalId};
 use jangada::net::{PeerMessage, Proposal};
-use single_member::{Harness, TWO, matched, propose};
 
 /// The gap between a client's consecutive requests.
 const SOON_US: u64 = 500;

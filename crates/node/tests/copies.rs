@@ -1,12 +1,10 @@
 //! Members that run on an older image or a clone of their data directory, on real files and
 //! loopback sockets.
 
-mod journals;
-
 use std::path::Path;
 
+use crate::journals::{Journal, config, places, propose, start, start_all};
 use jangada::{Node, NodeError, NodeId, StopReason};
-use journals::{Journal, config, places, propose, start, start_all};
 
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).expect("it is new");

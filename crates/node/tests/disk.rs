@@ -1,17 +1,15 @@
 //! A stalled or full disk under a single member.
 
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod single_member;
-
+use crate::single_member;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::single_member::{
+    Disk, Harness, Observed, SELF, THREE, TWO, append, at, builder, matched, propose,
+};
 use jangada::net::{ForwardRefusal, PeerMessage, Proposal};
 use jangada::raft::{Message, RoleKind, Term, TimeoutNow};
 use jangada::{Event, Options, ProposeError, SpaceReport};
-use single_member::{
-    Disk, Harness, Observed, SELF, THREE, TWO, append, at, builder, matched, propose,
-};
 
 fn options() -> Options {
     Options::default()

@@ -1,11 +1,9 @@
 //! Member invariant 3: a forwarded proposal is never applied twice.
 
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod single_member;
-
+use crate::single_member;
+use crate::single_member::{Harness, Observed, THREE, TWO, heartbeat, propose};
 use jangada::net::PeerMessage;
 use jangada::{Event, NodeId, ProposeError};
-use single_member::{Harness, Observed, THREE, TWO, heartbeat, propose};
 
 fn forwarded(harness: &Harness, to: NodeId, sequence: u64) -> usize {
     let holds = |message: &&PeerMessage| match message {

@@ -1,15 +1,13 @@
 //! The running hash, on a single member and in a cluster.
 
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod single_member;
-
+use crate::single_member;
+use crate::single_member::{Harness, Observed, SELF, THREE, TWO, append, at, matched, propose};
 use jangada::net::PeerMessage;
 use jangada::raft::{Message, PreVoteRequest, RoleKind, Term, TimeoutNow, VoteRequest};
 use jangada::{
     ApplyResult, Entry, Event, Index, LocalCluster, NodeId, Options, ProposeError, ReadBatch,
     ReadError, SnapshotError, SnapshotSupport, StateMachine,
 };
-use single_member::{Harness, Observed, SELF, THREE, TWO, append, at, matched, propose};
 
 /// The indexes whose hashes the leader has requested from a peer, the oldest first.
 fn questions(harness: &Harness, peer: NodeId) -> Vec<Index> {

@@ -1,9 +1,6 @@
 //! Chosen histories of one member. The finders of known bugs run them, too.
 
-#[path = "histories/mod.rs"]
-mod chosen;
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod single_member;
+use crate::chosen;
 
 #[test]
 fn a_response_to_an_earlier_process_completes_no_read() {

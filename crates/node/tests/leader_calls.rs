@@ -1,8 +1,5 @@
 //! Leader calls, and proposals for a single term.
 
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod single_member;
-
 use bytes::Bytes;
 use jangada::net::wire::LEADER_CALL_BYTES_MAX;
 use jangada::net::{LeaderCallRejection, PeerMessage};
@@ -11,7 +8,7 @@ use jangada::{
     Event, LeaderCallError, LeaderCaller, LocalCluster, Options, ProposeError, RequestId,
 };
 
-use single_member::{Harness, Journal, Observed, PROCESS, THREE, TWO, builder, heartbeat};
+use crate::single_member::{Harness, Journal, Observed, PROCESS, THREE, TWO, builder, heartbeat};
 
 fn consult(ticket: u64) -> Event {
     Event::CallLeader {

@@ -1,9 +1,7 @@
 //! Logs that were corrupted while their member was stopped, and their repair.
 
-mod cluster;
-
-use cluster::machines::Whole;
-use cluster::{Cluster, options};
+use crate::cluster::machines::Whole;
+use crate::cluster::{Cluster, options};
 use jangada::Options;
 use jangada::wal::{Disk, File, MemoryDisk};
 

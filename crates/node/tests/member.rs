@@ -1,8 +1,5 @@
 //! A single member, which the test drives.
 
-#[allow(dead_code, reason = "each test binary uses a part of it")]
-mod single_member;
-
 use bytes::Bytes;
 use jangada::entry::Entry;
 use jangada::net::{ForwardRefusal, PeerMessage};
@@ -15,7 +12,7 @@ use jangada::{
     MemoryLog, Now, Options, ProposeError, ReadBatch, StartError, StartupWarning, StopReason,
 };
 
-use single_member::{
+use crate::single_member::{
     Disk, Harness, Journal, Observed, PROCESS, SELF, THREE, TWO, append, at, builder, heartbeat,
     matched, propose, raft,
 };

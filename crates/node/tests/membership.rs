@@ -1,16 +1,14 @@
 //! Membership changes, leadership transfers and the cluster version, on real files and sockets.
 
-mod journals;
-
 use std::path::Path;
 use std::time::Duration;
 
+use crate::journals::{Journal, config, journal, places, propose, start, start_all};
 use jangada::net::{MemberList, fetch_member_list};
 use jangada::{
     ChangeError, Config, FEATURE_LEVEL, MemberChange, Node, NodeError, NodeId, ProposeError,
     StopReason, TransferError,
 };
-use journals::{Journal, config, journal, places, propose, start, start_all};
 
 /// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);

@@ -1,15 +1,13 @@
 //! Members whose flags name other addresses than the log find one another, and the log is
 //! corrected.
 
-mod journals;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::journals::{Journal, journal, places, propose, start, start_all};
 use jangada::net::ConfigurationTag;
 use jangada::{CatchUp, Configuration, MemberChange, Node, NodeId};
-use journals::{Journal, journal, places, propose, start, start_all};
 
 type Places = Vec<(NodeId, String)>;
 

@@ -1,7 +1,5 @@
 //! Snapshots between networked members, on real files and loopback sockets.
 
-mod journals;
-
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,7 +8,7 @@ use jangada::{
     StateView,
 };
 
-use journals::{config, places, propose};
+use crate::journals::{config, places, propose};
 
 /// A number and some ballast, which the node keeps in files.
 #[derive(Default)]

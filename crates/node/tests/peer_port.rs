@@ -1,12 +1,11 @@
 //! What a program that is no member can do to a cluster if it reaches a peer port.
 
-mod journals;
-
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::journals::{Journal, config, journal, places, propose, start_all};
 use jangada::net::handshake::{Advertised, PeerKey};
 use jangada::net::transport::Proof;
 use jangada::net::{
@@ -15,7 +14,6 @@ use jangada::net::{
 };
 use jangada::raft::{Message, Term, VoteResponse};
 use jangada::{Config, FEATURE_LEVEL, Node, NodeId};
-use journals::{Journal, config, journal, places, propose, start_all};
 use tokio::sync::Notify;
 
 /// Only ends a step that hangs.

@@ -1,9 +1,7 @@
 //! A quarantined member that starts again: the state that it has persisted is as wrong as before.
 
-mod cluster;
-
-use cluster::Cluster;
-use cluster::machines::Streamed;
+use crate::cluster::Cluster;
+use crate::cluster::machines::Streamed;
 
 /// A follower whose state differs from all others, and that knows it, while no member can send it a
 /// snapshot.

@@ -1,13 +1,10 @@
 //! Snapshots end to end (§7), despite crashes and broken connections.
 
-mod cluster;
-mod transfers;
-
-use cluster::machines::{Streamed, Whole};
-use cluster::{Cluster, options};
+use crate::cluster::machines::{Streamed, Whole};
+use crate::cluster::{Cluster, options};
+use crate::transfers::{catches_up, crash_points, without_purged_entries};
 use jangada::Options;
 use jangada::raft::Index;
-use transfers::{catches_up, crash_points, without_purged_entries};
 
 #[test]
 fn a_follower_that_needs_purged_entries_catches_up_by_snapshot() {
