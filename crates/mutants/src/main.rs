@@ -3,7 +3,7 @@
 //! ```text
 //! cargo run -p jangada-mutants                        all mutants
 //! cargo run -p jangada-mutants -- half_is_a_quorum    one of them
-//! cargo run -p jangada-mutants -- --quick             those that each change looks for
+//! cargo run -p jangada-mutants -- --quick             those found within seconds
 //! cargo run -p jangada-mutants -- --check             none: do they fit the sources?
 //! cargo run -p jangada-mutants -- --record            record the stories of `jangada play`
 //! cargo run --release -p jangada-mutants              in a build for release

@@ -60,7 +60,7 @@ Bugs that other Raft systems and stores have shipped, and some that this design 
 minute. This tests the checks, not the code. The shipped sources contain none of them.
 
 ```sh
-cargo run -p jangada-mutants -- --quick                # what each change runs
+cargo run -p jangada-mutants -- --quick                # those found within seconds
 cargo run -p jangada-mutants -- half_is_a_quorum       # one bug
 cargo run --release -p jangada-mutants -- --write      # all of them; writes this page
 ```
