@@ -634,14 +634,15 @@ impl<M: StateMachine> Shared<M> {
                 inner.proposals.answer(sequence, Err(ProposeError::InDoubt), &mut wake);
             }
         }
-        let ended = |(number, outcome)| inner.end_batch(number, outcome);
+        let ended = |(number, outcome)| {
+            Some((inner.end_batch(number, outcome)?, ReadContext::of(&inner.status)))
+        };
         let batches: Vec<_> = answers.reads.drain(..).filter_map(ended).collect();
-        let context = ReadContext::of(&inner.status);
         // Queries run without the lock, so that they may use a handle.
         drop(inner);
         requests.into_iter().for_each(|(request, answer)| answer.give(request));
         wake.drain(..).for_each(Waker::wake);
-        for (batch, outcome) in batches {
+        for ((batch, outcome), context) in batches {
             for query in settle(&batch, outcome, &mut wake) {
                 match (query, outcome) {
                     (Query::Machine(query), Ok(())) => run(query, context),
