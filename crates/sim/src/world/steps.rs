@@ -86,6 +86,7 @@ impl<A: Application> World<A> {
             if self.nodes[&member].running.is_none() {
                 break;
             }
+            self.look_at_snapshot(member, &effect)?;
             self.effect(member, effect)?;
         }
         self.lend_machine(member);

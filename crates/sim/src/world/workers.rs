@@ -3,7 +3,7 @@
 
 use std::fmt::Debug;
 
-use jangada::{Event, MachineWork, ReadBatch, StateMachine};
+use jangada::{Effect, Event, MachineWork, ReadBatch, StateMachine};
 use jangada_raft::NodeId;
 
 use crate::application::{Application, Witness};
@@ -22,6 +22,10 @@ const SLOW_US: (u64, u64) = (500_000, 6_000_000);
 
 /// Tasks for snapshots are rare, so they are slow this many times as often.
 const SNAPSHOT_TIMES: u32 = 400;
+
+/// In runs with slow state machines, a local query of no simulated client waits after one step in
+/// this many. It needs no read index, so it also keeps the worker of a lagging member busy.
+const LOCAL_QUERY_ONE_IN: u64 = 4;
 
 /// The worker of a process.
 pub(crate) struct SimWorker<M: StateMachine<Reply: Debug>> {
@@ -48,7 +52,9 @@ impl<A: Application> World<A> {
             let rejected = |batch| Happened::ReadExpired { member, batch };
             self.happened.extend(worker.waiting.drain(..).map(rejected));
         }
-        let Some(work) = running.member.lend_machine(worker.waiting.len()) else { return };
+        let may_be_slow = self.injector.is_possible(Fault::MachineSlow);
+        let local = usize::from(may_be_slow && self.choices.below(LOCAL_QUERY_ONE_IN) == 0);
+        let Some(work) = running.member.lend_machine(worker.waiting.len() + local) else { return };
         let reads =
             if work.admits_queries() { std::mem::take(&mut worker.waiting) } else { vec![] };
         worker.job = Some((work, reads));
@@ -109,6 +115,38 @@ impl<A: Application> World<A> {
         self.work_by(member, now_us + WORK_US);
         self.deliver(member, Event::MachineReturned);
         Ok(())
+    }
+
+    /// Checks an effect for which the state machine must be at rest, or its state durable in the
+    /// log. Called before the member can lend the state machine again.
+    pub(super) fn look_at_snapshot<R>(
+        &self,
+        member: NodeId,
+        effect: &Effect<R>,
+    ) -> Result<(), Violation> {
+        let running = self.nodes[&member].running.as_ref().expect("it has just been stepped");
+        let Some(worker) = &running.machine_worker else { return Ok(()) };
+        match effect {
+            Effect::SnapshotWork(work) if work.name().2 == "finish" && worker.job.is_some() => {
+                Err(Violation {
+                    invariant: "a snapshot replaces no state that a worker is using",
+                    seen: format!("member {member} begins {work:?}"),
+                })
+            }
+            Effect::SaveState(state) => {
+                let (status, index) = (running.member.status(), state.applied);
+                let is_own = !status.needs_snapshot && index <= status.applied_state.applied.index;
+                let durable = running.member.raft().durable_index().max(status.machine_durable);
+                if !is_own || index <= durable {
+                    return Ok(());
+                }
+                Err(Violation {
+                    invariant: "a member saves only a state whose entries are durable in its log",
+                    seen: format!("member {member} saves up to {index}, and holds {durable}"),
+                })
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn read_runs(&mut self, member: NodeId, batch: ReadBatch) {
