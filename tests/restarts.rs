@@ -1,5 +1,7 @@
 //! What members return after a crash, after a clean shutdown, and without a quorum.
 
+#[path = "restarts/storage.rs"]
+mod storage;
 mod support;
 
 use std::time::Duration;

@@ -6,11 +6,11 @@ use jangada_server::proto::etcdserverpb::cluster_client::ClusterClient;
 use jangada_server::proto::etcdserverpb::kv_client::KvClient;
 use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_server::proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest,
-    DeleteRangeResponse, HashKvRequest, HashKvResponse, MemberAddRequest, MemberAddResponse,
-    MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberRemoveRequest,
-    MemberUpdateRequest, MoveLeaderRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    StatusRequest, StatusResponse, TxnRequest, TxnResponse,
+    AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DefragmentRequest,
+    DeleteRangeRequest, DeleteRangeResponse, HashKvRequest, HashKvResponse, MemberAddRequest,
+    MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
 };
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
@@ -72,6 +72,10 @@ impl Client {
 
     pub(crate) async fn status(&mut self) -> Result<StatusResponse, Status> {
         Ok(self.maintenance.status(StatusRequest {}).await?.into_inner())
+    }
+
+    pub(crate) async fn defragment(&mut self) -> Result<(), Status> {
+        self.maintenance.defragment(DefragmentRequest {}).await.map(drop)
     }
 
     pub(crate) async fn member_list(&mut self) -> Result<MemberListResponse, Status> {

@@ -57,9 +57,10 @@ pub use data::validate::{
 };
 pub use data::versions::{CLUSTER_VERSION, COMMAND_VERSIONS, command_version_max};
 pub use engine::EngineError;
-pub use engine::file::{open_file, rename_corrupt_file};
+pub use engine::file::{Replacement, ReplacementFile, open_file, rename_corrupt_file};
 pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
 pub use lease::LeaseChange;
+pub use machine::defragment::{DefragmentStatus, Defragmentation};
 pub use machine::export::Export;
 pub use machine::read_handle::{ReadGuard, ReadHandle};
 pub use machine::restoring::Restoration;

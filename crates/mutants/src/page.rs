@@ -104,5 +104,5 @@ const IMPOSSIBLE: &str = "
 | A follower acknowledges entries that its leader has not verified | copycat #266 in kind | it changed nothing in 20,000 schedules, because an append first truncates everything that differs |
 | Two single-server changes from one base | raft-dev 2015 | there is no single-server change: joint consensus is the only mechanism |
 | A session expires by a member's own clock | LogCabin, before its cluster clock | sessions use the cluster time, which is the same on every member |
-| A crash during defragmentation loses data | etcd #14685 | there is no defragmentation: the engine reuses space by itself |
+| A crash during defragmentation loses data | etcd #14685 | one rename replaces the file with a complete, durable copy |
 ";

@@ -6,13 +6,13 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use jangada::{Bound, Overshoot};
 use jangada_kv::{
-    COMMAND_VERSION, Command, EngineError, EngineWriter, Options, ReadHandle, StepResult,
-    WriteHandle,
+    COMMAND_VERSION, Command, EngineError, EngineWriter, Options, ReadHandle, Replacement,
+    StepResult, StorageBackend, WriteHandle,
 };
 use jangada_raft::NodeId;
 use jangada_server::machine::KvMachine;
-use jangada_sim::Application;
 use jangada_sim::disk::DiskHandle;
+use jangada_sim::{Application, Choices};
 use jangada_wal::Disk;
 
 use crate::engine_file::EngineFile;
@@ -23,8 +23,21 @@ pub(crate) const ENGINE_FILE: &str = "engine";
 const SET_ASIDE: &str = "engine.damaged";
 
 /// Commits more often than by default, so that short runs see many commits.
-const COMMIT: Options =
-    Options { commit_bytes: 64 << 10, commit_after_ms: 250, engine_lag_bytes_max: 64 << 20 };
+const COMMIT: Options = Options {
+    commit_bytes: 64 << 10,
+    commit_after_ms: 250,
+    engine_lag_bytes_max: 64 << 20,
+    ..Options::DEFAULT
+};
+
+/// Where a defragmentation writes its copy.
+const REPLACEMENT_FILE: &str = "engine.defrag";
+
+/// One process in this many defragments its file, some time after its start.
+const DEFRAGMENTING: u64 = 3;
+
+/// The longest time from a start to that defragmentation.
+const DEFRAGMENT_AFTER_MS_MAX: u64 = 4_000;
 
 /// The wait for free space before the file is reopened.
 const FULL_RETRY_US: u64 = 200_000;
@@ -90,24 +103,73 @@ fn open_file(disk: &DiskHandle) -> io::Result<Box<EngineFile>> {
     Ok(Box::new(file))
 }
 
+/// The settings of one process. They differ between members, which must not affect any result.
+fn draw_options(seed: u64) -> Options {
+    let mut choices = Choices::of_seed(seed);
+    let mut options = COMMIT;
+    if choices.below(DEFRAGMENTING) == 0 {
+        // Even an empty file is much longer than the rows of a run, so it counts as fragmented.
+        options.defragment_bytes_min = 0;
+        options.defragment_after_ms = choices.below(DEFRAGMENT_AFTER_MS_MAX);
+        // Small slices, so that commands and faults fall between them.
+        options.commit_bytes >>= choices.below(8);
+    }
+    options
+}
+
+fn open_with(disk: &DiskHandle, options: Options) -> io::Result<(KvMachine, StoreWorker)> {
+    let mut machine = match WriteHandle::open(Some(open_file(disk)?), options) {
+        // The member starts empty and gets the state from its peers.
+        Err(error) if error.is_corruption() => {
+            disk.rename(ENGINE_FILE, SET_ASIDE)?;
+            disk.sync_directory()?;
+            WriteHandle::open(Some(open_file(disk)?), options).map_err(io_error)?
+        }
+        opened => opened.map_err(io_error)?,
+    };
+    machine.set_replacement(Box::new(SimReplacement(disk.clone())));
+    let writer = machine.take_writer().expect("a machine with an engine has a writer");
+    let reader = machine.reader();
+    let worker = StoreWorker { writer, reader, disk: disk.clone(), closed: false };
+    Ok((KvMachine::new(machine), worker))
+}
+
+struct SimReplacement(DiskHandle);
+
+impl Replacement for SimReplacement {
+    fn create(&mut self, _: u64) -> io::Result<Box<dyn StorageBackend>> {
+        self.remove();
+        Ok(Box::new(EngineFile::open(&self.0, REPLACEMENT_FILE)?))
+    }
+
+    fn install(&mut self) -> io::Result<()> {
+        self.0.rename(REPLACEMENT_FILE, ENGINE_FILE)?;
+        self.0.sync_directory().map_err(io::Error::other)
+    }
+
+    fn remove(&mut self) {
+        if self.0.open(REPLACEMENT_FILE).is_ok() {
+            // It fails only if the process has crashed, and then so does its next operation.
+            drop(self.0.remove(REPLACEMENT_FILE));
+        }
+    }
+}
+
 impl Application for StoreApplication {
     type StateMachine = KvMachine;
     type Worker = StoreWorker;
 
     fn open(&self, disk: &DiskHandle, _: NodeId) -> io::Result<(KvMachine, StoreWorker)> {
-        let mut machine = match WriteHandle::open(Some(open_file(disk)?), COMMIT) {
-            // The member starts empty and gets the state from its peers.
-            Err(error) if error.is_corruption() => {
-                disk.rename(ENGINE_FILE, SET_ASIDE)?;
-                disk.sync_directory()?;
-                WriteHandle::open(Some(open_file(disk)?), COMMIT).map_err(io_error)?
-            }
-            opened => opened.map_err(io_error)?,
-        };
-        let writer = machine.take_writer().expect("a machine with an engine has a writer");
-        let reader = machine.reader();
-        let worker = StoreWorker { writer, reader, disk: disk.clone(), closed: false };
-        Ok((KvMachine::new(machine), worker))
+        open_with(disk, COMMIT)
+    }
+
+    fn open_with_seed(
+        &self,
+        disk: &DiskHandle,
+        _: NodeId,
+        seed: u64,
+    ) -> io::Result<(KvMachine, StoreWorker)> {
+        open_with(disk, draw_options(seed))
     }
 
     fn bounds(&self, machine: &KvMachine) -> Vec<Bound> {

@@ -42,6 +42,20 @@ pub trait Application {
         member: NodeId,
     ) -> io::Result<(Self::StateMachine, Self::Worker)>;
 
+    /// Like [`Application::open`], for a state machine that draws its settings from `seed`. Each
+    /// start has another seed.
+    ///
+    /// # Errors
+    /// As [`Application::open`].
+    fn open_with_seed(
+        &self,
+        disk: &DiskHandle,
+        member: NodeId,
+        _seed: u64,
+    ) -> io::Result<(Self::StateMachine, Self::Worker)> {
+        self.open(disk, member)
+    }
+
     /// Does one piece of background work. Returns the delay until the next call, in microseconds,
     /// or `None` to wait until a command has been applied.
     ///

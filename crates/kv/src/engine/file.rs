@@ -20,18 +20,89 @@ use super::redb_engine::RedbEngine;
 pub fn open_file(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     if !path.exists() {
         let new = path.with_extension("new");
-        match std::fs::remove_file(&new) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_present(&new)?;
         let made = RedbEngine::open(Arc::from(open_as_it_is(&new)?));
         drop(made.map_err(|error| match error {
             EngineError::NoSpace(_) => io::ErrorKind::StorageFull.into(),
             other => io::Error::other(other.to_string()),
         })?);
-        rename(&new, path)?;
+        std::fs::rename(&new, path)?;
     }
+    // The last process may have crashed between a rename and its sync. A power failure would then
+    // bring back the replaced file, without the commits that follow.
+    sync_folder(path)?;
     open_as_it_is(path)
+}
+
+/// A second file next to the engine's, which a defragmentation fills and then gives the first one's
+/// name.
+pub trait Replacement: Send {
+    /// Creates the file, empty. It will take at most about `bytes`.
+    ///
+    /// # Errors
+    /// The file cannot be created or would fill the disk. The store continues with its own file.
+    fn create(&mut self, bytes: u64) -> io::Result<Box<dyn StorageBackend>>;
+
+    /// Gives the file the engine's name, atomically and durably. Both files stay open and readable.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::StorageFull`] only if no name has changed. Any other error stops the store.
+    fn install(&mut self) -> io::Result<()>;
+
+    /// Removes the file, if it exists and can be removed.
+    fn remove(&mut self);
+}
+
+/// The space that a defragmentation leaves free, so that the log does not run out of it.
+const RESERVE_BYTES: u64 = 32 << 20;
+
+/// The [`Replacement`] of a file on a real disk. Its name has the extension `defrag`.
+#[derive(Debug)]
+pub struct ReplacementFile {
+    engine: PathBuf,
+    path: PathBuf,
+}
+
+impl ReplacementFile {
+    /// `engine` is the path of the engine's file.
+    #[must_use]
+    pub fn of(engine: &Path) -> ReplacementFile {
+        ReplacementFile { engine: engine.to_owned(), path: engine.with_extension("defrag") }
+    }
+}
+
+impl Replacement for ReplacementFile {
+    fn create(&mut self, bytes: u64) -> io::Result<Box<dyn StorageBackend>> {
+        // A rename would replace the link, and move the data to the link's disk.
+        if self.engine.is_symlink() {
+            let text = "the file is a symbolic link; link its directory instead";
+            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+        }
+        remove_if_present(&self.path)?;
+        let disk = rustix::fs::statvfs(&self.engine)?;
+        let (free, needed) = (disk.f_bavail.saturating_mul(disk.f_frsize), bytes + RESERVE_BYTES);
+        if free < needed {
+            let text = format!("a defragmentation needs {needed} bytes, and {free} are free");
+            return Err(io::Error::new(io::ErrorKind::StorageFull, text));
+        }
+        open_as_it_is(&self.path)
+    }
+
+    fn install(&mut self) -> io::Result<()> {
+        rename(&self.path, &self.engine)
+    }
+
+    fn remove(&mut self) {
+        // The next `create` reports the error.
+        drop(remove_if_present(&self.path));
+    }
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }
 
 fn open_as_it_is(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
@@ -102,8 +173,14 @@ pub fn rename_corrupt_file(path: &Path) -> io::Result<PathBuf> {
 /// Renames a file durably.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)?;
-    let folder = to.parent().filter(|folder| !folder.as_os_str().is_empty());
-    std::fs::File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    sync_folder(to)
+}
+
+/// Its error never means a full disk, because a failed sync must not be retried.
+fn sync_folder(file: &Path) -> io::Result<()> {
+    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let synced = std::fs::File::open(folder.unwrap_or(Path::new("."))).and_then(|f| f.sync_all());
+    synced.map_err(|error| io::Error::other(format!("the sync of the directory failed: {error}")))
 }
 
 #[cfg(test)]

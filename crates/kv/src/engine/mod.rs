@@ -50,6 +50,10 @@ pub(crate) trait Engine: Send + Sync {
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError>;
     /// The bytes that the engine occupies on disk.
     fn size(&self) -> u64;
+    /// Whether any of its snapshots still exists.
+    fn has_snapshots(&self) -> bool;
+    /// Stops all writes to a file that is no longer needed. Otherwise closing it would commit.
+    fn discard(&self);
 }
 
 /// Called with the key and the sealed value of each row.
@@ -108,6 +112,15 @@ pub(crate) trait Transaction: Send {
     /// Stores the metadata that has no method of its own. Before anything is applied, that is only
     /// the number of commits.
     fn set_meta(&mut self, meta: &Meta) -> Result<(), EngineError>;
+    /// Stores all metadata, in tables that are empty.
+    fn set_all(&mut self, meta: &Meta) -> Result<(), EngineError> {
+        meta.members.iter().try_for_each(|member| self.set_member(member))?;
+        meta.alarms.iter().try_for_each(|alarm| self.set_alarm(*alarm, true))?;
+        let leases = meta.leases.iter().map(|lease| (lease.uid.id, Some(*lease)));
+        self.set_leases(&leases.collect::<Vec<_>>())?;
+        meta.auth.rows().try_for_each(|auth_row| self.set_auth(&auth_row))?;
+        self.set_meta(meta)
+    }
     /// Makes the transaction durable.
     fn commit(self: Box<Self>) -> Result<(), EngineError>;
 }
@@ -232,4 +245,10 @@ impl Engine for Unavailable {
     fn size(&self) -> u64 {
         0
     }
+
+    fn has_snapshots(&self) -> bool {
+        false
+    }
+
+    fn discard(&self) {}
 }

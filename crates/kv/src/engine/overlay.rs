@@ -55,7 +55,7 @@ impl Overlay {
     }
 }
 
-fn closed() -> io::Error {
+pub(crate) fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the file is closed")
 }
 

@@ -7,7 +7,7 @@ use std::fmt;
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use redb::{
@@ -17,7 +17,7 @@ use redb::{
 };
 
 use super::guard::{Guarded, guarded};
-use super::overlay::{Overlay, is_closed};
+use super::overlay::{Overlay, closed, is_closed};
 use super::table_stats::TableStats;
 use super::{Engine, EngineError, Meta, Next, Removed, Snapshot, Table, Transaction, Visit};
 use crate::auth::{Auth, AuthRow};
@@ -58,8 +58,15 @@ const META_ROWS_SUM: &str = "rows_sum";
 pub(crate) struct RedbEngine {
     database: Guarded<Database>,
     file: Arc<dyn StorageBackend>,
-    size: Arc<AtomicU64>,
+    state: Arc<FileState>,
+    /// Each snapshot holds a clone.
+    snapshots: Arc<()>,
     access: Access,
+}
+
+struct FileState {
+    size: AtomicU64,
+    is_discarded: AtomicBool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -71,10 +78,10 @@ enum Access {
 /// A backend whose size can be read without calling it.
 struct Sized {
     backend: Arc<dyn StorageBackend>,
-    size: Arc<AtomicU64>,
+    state: Arc<FileState>,
 }
 
-struct RedbSnapshot(Guarded<ReadTransaction>);
+struct RedbSnapshot(Guarded<ReadTransaction>, #[expect(dead_code, reason = "counted")] Arc<()>);
 
 struct RedbTransaction(Guarded<WriteTransaction>);
 
@@ -99,11 +106,11 @@ impl RedbEngine {
         check: impl FnOnce(&mut Database) -> Result<(), EngineError>,
     ) -> Result<RedbEngine, EngineError> {
         guarded(|| {
-            let size = Arc::new(AtomicU64::new(file.len().map_err(|error| io_error(&error))?));
-            let backend = Sized { backend: Arc::clone(&file), size: Arc::clone(&size) };
+            let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
+            let backend = Sized { backend: Arc::clone(&file), state: Arc::clone(&state) };
             let mut database = database(backend)?;
             check(&mut database)?;
-            let engine = RedbEngine { database, file, size, access: Access::Write };
+            let engine = RedbEngine { database, file, state, snapshots, access: Access::Write };
             engine.prepare()?;
             Ok(engine)
         })
@@ -111,9 +118,15 @@ impl RedbEngine {
 
     pub(crate) fn open_read_only(file: Arc<dyn StorageBackend>) -> Result<RedbEngine, EngineError> {
         guarded(|| {
-            let size = Arc::new(AtomicU64::new(file.len().map_err(|error| io_error(&error))?));
+            let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
             let backend = Overlay::new(Arc::clone(&file)).map_err(|error| io_error(&error))?;
-            Ok(RedbEngine { database: database(backend)?, file, size, access: Access::Read })
+            Ok(RedbEngine {
+                database: database(backend)?,
+                file,
+                state,
+                snapshots,
+                access: Access::Read,
+            })
         })
     }
 
@@ -155,6 +168,17 @@ impl RedbEngine {
     }
 }
 
+impl FileState {
+    fn of(file: &dyn StorageBackend) -> Result<Arc<FileState>, EngineError> {
+        let size = AtomicU64::new(file.len().map_err(|error| io_error(&error))?);
+        Ok(Arc::new(FileState { size, is_discarded: AtomicBool::new(false) }))
+    }
+
+    fn check_writable(&self) -> io::Result<()> {
+        if self.is_discarded.load(Ordering::Relaxed) { Err(closed()) } else { Ok(()) }
+    }
+}
+
 fn database(backend: impl StorageBackend) -> Result<Guarded<Database>, EngineError> {
     let mut builder = Database::builder();
     let database = builder.set_cache_size(CACHE_BYTES).create_with_backend(backend);
@@ -165,7 +189,8 @@ impl Engine for RedbEngine {
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError> {
         guarded(|| {
             let transaction = self.database.begin_read().map_err(transaction_error)?;
-            Ok(Box::new(RedbSnapshot(Guarded::new(transaction))) as Box<dyn Snapshot>)
+            let snapshot = RedbSnapshot(Guarded::new(transaction), Arc::clone(&self.snapshots));
+            Ok(Box::new(snapshot) as Box<dyn Snapshot>)
         })
     }
 
@@ -184,7 +209,15 @@ impl Engine for RedbEngine {
     }
 
     fn size(&self) -> u64 {
-        self.size.load(Ordering::Relaxed)
+        self.state.size.load(Ordering::Relaxed)
+    }
+
+    fn has_snapshots(&self) -> bool {
+        1 < Arc::strong_count(&self.snapshots)
+    }
+
+    fn discard(&self) {
+        self.state.is_discarded.store(true, Ordering::Relaxed);
     }
 }
 
@@ -358,12 +391,7 @@ impl Transaction for RedbTransaction {
             drop(self.0.open_table(AUTH).map_err(table_error)?);
             Ok(())
         })?;
-        meta.members.iter().try_for_each(|member| self.set_member(member))?;
-        meta.alarms.iter().try_for_each(|alarm| self.set_alarm(*alarm, true))?;
-        let leases = meta.leases.iter().map(|lease| (lease.uid.id, Some(*lease)));
-        self.set_leases(&leases.collect::<Vec<_>>())?;
-        meta.auth.rows().try_for_each(|auth_row| self.set_auth(&auth_row))?;
-        self.set_meta(meta)
+        self.set_all(meta)
     }
 
     fn set_member(&mut self, member: &MemberAttributes) -> Result<(), EngineError> {
@@ -540,7 +568,7 @@ fn decode_sealed_lease(id: i64, sealed: &[u8]) -> Option<Lease> {
     Some(Lease { uid, ttl: number(8)? as i64, remaining: number(16)? as i64 })
 }
 
-fn io_error(error: &io::Error) -> EngineError {
+pub(crate) fn io_error(error: &io::Error) -> EngineError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             EngineError::NoSpace(error.to_string())
@@ -612,20 +640,23 @@ impl StorageBackend for Sized {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        self.state.check_writable()?;
         self.backend.set_len(len)?;
-        self.size.store(len, Ordering::Relaxed);
+        self.state.size.store(len, Ordering::Relaxed);
         Ok(())
     }
 
     /// After a failed sync, it is unknown what is on the disk. So it is never retried, even if the
     /// disk was only full.
     fn sync_data(&self) -> io::Result<()> {
+        self.state.check_writable()?;
         self.backend
             .sync_data()
             .map_err(|error| io::Error::other(format!("the sync failed: {error}")))
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.state.check_writable()?;
         self.backend.write(offset, data)
     }
 

@@ -6,6 +6,7 @@
 //! 2. The write lock is taken once for a run of commands.
 //! 3. No command is applied while such a state is being installed.
 
+pub(crate) mod defragment;
 pub(crate) mod export;
 mod hash_kv;
 mod keys_examined;
@@ -28,6 +29,7 @@ use redb::StorageBackend;
 use crate::auth::Auth;
 use crate::data::command::{CommittedCommand, DecodeError};
 use crate::data::reply::ApplyResult;
+use crate::engine::file::Replacement;
 use crate::engine::guard::guarded;
 use crate::engine::redb_engine::RedbEngine;
 use crate::engine::{Engine, EngineError, Meta, Next, Table};
@@ -45,7 +47,7 @@ use writer::{EngineWriter, StepResult};
 /// so that no batch is delayed.
 const FORGET_KEYS: usize = 1024;
 
-/// How often the engine commits.
+/// When the engine commits and defragments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
     /// A commit is due once this many bytes of effects wait. 2 MiB: a commit takes a few
@@ -58,11 +60,27 @@ pub struct Options {
     /// Above this many waiting bytes, proposals should be rejected as *busy*. 256 MiB: the memory
     /// that is granted to a disk that lags.
     pub engine_lag_bytes_max: u64,
+    /// The file is defragmented without a request once compactions have removed half of its rows,
+    /// and at least this many bytes. 8 MiB: less is not worth a copy.
+    pub defragment_bytes_min: u64,
+    /// How long that must have been so. 30 s: a busy store soon uses the space again.
+    pub defragment_after_ms: u64,
+}
+
+impl Options {
+    /// The defaults, as a constant.
+    pub const DEFAULT: Options = Options {
+        commit_bytes: 2 << 20,
+        commit_after_ms: 2_000,
+        engine_lag_bytes_max: 256 << 20,
+        defragment_bytes_min: 8 << 20,
+        defragment_after_ms: 30_000,
+    };
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { commit_bytes: 2 << 20, commit_after_ms: 2_000, engine_lag_bytes_max: 256 << 20 }
+        Options::DEFAULT
     }
 }
 
@@ -160,14 +178,23 @@ impl WriteHandle {
             Some(_) => Keeping::Engine,
         };
         WriteHandle {
+            signal: Arc::clone(reader.signal()),
             reader,
-            signal: Arc::new(Signal::default()),
             applied: meta.as_ref().map_or(0, |meta| meta.applied),
             recovered: meta.map(|meta| meta.record),
             keeping,
             lag_bytes_max: options.engine_lag_bytes_max,
             writer,
         }
+    }
+
+    /// Enables defragmentation. Without it, the engine's file reuses its space but hardly shrinks.
+    ///
+    /// # Panics
+    /// If there is no engine, or its [writer](WriteHandle::take_writer) is taken.
+    pub fn set_replacement(&mut self, replacement: Box<dyn Replacement>) {
+        let writer = self.writer.as_mut().expect("a replacement is set before the writer is taken");
+        writer.set_replacement(replacement);
     }
 
     /// Whether the engine lags so far that nothing more should be applied until it has caught up.

@@ -5,6 +5,8 @@ use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 
+use super::defragment::DefragmentRequests;
+use super::signal::Signal;
 use crate::auth::{Access, Auth};
 use crate::data::api::{
     KeyValue, KvError, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
@@ -55,6 +57,9 @@ struct Inner {
     watchable: Arc<WatchableStore>,
     gauges: Gauges,
     staging: Staging,
+    defragment_requests: DefragmentRequests,
+    /// Wakes the engine's thread.
+    signal: Arc<Signal>,
 }
 
 /// Numbers that change with every batch and are read without the lock.
@@ -89,7 +94,8 @@ impl ReadHandle {
         let gauges = Gauges::default();
         gauges.auth_version.store(store.auth().version(), Ordering::Release);
         let watchable = Arc::new(WatchableStore::new(store));
-        let inner = Inner { watchable, gauges, staging: Staging::default() };
+        let (staging, defragment_requests, signal) = Default::default();
+        let inner = Inner { watchable, gauges, staging, defragment_requests, signal };
         ReadHandle { inner: Arc::new(inner) }
     }
 
@@ -255,6 +261,14 @@ impl ReadHandle {
 
     pub(crate) fn staging(&self) -> &Staging {
         &self.inner.staging
+    }
+
+    pub(crate) fn defragment_requests(&self) -> &DefragmentRequests {
+        &self.inner.defragment_requests
+    }
+
+    pub(crate) fn signal(&self) -> &Arc<Signal> {
+        &self.inner.signal
     }
 
     pub(crate) fn watch_registry(&self) -> &StreamRegistry {

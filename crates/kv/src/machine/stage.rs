@@ -104,6 +104,8 @@ impl EngineWriter {
     }
 
     fn follow(&mut self, number: u64, command: StageCommand) -> Result<(), EngineError> {
+        // defragment invariant 1
+        self.abandon_copy();
         let stage = std::mem::replace(&mut self.stage, Stage::Lost { number });
         match (command, stage) {
             (StageCommand::Begin, _) => {

@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use redb::StorageBackend;
 
 use super::Options;
+use super::defragment::Defragmenter;
 use super::read_handle::ReadHandle;
 use super::stage::Stage;
 use crate::auth::Auth;
@@ -53,8 +54,10 @@ pub enum StepResult {
 pub struct EngineWriter {
     pub(crate) reader: ReadHandle,
     pub(crate) engine: Arc<dyn Engine>,
-    file: Arc<dyn StorageBackend>,
-    options: Options,
+    pub(crate) file: Arc<dyn StorageBackend>,
+    /// Whether the engine has failed and is not open again yet.
+    pub(crate) is_closed: bool,
+    pub(crate) options: Options,
     /// What the engine holds durably.
     pub(crate) durable: Meta,
     /// What it will hold durably once the transaction is committed.
@@ -66,6 +69,7 @@ pub struct EngineWriter {
     /// The hash that is computed before rows are removed.
     hashing: Option<CompactionHash>,
     pub(crate) stage: Stage,
+    pub(crate) defragmenter: Defragmenter,
 }
 
 impl std::fmt::Debug for EngineWriter {
@@ -115,6 +119,7 @@ impl EngineWriter {
             reader,
             engine,
             file,
+            is_closed: false,
             options,
             next: durable.clone(),
             sweep: Sweep::due(&durable),
@@ -123,6 +128,7 @@ impl EngineWriter {
             transaction: None,
             since_ms: None,
             stage: Stage::Nothing,
+            defragmenter: Defragmenter::default(),
         }
     }
 
@@ -132,13 +138,17 @@ impl EngineWriter {
     /// The engine failed. After [`EngineError::NoSpace`] the writer can go on with
     /// [`EngineWriter::reopen`]; after anything else the member must stop.
     pub fn step(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
-        if self.append_slice()? || self.stage_slice()? {
+        if self.append_slice()? || self.stage_slice()? || self.defragment_first(now_ms)? {
             return Ok(StepResult::More);
         }
         let Ready { first, bytes: ready_bytes } = self.ready();
         if first.is_none() && self.transaction.is_none() && self.sweep.is_none() {
             self.since_ms = None;
-            return Ok(StepResult::Idle);
+            return Ok(match self.defragment_slice()? {
+                true => StepResult::More,
+                false if self.defragmenter.is_waiting() => StepResult::Wait(SLICE_WAIT_MS),
+                false => StepResult::Idle,
+            });
         }
         let waited_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
         let open_bytes = self.transaction.as_ref().map_or(0, Open::weight);
@@ -146,7 +156,8 @@ impl EngineWriter {
         let due = full
             || self.options.commit_bytes <= open_bytes + ready_bytes
             || self.options.commit_after_ms <= waited_ms
-            || self.durable.applied < self.reader.gauges().wanted.load(Ordering::Acquire);
+            || self.durable.applied < self.reader.gauges().wanted.load(Ordering::Acquire)
+            || self.defragment_awaits_commit(now_ms);
         if let Some(batch) = first
             && !full
             && (due || SLICE_BYTES <= ready_bytes)
@@ -158,7 +169,7 @@ impl EngineWriter {
             self.commit()?;
             return Ok(StepResult::More);
         }
-        if self.sweep_slice()? {
+        if self.sweep_slice()? || self.defragment_slice()? {
             return Ok(StepResult::More);
         }
         let left_ms = self.options.commit_after_ms.saturating_sub(waited_ms);
@@ -180,11 +191,13 @@ impl EngineWriter {
         }
     }
 
-    /// Like [`EngineWriter::flush`], for a shutdown: the next start continues a compaction.
+    /// Like [`EngineWriter::flush`], for a shutdown: the next start continues a compaction. Both
+    /// abandon a defragmentation.
     ///
     /// # Errors
     /// As [`EngineWriter::step`].
     pub fn finish(&mut self) -> Result<(), EngineError> {
+        self.abandon_copy();
         loop {
             while self.append_slice()? {}
             match self.ready().first {
@@ -204,6 +217,8 @@ impl EngineWriter {
         }
         // It holds a reference to the engine.
         self.hashing = None;
+        self.is_closed = true;
+        self.fail_defragmentation(EngineError::NoSpace("the store cannot commit".to_owned()));
         let reader = self.reader.clone();
         reader.gauges().no_space.store(true, Ordering::Relaxed);
         let mut store = reader.write();
@@ -234,6 +249,7 @@ impl EngineWriter {
             }
         }
         drop(store);
+        self.is_closed = false;
         let found = self.engine.snapshot()?.commits()?;
         let happened = self.transaction.is_some() && found == self.durable.commits + 1;
         if !happened && found != self.durable.commits {
@@ -260,7 +276,7 @@ impl EngineWriter {
         }
     }
 
-    fn set_engine(&mut self, store: &mut Store, engine: Arc<dyn Engine>) {
+    pub(crate) fn set_engine(&mut self, store: &mut Store, engine: Arc<dyn Engine>) {
         if let History::Engine { engine: of_readers, .. } = store.history_mut() {
             *of_readers = Arc::clone(&engine);
         }
@@ -377,6 +393,10 @@ impl EngineWriter {
 
     /// Returns whether there was anything to do.
     fn sweep_slice(&mut self) -> Result<bool, EngineError> {
+        // defragment invariant 1
+        if self.defragmenter.is_copying() {
+            return Ok(false);
+        }
         // Invariant 3: after a failed transaction, the batch with the compaction must be written
         // first.
         let scheduled = self.next.compact_scheduled;
@@ -432,6 +452,10 @@ impl EngineWriter {
         self.transaction.is_some()
     }
 
+    pub(crate) fn is_sweeping(&self) -> bool {
+        self.sweep.is_some()
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.weight())
     }
@@ -473,6 +497,7 @@ impl EngineWriter {
         gauges.lag_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
         gauges.durable.store(self.durable.applied, Ordering::Release);
         gauges.no_space.store(false, Ordering::Relaxed);
+        self.measure_fragmentation(bytes);
     }
 }
 

@@ -185,7 +185,7 @@ fn from(resume: ResumeToken, meta: &Meta) -> ResumeToken {
 }
 
 /// The key of a row that passes its checksum.
-fn checked(key: &[u8], sealed: &[u8]) -> Result<RowKey, EngineError> {
+pub(crate) fn checked(key: &[u8], sealed: &[u8]) -> Result<RowKey, EngineError> {
     let (revision, tombstone) =
         RowKey::decode(key).map_err(|error| EngineError::corrupted(Revision::default(), error))?;
     unseal(key, sealed).map_err(|error| EngineError::corrupted(revision, error))?;

@@ -1,9 +1,9 @@
 //! A file in memory. What was not synced is lost when a copy is taken as after a crash.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use jangada_kv::StorageBackend;
+use jangada_kv::{Replacement, StorageBackend};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
@@ -50,8 +50,63 @@ impl Disk {
         self.file.lock().expect("no test panics with the lock").bytes.clone()
     }
 
+    /// How many handles the file has, including this one.
+    pub(crate) fn handles(&self) -> usize {
+        Arc::strong_count(&self.file)
+    }
+
     pub(crate) fn backend(&self) -> Option<Box<dyn StorageBackend>> {
         Some(Box::new(self.clone()))
+    }
+}
+
+/// The engine's file and its replacement.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Directory {
+    names: Arc<Mutex<Names>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Names {
+    pub(crate) file: Disk,
+    pub(crate) replacement: Option<Disk>,
+    pub(crate) replacement_bytes_max: Option<u64>,
+    /// Both files at the moment of the last rename, as a power failure would have left them.
+    pub(crate) at_rename: Vec<Disk>,
+}
+
+impl Directory {
+    pub(crate) fn of(file: Disk) -> Directory {
+        Directory { names: Arc::new(Mutex::new(Names { file, ..Names::default() })) }
+    }
+
+    pub(crate) fn names(&self) -> MutexGuard<'_, Names> {
+        self.names.lock().expect("no test panics with the lock")
+    }
+
+    pub(crate) fn file(&self) -> Disk {
+        self.names().file.clone()
+    }
+}
+
+impl Replacement for Directory {
+    fn create(&mut self, _: u64) -> io::Result<Box<dyn StorageBackend>> {
+        let (mut names, disk) = (self.names(), Disk::default());
+        disk.set_bytes_max(names.replacement_bytes_max);
+        names.replacement = Some(disk.clone());
+        Ok(Box::new(disk))
+    }
+
+    fn install(&mut self) -> io::Result<()> {
+        let mut names = self.names();
+        let replacement = names.replacement.take().ok_or(io::ErrorKind::NotFound)?;
+        names.at_rename = vec![names.file.crashed(), replacement.crashed()];
+        names.file = replacement;
+        Ok(())
+    }
+
+    fn remove(&mut self) {
+        self.names().replacement = None;
     }
 }
 

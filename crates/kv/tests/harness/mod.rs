@@ -20,8 +20,12 @@ use disk::Disk;
 pub(crate) const CHUNK: usize = 700;
 
 /// Commits often, so that a restoration is many commits.
-pub(crate) const OPTIONS: Options =
-    Options { commit_bytes: 2_000, commit_after_ms: 1_000, engine_lag_bytes_max: 1 << 20 };
+pub(crate) const OPTIONS: Options = Options {
+    commit_bytes: 2_000,
+    commit_after_ms: 1_000,
+    engine_lag_bytes_max: 1 << 20,
+    ..Options::DEFAULT
+};
 
 pub(crate) struct Subject {
     pub(crate) machine: WriteHandle,
@@ -45,8 +49,12 @@ pub(crate) struct Content {
 
 impl Subject {
     pub(crate) fn open(disk: Option<&Disk>) -> Subject {
+        Subject::open_with(disk, OPTIONS)
+    }
+
+    pub(crate) fn open_with(disk: Option<&Disk>, options: Options) -> Subject {
         let backend = disk.and_then(Disk::backend);
-        let machine = WriteHandle::open(backend, OPTIONS).expect("the file opens");
+        let machine = WriteHandle::open(backend, options).expect("the file opens");
         let index = machine.durable_index();
         Subject { machine, index, now_ms: 0, dice: 7, payloads: Vec::new() }
     }

@@ -1,7 +1,7 @@
 //! Compares the state machine with the naive model: every response, at every revision, in memory
 //! and with an engine, across compactions and restarts.
 
-use crate::harness::disk::Disk;
+use crate::harness::disk::Directory;
 use crate::model::{Model, TERM};
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{
@@ -25,12 +25,13 @@ enum Step {
     LogDurable,
     Turns(u8),
     Crash,
+    Defragment,
     Hash(i64),
 }
 
 struct Subject {
     machine: WriteHandle,
-    disk: Option<Disk>,
+    disk: Option<Directory>,
     log: Vec<Bytes>,
     digests: Vec<u64>,
     /// How many commands at the start of the log are durable in it.
@@ -39,13 +40,16 @@ struct Subject {
 }
 
 /// Tiny commits, so that short sequences have many.
-const OPTIONS: Options =
-    Options { commit_bytes: 300, commit_after_ms: 50, engine_lag_bytes_max: 1 << 20 };
+const OPTIONS: Options = Options {
+    commit_bytes: 300,
+    commit_after_ms: 50,
+    engine_lag_bytes_max: 1 << 20,
+    ..Options::DEFAULT
+};
 
 impl Subject {
-    fn new(disk: Option<Disk>) -> Subject {
-        let backend = disk.as_ref().and_then(Disk::backend);
-        let machine = WriteHandle::open(backend, OPTIONS).expect("an empty file opens");
+    fn new(disk: Option<Directory>) -> Subject {
+        let machine = open(disk.as_ref());
         assert_eq!(machine.recovered(), None);
         Subject { machine, disk, log: Vec::new(), digests: Vec::new(), log_durable: 0, now_ms: 0 }
     }
@@ -81,8 +85,8 @@ impl Subject {
         };
         let durable = self.machine.durable_index();
         assert!(durable <= self.log_durable as u64, "the engine is ahead of the log");
-        let disk = disk.crashed();
-        self.machine = WriteHandle::open(disk.backend(), OPTIONS).expect("a synced file opens");
+        let disk = Directory::of(disk.file().crashed());
+        self.machine = open(Some(&disk));
         self.disk = Some(disk);
         let recovered = self.machine.recovered().map_or(0, |record| {
             u64::from_le_bytes(record[..].try_into().expect("the record comes back as given"))
@@ -97,6 +101,15 @@ impl Subject {
         self.end_batch();
         self.machine.log_durable(self.log_durable as u64);
     }
+}
+
+fn open(disk: Option<&Directory>) -> WriteHandle {
+    let backend = disk.and_then(|disk| disk.file().backend());
+    let mut machine = WriteHandle::open(backend, OPTIONS).expect("an empty or synced file opens");
+    if let Some(disk) = disk {
+        machine.set_replacement(Box::new(disk.clone()));
+    }
+    machine
 }
 
 fn entry(index: usize, payload: &Bytes) -> CommittedCommand<'_> {
@@ -117,7 +130,7 @@ fn encode(command: &Command) -> Bytes {
 
 fn run(steps: Vec<Step>) {
     let mut model = Model::new();
-    let mut subjects = [Subject::new(None), Subject::new(Some(Disk::default()))];
+    let mut subjects = [Subject::new(None), Subject::new(Some(Directory::default()))];
     for step in steps {
         match lessors(&model, step) {
             Step::Apply(command) => {
@@ -147,6 +160,9 @@ fn run(steps: Vec<Step>) {
             Step::LogDurable => subjects.iter_mut().for_each(Subject::log_durable),
             Step::Turns(count) => subjects.iter_mut().for_each(|subject| subject.turns(count)),
             Step::Crash => subjects.iter_mut().for_each(Subject::crash),
+            Step::Defragment => {
+                subjects.iter().for_each(|subject| drop(subject.machine.reader().defragment(0)));
+            }
             Step::Hash(revision) => hash(&model, &subjects, revision),
         }
     }
@@ -381,6 +397,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::LogDurable),
         5 => (1u8..12).prop_map(Step::Turns),
         1 => Just(Step::Crash),
+        1 => Just(Step::Defragment),
         1 => (-1i64..25).prop_map(Step::Hash),
     ]
 }

@@ -12,6 +12,7 @@ mod rules;
 mod slices;
 mod standby;
 
+mod defragment;
 mod engine;
 mod hashes;
 mod snapshot;

@@ -499,7 +499,7 @@ const FEATURES: &[Setting] = &[
         "bootstrap-defrag-threshold-megabytes",
         COUNT,
         "0",
-        "space is reused in the background",
+        "a member defragments by itself",
     ),
     Setting::ignored("downgrade-check-time", Duration, "5s", "etcd cannot read this server's data"),
 ];
@@ -568,7 +568,7 @@ const OLDER: &[Setting] = &[
         "experimental-bootstrap-defrag-threshold-megabytes",
         COUNT,
         "0",
-        "space is reused in the background",
+        "a member defragments by itself",
     ),
     Setting::supported("experimental-max-learners", COUNT, "1", "same as --max-learners"),
     Setting::supported(

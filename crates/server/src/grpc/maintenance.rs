@@ -1,10 +1,10 @@
 //! The Maintenance service: status, alarms, leadership transfer, hashes.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jangada_kv::auth::Access;
-use jangada_kv::{Alarm, AlarmAction as Action, AlarmKind, Command, CommandResponse};
+use jangada_kv::{Alarm, AlarmAction as Action, AlarmKind, Command, CommandResponse, EngineError};
 use tonic::Status;
 
 use super::{Received, framing, header::header, kv};
@@ -192,13 +192,27 @@ pub(crate) async fn hash<B: MemberApi>(
     framing::encode(&pb::HashResponse { header: Some(header(&context.api, revision)), hash })
 }
 
-/// Only triggers a commit, after which the storage engine reuses the pages of removed rows.
-pub(crate) fn defragment<B: MemberApi>(
+/// How often a call checks whether its defragmentation has ended.
+const DEFRAGMENT_POLL: Duration = Duration::from_millis(10);
+
+/// Responds once a copy has replaced the store's file. The member serves clients meanwhile. As in
+/// etcd, only the client's deadline limits the call, and the work continues after it.
+pub(crate) async fn defragment<B: MemberApi>(
     context: &Context<B>,
     _: Received<pb::DefragmentRequest>,
 ) -> Result<Bytes, Status> {
     let began = Instant::now();
-    context.api.store().commit_soon(context.api.status().applied_index);
+    let requested = context.api.store().defragment(context.api.status().applied_index);
+    let result = loop {
+        match requested.result() {
+            Some(result) => break result,
+            None => context.api.pause(DEFRAGMENT_POLL).await,
+        }
+    };
+    result.map_err(|error| match error {
+        EngineError::NoSpace(_) => Status::resource_exhausted(error.to_string()),
+        _ => Status::internal(error.to_string()),
+    })?;
     context.metrics.defragment.observe(began.elapsed());
     // As in etcd, there is no header.
     framing::encode(&pb::DefragmentResponse { header: None })

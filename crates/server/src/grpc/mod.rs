@@ -313,7 +313,9 @@ async fn dispatch_other<B: MemberApi>(
         }
         Method::Hash => maintenance::hash(context, decode(context, message).await?).await,
         Method::HashKv => maintenance::hash_kv(context, decode(context, message).await?).await,
-        Method::Defragment => maintenance::defragment(context, decode(context, message).await?),
+        Method::Defragment => {
+            maintenance::defragment(context, decode(context, message).await?).await
+        }
         Method::Downgrade => maintenance::downgrade(context, decode(context, message).await?).await,
         Method::LeaseGrant => {
             lease::grant(context, credentials, decode(context, message).await?).await

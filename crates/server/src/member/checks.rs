@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use jangada_kv::{Alarm, AlarmAction, AlarmKind, Command};
+use jangada_kv::{Alarm, AlarmAction, AlarmKind, Command, DefragmentStatus};
 
 use super::broken;
 use super::local_member::LocalMember;
 use super::reports::Reports;
 use super::space::{Space, SpaceObservation};
-use crate::member_api::MemberApi;
+use crate::member_api::{MemberApi, Sizes};
 use crate::membership::Connection;
 use crate::shutdown::ShutdownSignal;
 
@@ -28,7 +28,7 @@ const LOG_WARNING_BYTES: u64 = 1 << 30;
 
 /// Runs the checks once a second, until the member stops:
 ///
-/// - logs compactions and snapshots;
+/// - logs compactions, defragmentations and snapshots;
 /// - warns when the log cannot be purged, each time its size has doubled;
 /// - disarms NOSPACE once the store is below its quota again;
 /// - raises CORRUPT if the members' states differ and no majority agrees (a member that differs
@@ -47,6 +47,7 @@ pub(super) async fn run(
     let mut warn_at = LOG_WARNING_BYTES;
     let mut compacted = store.read().compact_revision();
     let mut snapshots = (0, 0);
+    let mut defragmented = 0;
     let mut alarms = Vec::new();
     let mut space = Space::default();
     let mut corrupt_reported: Option<Instant> = None;
@@ -65,6 +66,7 @@ pub(super) async fn run(
             tracing::info!(compact_revision, "finished scheduled compaction");
             compacted = compact_revision;
         }
+        log_defragmentation(&mut defragmented, &api);
         let standing = api.node_status();
         shutdown.set_unhealthy(standing.quarantine.is_some() || api.is_cut_off());
         let raised = store.read().alarms();
@@ -111,6 +113,18 @@ pub(super) async fn run(
         } else if bytes < LOG_WARNING_BYTES {
             warn_at = LOG_WARNING_BYTES;
         }
+    }
+}
+
+fn log_defragmentation(logged: &mut u64, api: &LocalMember) {
+    let DefragmentStatus { ended, error, .. } = api.store().defragment_status();
+    if std::mem::replace(logged, ended) == ended {
+        return;
+    }
+    let Sizes { allocated: db_size, in_use: db_size_in_use, .. } = api.sizes();
+    match error {
+        None => tracing::info!(db_size, db_size_in_use, "finished defragmenting directory"),
+        Some(error) => tracing::warn!(%error, db_size, db_size_in_use, "failed to defragment"),
     }
 }
 

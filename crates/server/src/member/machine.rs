@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use jangada_kv::{EngineError, EngineThread, Options, WriteHandle};
+use jangada_kv::{EngineError, EngineThread, Options, ReplacementFile, WriteHandle};
 
 pub(super) use crate::machine::KvMachine;
 use crate::prometheus::Histogram;
@@ -33,6 +33,7 @@ pub(super) fn open(
         }
         opened => opened?,
     };
+    machine.set_replacement(Box::new(ReplacementFile::of(&path)));
     let reopen = Box::new(move || jangada_kv::open_file(&path));
     let committed = move |took| commits.observe(took);
     let failed = |error: &EngineError| super::broken(error);

@@ -375,7 +375,12 @@ fn expose_member(exposition: &mut Exposition, api: &impl MemberApi, settings: &S
             "Current backend storage quota size in bytes.",
             sizes.quota,
         ),
-        ("etcd_disk_defrag_inflight", Gauge, "Always 0: defragmentation stops nothing.", 0),
+        (
+            "etcd_disk_defrag_inflight",
+            Gauge,
+            "Whether or not defrag is active on the member. 1 means active, 0 means not.",
+            u64::from(api.store().defragment_status().is_running),
+        ),
     ];
     for (name, kind, help, value) in numbers {
         exposition.family(name, kind, help).sample(&[], value);

@@ -191,7 +191,7 @@ async fn hashes_tell_states_and_revisions_apart() {
 }
 
 #[tokio::test]
-async fn a_defragmentation_succeeds_at_once() {
+async fn a_defragmentation_needs_no_leader() {
     let server = Server::start().await;
     server.fake.script(|script| script.barriers = Some(RequestError::NoLeader));
     let mut maintenance = MaintenanceClient::new(server.channel().await);

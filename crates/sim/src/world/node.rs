@@ -254,7 +254,7 @@ impl<A: Application> SimNode<A> {
         if let Some(witness) = boots.and_then(|boots| boots.copy_seen_by).filter(|_| !self.forces) {
             return Err(ExitReason::Copy(witness));
         }
-        let (machine, worker) = application.open(&handle, self.id)?;
+        let (machine, worker) = application.open_with_seed(&handle, self.id, seed)?;
         let saved = SavedState::load(&handle).map_err(|e| ExitReason::Start(e.to_string()))?;
         let kept = saved.as_ref().map(|saved| saved.record.clone());
         let applied_state = match kept.or_else(|| machine.recovered()) {

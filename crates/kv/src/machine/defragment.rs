@@ -1,0 +1,373 @@
+//! Returns unused space to the file system: copies the rows into a new file, which then replaces
+//! the engine's. Commands, commits and reads continue meanwhile.
+//!
+//! ```text
+//!  file         ─ commit ─ commit ─ commit ─┐ serves its remaining readers, then is closed
+//!                   │ rows    │ rows    │   │ last rows and metadata, commit, rename
+//!  replacement  ────▼─────────▼─────────▼───▼─ commit ─ commit ─
+//! ```
+//!
+//! Invariants:
+//! 1. No row is removed and no snapshot is installed during a copy. Rows never change, so the copy
+//!    only has to follow the end of the table.
+//! 2. The replacement gets the file's name only once it durably holds the file's last commit. So a
+//!    crash leaves the same state under that name, whether the rename survives or not.
+//! 3. The replacement receives no commit of its own before its name is durable.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use redb::StorageBackend;
+
+use super::read_handle::ReadHandle;
+use super::stage::Stage;
+use super::writer::EngineWriter;
+use crate::data::row::RowKey;
+use crate::engine::file::Replacement;
+use crate::engine::redb_engine::{RedbEngine, io_error};
+use crate::engine::table_stats::TableStats;
+use crate::engine::{Engine, EngineError, Meta, Next, Table, Transaction};
+use crate::snapshot::stream::checked;
+
+/// A slice of the copy is this part of a commit's bytes, so that batches do not wait long for it.
+const SLICES_PER_COMMIT: usize = 8;
+
+/// The copy is committed once it has this many times a commit's bytes. Nothing waits for these
+/// commits, and each costs two syncs.
+const COMMITS_JOINED: usize = 4;
+
+/// For each byte that is committed, this many are copied. So a copy ends under any load.
+const COPY_PACE: usize = 2;
+
+/// A row takes up to twice its size, because the sizes of pages are powers of two.
+const PAGE_OVERHEAD: u64 = 2;
+
+/// A file without unused pages is at most this many times as long as its rows: it also grows by
+/// doubling.
+const FILE_OVERHEAD: u64 = 2 * PAGE_OVERHEAD;
+
+/// The progress of this member's defragmentations.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DefragmentStatus {
+    /// Whether rows are being copied.
+    pub is_running: bool,
+    /// How many defragmentations have ended, with or without success.
+    pub ended: u64,
+    /// Why the last one was abandoned, if it was. The store then continues with its file.
+    pub error: Option<EngineError>,
+}
+
+/// A requested defragmentation. Dropping it does not cancel the request.
+#[derive(Debug)]
+pub struct Defragmentation {
+    reader: ReadHandle,
+    number: u64,
+}
+
+impl ReadHandle {
+    /// Requests a defragmentation. It starts once the engine has persisted the log up to `applied`
+    /// and has removed the rows of all compactions.
+    #[must_use]
+    pub fn defragment(&self, applied: u64) -> Defragmentation {
+        self.commit_soon(applied);
+        let mut requests = self.defragment_requests().lock();
+        requests.requested += u64::from(requests.is_supported);
+        requests.applied = requests.applied.max(applied);
+        let number = requests.requested;
+        drop(requests);
+        self.signal().wake_always();
+        Defragmentation { reader: self.clone(), number }
+    }
+
+    /// Covers requested and automatic defragmentations.
+    #[must_use]
+    pub fn defragment_status(&self) -> DefragmentStatus {
+        self.defragment_requests().lock().status.clone()
+    }
+}
+
+impl Defragmentation {
+    /// `None` until it has ended. A store without a [`Replacement`] succeeds at once.
+    #[must_use]
+    pub fn result(&self) -> Option<Result<(), EngineError>> {
+        let requests = self.reader.defragment_requests().lock();
+        (self.number <= requests.served).then(|| requests.status.error.clone().map_or(Ok(()), Err))
+    }
+}
+
+/// What the engine's writer shares with the readers.
+#[derive(Default)]
+pub(crate) struct DefragmentRequests(Mutex<Requests>);
+
+#[derive(Default)]
+struct Requests {
+    is_supported: bool,
+    /// The number of the last request, and of the last one that has ended.
+    requested: u64,
+    served: u64,
+    /// The log index that the engine must persist first.
+    applied: u64,
+    status: DefragmentStatus,
+}
+
+impl DefragmentRequests {
+    fn lock(&self) -> MutexGuard<'_, Requests> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The writer's state.
+#[derive(Default)]
+pub(crate) struct Defragmenter {
+    replacement: Option<Box<dyn Replacement>>,
+    /// The most bytes of rows that the file has had room for.
+    peak_bytes: u64,
+    /// The file's length when it was last seen.
+    file_bytes: u64,
+    is_fragmented: bool,
+    fragmented_since_ms: Option<u64>,
+    copy: Option<Copying>,
+    /// Replaced engines that still have readers. Closing an engine would fail their reads.
+    retired: Vec<Arc<dyn Engine>>,
+}
+
+struct Copying {
+    /// The last request that this copy serves. A later one may follow a later compaction.
+    serves: u64,
+    transaction: Option<Box<dyn Transaction>>,
+    engine: RedbEngine,
+    file: Arc<dyn StorageBackend>,
+    after: Option<RowKey>,
+    stats: TableStats,
+    uncommitted_bytes: usize,
+    /// What must be copied before the writer takes the next batch.
+    owed_bytes: usize,
+    /// Whether the last slice reached the end of the committed rows.
+    has_caught_up: bool,
+}
+
+impl Defragmenter {
+    pub(crate) fn is_copying(&self) -> bool {
+        self.copy.is_some()
+    }
+
+    /// Whether the writer must be called again, even if no batch arrives.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.is_fragmented || !self.retired.is_empty()
+    }
+}
+
+impl EngineWriter {
+    pub(crate) fn set_replacement(&mut self, mut replacement: Box<dyn Replacement>) {
+        // A crash may have interrupted a copy.
+        replacement.remove();
+        self.defragmenter.replacement = Some(replacement);
+        self.reader.defragment_requests().lock().is_supported = true;
+        self.measure_fragmentation(0);
+    }
+
+    /// The work that precedes the next transaction. Returns whether there was anything to do.
+    pub(crate) fn defragment_first(&mut self, now_ms: u64) -> Result<bool, EngineError> {
+        let Defragmenter { is_fragmented, fragmented_since_ms, retired, .. } =
+            &mut self.defragmenter;
+        *fragmented_since_ms = is_fragmented.then(|| fragmented_since_ms.unwrap_or(now_ms));
+        // Freeing a large file takes long, so this thread drops the last reference.
+        retired
+            .extract_if(.., |engine| Arc::strong_count(engine) == 1 && !engine.has_snapshots())
+            .for_each(|engine| engine.discard());
+        if self.is_open() {
+            return Ok(false);
+        }
+        match &self.defragmenter.copy {
+            Some(copy) if 0 < copy.owed_bytes => self.defragment_slice(),
+            None if self.is_defragmentation_due(now_ms) => self.begin_copy().map(|()| true),
+            Some(_) | None => Ok(false),
+        }
+    }
+
+    /// Whether a copy can start or end once the open transaction is committed.
+    pub(crate) fn defragment_awaits_commit(&self, now_ms: u64) -> bool {
+        match &self.defragmenter.copy {
+            Some(copy) => copy.has_caught_up,
+            None => self.is_defragmentation_due(now_ms),
+        }
+    }
+
+    /// Copies some rows. After the last one, replaces the file. Returns whether there was anything
+    /// to do.
+    pub(crate) fn defragment_slice(&mut self) -> Result<bool, EngineError> {
+        let is_open = self.is_open();
+        let Some(copy) = &mut self.defragmenter.copy else { return Ok(false) };
+        let snapshot = self.engine.snapshot()?;
+        let slice_bytes = self.options.commit_bytes.div_ceil(SLICES_PER_COMMIT).max(1);
+        let (mut rows, mut sealed) = (Vec::new(), Vec::new());
+        snapshot.rows_after(Table::Rows, copy.after.as_ref(), &mut |row_key, row| {
+            rows.push((checked(row_key, row)?, sealed.len()..sealed.len() + row.len()));
+            sealed.extend_from_slice(row);
+            Ok(if sealed.len() < slice_bytes { Next::Go } else { Next::Stop })
+        })?;
+        copy.has_caught_up = sealed.len() < slice_bytes;
+        let is_last = copy.has_caught_up && !is_open;
+        let mut written = copy.append(&rows, &sealed);
+        if written.is_ok() && is_last {
+            let commits = snapshot.commits()?;
+            let meta = snapshot.meta()?.unwrap_or_else(|| Meta { commits, ..Meta::default() });
+            assert!(meta.commits == self.durable.commits, "defragment invariant 2");
+            copy.stats.check(meta.stats)?;
+            written = copy.complete(&meta).and_then(|()| self.replace_file());
+        } else if COMMITS_JOINED * self.options.commit_bytes <= copy.uncommitted_bytes {
+            written = written.and_then(|()| copy.commit());
+        }
+        match written {
+            Err(error @ EngineError::NoSpace(_)) => self.fail_defragmentation(error),
+            other => other?,
+        }
+        Ok(true)
+    }
+
+    /// Called after each commit, which has added `committed_bytes`.
+    pub(crate) fn measure_fragmentation(&mut self, committed_bytes: usize) {
+        let this = &mut self.defragmenter;
+        if this.replacement.is_none() {
+            return;
+        }
+        if let Some(copy) = &mut this.copy {
+            copy.owed_bytes += COPY_PACE * committed_bytes + 1;
+        }
+        let (in_use, file_bytes) = (self.reader.read().size_in_use(), self.engine.size());
+        // The peak is unknown after a restart. The file also grows while a snapshot keeps pages.
+        if std::mem::replace(&mut this.file_bytes, file_bytes) < file_bytes {
+            this.peak_bytes = this.peak_bytes.max(file_bytes / FILE_OVERHEAD);
+        }
+        this.peak_bytes = this.peak_bytes.max(in_use);
+        // So an automatic copy writes at most as many rows as compactions have removed.
+        this.is_fragmented =
+            in_use.max(self.options.defragment_bytes_min) <= this.peak_bytes - in_use;
+    }
+
+    /// Drops the copy. Its requests stay pending.
+    pub(crate) fn abandon_copy(&mut self) {
+        let Some(copy) = self.defragmenter.copy.take() else { return };
+        copy.engine.discard();
+        drop(copy);
+        self.replacement().remove();
+        self.reader.defragment_requests().lock().status.is_running = false;
+    }
+
+    /// Drops the copy, and fails all pending requests.
+    pub(crate) fn fail_defragmentation(&mut self, error: EngineError) {
+        let Requests { requested, served, .. } = *self.reader.defragment_requests().lock();
+        if self.defragmenter.is_copying() || served < requested {
+            self.abandon_copy();
+            self.end_defragmentation(requested, Some(error));
+        }
+    }
+
+    fn is_defragmentation_due(&self, now_ms: u64) -> bool {
+        // Invariant 1. A failed engine is opened again first.
+        let is_busy = self.is_sweeping() || !matches!(self.stage, Stage::Nothing);
+        if self.defragmenter.replacement.is_none() || is_busy || self.is_closed {
+            return false;
+        }
+        let Requests { requested, served, applied, .. } = *self.reader.defragment_requests().lock();
+        let is_overdue =
+            |since_ms: u64| self.options.defragment_after_ms <= now_ms.saturating_sub(since_ms);
+        (served < requested && applied <= self.durable.applied)
+            || self.defragmenter.fragmented_since_ms.is_some_and(is_overdue)
+    }
+
+    fn begin_copy(&mut self) -> Result<(), EngineError> {
+        let Requests { requested, served, applied, .. } = *self.reader.defragment_requests().lock();
+        let serves = if applied <= self.durable.applied { requested } else { served };
+        let bytes = PAGE_OVERHEAD * self.reader.read().size_in_use();
+        let file: Arc<dyn StorageBackend> = match self.replacement().create(bytes) {
+            Ok(file) => Arc::from(file),
+            Err(error) => {
+                self.end_defragmentation(serves, Some(io_error(&error)));
+                return Ok(());
+            }
+        };
+        let engine = match RedbEngine::open_again(Arc::clone(&file)) {
+            Err(error @ EngineError::NoSpace(_)) => {
+                self.replacement().remove();
+                self.end_defragmentation(serves, Some(error));
+                return Ok(());
+            }
+            opened => opened?,
+        };
+        self.defragmenter.copy = Some(Copying {
+            serves,
+            transaction: None,
+            engine,
+            file,
+            after: None,
+            stats: TableStats::default(),
+            uncommitted_bytes: 0,
+            owed_bytes: 0,
+            has_caught_up: false,
+        });
+        self.reader.defragment_requests().lock().status.is_running = true;
+        Ok(())
+    }
+
+    fn replace_file(&mut self) -> Result<(), EngineError> {
+        // Invariant 3.
+        self.replacement().install().map_err(|error| io_error(&error))?;
+        let copy = self.defragmenter.copy.take().expect("defragment: a copy was completed");
+        self.defragmenter.retired.push(Arc::clone(&self.engine));
+        self.file = copy.file;
+        let reader = self.reader.clone();
+        self.set_engine(&mut reader.write(), Arc::new(copy.engine));
+        (self.defragmenter.peak_bytes, self.defragmenter.file_bytes) = (0, self.engine.size());
+        self.measure_fragmentation(0);
+        self.end_defragmentation(copy.serves, None);
+        Ok(())
+    }
+
+    /// After a failure, an automatic defragmentation waits for its whole delay again.
+    fn end_defragmentation(&mut self, served: u64, error: Option<EngineError>) {
+        self.defragmenter.fragmented_since_ms = None;
+        let mut requests = self.reader.defragment_requests().lock();
+        requests.served = served;
+        let ended = requests.status.ended + 1;
+        requests.status = DefragmentStatus { is_running: false, ended, error };
+    }
+
+    fn replacement(&mut self) -> &mut dyn Replacement {
+        self.defragmenter.replacement.as_deref_mut().expect("defragment: it needs a replacement")
+    }
+}
+
+impl Copying {
+    fn append(
+        &mut self,
+        rows: &[(RowKey, std::ops::Range<usize>)],
+        sealed: &[u8],
+    ) -> Result<(), EngineError> {
+        let mut rows = rows.iter().map(|(row_key, place)| (*row_key, &sealed[place.clone()]));
+        for (row_key, row) in rows.clone() {
+            self.stats.add(row);
+            self.after = Some(row_key);
+        }
+        self.uncommitted_bytes += sealed.len();
+        self.owed_bytes = self.owed_bytes.saturating_sub(sealed.len());
+        self.transaction()?.append(Table::Rows, &mut rows)
+    }
+
+    fn complete(&mut self, meta: &Meta) -> Result<(), EngineError> {
+        self.transaction()?.set_all(meta)?;
+        self.commit()
+    }
+
+    fn commit(&mut self) -> Result<(), EngineError> {
+        self.uncommitted_bytes = 0;
+        self.transaction.take().map_or(Ok(()), Transaction::commit)
+    }
+
+    fn transaction(&mut self) -> Result<&mut dyn Transaction, EngineError> {
+        let transaction = match self.transaction.take() {
+            Some(transaction) => transaction,
+            None => self.engine.begin()?,
+        };
+        Ok(self.transaction.insert(transaction).as_mut())
+    }
+}

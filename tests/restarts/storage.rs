@@ -1,0 +1,79 @@
+//! The store's file on a real disk.
+
+use jangada_server::proto::etcdserverpb as pb;
+
+use crate::LIMIT;
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::run;
+
+const KEYS: usize = 60;
+
+fn key(at: usize) -> String {
+    format!("k{at:03}")
+}
+
+/// 400 kB that differ from key to key.
+fn value(at: usize) -> String {
+    format!("{at:04}").repeat(100_000)
+}
+
+async fn fill(client: &mut Client, keys: usize) {
+    for at in 0..keys {
+        client.put_key(&key(at), &value(at)).await.expect("it serves");
+    }
+}
+
+fn file_bytes(cluster: &Cluster) -> i64 {
+    let file = std::fs::metadata(cluster.members[0].data.join("db")).expect("the store has a file");
+    i64::try_from(file.len()).expect("it is small")
+}
+
+#[test]
+fn defragment_shrinks_the_file_and_keeps_concurrent_writes() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        let mut client = cluster.client(0);
+        fill(&mut client, KEYS).await;
+        let delete = pb::DeleteRangeRequest {
+            key: key(1).into(),
+            range_end: key(KEYS - 1).into(),
+            ..Default::default()
+        };
+        let deleted = client.delete_range(delete).await.expect("it serves");
+        let revision = deleted.header.expect("it has a header").revision;
+        let before = client.status().await.expect("it serves");
+        assert!(24_000_000 < before.db_size_in_use, "{before:?}");
+        let compaction = pb::CompactionRequest { revision, physical: true };
+        client.compact(compaction).await.expect("it serves");
+
+        let (mut maintenance, mut written) = (cluster.client(0), 0);
+        let defragmenting = tokio::spawn(async move { maintenance.defragment().await });
+        while !defragmenting.is_finished() {
+            written += 1;
+            client.put_key("counter", &written.to_string()).await.expect("it serves meanwhile");
+        }
+        defragmenting.await.expect("it does not panic").expect("the disk has room");
+
+        let after = client.status().await.expect("it serves");
+        assert!(
+            800_000 < after.db_size_in_use && after.db_size_in_use < after.db_size,
+            "{after:?}"
+        );
+        assert!(after.db_size < 10_000_000, "{after:?}");
+        assert!(file_bytes(&cluster) < 10_000_000);
+        cluster.process(0).logged("finished defragmenting directory").await;
+
+        // A crash during the next copy would leave this file.
+        cluster.kill(0).await;
+        let leftover = cluster.members[0].data.join("db.defrag");
+        std::fs::write(&leftover, "half a copy").expect("the directory is writable");
+        cluster.start_all().await;
+        let mut client = cluster.client(0);
+        assert!(!leftover.exists());
+        assert_eq!(client.get_key("counter").await.expect("it serves"), Some(written.to_string()));
+        for at in [0, KEYS - 1] {
+            assert!(client.get_key(&key(at)).await.expect("it serves") == Some(value(at)));
+        }
+    });
+}
