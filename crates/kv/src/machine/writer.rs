@@ -39,6 +39,10 @@ const SLICE_BYTES: usize = 64 << 10;
 /// instead of all at the end.
 const SLICE_WAIT_MS: u64 = 100;
 
+/// For each slice of rows that is committed, a compaction gets this many slices before the next
+/// batch. It must hash, find and remove each row once, so it gains on any load.
+const SWEEP_PACE: usize = 4;
+
 /// The result of [`EngineWriter::step`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StepResult {
@@ -66,6 +70,8 @@ pub struct EngineWriter {
     /// When the oldest effect that waits was first seen, by the caller's clock.
     since_ms: Option<u64>,
     sweep: Option<Sweep>,
+    /// The slices of the compaction that precede the next batch.
+    sweep_slices_owed: usize,
     /// The hash that is computed before rows are removed.
     hashing: Option<CompactionHash>,
     pub(crate) stage: Stage,
@@ -123,6 +129,7 @@ impl EngineWriter {
             options,
             next: durable.clone(),
             sweep: Sweep::due(&durable),
+            sweep_slices_owed: 0,
             hashing: None,
             durable,
             transaction: None,
@@ -153,6 +160,13 @@ impl EngineWriter {
         let waited_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
         let open_bytes = self.transaction.as_ref().map_or(0, Open::weight);
         let full = self.options.commit_bytes <= open_bytes;
+        if !full && 0 < self.sweep_slices_owed {
+            self.sweep_slices_owed -= 1;
+            if self.sweep_slice()? {
+                return Ok(StepResult::More);
+            }
+            self.sweep_slices_owed = 0;
+        }
         let due = full
             || self.options.commit_bytes <= open_bytes + ready_bytes
             || self.options.commit_after_ms <= waited_ms
@@ -491,6 +505,8 @@ impl EngineWriter {
     fn committed(&mut self, batches: Vec<Arc<Batch>>, removed_bytes: u64) {
         self.durable = self.next.clone();
         self.since_ms = None;
+        let rows: usize = batches.iter().map(|batch| batch.len()).sum();
+        self.sweep_slices_owed = self.sweep_slices_owed.max(SWEEP_PACE * rows.div_ceil(SLICE_ROWS));
         let gone = self.reader.write().release(batches.len(), removed_bytes);
         let bytes: usize = gone.iter().map(|batch| batch.bytes()).sum();
         let gauges = self.reader.gauges();

@@ -120,6 +120,23 @@ fn a_crash_at_any_step_loses_nothing_while_commands_continue() {
 }
 
 #[test]
+fn a_compaction_removes_its_rows_although_batches_always_wait() {
+    let mut subject = Subject::open(Some(&Disk::default()));
+    (0..50).for_each(|at| subject.put("key", &[at; 2_000]));
+    subject.settle();
+    subject.compact(subject.revision());
+    let reader = subject.machine.reader();
+    let has_shrunk = (0..200).any(|_| {
+        let before = reader.read().size_in_use();
+        // Too large to be joined with the previous batch, so a backlog builds up.
+        subject.put("load", &[7; 40_000]);
+        subject.step();
+        reader.read().size_in_use() < before
+    });
+    assert!(has_shrunk && 0 < reader.engine_lag_bytes());
+}
+
+#[test]
 fn a_copy_ends_although_batches_always_wait() {
     let (_, mut subject) = with_history();
     let requested = start(&mut subject);
