@@ -71,6 +71,30 @@ fn benchmarks_do_what_they_are_asked() {
 }
 
 #[test]
+fn the_load_of_kubernetes_updates_watches_and_compacts() {
+    support::run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        let pids = format!("--pids={}", cluster.process(0).pid().as_raw_nonzero());
+        let load = ["--total=300", "--rate=1000", "--key-space=100", "--compact-interval=5ms"];
+        let words = [&["kubernetes", &pids], &load[..]].concat();
+        // The second run finds the objects of the first.
+        for runs in 1..=2 {
+            let report = &bench(&cluster.endpoints(), &words).await["report"];
+            assert_eq!(report["latency"]["count"], 300, "{report}");
+            assert!(report["watch_events"].as_u64() > Some(0), "{report}");
+            assert!(report["servers"]["anonymous_peak_bytes"].as_u64() > Some(1 << 20), "{report}");
+            let (key, range_end) = ("bench-registry/pods/".into(), "bench-registry/pods0".into());
+            let all = RangeRequest { key, range_end, ..RangeRequest::default() };
+            let kvs = cluster.client(0).range(all.clone()).await.expect("it serves").kvs;
+            let updates = kvs.iter().map(|kv| kv.version - 1).sum::<i64>();
+            assert!(kvs.len() == 100 && (50 * runs..220 * runs).contains(&updates), "{updates}");
+            let old = cluster.client(0).range(RangeRequest { revision: 2, ..all }).await;
+            assert_eq!(old.expect_err("it is compacted").code(), tonic::Code::OutOfRange);
+        }
+    });
+}
+
+#[test]
 fn the_baseline_of_a_put_is_three_processes_that_are_gone_afterwards() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))

@@ -12,6 +12,7 @@ mod error;
 pub mod failover;
 pub mod hostile;
 mod http2;
+mod kubernetes;
 mod latency;
 pub mod leases;
 pub mod load;

@@ -20,6 +20,7 @@ use tonic::Status;
 use crate::connection::Access;
 use crate::error::BenchError;
 use crate::http2::Channel;
+use crate::kubernetes::{self, Objects};
 use crate::latency::{Latency, Recorder};
 use crate::open_loop::OpenLoop;
 pub use crate::operation::{KeyOrder, Operation};
@@ -130,6 +131,8 @@ pub struct Report {
     pub errors: BTreeMap<String, u64>,
     /// How often a request was rejected as busy and repeated.
     pub busy: u64,
+    /// The events that the load's watches received, if it has any.
+    pub watch_events: Option<u64>,
     /// CPU time of this process per request, in microseconds.
     pub client_cpu_us_per_request: f64,
     /// The resources that the servers used, if their processes are known.
@@ -147,6 +150,9 @@ pub struct ServerReport {
     pub resident_bytes: u64,
     /// The highest memory usage of each server since it started, in bytes, summed.
     pub resident_peak_bytes: u64,
+    /// The highest [anonymous memory](Usage::anonymous_bytes) of all servers together, in bytes. A
+    /// load samples it five times a second, other runs only at their start and end.
+    pub anonymous_peak_bytes: u64,
 }
 
 impl ServerReport {
@@ -157,6 +163,7 @@ impl ServerReport {
                 / requests,
             resident_bytes: after.resident_bytes,
             resident_peak_bytes: after.resident_peak_bytes,
+            anonymous_peak_bytes: before.anonymous_bytes.max(after.anonymous_bytes),
         }
     }
 }
@@ -212,7 +219,14 @@ async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report,
     for number in 0..options.connections {
         links.push(Rc::new(Link::open(&options.endpoints, &options.access, number).await?));
     }
-    let run = Rc::new(Run::new(options));
+    let mut objects = None;
+    let mut background = JoinSet::new();
+    if let Operation::Kubernetes { compact_interval } = options.operation {
+        let started = start_kubernetes(options, links[0].channel(), compact_interval).await;
+        let started = started.map_err(|status| unprepared(options, &status))?;
+        (objects, background) = (Some(started.0), started.1);
+    }
+    let run = Rc::new(Run::new(options, objects));
     let renews = options.operation == Operation::KeepAlive;
     if renews {
         let granted = renewal::grant(&links[0].channel(), run.subjects.clone()).await;
@@ -227,10 +241,15 @@ async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report,
         let link = Rc::clone(&links[number % links.len()]);
         clients.spawn_local(client(Rc::clone(&run), link, options.seed + number as u64));
     }
-    wait(options, &run, &mut clients, begin, progress).await;
+    let anonymous_peak = wait(options, &run, &mut clients, begin, progress).await;
+    while let Some(ended) = background.try_join_next() {
+        run.fail_with(&ended.expect("a task does not panic"));
+    }
     let seconds = run.last_answer.get().duration_since(begin).as_secs_f64();
     let own_after = process::usage(std::process::id()).unwrap_or_default();
-    let servers = before.zip(process::usage_of_all(&options.pids));
+    let after = process::usage_of_all(&options.pids)
+        .map(|after| Usage { anonymous_bytes: after.anonymous_bytes.max(anonymous_peak), ..after });
+    let servers = before.zip(after);
     let written = disk_before.zip(disk()).map(|(before, after)| after.saturating_sub(before));
     if renews {
         // Leases that remain will expire.
@@ -250,10 +269,33 @@ async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report,
         latency,
         errors: run.errors.take(),
         busy: run.busy_count.get(),
+        watch_events: run.objects.as_ref().map(|objects| objects.watch_events()),
         client_cpu_us_per_request: per_request(own_after.cpu.saturating_sub(own_before.cpu)),
         disk_bytes_per_request: written.map(|bytes| bytes as f64 / latency.count.max(1) as f64),
         servers: servers.map(|(before, after)| ServerReport::between(before, after, latency.count)),
     })
+}
+
+/// Creates the objects, and starts the tasks next to the clients. Each ends only with an error.
+async fn start_kubernetes(
+    options: &Options,
+    channel: Channel,
+    compact_interval: Duration,
+) -> Result<(Rc<Objects>, JoinSet<Status>), Status> {
+    let objects = Objects::prepare(&channel, options.key_space).await?;
+    let mut tasks = JoinSet::new();
+    for endpoint in &options.endpoints {
+        let body = kubernetes::open_watch(endpoint, &options.access).await?;
+        let objects = Rc::clone(&objects);
+        tasks.spawn_local(async move { objects.watch(body).await });
+    }
+    let shared = Rc::clone(&objects);
+    tasks.spawn_local(async move { shared.compact(&channel, compact_interval).await });
+    // A list would delay the other responses on a shared connection.
+    let channel = Channel::open(&options.endpoints[0], &options.access).await;
+    let (shared, channel) = (Rc::clone(&objects), channel.map_err(Status::unavailable)?);
+    tasks.spawn_local(async move { shared.list(&channel).await });
+    Ok((objects, tasks))
 }
 
 fn unprepared(options: &Options, status: &Status) -> BenchError {
@@ -263,13 +305,15 @@ fn unprepared(options: &Options, status: &Status) -> BenchError {
     }
 }
 
+/// Returns the highest anonymous memory of the servers meanwhile.
 async fn wait(
     options: &Options,
     run: &Run,
     clients: &mut JoinSet<()>,
     begin: Instant,
     progress: &dyn Fn(Progress),
-) {
+) -> u64 {
+    let mut anonymous_peak = 0;
     let mut done_before = 0;
     let mut alive = Instant::now();
     loop {
@@ -279,6 +323,8 @@ async fn wait(
             Ok(Some(_)) => break,
             Err(_) => {}
         }
+        let usage = process::usage_of_all(&options.pids).unwrap_or_default();
+        anonymous_peak = usage.anonymous_bytes.max(anonymous_peak);
         let answered = run.answered.get();
         let errors = run.failed.get();
         progress(Progress { done: answered + errors, errors, elapsed: begin.elapsed() });
@@ -297,6 +343,7 @@ async fn wait(
     }
     let errors = run.failed.get();
     progress(Progress { done: run.answered.get() + errors, errors, elapsed: begin.elapsed() });
+    anonymous_peak
 }
 
 /// All clients run on one thread, so nothing is locked.
@@ -310,6 +357,7 @@ struct Run {
     subjects: Range<u64>,
     key_order: KeyOrder,
     value: Bytes,
+    objects: Option<Rc<Objects>>,
     busy: Busy,
     busy_count: Cell<u64>,
     answered: Cell<u64>,
@@ -320,7 +368,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(options: &Options) -> Run {
+    fn new(options: &Options, objects: Option<Rc<Objects>>) -> Run {
         let mut random = fastrand::Rng::with_seed(options.seed);
         let value: Vec<u8> = (0..options.value_bytes).map(|_| random.u8(..)).collect();
         let now = Instant::now();
@@ -340,6 +388,7 @@ impl Run {
             },
             key_order: options.key_order,
             value: Bytes::from(value),
+            objects,
             busy: options.busy,
             busy_count: Cell::new(0),
             answered: Cell::new(0),
@@ -381,6 +430,10 @@ impl Run {
         let again = self.busy == Busy::AskedAgain && status.message() == TOO_MANY_REQUESTS;
         self.busy_count.set(self.busy_count.get() + u64::from(again));
         again
+    }
+
+    fn fail_with(&self, status: &Status) {
+        self.fail(format!("{:?}: {}", status.code(), status.message()));
     }
 
     fn fail(&self, kind: String) {
@@ -463,7 +516,11 @@ async fn client(run: Rc<Run>, link: Rc<Link>, seed: u64) {
         let Range { start, end } = run.subjects;
         let subject = start + run.key_order.pick(number, end - start, &mut random);
         let answer = loop {
-            match run.operation.request(&channel, subject, &run.value, &mut random).await {
+            let answer = match &run.objects {
+                Some(objects) => objects.request(&channel, subject, &mut random).await,
+                None => run.operation.request(&channel, subject, &run.value, &mut random).await,
+            };
+            match answer {
                 Err(status) if run.asks_again(&status) => tokio::time::sleep(BUSY_PAUSE).await,
                 answer => break answer,
             }
@@ -471,7 +528,7 @@ async fn client(run: Rc<Run>, link: Rc<Link>, seed: u64) {
         match answer {
             Ok(()) => run.answer(begin, Instant::now()),
             Err(status) => {
-                run.fail(format!("{:?}: {}", status.code(), status.message()));
+                run.fail_with(&status);
                 link.reopen().await;
                 channel = link.channel();
             }
@@ -523,7 +580,7 @@ mod tests {
 
     #[test]
     fn no_more_requests_begin_than_were_asked_for() {
-        let run = Run::new(&options());
+        let run = Run::new(&options(), None);
         let begun = crate::runtime::block_on(async {
             let mut begun = 0;
             while run.begin().await.is_some() {
@@ -536,7 +593,7 @@ mod tests {
 
     #[test]
     fn errors_are_counted_by_kind_up_to_a_limit() {
-        let run = Run::new(&options());
+        let run = Run::new(&options(), None);
         for number in 0..2 * ERROR_KINDS_MAX {
             run.fail(format!("kind {number}"));
         }
@@ -553,7 +610,7 @@ mod tests {
             (Busy::AskedAgain, "etcdserver: request timed out", false),
             (Busy::Fails, TOO_MANY_REQUESTS, false),
         ] {
-            let run = Run::new(&Options { busy, ..options() });
+            let run = Run::new(&Options { busy, ..options() }, None);
             assert_eq!(run.asks_again(&status(text)), again, "{busy:?}: {text}");
             assert_eq!(run.busy_count.get(), u64::from(again));
         }

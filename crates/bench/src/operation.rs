@@ -1,5 +1,7 @@
 //! The operations of a load, and the keys that they use.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use jangada_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use jangada_proto::etcdserverpb::request_op::Request;
@@ -12,7 +14,7 @@ use crate::renewal;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
-const TXN: &str = "/etcdserverpb.KV/Txn";
+pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// What each request does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +47,12 @@ pub enum Operation {
     /// Renews a lease, on its own stream. There are as many leases as clients. They are granted
     /// before the first request and revoked after the last.
     KeepAlive,
+    /// Makes the requests of Kubernetes. Its objects have their own sizes, and are created before
+    /// the first request. Each endpoint has a watch on all of them.
+    Kubernetes {
+        /// The time between two compactions.
+        compact_interval: Duration,
+    },
 }
 
 impl Operation {
@@ -61,6 +69,7 @@ impl Operation {
             Operation::RangeSerializable { keys } => format!("range of {keys}, serializable"),
             Operation::Nothing => "nothing".to_owned(),
             Operation::KeepAlive => "lease keep-alive".to_owned(),
+            Operation::Kubernetes { .. } => "kubernetes".to_owned(),
         }
     }
 
@@ -95,6 +104,7 @@ impl Operation {
             },
             Operation::Nothing => channel.call(baseline_put::CALL, ()).await,
             Operation::KeepAlive => return renewal::renew(channel, number).await,
+            Operation::Kubernetes { .. } => unreachable!("its objects make the requests"),
             Operation::Txn => {
                 let compare = Compare {
                     result: CompareResult::Greater.into(),

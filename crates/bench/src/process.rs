@@ -15,6 +15,9 @@ pub struct Usage {
     pub resident_bytes: u64,
     /// The highest memory usage, in bytes.
     pub resident_peak_bytes: u64,
+    /// Memory in use that the system cannot reclaim (`RssAnon`), in bytes. It excludes mapped
+    /// files, such as etcd's database.
+    pub anonymous_bytes: u64,
 }
 
 /// The usage of a process; `None` if there is no such process, or no `/proc`.
@@ -24,7 +27,8 @@ pub fn usage(pid: u32) -> Option<Usage> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let resident_bytes = labelled(&status, "VmRSS:")? * 1024;
     let resident_peak_bytes = labelled(&status, "VmHWM:")? * 1024;
-    Some(Usage { cpu: cpu_of(&stat)?, resident_bytes, resident_peak_bytes })
+    let anonymous_bytes = labelled(&status, "RssAnon:").map_or(resident_bytes, |kib| kib * 1024);
+    Some(Usage { cpu: cpu_of(&stat)?, resident_bytes, resident_peak_bytes, anonymous_bytes })
 }
 
 /// The usage of all these processes together; `None` without any, or if one has ended.
@@ -36,6 +40,7 @@ pub fn usage_of_all(pids: &[u32]) -> Option<Usage> {
         cpu: sum.cpu + usage.cpu,
         resident_bytes: sum.resident_bytes + usage.resident_bytes,
         resident_peak_bytes: sum.resident_peak_bytes + usage.resident_peak_bytes,
+        anonymous_bytes: sum.anonymous_bytes + usage.anonymous_bytes,
     }))
 }
 

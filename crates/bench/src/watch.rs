@@ -255,12 +255,21 @@ pub(crate) async fn open_stream(
     key: &'static [u8],
     range_end: &'static [u8],
 ) -> Result<Incoming, BenchError> {
-    use pb::watch_request::RequestUnion;
     let create = pb::WatchCreateRequest {
         key: Bytes::from_static(key),
         range_end: Bytes::from_static(range_end),
         ..pb::WatchCreateRequest::default()
     };
+    open_watchers(connection, endpoint, watchers, create).await
+}
+
+pub(crate) async fn open_watchers(
+    connection: &Connection,
+    endpoint: &str,
+    watchers: usize,
+    create: pb::WatchCreateRequest,
+) -> Result<Incoming, BenchError> {
+    use pb::watch_request::RequestUnion;
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut requests = BytesMut::new();
     for _ in 0..watchers {
@@ -316,7 +325,7 @@ fn broken(run: &Run, problem: String) {
 }
 
 /// Removes the complete messages, and counts the created watchers and the events in them.
-fn count(gathered: &mut BytesMut) -> Option<(usize, u64)> {
+pub(crate) fn count(gathered: &mut BytesMut) -> Option<(usize, u64)> {
     let (mut created, mut events) = (0, 0);
     while HEAD_BYTES <= gathered.len() {
         let length = u32::from_be_bytes(gathered[1..HEAD_BYTES].try_into().expect("four bytes"));

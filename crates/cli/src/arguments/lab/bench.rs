@@ -96,6 +96,24 @@ Examples:
 
 Each renewal is a call, as with 'jangada lease keep-alive --once'.")]
     KeepAlive(Load),
+    /// Make the requests of Kubernetes.
+    #[command(after_help = "\
+Examples:
+  jangada bench kubernetes --dir jangada-dev --rate 1000 --duration 10m
+  jangada bench kubernetes --pids 1,2,3 --compare a:2379 --compare-pids 4
+
+It creates --key-space objects of 0.5 to 50 kB, whatever --val-size says. Then
+60 % of the requests update one on the condition of its revision, 5 % create an
+event with a lease, 0.1 % read a page of 500, and the others read one object.
+Each endpoint has a watch with previous values. 10,000 objects are listed once a
+minute. The command compacts the whole store, so use a cluster for tests.")]
+    Kubernetes {
+        #[command(flatten)]
+        load: Load,
+        /// Time between two compactions
+        #[arg(long, default_value = "5m", value_parser = duration, value_name = "TIME")]
+        compact_interval: Duration,
+    },
     /// Kill the leader, and measure how long writes fail.
     #[command(after_help = "\
 Examples:

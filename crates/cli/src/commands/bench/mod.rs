@@ -55,6 +55,9 @@ pub(crate) fn run(options: &arguments::Client, bench: &Bench) -> Result<(), Fail
             drive(options, load, operation)
         }
         BenchCommand::KeepAlive(load) => drive(options, load, Operation::KeepAlive),
+        BenchCommand::Kubernetes { load, compact_interval } => {
+            drive(options, load, Operation::Kubernetes { compact_interval: *compact_interval })
+        }
         BenchCommand::Failover(failover) => failover::run(options, failover),
         BenchCommand::Compare(compare) => compare::run(options, compare),
         BenchCommand::Snapshot(snapshot) => catch_up::run(options, snapshot),
@@ -242,9 +245,12 @@ fn print_load(report: &load::Report, baseline: Option<&Baseline>) -> io::Result<
     }
     output::print_table(LATENCY_HEADING, &rows)?;
     let mut out = io::stdout().lock();
-    let subjects = match report.operation == Operation::KeepAlive.name() {
-        true => format!("{} leases", report.key_space),
-        false => format!("{} B values, {} keys", report.value_bytes, report.key_space),
+    let subjects = match report.watch_events {
+        Some(events) => format!("{} objects, {events} watch events", report.key_space),
+        None if report.operation == Operation::KeepAlive.name() => {
+            format!("{} leases", report.key_space)
+        }
+        None => format!("{} B values, {} keys", report.value_bytes, report.key_space),
     };
     writeln!(
         out,
@@ -266,6 +272,8 @@ fn print_load(report: &load::Report, baseline: Option<&Baseline>) -> io::Result<
             output::bytes_text(servers.resident_bytes),
             output::bytes_text(servers.resident_peak_bytes)
         )?;
+        let anonymous = output::bytes_text(servers.anonymous_peak_bytes);
+        writeln!(out, "their anonymous memory (RssAnon): {anonymous} at most")?;
     }
     if let Some(bytes) = report.disk_bytes_per_request {
         writeln!(out, "this machine, to the disk: {bytes:.0} B a request")?;

@@ -38,6 +38,7 @@ const HEADING: &[&str] = &[
     "CPU us/op",
     "disk B/op",
     "memory",
+    "peak RssAnon",
 ];
 
 /// The columns after the scenario's, in the order of the heading.
@@ -52,6 +53,10 @@ const FIGURES: &[Figure] = &[
     Figure { of: |report| report.disk_bytes_per_request, text: |bytes| format!("{bytes:.0}") },
     Figure {
         of: |report| Some(report.servers?.resident_bytes as f64),
+        text: |bytes| output::bytes_text(bytes as u64),
+    },
+    Figure {
+        of: |report| Some(report.servers?.anonymous_peak_bytes as f64),
         text: |bytes| output::bytes_text(bytes as u64),
     },
 ];
