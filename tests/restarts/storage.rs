@@ -1,10 +1,10 @@
-//! The store's file on a real disk.
+//! The store's file on a real disk: its space, and the values that only it holds.
 
 use jangada_server::proto::etcdserverpb as pb;
 
 use crate::LIMIT;
 use crate::support::client::Client;
-use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::cluster::{Cluster, Plan, Program, get_http};
 use crate::support::run;
 
 const KEYS: usize = 60;
@@ -74,6 +74,52 @@ fn defragment_shrinks_the_file_and_keeps_concurrent_writes() {
         assert_eq!(client.get_key("counter").await.expect("it serves"), Some(written.to_string()));
         for at in [0, KEYS - 1] {
             assert!(client.get_key(&key(at)).await.expect("it serves") == Some(value(at)));
+        }
+    });
+}
+
+async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
+    let address = cluster.members[member].client_url.trim_start_matches("http://");
+    let text = get_http(address, "/metrics").await.expect("it serves");
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.and_then(|value| value.parse().ok()).expect("the member has this metric")
+}
+
+/// The smallest budget leaves 20 MiB for values, and the keys have 32 MB.
+#[test]
+fn values_beyond_the_memory_budget_are_served_from_the_file() {
+    const KEYS: usize = 80;
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 1).flag("memory-budget", 64 << 20);
+        let mut cluster = plan.start().await;
+        cluster.process(0).logged("limited the store's memory").await;
+        fill(&mut cluster.client(0), KEYS).await;
+        for _ in ["as written", "after a crash"] {
+            let mut client = cluster.client(0);
+            assert!(25 < metric(&cluster, 0, "jangada_value_cache_evictions_total").await);
+            let all =
+                pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+            let kvs = client.range(all).await.expect("it serves").kvs;
+            assert!(kvs.iter().map(|kv| &kv.value).eq(&Vec::from_iter((0..KEYS).map(value))));
+            // Each read evicts another value, so most of these miss.
+            for at in 0..KEYS {
+                let (key, value) = (key(at), value(at));
+                if at % 2 == 0 {
+                    assert!(client.get_key(&key).await.expect("it serves") == Some(value));
+                    continue;
+                }
+                let put = pb::PutRequest {
+                    key: key.into(),
+                    prev_kv: true,
+                    ignore_value: true,
+                    ..Default::default()
+                };
+                let previous = client.put(put).await.expect("it serves").prev_kv;
+                assert!(previous.is_some_and(|kv| kv.value == value));
+            }
+            assert!(metric(&cluster, 0, "jangada_value_cache_bytes").await <= 20 << 20);
+            cluster.kill(0).await;
+            cluster.start_all().await;
         }
     });
 }

@@ -11,8 +11,8 @@
 //!                         redb_engine.rs: rows on disk ◄── writer.rs: slices, commits
 //! ```
 //!
-//! The newest version of each key is completely in memory. Of a superseded version, memory keeps
-//! only twelve bytes. Once the engine has persisted it, its content is read from there by revision.
+//! All keys are in memory, and their newest values up to a limit. Of a superseded version, memory
+//! keeps only twelve bytes. What memory lacks is read from the engine by revision.
 //!
 //! Each folder imports only from those below it in this table:
 //!
@@ -62,13 +62,13 @@ pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
 pub use lease::LeaseChange;
 pub use machine::defragment::{DefragmentStatus, Defragmentation};
 pub use machine::export::Export;
-pub use machine::read_handle::{ReadGuard, ReadHandle};
+pub use machine::read_handle::{ReadGuard, ReadHandle, ValueCacheMetrics};
 pub use machine::restoring::Restoration;
 pub use machine::runtime::{EngineThread, Reopen};
 pub use machine::scrub::{Scrub, Scrubbed};
 pub use machine::slices::RangeSlices;
 pub use machine::writer::{EngineWriter, StepResult};
-pub use machine::{ApplyError, Options, WriteHandle};
+pub use machine::{ApplyError, MEMORY_BUDGET_MIN, Options, WriteHandle};
 pub use redb::StorageBackend;
 pub use snapshot::chunk::ChunkError;
 pub use snapshot::restore::{RestoreError, RestoreState};

@@ -52,6 +52,10 @@ const COMPRESSED_MESSAGES_MAX: usize = 16;
 /// Each takes a thread, and memory for its response.
 const LONG_READS_MAX: usize = 4;
 
+/// Short reads from the store's file, each on a thread: enough to keep an SSD busy. One client may
+/// use half of them.
+const DISK_READS_MAX: usize = 16;
+
 /// Each takes a thread and keeps the storage engine from reusing pages.
 const SNAPSHOTS_MAX: usize = 2;
 
@@ -75,19 +79,20 @@ struct Member {
     clients: Mutex<Clients>,
 }
 
-/// Permits for responses that take long. Each client has one of each kind, and all clients share a
-/// few.
+/// Permits for responses that take long. Each client has its own of each kind, and all clients
+/// share a few.
 #[derive(Debug)]
 struct LargeResponses {
     long_reads: Arc<Semaphore>,
     snapshots: Arc<Semaphore>,
+    disk_reads: Arc<Semaphore>,
 }
 
 impl LargeResponses {
-    fn new(long_reads: usize, snapshots: usize) -> LargeResponses {
-        let [long_reads, snapshots] =
-            [long_reads, snapshots].map(|most| Arc::new(Semaphore::new(most)));
-        LargeResponses { long_reads, snapshots }
+    fn new(long_reads: usize, snapshots: usize, disk_reads: usize) -> LargeResponses {
+        let [long_reads, snapshots, disk_reads] =
+            [long_reads, snapshots, disk_reads].map(|most| Arc::new(Semaphore::new(most)));
+        LargeResponses { long_reads, snapshots, disk_reads }
     }
 }
 
@@ -125,7 +130,7 @@ pub(crate) struct Permit {
     _permits: [OwnedSemaphorePermit; 3],
 }
 
-/// Permits for one long read or one snapshot, released on drop.
+/// Permits for one offloaded read or one snapshot, released on drop.
 #[derive(Debug)]
 pub(crate) struct LargeResponsePermit {
     _permits: [OwnedSemaphorePermit; 2],
@@ -176,7 +181,7 @@ impl Admission {
         let largest = largest.min(u32::MAX as usize).next_multiple_of(1 << 20);
         let client_bytes = CLIENT_BYTES_MAX.max(LARGEST_REQUESTS * largest);
         let budget = Budget::new(CLIENTS_AT_ONCE * client_bytes, client_bytes);
-        let large_responses = LargeResponses::new(LONG_READS_MAX, SNAPSHOTS_MAX);
+        let large_responses = LargeResponses::new(LONG_READS_MAX, SNAPSHOTS_MAX, DISK_READS_MAX);
         let (watcher_bytes, clients) = Default::default();
         let member = Member { permits, large_responses, budget, watcher_bytes, clients };
         Admission { member: Arc::new(member) }
@@ -202,7 +207,7 @@ impl Member {
     fn new_client(&self) -> Client {
         Client {
             permit: Arc::new(Semaphore::new(1)),
-            large_responses: LargeResponses::new(1, 1),
+            large_responses: LargeResponses::new(1, 1, DISK_READS_MAX / 2),
             budget: self.budget.for_client(),
             unread: Arc::default(),
             watcher_bytes: AtomicUsize::new(0),
@@ -235,6 +240,10 @@ impl Share {
 
     pub(crate) async fn long_read(&self) -> LargeResponsePermit {
         self.large_response(|permits| &permits.long_reads).await
+    }
+
+    pub(crate) async fn disk_read(&self) -> LargeResponsePermit {
+        self.large_response(|permits| &permits.disk_reads).await
     }
 
     pub(crate) async fn snapshot(&self) -> LargeResponsePermit {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::Extensions;
 use jangada_kv::ReadHandle;
 
-use crate::admission::Share;
+use crate::admission::{LargeResponsePermit, Share};
 use crate::auth::Guard;
 use crate::backlog::Backlog;
 use crate::member_api::MemberApi;
@@ -56,7 +56,23 @@ impl<B: MemberApi> Context<B> {
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
     ) -> R {
-        let permit = self.share.long_read().await;
+        self.read_with(self.share.long_read().await, read).await
+    }
+
+    /// Runs a short read that waits for the disk on another thread. It does not queue behind long
+    /// reads.
+    pub(crate) async fn read_from_disk<R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
+    ) -> R {
+        self.read_with(self.share.disk_read().await, read).await
+    }
+
+    async fn read_with<R: Send + 'static>(
+        &self,
+        permit: LargeResponsePermit,
+        read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
+    ) -> R {
         let store = self.api.store().clone();
         // The read completes even if the client cancels the request, so the permit must live as
         // long.

@@ -31,6 +31,7 @@ pub mod machine;
 mod member;
 pub mod member_api;
 pub mod membership;
+mod memory;
 mod metered;
 pub mod methods;
 mod metrics;

@@ -172,7 +172,7 @@ const CONNECTION_BYTES_MAX: u64 = 128 << 10;
 /// clients send.
 fn connections_max() -> usize {
     let files = crate::rlimit::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
-    connections_within(files, crate::rlimit::memory_limit().unwrap_or(u64::MAX))
+    connections_within(files, crate::memory::memory_limit().unwrap_or(u64::MAX))
 }
 
 fn connections_within(files: usize, memory_bytes: u64) -> usize {

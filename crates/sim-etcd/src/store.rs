@@ -33,6 +33,12 @@ const COMMIT: Options = Options {
 /// Where a defragmentation writes its copy.
 const REPLACEMENT_FILE: &str = "engine.defrag";
 
+/// One process in this many keeps all values in memory.
+const CACHING_ALL: u64 = 4;
+
+/// The others keep less than this many bytes, down to none. A run has some dozen short values.
+const VALUE_CACHE_BYTES_MAX: u64 = 512;
+
 /// One process in this many defragments its file, some time after its start.
 const DEFRAGMENTING: u64 = 3;
 
@@ -107,6 +113,10 @@ fn open_file(disk: &DiskHandle) -> io::Result<Box<EngineFile>> {
 fn draw_options(seed: u64) -> Options {
     let mut choices = Choices::of_seed(seed);
     let mut options = COMMIT;
+    if choices.below(CACHING_ALL) != 0 {
+        options.evicted_value_bytes_min = 1;
+        options.value_cache_bytes = choices.below(VALUE_CACHE_BYTES_MAX) >> choices.below(10);
+    }
     if choices.below(DEFRAGMENTING) == 0 {
         // Even an empty file is much longer than the rows of a run, so it counts as fragmented.
         options.defragment_bytes_min = 0;

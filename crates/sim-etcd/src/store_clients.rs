@@ -106,6 +106,8 @@ pub struct StoreClients {
     puts: u64,
     reads: u64,
     compactions: u64,
+    evictions: u64,
+    defragmentations: u64,
     /// Up to which revision the store's past has been recorded.
     observed_to: i64,
     summary: Option<Summary>,
@@ -238,6 +240,8 @@ impl StoreClients {
             puts: 0,
             reads: 0,
             compactions: 0,
+            evictions: 0,
+            defragmentations: 0,
             observed_to: 1,
             summary: None,
             finished: false,
@@ -261,6 +265,18 @@ impl StoreClients {
     #[must_use]
     pub fn compactions(&self) -> u64 {
         self.compactions
+    }
+
+    /// How many values the processes that ran at the end had evicted.
+    #[must_use]
+    pub fn evictions(&self) -> u64 {
+        self.evictions
+    }
+
+    /// How many defragmentations they had ended.
+    #[must_use]
+    pub fn defragmentations(&self) -> u64 {
+        self.defragmentations
     }
 
     /// The counts of the history, once it has been checked.
@@ -599,6 +615,8 @@ impl Clients<StoreApplication> for StoreClients {
         for member in world.standing_members() {
             let machine = world.machine(member).expect("all have settled, so all live");
             let reader = machine.reader().clone();
+            self.evictions += reader.read().value_cache().evictions;
+            self.defragmentations += reader.defragment_status().ended;
             let contents = StoreClients::contents(&reader).map_err(unreadable)?;
             if first.as_ref().is_some_and(|first| *first != contents) {
                 return Err(Violation {

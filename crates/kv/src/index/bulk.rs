@@ -40,6 +40,12 @@ impl Bulk {
             .push(KeyIndex::new(version_id, if version_id.tombstone { &deletion } else { row }));
     }
 
+    /// Adds a row that is no deletion, without its value.
+    pub(crate) fn add_evicted(&mut self, version_id: VersionId, row: &RowView<'_>) {
+        self.bytes += size_of::<KeyIndex>() + row.key.len();
+        self.rows.push(KeyIndex::evicted(version_id, row));
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         GATHERED_BYTES_MIN.max(self.merged_bytes / GATHERED_PART) <= self.bytes
     }

@@ -1,11 +1,12 @@
 //! One key and its versions in memory.
 //!
-//! The newest version shares one allocation with the key. Of an older version only the ID is
-//! stored; `store/history.rs` finds its content.
+//! The newest value shares one allocation with the key, unless it is evicted. Of an older version
+//! only the ID is stored; `store/history.rs` finds its content.
 //!
 //! Invariants:
 //! 1. Revisions ascend from the oldest to the newest.
 //! 2. A tombstone has neither value nor version, create revision or lease.
+//! 3. An evicted value is never taken from here.
 
 use bytes::{Buf, Bytes};
 
@@ -28,13 +29,17 @@ pub(crate) struct VersionId {
     pub(crate) tombstone: bool,
 }
 
+/// Marks an evicted value in `key_bytes`. A request, and so a key, has at most 1 GiB.
+const EVICTED: u32 = 1 << 31;
+
 #[derive(Debug, Default)]
 pub(crate) struct KeyIndex {
     main: i64,
     create: i64,
     version: i64,
-    /// The key, followed by the value of the newest version.
+    /// The key, followed by the value of the newest version. If that is evicted, by its length.
     pair: Bytes,
+    /// The key's length, and the bit [`EVICTED`].
     key_bytes: u32,
     /// The sub-revision and the tombstone bit.
     sub: u32,
@@ -45,6 +50,8 @@ pub(crate) struct KeyIndex {
 pub(crate) enum Found<'a> {
     /// The newest one, which is in memory.
     Newest(&'a KeyIndex),
+    /// The newest one, whose value must be looked up.
+    Evicted(&'a KeyIndex),
     /// An older one, whose content must be looked up.
     Older(Revision),
 }
@@ -66,7 +73,39 @@ impl KeyIndex {
     }
 
     pub(crate) fn key(&self) -> &[u8] {
-        &self.pair[..self.key_bytes as usize]
+        &self.pair[..(self.key_bytes & !EVICTED) as usize]
+    }
+
+    /// A key whose value is not loaded.
+    pub(crate) fn evicted(version_id: VersionId, row: &RowView<'_>) -> KeyIndex {
+        let length = length_bytes(row.value.len());
+        let mut record = KeyIndex::new(version_id, &RowView { value: &length, ..*row });
+        record.key_bytes |= EVICTED;
+        record
+    }
+
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.key_bytes & EVICTED != 0
+    }
+
+    /// Frees the newest value.
+    pub(crate) fn evict(&mut self) {
+        let length = length_bytes(self.loaded_value().len());
+        self.pair = [self.key(), &length].concat().into();
+        self.key_bytes |= EVICTED;
+    }
+
+    /// Takes back the evicted value.
+    pub(crate) fn load(&mut self, value: &[u8]) {
+        assert!(self.is_evicted() && self.value_bytes() == value.len(), "record: another value");
+        self.pair = [self.key(), value].concat().into();
+        self.key_bytes &= !EVICTED;
+    }
+
+    /// The length of the newest value, evicted or not.
+    pub(crate) fn value_bytes(&self) -> usize {
+        let evicted = || self.pair.last_chunk().map_or(0, |length| u32::from_le_bytes(*length));
+        self.value().map_or_else(|| evicted() as usize, <[u8]>::len)
     }
 
     pub(crate) fn newest(&self) -> VersionId {
@@ -86,8 +125,13 @@ impl KeyIndex {
         self.version
     }
 
-    pub(crate) fn value(&self) -> &[u8] {
-        &self.pair[self.key_bytes as usize..]
+    /// `None` if it is evicted.
+    pub(crate) fn value(&self) -> Option<&[u8]> {
+        (!self.is_evicted()).then(|| &self.pair[self.key_bytes as usize..])
+    }
+
+    fn loaded_value(&self) -> &[u8] {
+        self.value().expect("record invariant 3")
     }
 
     /// 0 for none.
@@ -96,6 +140,7 @@ impl KeyIndex {
     }
 
     pub(crate) fn content(&self) -> Content {
+        assert!(!self.is_evicted(), "record invariant 3");
         Content {
             create: self.create,
             version: self.version,
@@ -104,19 +149,19 @@ impl KeyIndex {
         }
     }
 
-    /// Returns the content of the superseded version.
+    /// Returns the content of the superseded version, without its value if that is evicted.
     pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> Content {
         let newest = self.newest();
         assert!(newest.revision < version_id.revision, "record invariant 1");
         let (create, version, lease) = (self.create, self.version, self.lease());
         let mut value = std::mem::take(&mut self.pair);
-        value.advance(self.key_bytes as usize);
+        value.advance(if self.is_evicted() { value.len() } else { self.key_bytes as usize });
         self.cold.push(newest);
         self.replace(version_id, row);
         Content { create, version, value, lease }
     }
 
-    /// Returns the content of the superseded version.
+    /// Returns the same as [`KeyIndex::push`].
     pub(crate) fn delete(&mut self, version_id: VersionId) -> Content {
         let key = Bytes::copy_from_slice(self.key());
         self.push(version_id, &RowView { key: &key, ..RowView::default() })
@@ -143,14 +188,16 @@ impl KeyIndex {
         self.create = row.create;
         self.version = row.version;
         self.pair = [row.key, row.value].concat().into();
-        self.key_bytes = u32::try_from(row.key.len()).expect("a key is shorter than a request");
+        self.key_bytes =
+            i32::try_from(row.key.len()).expect("a key is shorter than a request").cast_unsigned();
         self.cold.set_lease(row.lease);
     }
 
     /// `None` if the key did not exist at that revision.
     pub(crate) fn find(&self, revision: i64) -> Option<Found<'_>> {
         if self.main <= revision {
-            return self.is_live().then_some(Found::Newest(self));
+            let found = if self.is_evicted() { Found::Evicted(self) } else { Found::Newest(self) };
+            return self.is_live().then_some(found);
         }
         let version_id = self.cold.at(revision)?;
         (!version_id.tombstone).then_some(Found::Older(version_id.revision))
@@ -209,17 +256,34 @@ impl KeyIndex {
 
     pub(crate) fn row(&self) -> RowView<'_> {
         let version_id = self.newest();
-        row_view(self.key(), version_id, self.create, self.version, self.value(), self.lease())
+        row_view(
+            self.key(),
+            version_id,
+            self.create,
+            self.version,
+            self.loaded_value(),
+            self.lease(),
+        )
     }
 
     pub(crate) fn key_value(&self) -> KeyValue {
         self.content().key_value(self.shared_key(), self.main)
     }
 
+    pub(crate) fn key_without_value(&self) -> KeyValue {
+        let KeyIndex { create, version, .. } = *self;
+        let content = Content { create, version, value: Bytes::new(), lease: self.lease() };
+        content.key_value(self.shared_key(), self.main)
+    }
+
     /// The result keeps the newest value in memory, so copy it to keep it for long.
     pub(crate) fn shared_key(&self) -> Bytes {
-        self.pair.slice(..self.key_bytes as usize)
+        self.pair.slice(..(self.key_bytes & !EVICTED) as usize)
     }
+}
+
+fn length_bytes(length: usize) -> [u8; 4] {
+    u32::try_from(length).expect("a value is shorter than a request").to_le_bytes()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -11,6 +11,7 @@
 //! 3. The hints of a chunk match its keys, and the separators' hints match the separators.
 //! 4. `live` is the number of the chunk's keys that exist. No key of a chunk has changed after the
 //!    revision `changed`.
+//! 5. A chunk whose `evicted_at` equals `changed` has no value to evict.
 
 use std::ops::Bound;
 
@@ -40,10 +41,11 @@ struct Chunk {
     hints: Hints,
     live: u64,
     changed: i64,
+    evicted_at: Option<i64>,
 }
 
 /// A position between keys: before this key of this chunk.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Cursor {
     chunk: usize,
     record: usize,
@@ -72,6 +74,40 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let (is_live, main) = (record.is_live(), record.newest().revision.main);
         chunk.note(was_live, is_live, main);
         result
+    }
+
+    /// Gives a key its evicted value back.
+    pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) {
+        let cursor = self.find(key).expect("keys: a key with an evicted value is in the index");
+        let chunk = &mut self.chunks[cursor.chunk];
+        chunk.records[cursor.record].load(value);
+        chunk.evicted_at = None;
+    }
+
+    /// Calls `evict` for the keys from `hand` on, in a circle, until it returns true or has seen
+    /// them all. Skips the chunks that have not changed since it saw them. The hand may be from
+    /// before a change of the keys, since its exact position does not matter.
+    pub(crate) fn evict(
+        &mut self,
+        hand: &mut Cursor,
+        mut evict: impl FnMut(&mut KeyIndex) -> bool,
+    ) {
+        let chunks = self.chunks.len();
+        // The hand's own chunk comes first and last.
+        for _ in 0..=chunks {
+            hand.chunk %= chunks.max(1);
+            let Some(chunk) = self.chunks.get_mut(hand.chunk) else { return };
+            if chunk.evicted_at != Some(chunk.changed) {
+                if let Some(at) = chunk.records.iter_mut().skip(hand.record).position(&mut evict) {
+                    hand.record += at + 1;
+                    return;
+                }
+                if hand.record == 0 {
+                    chunk.evicted_at = Some(chunk.changed);
+                }
+            }
+            *hand = Cursor { chunk: hand.chunk + 1, record: 0 };
+        }
     }
 
     /// Inserts a key at the position where it was not found.
@@ -287,6 +323,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
                 into.records.append(&mut chunk.records);
                 into.hint();
                 into.live += chunk.live;
+                into.evicted_at = None;
                 into.changed = into.changed.max(chunk.changed);
             }
         }
@@ -321,7 +358,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
             let looked_at = self.separators[1..].iter();
             self.separator_hints = Hints::of(looked_at.map(|separator| &**separator));
         }
-        let mut chunk = Chunk { records, hints: Hints::default(), live: 0, changed: 0 };
+        let mut chunk =
+            Chunk { records, hints: Hints::default(), live: 0, changed: 0, evicted_at: None };
         chunk.hint();
         self.chunks.insert(at, chunk);
     }
@@ -372,8 +410,13 @@ impl Chunk {
     fn of(records: Vec<KeyIndex>) -> Chunk {
         let live = records.iter().filter(|record| record.is_live()).count() as u64;
         let changed = records.iter().map(|record| record.newest().revision.main).max();
-        let mut chunk =
-            Chunk { records, hints: Hints::default(), live, changed: changed.unwrap_or(0) };
+        let mut chunk = Chunk {
+            records,
+            hints: Hints::default(),
+            live,
+            changed: changed.unwrap_or(0),
+            evicted_at: None,
+        };
         chunk.hint();
         chunk
     }

@@ -38,6 +38,8 @@ use crate::store::hash::hash_of_compaction;
 use crate::store::history::History;
 use crate::store::rebuild::Rebuild;
 use crate::store::sweep::SLICE_NAMES;
+use crate::store::value_cache::ValueCache;
+use crate::watch::EVENT_LOG_BYTES_MAX;
 use read_handle::ReadHandle;
 use scrub::Scrub;
 use signal::Signal;
@@ -47,7 +49,16 @@ use writer::{EngineWriter, StepResult};
 /// so that no batch is delayed.
 const FORGET_KEYS: usize = 1024;
 
-/// When the engine commits and defragments.
+/// The smallest budget for [`Options::within`], in bytes.
+pub const MEMORY_BUDGET_MIN: u64 = 64 << 20;
+
+/// The engine's pages: its cache, an open transaction, and the same for a defragmentation.
+const ENGINE_BYTES: u64 = 12 << 20;
+
+/// The batches that wait for the engine get this part of a budget.
+const LAG_PART: u64 = 4;
+
+/// When the engine commits and defragments, and how much memory the store uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
     /// A commit is due once this many bytes of effects wait. 2 MiB: a commit takes a few
@@ -65,6 +76,11 @@ pub struct Options {
     pub defragment_bytes_min: u64,
     /// How long that must have been so. 30 s: a busy store soon uses the space again.
     pub defragment_after_ms: u64,
+    /// The memory for the keys' newest values, in bytes. The others are read from the engine.
+    pub value_cache_bytes: u64,
+    /// Shorter values always stay in memory and do not count. 128: evicting one would save less
+    /// than its key takes in the index.
+    pub evicted_value_bytes_min: usize,
 }
 
 impl Options {
@@ -75,7 +91,22 @@ impl Options {
         engine_lag_bytes_max: 256 << 20,
         defragment_bytes_min: 8 << 20,
         defragment_after_ms: 30_000,
+        value_cache_bytes: 512 << 20,
+        evicted_value_bytes_min: 128,
     };
+
+    /// The defaults, with `budget` bytes for values, waiting batches, recent events and the
+    /// engine's pages together. The index of the keys is not part of it.
+    ///
+    /// # Panics
+    /// If the budget is below [`MEMORY_BUDGET_MIN`].
+    #[must_use]
+    pub fn within(budget: u64) -> Options {
+        assert!(MEMORY_BUDGET_MIN <= budget, "the memory budget is too small");
+        let engine_lag_bytes_max = (budget / LAG_PART).min(Options::DEFAULT.engine_lag_bytes_max);
+        let others = engine_lag_bytes_max + EVENT_LOG_BYTES_MAX as u64 + ENGINE_BYTES;
+        Options { engine_lag_bytes_max, value_cache_bytes: budget - others, ..Options::DEFAULT }
+    }
 }
 
 impl Default for Options {
@@ -156,9 +187,11 @@ impl WriteHandle {
         let file: Arc<dyn StorageBackend> = Arc::from(backend);
         let engine: Arc<dyn Engine> = Arc::new(RedbEngine::open(Arc::clone(&file))?);
         let history = History::Engine { engine: Arc::clone(&engine), queue: VecDeque::new() };
+        let cache = ValueCache::new(options.value_cache_bytes, options.evicted_value_bytes_min);
+        let rebuild = Rebuild::new(history).with_cache(cache);
         // Corruption can also leave valid rows that contradict each other, which break the store's
         // own invariants.
-        let (store, meta, durable) = guarded(|| restart(history, engine.as_ref()))?;
+        let (store, meta, durable) = guarded(|| restart(rebuild, engine.as_ref()))?;
         let reader = ReadHandle::new(store);
         reader.gauges().durable.store(durable.applied, Ordering::Release);
         let writer = EngineWriter::new(reader.clone(), engine, file, options, durable);
@@ -275,6 +308,7 @@ impl WriteHandle {
             }
             Keeping::Engine => {
                 let added = store.close_batch(applied, record);
+                store.evict();
                 let last_closed = store.last_closed();
                 drop(store);
                 self.reader.watch_registry().moved(self.reader.store_lock(), last_closed);
@@ -365,12 +399,11 @@ impl Forgetting {
 /// Rebuilds the store from the engine and checks each row. Returns the store, the stored metadata,
 /// and the metadata to continue from, which exist even in a new engine.
 fn restart(
-    history: History,
+    mut rebuild: Rebuild,
     engine: &dyn Engine,
 ) -> Result<(Store, Option<Meta>, Meta), EngineError> {
     let snapshot = engine.snapshot()?;
     let meta = snapshot.meta()?;
-    let mut rebuild = Rebuild::new(history);
     snapshot.rows_after(Table::Rows, None, &mut |row_key, sealed| {
         rebuild.row(row_key, sealed)?;
         Ok(Next::Go)

@@ -27,6 +27,7 @@ use crate::store::effects::Batch;
 use crate::store::history::History;
 use crate::store::lock::StoreLock;
 use crate::store::range::{Fetched, Plan, ReadError, Slice, is_plain};
+use crate::store::value_cache::ValueCache;
 use crate::watch::{RangeWatch, StreamRegistry, WatchMetrics, WatchStream, WatchableStore};
 
 /// One page for each of four tables. etcd reports a similar size for an empty store, and tools take
@@ -38,9 +39,9 @@ const LENT_BYTES_MAX: usize = 32 << 10;
 
 /// The state, for readers on any thread. Clones share it.
 ///
-/// The methods of this type never wait for the disk while they hold the lock. Those of
-/// [`ReadGuard`] hold the lock until their result is complete, which is just as good for reads at
-/// the newest revision.
+/// The methods of this type do not wait for the disk while they hold the lock, except to compare an
+/// evicted value (see [`ReadHandle::prefetch`]). Those of [`ReadGuard`] hold the lock until their
+/// result is complete, even while they read from the engine.
 #[derive(Clone)]
 pub struct ReadHandle {
     inner: Arc<Inner>,
@@ -75,6 +76,17 @@ pub(crate) struct Gauges {
     auth_version: AtomicU64,
     /// The engine should soon commit everything up to this index.
     pub(crate) wanted: AtomicU64,
+}
+
+/// The use of the memory for the keys' newest values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ValueCacheMetrics {
+    /// The size of the values in memory that count towards the limit.
+    pub bytes: u64,
+    /// [`Options::value_cache_bytes`](crate::Options).
+    pub bytes_max: u64,
+    /// How often a value was evicted, or was not loaded with its key.
+    pub evictions: u64,
 }
 
 /// A consistent view of the state. Commands wait while it exists, so keep it only briefly.
@@ -118,10 +130,55 @@ impl ReadHandle {
         (revision, plan.and_then(|plan| self.answer(plan, range, None)))
     }
 
+    /// Like [`ReadHandle::range`], but `None` if the read would wait for the disk.
+    #[must_use]
+    pub fn range_in_memory(
+        &self,
+        range: &RangeRequest,
+    ) -> Option<(i64, Result<RangeResponse, KvError>)> {
+        let (revision, plan) = {
+            let guard = self.read();
+            (guard.revision(), guard.plan(range, None))
+        };
+        if plan.as_ref().is_ok_and(Plan::needs_engine) {
+            return None;
+        }
+        Some((revision, plan.and_then(|plan| self.answer(plan, range, None))))
+    }
+
+    /// Like [`ReadHandle::txn_read`], but `None` if the read would wait for the disk.
+    ///
+    /// # Panics
+    /// If the transaction is not [read-only](crate::is_read_only).
+    #[must_use]
+    pub fn txn_in_memory(&self, txn: &TxnRequest) -> Option<(i64, Result<TxnResponse, KvError>)> {
+        let (revision, plan) = {
+            let guard = self.read();
+            let is_evicted = |compare| guard.store.compares_evicted(compare);
+            if guard.store.cache.has_evicted() && txn.compare.iter().any(is_evicted) {
+                return None;
+            }
+            (guard.revision(), guard.plan_txn(txn))
+        };
+        if plan.as_ref().is_ok_and(|plan| plan.ranges.iter().any(|(_, plan)| plan.needs_engine())) {
+            return None;
+        }
+        Some((revision, plan.and_then(|plan| self.finish_txn(plan))))
+    }
+
+    /// Reads evicted values back into memory, so that a command or a comparison need not wait for
+    /// the disk under the lock. It is only a hint: the values may be evicted again at once.
+    pub fn prefetch(&self, keys: Vec<Bytes>) {
+        for key in keys {
+            // The read that needs the value reports any error.
+            drop(self.range(&RangeRequest { key, ..RangeRequest::default() }));
+        }
+    }
+
     /// Reads one key at the newest revision without copying it: calls `answer` with that revision
     /// and the key's row, if the key exists. Returns `None` without a call if the range requests
-    /// anything else, if the value is so large that others would wait, or if reads are rejected.
-    /// [`ReadHandle::range`] handles these cases.
+    /// anything else, if the value is evicted or so large that others would wait, or if reads are
+    /// rejected. [`ReadHandle::range`] handles these cases.
     ///
     /// `answer` holds the lock, so it must be quick.
     pub fn with_latest<T>(
@@ -134,6 +191,9 @@ impl ReadHandle {
             return None;
         }
         let record = guard.store.keys().get(&range.key).filter(|record| record.is_live());
+        if record.is_some_and(KeyIndex::is_evicted) {
+            return None;
+        }
         let row = record.map(KeyIndex::row);
         let is_small = row.is_none_or(|row| row.value.len() <= LENT_BYTES_MAX);
         is_small.then(|| answer(guard.revision(), row))
@@ -278,6 +338,7 @@ impl ReadHandle {
     /// Replaces the present state and returns it. The caller must wake the watch streams once the
     /// lock is released.
     pub(crate) fn replace(&self, present: &mut Store, mut store: Store) -> Store {
+        store.cache.succeed(&present.cache);
         store.set_interest(self.watch_registry().interest());
         self.watch_registry().replaced(store.last_closed());
         std::mem::replace(present, store)
@@ -302,7 +363,15 @@ impl ReadHandle {
         range: &RangeRequest,
         fetched: Option<&mut Fetched>,
     ) -> Result<RangeResponse, KvError> {
-        plan.finish(range, fetched).map_err(|error| self.fail(error))
+        let caches_in = plan.caches_in;
+        let response = plan.finish(range, fetched).map_err(|error| self.fail(error))?;
+        // Caching is optional, so it does not wait for the lock, which the caller may even hold.
+        if let Some(generation) = caches_in
+            && let Some(mut store) = self.store_lock().try_write()
+        {
+            store.cache_values(generation, &response.kvs);
+        }
+        Ok(response)
     }
 
     fn finish_txn(&self, plan: TxnPlan<'_>) -> Result<TxnResponse, KvError> {
@@ -445,6 +514,31 @@ impl ReadGuard<'_> {
         self.store.live()
     }
 
+    /// Without an engine nothing counts, and there is no limit.
+    #[must_use]
+    pub fn value_cache(&self) -> ValueCacheMetrics {
+        let ValueCache { bytes, bytes_max, evictions, .. } = self.store.cache;
+        ValueCacheMetrics { bytes, bytes_max, evictions }
+    }
+
+    /// Whether the key's newest value is only in the engine, or waits for it.
+    #[must_use]
+    pub fn is_evicted(&self, key: &[u8]) -> bool {
+        self.store.cache.has_evicted()
+            && self.store.keys().get(key).is_some_and(KeyIndex::is_evicted)
+    }
+
+    /// The keys whose evicted values a transaction would read if it ran now, for
+    /// [`ReadHandle::prefetch`]. Of an interval it names at most the first key.
+    #[must_use]
+    pub fn evicted_keys(&self, txn: &TxnRequest) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        if self.store.cache.has_evicted() {
+            self.store.evicted_keys(txn, &mut keys);
+        }
+        keys
+    }
+
     pub(crate) fn store(&self) -> &Store {
         &self.store
     }
@@ -477,10 +571,11 @@ impl ReadGuard<'_> {
     pub(crate) fn plan_slice(
         &self,
         range: &RangeRequest,
+        keys_max: usize,
         fetched: Option<&mut Fetched>,
     ) -> Result<Slice, KvError> {
         self.refuse_while_unreadable()?;
-        let slice = self.store.plan_slice(range, self.store.revision(), fetched);
+        let slice = self.store.plan_slice(range, self.store.revision(), keys_max, fetched);
         slice.map_err(|error| self.refusal(error))
     }
 
@@ -494,7 +589,7 @@ impl ReadGuard<'_> {
         assert!(is_read_only(txn), "a transaction that writes goes through the log");
         self.refuse_while_unreadable()?;
         let mut path = Vec::new();
-        self.store.choose(txn, &mut path);
+        self.store.choose(txn, &mut path).map_err(|error| self.reader.fail(error))?;
         self.store.check_branch(txn, &mut path.iter(), Check::Ranges)?;
         Ok(path[0])
     }

@@ -14,7 +14,7 @@ use crate::data::api::{
     TxnResponse,
 };
 use crate::store::range::{
-    Direction, Fetched, Slice, direction, has_filter, limit, needs_sort, sort,
+    Direction, Fetched, Slice, direction, has_filter, limit, needs_sort, needs_values, sort,
 };
 
 /// A range that is read in slices.
@@ -29,6 +29,8 @@ pub struct RangeSlices {
     state: State,
     /// The versions that the transaction has copied, if this is one of its reads.
     fetched: Option<Fetched>,
+    /// A slice whose keys are found, and whose values the engine has yet to read.
+    planned: Option<Slice>,
 }
 
 impl std::fmt::Debug for RangeSlices {
@@ -62,7 +64,16 @@ impl RangeSlices {
         let left = usize::try_from(range.limit).ok().filter(|limit| 0 < *limit);
         range.limit = 0;
         let (state, fetched) = (State::New, None);
-        RangeSlices { range, revision: 0, count: 0, left, more: false, state, fetched }
+        RangeSlices {
+            range,
+            revision: 0,
+            count: 0,
+            left,
+            more: false,
+            state,
+            fetched,
+            planned: None,
+        }
     }
 
     /// Reads the next slice; it may be empty without being the last.
@@ -74,26 +85,61 @@ impl RangeSlices {
     /// # Panics
     /// If all is [done](RangeSlices::is_done).
     pub fn next(&mut self, reader: &ReadHandle) -> Result<Vec<KeyValue>, KvError> {
-        assert!(self.state != State::Done, "slices: there is no slice behind the last");
-        let Slice { plan, next } = {
-            let guard = reader.read();
-            if self.state == State::New {
-                self.revision = guard.revision();
-                if self.range.revision <= 0 {
-                    self.range.revision = self.revision;
-                }
+        if let Some(slice) = self.planned.take() {
+            match self.finish(reader, slice) {
+                // The disk has filled up since, and the engine was closed. Another one reads now.
+                Err(KvError::NoSpace) => {}
+                read => return read,
             }
-            let slice = guard.plan_slice(&self.range, self.fetched.as_mut())?;
-            if self.state == State::New && self.left.is_some() {
-                self.count = guard.count(&self.range);
-            }
-            slice
-        };
-        self.state = State::Begun;
-        if self.left.is_none() {
-            self.count += plan.count();
         }
+        self.plan(reader).and_then(|slice| self.finish(reader, slice))
+    }
+
+    /// Like [`RangeSlices::next`], but `None` if the read would wait for the disk. Then call that
+    /// method on a thread that may wait.
+    ///
+    /// # Panics
+    /// If all is [done](RangeSlices::is_done).
+    pub fn next_in_memory(
+        &mut self,
+        reader: &ReadHandle,
+    ) -> Option<Result<Vec<KeyValue>, KvError>> {
+        match self.planned.take().map_or_else(|| self.plan(reader), Ok) {
+            Ok(slice) if slice.plan.needs_engine() => {
+                self.planned = Some(slice);
+                None
+            }
+            planned => Some(planned.and_then(|slice| self.finish(reader, slice))),
+        }
+    }
+
+    fn plan(&mut self, reader: &ReadHandle) -> Result<Slice, KvError> {
+        assert!(self.state != State::Done, "slices: there is no slice behind the last");
+        let guard = reader.read();
+        if self.state == State::New {
+            self.revision = guard.revision();
+            if self.range.revision <= 0 {
+                self.range.revision = self.revision;
+            }
+        }
+        // One key more than the limit shows whether there are more.
+        let left = self.left.filter(|_| !has_filter(&self.range));
+        let keys_max = left.map_or(usize::MAX, |left| left.saturating_add(1));
+        let slice = guard.plan_slice(&self.range, keys_max, self.fetched.as_mut())?;
+        if self.state == State::New && self.left.is_some() {
+            self.count = guard.count(&self.range);
+        }
+        self.state = State::Begun;
+        Ok(slice)
+    }
+
+    fn finish(&mut self, reader: &ReadHandle, slice: Slice) -> Result<Vec<KeyValue>, KvError> {
+        let Slice { plan, next } = slice;
+        let count = plan.count();
         let mut kvs = reader.finish(plan, &self.range, self.fetched.as_mut())?;
+        if self.left.is_none() {
+            self.count += count;
+        }
         if let Some(left) = &mut self.left {
             self.more = *left < kvs.len();
             kvs.truncate(*left);
@@ -236,7 +282,7 @@ impl ReadHandle {
             limit: gathered.and_then(|limit| i64::try_from(limit).ok()).unwrap_or(0),
             sort_target: SortTarget::Key,
             sort_order: SortOrder::None,
-            keys_only: false,
+            keys_only: !needs_values(range),
             ..range.clone()
         });
         let mut kvs = match slices.rest(self, fetched) {

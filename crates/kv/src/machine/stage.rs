@@ -130,6 +130,7 @@ impl EngineWriter {
                 let engine = Arc::clone(&self.engine);
                 let snapshot = engine.snapshot()?;
                 let rebuild = Rebuild::new(History::Engine { engine, queue: VecDeque::new() });
+                let rebuild = rebuild.with_cache(self.reader.read().store().cache.remainder());
                 let (after, arrived) = (None, *arrived);
                 self.stage = Stage::ReadingBack(Box::new(ReadingBack {
                     number,

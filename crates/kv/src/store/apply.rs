@@ -185,7 +185,10 @@ impl Store {
         txn: TxnRequest,
     ) -> Result<TxnResponse, KvError> {
         let mut path = Vec::new();
-        self.choose(&txn, &mut path);
+        self.read_for_command(|store| {
+            path.clear();
+            store.choose(&txn, &mut path)
+        });
         self.check_branch(&txn, &mut path.iter(), Check::Puts)?;
         self.check_branch(&txn, &mut path.iter(), Check::Ranges)?;
         Ok(self.run(changes, txn, &mut path.into_iter()))
@@ -193,15 +196,25 @@ impl Store {
 
     /// Chooses a branch at every level, on the state before the transaction: nested conditions do
     /// not see what the transaction writes.
-    pub(crate) fn choose(&self, txn: &TxnRequest, path: &mut Vec<Branch>) {
-        let holds = txn.compare.iter().all(|compare| self.holds(compare));
-        let branch = if holds { Branch::Success } else { Branch::Failure };
+    pub(crate) fn choose(
+        &self,
+        txn: &TxnRequest,
+        path: &mut Vec<Branch>,
+    ) -> Result<(), EngineError> {
+        let mut branch = Branch::Success;
+        for compare in &txn.compare {
+            if !self.holds(compare)? {
+                branch = Branch::Failure;
+                break;
+            }
+        }
         path.push(branch);
         for op in branch.of(txn) {
             if let RequestOp::Txn(txn) = op {
-                self.choose(txn, path);
+                self.choose(txn, path)?;
             }
         }
+        Ok(())
     }
 
     /// Checks the operations that will run. Puts come before ranges, as in etcd.
@@ -256,25 +269,34 @@ impl Store {
         TxnResponse { succeeded, responses }
     }
 
-    /// A range inside a transaction sees what the transaction has written. Every member must return
-    /// the same result. So if the engine has just run out of space, its file is opened for reading
-    /// only.
+    /// A range inside a transaction sees what the transaction has written.
     fn range_within(&mut self, changes: &mut Changes, range: &RangeRequest) -> RangeResponse {
-        let mut response = self.try_range_within(changes, range);
-        if let Err(ReadError::Engine(EngineError::NoSpace(_) | EngineError::Unavailable)) = response
-        {
-            response = match self.history_mut().read_while_full() {
-                Ok(()) => self.try_range_within(changes, range),
-                Err(error) => Err(ReadError::Engine(error)),
-            };
-        }
-        match response {
-            Ok(response) => response,
-            Err(ReadError::Kv(error)) => {
-                panic!("txn: a range is refused ({error:?}) after its check has passed")
-            }
-            Err(ReadError::Engine(error)) => {
-                panic!("the engine cannot be read while a command is applied: {error}")
+        self.read_for_command(|store| {
+            store.try_range_within(changes, range).map_err(|error| match error {
+                ReadError::Engine(error) => error,
+                ReadError::Kv(error) => {
+                    panic!("txn: a range is refused ({error:?}) after its check has passed")
+                }
+            })
+        })
+    }
+
+    /// Runs a read that may need the engine. Every member must get the same result, so a failure
+    /// stops the process. If the engine has just run out of space, its file is opened for reading
+    /// only.
+    pub(super) fn read_for_command<T>(
+        &mut self,
+        mut read: impl FnMut(&Store) -> Result<T, EngineError>,
+    ) -> T {
+        let mut is_reopened = false;
+        loop {
+            match read(self) {
+                Ok(result) => return result,
+                Err(EngineError::NoSpace(_) | EngineError::Unavailable) if !is_reopened => {
+                    self.history_mut().read_while_full().unwrap_or_else(|error| unreadable(&error));
+                    is_reopened = true;
+                }
+                Err(error) => unreadable(&error),
             }
         }
     }
@@ -351,6 +373,10 @@ impl Store {
         self.publish(member);
         CommandResponse::Member
     }
+}
+
+fn unreadable(error: &EngineError) -> ! {
+    panic!("the engine cannot be read while a command is applied: {error}")
 }
 
 /// What a command needs of the store.

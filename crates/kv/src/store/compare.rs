@@ -1,29 +1,37 @@
 //! The conditions of transactions.
 
 use super::Store;
+use super::value_cache::ValueReader;
 use crate::data::api::{Compare, CompareResult, CompareTarget};
 use crate::data::interval::Interval;
+use crate::engine::EngineError;
 use crate::index::key_index::KeyIndex;
 
 impl Store {
     /// Whether a condition holds at the newest revision. With a range end it must hold for every
     /// key in the interval; an interval without keys counts as a single missing key.
-    pub(crate) fn holds(&self, compare: &Compare) -> bool {
+    pub(crate) fn holds(&self, compare: &Compare) -> Result<bool, EngineError> {
         let interval = Interval::new(&compare.key, &compare.range_end);
+        let values = &mut ValueReader::new(self);
         let Some(bounds) = interval.bounds() else {
-            return holds_for(compare, None);
+            return holds_for(compare, None, values);
         };
         let mut live = self.keys().range(bounds).filter(|record| record.is_live()).peekable();
         if live.peek().is_none() {
-            return holds_for(compare, None);
+            return holds_for(compare, None, values);
         }
-        live.all(|record| holds_for(compare, Some(record)))
+        let mut results = live.map(|record| holds_for(compare, Some(record), values));
+        results.find(|holds| !matches!(holds, Ok(true))).unwrap_or(Ok(true))
     }
 }
 
 /// For a missing key, every number is 0 and there is no value: a comparison of values is always
 /// false.
-fn holds_for(compare: &Compare, record: Option<&KeyIndex>) -> bool {
+fn holds_for(
+    compare: &Compare,
+    record: Option<&KeyIndex>,
+    values: &mut ValueReader<'_>,
+) -> Result<bool, EngineError> {
     let number = |of: fn(&KeyIndex) -> i64| record.map_or(0, of);
     let ordering = match &compare.target {
         CompareTarget::Version(operand) => number(KeyIndex::version).cmp(operand),
@@ -31,14 +39,17 @@ fn holds_for(compare: &Compare, record: Option<&KeyIndex>) -> bool {
         CompareTarget::Mod(operand) => number(|r| r.newest().revision.main).cmp(operand),
         CompareTarget::Lease(operand) => number(KeyIndex::lease).cmp(operand),
         CompareTarget::Value(operand) => match record {
-            Some(record) => record.value().cmp(operand),
-            None => return false,
+            Some(record) => match record.value() {
+                Some(value) => value.cmp(operand),
+                None => values.evicted(record)?.cmp(operand),
+            },
+            None => return Ok(false),
         },
     };
-    match compare.result {
+    Ok(match compare.result {
         CompareResult::Equal => ordering.is_eq(),
         CompareResult::Greater => ordering.is_gt(),
         CompareResult::Less => ordering.is_lt(),
         CompareResult::NotEqual => ordering.is_ne(),
-    }
+    })
 }

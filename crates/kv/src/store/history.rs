@@ -1,4 +1,5 @@
-//! Finds the content of superseded versions. Without an engine, all of it is in memory.
+//! Finds the content of superseded versions, and evicted values. Without an engine, all of it is
+//! in memory.
 //!
 //! Invariants:
 //! 1. Each version in the index is found by searching, in this order: open batch, waiting batches,

@@ -38,6 +38,11 @@ impl StoreLock {
         self.store.write().ok()
     }
 
+    /// `None` if the lock is held.
+    pub(crate) fn try_write(&self) -> Option<RwLockWriteGuard<'_, Store>> {
+        self.store.try_write().ok()
+    }
+
     /// Translates a failed read of the engine. While the disk is full, only versions that the
     /// engine alone has are unavailable. Any other failure is reported as corruption, and its
     /// reason kept.

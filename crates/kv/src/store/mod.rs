@@ -23,6 +23,7 @@ pub(crate) mod range;
 pub(crate) mod rebuild;
 mod standby;
 pub(crate) mod sweep;
+pub(crate) mod value_cache;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -44,6 +45,7 @@ use effects::{Batch, MetadataChange};
 use hash::{CompactionHashes, Unhashed};
 use history::{History, Lookup};
 use range::Fetched;
+use value_cache::ValueCache;
 
 /// The revision of an empty store: the first change makes 2, as in etcd.
 const FIRST_REVISION: i64 = 1;
@@ -53,6 +55,7 @@ const NEVER_COMPACTED: i64 = -1;
 
 pub(crate) struct Store {
     keys: MvccIndex,
+    pub(crate) cache: ValueCache,
     revision: i64,
     compact_revision: i64,
     bytes: u64,
@@ -117,6 +120,7 @@ impl Store {
     pub(crate) fn new(history: History) -> Store {
         Store {
             keys: MvccIndex::new(),
+            cache: ValueCache::unlimited(),
             revision: FIRST_REVISION,
             compact_revision: NEVER_COMPACTED,
             bytes: 0,
@@ -258,8 +262,12 @@ impl Store {
         let version_id = VersionId { revision: changes.next(), tombstone: false };
         let main = version_id.revision.main;
         let Write { key, value, lease, prev_kv } = write;
-        let Store { keys, open, history, bytes, leases, interest, .. } = self;
+        if (prev_kv || value.is_none()) && self.cache.has_evicted() {
+            self.load_values(Interval::One(key));
+        }
+        let Store { keys, cache, open, history, bytes, leases, interest, .. } = self;
         let mut add_row = |row: &RowView<'_>| {
+            cache.bytes += cache.weight(row.value.len());
             let (crc, added) = open.push(version_id, row);
             changes.mix_row(version_id, crc);
             *bytes += added;
@@ -276,7 +284,7 @@ impl Store {
                 return None;
             }
         };
-        let (was, before, holds) = keys.change(cursor, |record| {
+        let (was, was_evicted, before, holds) = keys.change(cursor, |record| {
             let was = record.newest();
             let (create, version) =
                 if was.tombstone { (main, 1) } else { (record.create(), record.version() + 1) };
@@ -285,7 +293,7 @@ impl Store {
             let value = value.unwrap_or(&kept);
             let row = RowView { key, create, main, version, value, lease };
             add_row(&row);
-            (was, record.push(version_id, &row), lease)
+            (was, record.is_evicted(), record.push(version_id, &row), lease)
         });
         if before.lease != holds {
             leases.moved(key, before.lease, holds);
@@ -293,8 +301,10 @@ impl Store {
         if was.tombstone {
             return None;
         }
+        cache.bytes -= cache.weight(before.value.len());
         history.keep(was.revision, &before);
-        if interest.prev_kv && was.revision.main < main {
+        // Watchers read an evicted value themselves, on another thread.
+        if interest.prev_kv && was.revision.main < main && !was_evicted {
             open.keep_replaced(was.revision.main, before.clone());
         }
         prev_kv.then(|| before.key_value(Bytes::copy_from_slice(key), was.revision.main))
@@ -310,14 +320,19 @@ impl Store {
         let Some(bounds) = interval.bounds() else {
             return response;
         };
-        let Store { keys, open, history, bytes, leases, interest, .. } = self;
+        if prev_kv && self.cache.has_evicted() {
+            self.load_values(interval);
+        }
+        let Store { keys, cache, open, history, bytes, leases, interest, .. } = self;
         keys.for_each(bounds, |record| {
             if !record.is_live() {
                 return;
             }
             let was = record.newest();
             let version_id = VersionId { revision: changes.next(), tombstone: true };
+            let was_evicted = record.is_evicted();
             let before = record.delete(version_id);
+            cache.bytes -= cache.weight(before.value.len());
             let (crc, added) = open.push(version_id, &record.row());
             changes.mix_row(version_id, crc);
             *bytes += added;
@@ -326,7 +341,7 @@ impl Store {
             }
             history.keep(was.revision, &before);
             // A version that the same revision has put is not a previous value.
-            if interest.prev_kv && was.revision.main < version_id.revision.main {
+            if interest.prev_kv && was.revision.main < version_id.revision.main && !was_evicted {
                 open.keep_replaced(was.revision.main, before.clone());
             }
             response.deleted += 1;
@@ -473,9 +488,17 @@ impl Store {
         {
             contents.insert(version_id.revision, Content::of(row));
         }
-        bulk.add(version_id, row);
+        let weight = if version_id.tombstone { 0 } else { self.cache.weight(row.value.len()) };
+        if self.cache.has_room_for(weight) {
+            self.cache.bytes += weight;
+            bulk.add(version_id, row);
+        } else {
+            self.cache.evictions += 1;
+            bulk.add_evicted(version_id, row);
+        }
         if bulk.is_full() {
             bulk.merge(&mut self.keys);
+            self.count_values();
         }
     }
 
@@ -485,6 +508,7 @@ impl Store {
     /// The ID of a lease that a key has and that does not exist.
     pub(crate) fn restore_rest(&mut self, mut bulk: Bulk, meta: &Meta) -> Result<(), i64> {
         bulk.merge(&mut self.keys);
+        self.count_values();
         if let History::Memory(contents) = &mut self.history {
             for record in self.keys.iter() {
                 contents.remove(&record.newest().revision);

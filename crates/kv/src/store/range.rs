@@ -1,7 +1,7 @@
 //! `Range` at any revision that is not compacted.
 //!
 //! A read has two steps. The first visits the keys under the store's lock and copies nothing. The
-//! second reads superseded values from the engine, filters and sorts, without the lock.
+//! second reads superseded and evicted values from the engine, filters and sorts, without the lock.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -23,6 +23,8 @@ pub(crate) struct Plan {
     /// What to read from the engine: the position in `kvs`, and the version.
     pending: Vec<(usize, Revision)>,
     snapshot: Option<Box<dyn Snapshot>>,
+    /// The generation of the value cache, if that should take back the evicted values.
+    pub(crate) caches_in: Option<u64>,
 }
 
 /// The older versions that a transaction has copied. It may request the same ones thousands of
@@ -103,14 +105,15 @@ impl Store {
         walk.end()
     }
 
-    /// The first step of a slice, from the beginning of the range on.
+    /// The first step of a slice, from the beginning of the range on, with at most `keys_max` keys.
     pub(crate) fn plan_slice(
         &self,
         range: &RangeRequest,
         current: i64,
+        keys_max: usize,
         fetched: Option<&mut Fetched>,
     ) -> Result<Slice, ReadError> {
-        let mut walk = Walk { fetched, ..self.walk(range, current, usize::MAX)? };
+        let mut walk = Walk { fetched, ..self.walk(range, current, keys_max.min(SLICE_KEYS))? };
         let mut next = None;
         if let Some(bounds) = Interval::new(&range.key, &range.range_end).bounds() {
             let records = self.keys().range(bounds);
@@ -122,12 +125,12 @@ impl Store {
         Ok(Slice { plan: walk.end()?, next })
     }
 
-    fn walk(
-        &self,
-        range: &RangeRequest,
+    fn walk<'a>(
+        &'a self,
+        range: &'a RangeRequest,
         current: i64,
         collect_max: usize,
-    ) -> Result<Walk<'_>, ReadError> {
+    ) -> Result<Walk<'a>, ReadError> {
         let revision = if range.revision <= 0 { current } else { range.revision };
         if current < revision {
             return Err(ReadError::Kv(KvError::FutureRevision));
@@ -135,8 +138,22 @@ impl Store {
         if revision < self.compact_revision() {
             return Err(ReadError::Kv(KvError::Compacted));
         }
-        let plan = Plan { kvs: Vec::new(), count: 0, pending: Vec::new(), snapshot: None };
-        Ok(Walk { store: self, revision, plan, collect_max, fetched: None })
+        let plan = Plan {
+            kvs: Vec::new(),
+            count: 0,
+            pending: Vec::new(),
+            snapshot: None,
+            caches_in: None,
+        };
+        Ok(Walk {
+            store: self,
+            range,
+            revision,
+            plan,
+            collect_max,
+            evicted_bytes: 0,
+            fetched: None,
+        })
     }
 }
 
@@ -148,9 +165,12 @@ pub(crate) enum ReadError {
 
 struct Walk<'a> {
     store: &'a Store,
+    range: &'a RangeRequest,
     revision: i64,
     plan: Plan,
     collect_max: usize,
+    /// The size of the evicted values that the engine must read.
+    evicted_bytes: usize,
     fetched: Option<&'a mut Fetched>,
 }
 
@@ -171,7 +191,8 @@ impl Walk<'_> {
         let mut bytes = 0;
         for (seen, record) in records.enumerate() {
             let collected = self.plan.kvs.len();
-            if seen == SLICE_RECORDS || collected == SLICE_KEYS || SLICE_BYTES <= bytes {
+            let is_full = SLICE_BYTES <= bytes + self.evicted_bytes;
+            if seen == SLICE_RECORDS || collected == self.collect_max || is_full {
                 return Some(Bytes::copy_from_slice(record.key()));
             }
             self.visit(record);
@@ -186,6 +207,11 @@ impl Walk<'_> {
         if !plan.pending.is_empty() {
             let snapshot = self.store.history().snapshot();
             plan.snapshot = Some(snapshot.map_err(ReadError::Engine)?);
+            // A scan takes only free room, so that it does not displace the values in use.
+            let (range, cache) = (self.range, &self.store.cache);
+            let fits = range.range_end.is_empty() || cache.has_room_for(self.evicted_bytes as u64);
+            let caches = 0 < self.evicted_bytes && !range.keys_only && fits;
+            plan.caches_in = caches.then_some(cache.generation);
         }
         Ok(plan)
     }
@@ -200,21 +226,40 @@ impl Walk<'_> {
         }
         let kv = match found {
             Found::Newest(record) => record.key_value(),
-            Found::Older(revision) => {
-                let found = match &mut self.fetched {
-                    Some(fetched) => fetched.lookup(self.store, revision),
-                    None => self.store.lookup(revision),
-                };
-                match found {
-                    Lookup::Here(content) => content.key_value(record.shared_key(), revision.main),
-                    Lookup::Engine => {
-                        self.plan.pending.push((self.plan.kvs.len(), revision));
-                        Content::default().key_value(record.shared_key(), revision.main)
-                    }
-                }
-            }
+            Found::Evicted(record) => self.evicted(record),
+            Found::Older(revision) => self
+                .look_up(revision)
+                .unwrap_or_default()
+                .key_value(record.shared_key(), revision.main),
         };
         self.plan.kvs.push(kv);
+    }
+
+    #[cold]
+    fn evicted(&mut self, record: &KeyIndex) -> KeyValue {
+        let mut kv = record.key_without_value();
+        if needs_values(self.range) && passes(self.range, &kv) {
+            match self.look_up(record.newest().revision) {
+                Some(content) => kv.value = content.value,
+                None => self.evicted_bytes += record.value_bytes(),
+            }
+        }
+        kv
+    }
+
+    /// The content for the next key. `None` if the second step will read it from the engine.
+    fn look_up(&mut self, revision: Revision) -> Option<Content> {
+        let found = match &mut self.fetched {
+            Some(fetched) => fetched.lookup(self.store, revision),
+            None => self.store.lookup(revision),
+        };
+        match found {
+            Lookup::Here(content) => Some(content),
+            Lookup::Engine => {
+                self.plan.pending.push((self.plan.kvs.len(), revision));
+                None
+            }
+        }
     }
 }
 
@@ -222,6 +267,11 @@ impl Plan {
     /// How many of the visited keys exist.
     pub(crate) fn count(&self) -> i64 {
         self.count
+    }
+
+    /// Whether the second step may wait for the disk.
+    pub(crate) fn needs_engine(&self) -> bool {
+        self.snapshot.is_some()
     }
 
     /// The second step of a read, with the `fetched` of the first.
@@ -302,6 +352,10 @@ pub(crate) fn direction(range: &RangeRequest) -> Direction {
 
 pub(crate) fn needs_sort(range: &RangeRequest) -> bool {
     range.sort_target != SortTarget::Key
+}
+
+pub(crate) fn needs_values(range: &RangeRequest) -> bool {
+    !range.keys_only || range.sort_target == SortTarget::Value
 }
 
 pub(crate) fn has_filter(range: &RangeRequest) -> bool {

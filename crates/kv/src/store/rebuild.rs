@@ -3,6 +3,7 @@
 
 use super::Store;
 use super::history::History;
+use super::value_cache::ValueCache;
 use crate::data::row::{Revision, RowKey, decode_message, unseal};
 use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta};
@@ -24,6 +25,12 @@ impl Rebuild {
             last: Revision::default(),
             stats: TableStats::default(),
         }
+    }
+
+    /// Limits the values that are loaded with their keys. Only for a store with an engine.
+    pub(crate) fn with_cache(mut self, cache: ValueCache) -> Rebuild {
+        self.store.cache = cache;
+        self
     }
 
     pub(crate) fn row(&mut self, row_key: &[u8], sealed: &[u8]) -> Result<(), EngineError> {

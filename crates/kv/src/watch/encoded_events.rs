@@ -303,15 +303,19 @@ impl Events {
                 let Some(record) = store.keys().get(self.key(at)) else { continue };
                 let (revision, content) = match record.find(entry.revision - 1) {
                     None => continue,
-                    Some(Found::Newest(record)) => (record.newest().revision, record.content()),
-                    Some(Found::Older(revision)) => match store.lookup(revision) {
-                        Lookup::Here(content) => (revision, content),
-                        Lookup::Engine if access == EngineAccess::None => return Ok(None),
-                        Lookup::Engine => {
-                            pending.push((found.len(), revision));
-                            (revision, Content::default())
-                        }
-                    },
+                    Some(Found::Newest(record)) => {
+                        (record.newest().revision, Some(record.content()))
+                    }
+                    Some(Found::Evicted(record)) => (record.newest().revision, None),
+                    Some(Found::Older(revision)) => (revision, None),
+                };
+                let content = match content.map_or_else(|| store.lookup(revision), Lookup::Here) {
+                    Lookup::Here(content) => content,
+                    Lookup::Engine if access == EngineAccess::None => return Ok(None),
+                    Lookup::Engine => {
+                        pending.push((found.len(), revision));
+                        Content::default()
+                    }
                 };
                 found.push_back(Replaced { at, revision: revision.main, content });
             }

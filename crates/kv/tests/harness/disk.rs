@@ -16,6 +16,7 @@ struct File {
     synced: Vec<u8>,
     /// The file may not grow beyond this.
     bytes_max: Option<u64>,
+    reads: u64,
 }
 
 impl Disk {
@@ -48,6 +49,10 @@ impl Disk {
 
     pub(crate) fn bytes(&self) -> Vec<u8> {
         self.file.lock().expect("no test panics with the lock").bytes.clone()
+    }
+
+    pub(crate) fn reads(&self) -> u64 {
+        self.file.lock().expect("no test panics with the lock").reads
     }
 
     /// How many handles the file has, including this one.
@@ -116,7 +121,8 @@ impl StorageBackend for Disk {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let file = self.file.lock().expect("no test panics with the lock");
+        let mut file = self.file.lock().expect("no test panics with the lock");
+        file.reads += 1;
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = file.bytes.get(start..start + out.len());
         out.copy_from_slice(bytes.ok_or_else(|| io::Error::other("read past the end"))?);

@@ -19,11 +19,13 @@ use disk::Disk;
 /// Small, so that every state has many chunks.
 pub(crate) const CHUNK: usize = 700;
 
-/// Commits often, so that a restoration is many commits.
+/// Commits often, so that a restoration is many commits. Evicts most values.
 pub(crate) const OPTIONS: Options = Options {
     commit_bytes: 2_000,
     commit_after_ms: 1_000,
     engine_lag_bytes_max: 1 << 20,
+    value_cache_bytes: 500,
+    evicted_value_bytes_min: 1,
     ..Options::DEFAULT
 };
 

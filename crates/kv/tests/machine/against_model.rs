@@ -1,5 +1,5 @@
 //! Compares the state machine with the naive model: every response, at every revision, in memory
-//! and with an engine, across compactions and restarts.
+//! and with an engine, across compactions, restarts, defragmentations and evictions.
 
 use crate::harness::disk::Directory;
 use crate::model::{Model, TERM};
@@ -37,6 +37,7 @@ struct Subject {
     /// How many commands at the start of the log are durable in it.
     log_durable: usize,
     now_ms: u64,
+    options: Options,
 }
 
 /// Tiny commits, so that short sequences have many.
@@ -48,10 +49,11 @@ const OPTIONS: Options = Options {
 };
 
 impl Subject {
-    fn new(disk: Option<Directory>) -> Subject {
-        let machine = open(disk.as_ref());
+    fn new(disk: Option<Directory>, options: Options) -> Subject {
+        let machine = open(disk.as_ref(), options);
         assert_eq!(machine.recovered(), None);
-        Subject { machine, disk, log: Vec::new(), digests: Vec::new(), log_durable: 0, now_ms: 0 }
+        let (log, digests) = Default::default();
+        Subject { machine, disk, log, digests, log_durable: 0, now_ms: 0, options }
     }
 
     fn apply(&mut self, payload: &Bytes) -> ApplyResult {
@@ -64,6 +66,7 @@ impl Subject {
     fn end_batch(&mut self) {
         let applied = self.log.len() as u64;
         self.machine.end_batch(applied, Bytes::copy_from_slice(&applied.to_le_bytes()));
+        assert!(self.machine.reader().read().value_cache().bytes <= self.options.value_cache_bytes);
     }
 
     fn log_durable(&mut self) {
@@ -86,7 +89,7 @@ impl Subject {
         let durable = self.machine.durable_index();
         assert!(durable <= self.log_durable as u64, "the engine is ahead of the log");
         let disk = Directory::of(disk.file().crashed());
-        self.machine = open(Some(&disk));
+        self.machine = open(Some(&disk), self.options);
         self.disk = Some(disk);
         let recovered = self.machine.recovered().map_or(0, |record| {
             u64::from_le_bytes(record[..].try_into().expect("the record comes back as given"))
@@ -103,9 +106,9 @@ impl Subject {
     }
 }
 
-fn open(disk: Option<&Directory>) -> WriteHandle {
+fn open(disk: Option<&Directory>, options: Options) -> WriteHandle {
     let backend = disk.and_then(|disk| disk.file().backend());
-    let mut machine = WriteHandle::open(backend, OPTIONS).expect("an empty or synced file opens");
+    let mut machine = WriteHandle::open(backend, options).expect("an empty or synced file opens");
     if let Some(disk) = disk {
         machine.set_replacement(Box::new(disk.clone()));
     }
@@ -128,9 +131,11 @@ fn encode(command: &Command) -> Bytes {
     buffer.freeze()
 }
 
-fn run(steps: Vec<Step>) {
+fn run(steps: Vec<Step>, value_cache_bytes: u64) {
+    let options = Options { value_cache_bytes, evicted_value_bytes_min: 1, ..OPTIONS };
     let mut model = Model::new();
-    let mut subjects = [Subject::new(None), Subject::new(Some(Directory::default()))];
+    let mut subjects =
+        [Subject::new(None, options), Subject::new(Some(Directory::default()), options)];
     for step in steps {
         match lessors(&model, step) {
             Step::Apply(command) => {
@@ -149,7 +154,9 @@ fn run(steps: Vec<Step>) {
                 if is_read_only(&txn) {
                     let (_, expected) = model.clone().apply(&Command::Txn(txn.clone()));
                     for subject in &subjects {
+                        let in_memory = subject.machine.reader().txn_in_memory(&txn);
                         let (revision, found) = subject.machine.reader().txn_read(&txn);
+                        assert!(in_memory.is_none_or(|(_, in_memory)| in_memory == found));
                         assert_eq!(found.clone().map(CommandResponse::Txn), expected, "{txn:?}");
                         assert_eq!(revision, model.revision());
                         assert_eq!(subject.machine.reader().read().txn_read(&txn), found);
@@ -234,6 +241,8 @@ fn read(model: &Model, subjects: &[Subject; 2], range: &RangeRequest) {
     let expected = model.range(range);
     for subject in subjects {
         let reader = subject.machine.reader();
+        assert!(reader.range_in_memory(range).is_none_or(|(_, found)| found == expected));
+        assert_eq!(reader.range_in_slices(range).1, expected, "{range:?}");
         assert_eq!(reader.range(range), (model.revision(), expected.clone()), "{range:?}");
         assert_eq!(reader.read().range(range), expected, "{range:?}");
         assert_eq!(reader.fault(), None);
@@ -375,6 +384,11 @@ fn read_txn() -> impl Strategy<Value = TxnRequest> {
     })
 }
 
+/// Room for no value, for a few, or for all.
+fn value_cache_bytes() -> impl Strategy<Value = u64> {
+    prop_oneof![2 => Just(0), 2 => 1u64..30, 1 => Just(1 << 20)]
+}
+
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => put().prop_map(|put| Step::Apply(Command::Put(put))),
@@ -406,7 +420,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_answer_is_the_models(steps in vec(step(), 1..60)) {
-        run(steps);
+    fn every_answer_is_the_models(steps in vec(step(), 1..60), cache in value_cache_bytes()) {
+        run(steps, cache);
     }
 }

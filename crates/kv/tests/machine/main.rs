@@ -16,6 +16,7 @@ mod defragment;
 mod engine;
 mod hashes;
 mod snapshot;
+mod value_cache;
 
 mod model;
 

@@ -251,6 +251,15 @@ fn settings_are_checked_against_one_another() {
 }
 
 #[test]
+fn a_memory_budget_below_the_minimum_is_an_error() {
+    let budget = |line| config(line).map(|config| config.memory_budget);
+    assert_eq!(budget("--memory-budget 0").expect("a good line"), None);
+    assert_eq!(budget("--memory-budget 67108864").expect("a good line"), Some(64 << 20));
+    let error = budget("--memory-budget 512").expect_err("it is no number of megabytes");
+    assert!(error.to_string().contains("at least 67108864 bytes"), "{error}");
+}
+
+#[test]
 fn large_limits_get_a_warning() {
     let line = "--quota-backend-bytes 9000000000 --max-request-bytes 20000000";
     let shown = warnings(&config(line).expect("a good line"));

@@ -209,6 +209,8 @@ pub struct Config {
     pub auto_compaction: Option<AutoCompaction>,
     /// How much of the log to keep for lagging members, in bytes.
     pub snapshot_catchup_bytes: u64,
+    /// The store's memory for values and buffers, in bytes; `None` to derive it from the machine.
+    pub memory_budget: Option<u64>,
     /// Whether to measure the duration of every call.
     pub metrics_extensive: bool,
     /// The duration from which a call is logged.
@@ -295,6 +297,7 @@ impl Config {
             cors: settings.list("cors").to_vec(),
             host_whitelist: settings.list("host-whitelist").to_vec(),
             auth: auth(settings)?,
+            memory_budget: memory_budget(settings)?,
             snapshot_catchup_bytes: settings.integer("snapshot-catchup-bytes").unsigned_abs(),
             tls,
             grpc_gateway: settings.flag("enable-grpc-gateway"),
@@ -483,6 +486,20 @@ fn auth(settings: &Settings) -> Result<AuthSettings, ConfigError> {
         certificates: settings.flag("client-cert-auth"),
         ..AuthSettings::default()
     })
+}
+
+fn memory_budget(settings: &Settings) -> Result<Option<u64>, ConfigError> {
+    let name = "memory-budget";
+    match settings.integer(name).unsigned_abs() {
+        0 => Ok(None),
+        bytes if jangada_kv::MEMORY_BUDGET_MIN <= bytes => Ok(Some(bytes)),
+        bytes => Err(ConfigError::InvalidValue {
+            name,
+            source: settings.source(name),
+            value: bytes.to_string(),
+            expected: format!("0, or at least {} bytes", jangada_kv::MEMORY_BUDGET_MIN),
+        }),
+    }
 }
 
 fn limits(settings: &Settings, warnings: &mut Vec<Warning>) -> Limits {

@@ -97,7 +97,12 @@ const MEMBER: &[Setting] = &[
     Setting::ignored("max-snapshots", COUNT, "5", NO_SNAPSHOT),
     Setting::ignored("max-wals", COUNT, "5", NO_SNAPSHOT),
     Setting::ignored("initial-election-tick-advance", Bool, "true", "there are no election ticks"),
-    Setting::ignored("memory-mlock", Bool, "false", "the state machine is in memory already"),
+    Setting::ignored(
+        "memory-mlock",
+        Bool,
+        "false",
+        "the store limits its memory; see --memory-budget",
+    ),
     Setting::ignored("backend-bbolt-freelist-type", Text, "map", NO_BBOLT),
     Setting::ignored("backend-batch-interval", Duration, "0s", NO_BBOLT),
     Setting::ignored("backend-batch-limit", COUNT, "0", NO_BBOLT),
@@ -237,6 +242,12 @@ const LIMITS: &[Setting] = &[
         Integer { min: i64::MIN, max: i64::MAX },
         "0",
         "bytes of data above which writes are refused (0: 2 GiB; -1: no limit)",
+    ),
+    Setting::supported(
+        "memory-budget",
+        COUNT,
+        "0",
+        "bytes of memory for values and buffers (0: a quarter, at most 1 GiB)",
     ),
     Setting::supported(
         "max-txn-ops",

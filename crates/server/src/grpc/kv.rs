@@ -53,9 +53,13 @@ pub(crate) async fn range<B: MemberApi>(
                 context.backlog.room().await;
             }
             let is_small = |response: &RangeResponse| bytes_of(&response.kvs) <= INLINE_BYTES_MAX;
-            let read = if is_long(store, &range) { None } else { Some(store.range(&range)) };
+            let read = if is_long(store, &range) { None } else { store.range_in_memory(&range) };
             match read.filter(|(_, response)| response.as_ref().map_or(true, is_small)) {
                 Some(read) => encoded(read, header)?,
+                None if range.range_end.is_empty() => {
+                    let read = move |store: &ReadHandle| encoded(store.range(&range), header);
+                    Box::pin(context.read_from_disk(read)).await?
+                }
                 None => {
                     let sorted =
                         move |store: &ReadHandle| encoded(store.range_in_slices(&range), header);
@@ -174,19 +178,46 @@ async fn range_in_slices_once<B: MemberApi>(
 ) -> Result<EncodedResponse, Status> {
     let store = context.api.store();
     context.backlog.room().await;
-    let mut slices = RangeSlices::new(range);
-    let first = slices.next(store).map_err(ApiError::from)?;
+    let (mut slices, first) = next_slice(context, RangeSlices::new(range)).await?;
     let mut encoder = RangeEncoder::new(header(&context.api, slices.revision()));
     encoder.add(first)?;
     let _waiter =
         if slices.is_done() { None } else { Some(context.backlog.permit(encoder.bytes()).await) };
     while !slices.is_done() {
         tokio::task::yield_now().await;
-        encoder.add(slices.next(store).map_err(ApiError::from)?)?;
+        let (rest, kvs) = next_slice(context, slices).await?;
+        slices = rest;
+        encoder.add(kvs)?;
     }
     authorized.still_holds(store)?;
     context.metrics.ranges.increment();
     encoder.finish(slices.more(), slices.count())
+}
+
+/// Reads a slice: inline if its values are in memory, and otherwise on another thread.
+pub(super) async fn next_slice<B: MemberApi>(
+    context: &Context<B>,
+    mut slices: RangeSlices,
+) -> Result<(RangeSlices, Vec<KeyValue>), ApiError> {
+    if let Some(kvs) = slices.next_in_memory(context.api.store()) {
+        return Ok((slices, kvs?));
+    }
+    let read = move |store: &ReadHandle| slices.next(store).map(|kvs| (slices, kvs));
+    Ok(Box::pin(context.read_from_disk(read)).await?)
+}
+
+/// Reads evicted values that a request needs. So only its own client waits for the disk, and not
+/// this member's event loop when it applies the command. A caller without `access` causes no read,
+/// and is refused later.
+async fn prefetch<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    access: Access<'_>,
+    keys: Vec<Bytes>,
+) {
+    if context.guard.authorize(&context.api, credentials, access).await.is_ok() {
+        context.read_from_disk(move |store| store.prefetch(keys)).await;
+    }
 }
 
 pub(crate) async fn put<B: MemberApi>(
@@ -198,6 +229,10 @@ pub(crate) async fn put<B: MemberApi>(
     check_size(context, request.bytes)?;
     let auth_info = context.guard.writer(&context.api, credentials).await?;
     check_quota(context, jangada_kv::put_cost(&put.key, &put.value)).await?;
+    if (put.prev_kv || put.ignore_value) && context.api.store().read().is_evicted(&put.key) {
+        let access = Access::Read(&put.key, &[]);
+        Box::pin(prefetch(context, credentials, access, vec![put.key.clone()])).await;
+    }
     let bytes = jangada_kv::put_bytes_max(&put.key, &put.value)
         + auth_info.as_ref().map_or(0, RequestHeader::bytes_max);
     let mut buffer = jangada_entry::EntryBuilder::buffer(bytes);
@@ -231,6 +266,9 @@ pub(crate) async fn delete_range<B: MemberApi>(
         // Includes deleted keys until they are compacted.
         let reach = context.api.store().read().keys_examined_by(&range);
         wait_to_scan(context, reach).await;
+    } else if delete.prev_kv && context.api.store().read().is_evicted(&delete.key) {
+        let access = Access::Read(&delete.key, &[]);
+        Box::pin(prefetch(context, credentials, access, vec![delete.key.clone()])).await;
     }
     let (revision, answer) =
         propose_for(context, credentials, Command::DeleteRange(delete)).await?;
@@ -250,7 +288,13 @@ pub(crate) async fn txn<B: MemberApi>(
 ) -> Result<Bytes, Status> {
     let serializable = convert::is_serializable(&request.message);
     let txn = convert::txn(request.message, context.settings.max_txn_ops)?;
-    let reach = context.api.store().read().keys_examined(&txn).ok_or(ApiError::TooManyOps)?;
+    let (reach, evicted) = {
+        let guard = context.api.store().read();
+        (guard.keys_examined(&txn).ok_or(ApiError::TooManyOps)?, guard.evicted_keys(&txn))
+    };
+    if !evicted.is_empty() {
+        Box::pin(prefetch(context, credentials, Access::Txn(&txn), evicted)).await;
+    }
     if jangada_kv::is_read_only(&txn) {
         before_read(context, serializable).await?;
         return read_txn(context, credentials, txn, reach).await;
@@ -295,7 +339,7 @@ async fn read_txn<B: MemberApi>(
         framing::encode(&convert::txn_response(response, header))
     };
     let is_small = |response: &TxnResponse| bytes_of_txn(response) <= INLINE_BYTES_MAX;
-    let read = if reach <= LONG_KEYS { Some(store.txn_read(&txn)) } else { None };
+    let read = if reach <= LONG_KEYS { store.txn_in_memory(&txn) } else { None };
     let frame = match read.filter(|(_, response)| response.as_ref().map_or(true, is_small)) {
         Some(read) => encoded(read)?,
         None => {

@@ -2,14 +2,14 @@
 //! The last message has the header, the count and `more`.
 
 use std::pin::Pin;
-use std::task::{Context as Task, Poll};
+use std::task::{Context as Task, Poll, ready};
 
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use jangada_kv::auth::Access;
-use jangada_kv::{RangeRequest, RangeSlices, SortOrder, SortTarget};
+use jangada_kv::{KeyValue, RangeRequest, RangeSlices, SortOrder, SortTarget};
 use tonic::Status;
 
 use super::{Call, Received, framing, header::header, kv};
@@ -39,9 +39,12 @@ pub(crate) async fn range_stream<B: MemberApi>(
     let user = OpenCall::begin(&context.guard, &context.api, credentials, access).await?;
     let context = context.clone();
     let source = if RangeSlices::fit(&range) {
-        Source::Slices(Box::new(RangeSlices::new(range)))
+        Source::Slices(read_slice(&context, RangeSlices::new(range)))
     } else {
-        let (revision, response) = context.api.store().range(&range);
+        let (revision, response) = match context.api.store().range_in_memory(&range) {
+            Some(read) => read,
+            None => context.read_from_disk(move |store| store.range(&range)).await,
+        };
         let response = response.map_err(ApiError::from)?;
         let response = convert::range_response(response, header(&context.api, revision));
         Source::Whole(Some(Box::new(response)))
@@ -78,20 +81,39 @@ pub(crate) struct RangeStream<B> {
     pause: bool,
 }
 
+type NextSlice =
+    Pin<Box<dyn Future<Output = Result<(RangeSlices, Vec<KeyValue>), ApiError>> + Send>>;
+
 enum Source {
-    Slices(Box<RangeSlices>),
-    /// A single key, or only the count.
+    Slices(NextSlice),
+    /// A single key, or only the count. `None` after the last message.
     Whole(Option<Box<pb::RangeResponse>>),
 }
 
 impl<B: MemberApi> RangeStream<B> {
-    fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    fn poll_next(&mut self, task: &mut Task<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let response = match &mut self.source {
             Source::Whole(response) => response.take().map(|response| *response),
-            Source::Slices(slices) if slices.is_done() => None,
-            Source::Slices(slices) => Some(self::slice(&self.context, slices)?),
+            Source::Slices(next) => {
+                let (slices, kvs) = ready!(next.as_mut().poll(task))?;
+                Some(self.slice(slices, kvs))
+            }
         };
-        let Some(response) = response else { return Ok(None) };
+        Poll::Ready(response.map(|response| self.message(response)).transpose())
+    }
+
+    fn slice(&mut self, slices: RangeSlices, kvs: Vec<KeyValue>) -> pb::RangeResponse {
+        let kvs = kvs.into_iter().map(convert::key_value).collect();
+        if !slices.is_done() {
+            self.source = Source::Slices(read_slice(&self.context, slices));
+            return pb::RangeResponse { kvs, ..pb::RangeResponse::default() };
+        }
+        self.source = Source::Whole(None);
+        let header = Some(header(&self.context.api, slices.revision()));
+        pb::RangeResponse { header, kvs, more: slices.more(), count: slices.count() }
+    }
+
+    fn message(&mut self, response: pb::RangeResponse) -> Result<Bytes, Status> {
         let Context { guard, api, .. } = &self.context;
         self.user.check(guard, api, Access::Read(&self.key, &self.range_end))?;
         let last = response.header.is_some();
@@ -99,7 +121,7 @@ impl<B: MemberApi> RangeStream<B> {
             self.context.metrics.ranges.increment();
         }
         let response = pb::RangeStreamResponse { range_response: Some(response) };
-        Ok(Some(self.context.backlog.count_text(framing::encode(&response)?)))
+        Ok(self.context.backlog.count_text(framing::encode(&response)?))
     }
 
     pub(crate) fn into_body(self, call: Call) -> StreamBody {
@@ -107,22 +129,10 @@ impl<B: MemberApi> RangeStream<B> {
     }
 }
 
-/// The next slice that has any keys, or the last one.
-fn slice<B: MemberApi>(
-    context: &Context<B>,
-    slices: &mut RangeSlices,
-) -> Result<pb::RangeResponse, Status> {
-    let kvs = slices.next(context.api.store()).map_err(ApiError::from)?;
-    let mut response = pb::RangeResponse {
-        kvs: kvs.into_iter().map(convert::key_value).collect(),
-        ..pb::RangeResponse::default()
-    };
-    if slices.is_done() {
-        response.header = Some(header(&context.api, slices.revision()));
-        response.more = slices.more();
-        response.count = slices.count();
-    }
-    Ok(response)
+/// Reads nothing until it is polled.
+fn read_slice<B: MemberApi>(context: &Context<B>, slices: RangeSlices) -> NextSlice {
+    let context = context.clone();
+    Box::pin(async move { kv::next_slice(&context, slices).await })
 }
 
 struct RangeBody<B> {
@@ -154,9 +164,9 @@ impl<B: MemberApi> Body for RangeBody<B> {
         }
         let backlog = body.answer.context.backlog.clone();
         let room = body.room.get_or_insert_with(|| Box::pin(async move { backlog.room().await }));
-        std::task::ready!(room.as_mut().poll(task));
+        ready!(room.as_mut().poll(task));
         body.room = None;
-        let status = match body.answer.next() {
+        let status = match ready!(body.answer.poll_next(task)) {
             Ok(Some(message)) => {
                 body.answer.pause = true;
                 body.call.sent(message.len() - framing::PREFIX_BYTES);

@@ -805,6 +805,21 @@ impl<T: Timer> MemberApi for LocalMember<T> {
                 "Bytes of applied changes that the storage engine has not persisted yet.",
             )
             .sample(&[], store.engine_lag_bytes());
+        let cache = store.read().value_cache();
+        exposition
+            .family(
+                "jangada_value_cache_bytes",
+                Kind::Gauge,
+                "Bytes of evictable values in memory.",
+            )
+            .sample(&[], cache.bytes);
+        exposition
+            .family(
+                "jangada_value_cache_evictions_total",
+                Kind::Counter,
+                "Values that did not fit into memory and were left to the storage engine.",
+            )
+            .sample(&[], cache.evictions);
         exposition
             .family("jangada_wal_disk_full", Kind::Gauge, "1 while the log waits for disk space.")
             .sample(&[], u8::from(metrics.log_full.load(Ordering::Relaxed)));

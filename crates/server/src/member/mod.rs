@@ -193,7 +193,10 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
             (joined, _) => joined?,
         },
     };
-    let engine_options = jangada_kv::Options::default();
+    let memory_budget = config.memory_budget.unwrap_or_else(crate::memory::default_budget);
+    let engine_options = jangada_kv::Options::within(memory_budget);
+    let value_cache_bytes = engine_options.value_cache_bytes;
+    tracing::info!(memory_budget, value_cache_bytes, "limited the store's memory");
     let metrics = Metrics {
         slow: SlowRequests::new(config.warning_unary_request, config.warning_apply),
         ..Metrics::default()

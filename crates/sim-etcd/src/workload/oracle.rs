@@ -45,6 +45,8 @@ struct Open {
     rule: Result<(), ApiError>,
     /// The last acknowledged entry at the time of the request.
     acknowledged: Index,
+    /// An entry that every member had passed at that time.
+    passed: Index,
     /// `None` for a member's own proposals.
     credential: Option<Credential>,
     /// The last entry that the process had shown.
@@ -109,6 +111,8 @@ pub struct Oracle {
     ordered: BTreeMap<(u64, u64), Ordered>,
     /// The highest entry whose effects a linearizable response has shown.
     acknowledged: Index,
+    /// An entry that every member has passed.
+    passed: Index,
     /// The highest entry whose effects each member has shown or acknowledged, in any of its
     /// processes.
     shown: BTreeMap<u64, Index>,
@@ -173,6 +177,7 @@ impl Oracle {
             demands_leader,
             rule,
             acknowledged,
+            passed: self.passed,
             credential: None,
             shown: Index(0),
             applied: None,
@@ -314,9 +319,12 @@ impl Oracle {
         }
     }
 
-    /// Drops the state before this entry, which no pending request can see any more.
+    /// Drops the state before this entry, which no member has any more. A pending read may have
+    /// taken an older state before it waited for the disk, so that state stays.
     pub fn forget(&mut self, before: Index) {
-        self.model.forget(before);
+        self.passed = before;
+        let reads = self.open.values().filter(|open| !open.request.kind().is_logged());
+        self.model.forget(reads.map(|open| open.passed).fold(before, Index::min));
     }
 
     /// Records that a process has shown events up to a revision. Later reads must see them.
@@ -469,10 +477,12 @@ impl Oracle {
             }
             // The permissions changed during the read.
             ApiError::AuthOldRevision if !kind.is_logged() => {
-                let (first, last) = answered.applied;
+                let (first, last) = (earliest(open, answered).0, answered.applied.1);
                 let moments = self.model.moments(first, last).into_iter().flatten();
-                let revisions = moments.map(|moment| self.model.users_at(moment).revision);
-                let changed = revisions.collect::<BTreeSet<u64>>().len() != 1;
+                // Enabling authentication changes them without a new revision.
+                let users = moments.map(|moment| self.model.users_at(moment));
+                let versions = users.map(|users| (users.enabled, users.revision));
+                let changed = versions.collect::<BTreeSet<_>>().len() != 1;
                 require(changed, || "permissions did not change".to_owned())?;
             }
             // The outcome is in doubt. A read has no effect either way.
@@ -551,7 +561,8 @@ impl Oracle {
             invariant: NAME,
             seen: "an answer without a header".to_owned(),
         })?;
-        let wanted = (CLUSTER_ID, open.member.0, answered.term);
+        let term = header.raft_term.max(earliest(open, answered).1).min(answered.term);
+        let wanted = (CLUSTER_ID, open.member.0, term);
         require((header.cluster_id, header.member_id, header.raft_term) == wanted, || {
             format!("its header is not {wanted:?}")
         })?;
@@ -564,7 +575,7 @@ impl Oracle {
             let right = (unknown || members_are_right(&answer)) && revision == 0;
             require(right, || "another list of members".to_owned())?;
             if request.kind() == Kind::LinearizableMemberList {
-                self.is_not_stale(open, answered)?;
+                self.is_not_stale(open, answered, answered.applied.0)?;
             }
             return Ok(Learned { shown, ..Learned::of(Outcome::Ok) });
         }
@@ -645,9 +656,14 @@ impl Oracle {
         }
     }
 
-    /// The order part of invariant 2.
-    fn is_not_stale(&mut self, open: &Open, answered: &Answered) -> Result<(), Violation> {
-        let (first, last) = answered.applied;
+    /// The order part of invariant 2, for a response that shows the entry `first`.
+    fn is_not_stale(
+        &mut self,
+        open: &Open,
+        answered: &Answered,
+        first: Index,
+    ) -> Result<(), Violation> {
+        let (_, last) = answered.applied;
         if open.request.kind().is_linearizable_read() {
             let bound = open.acknowledged;
             require(bound <= first, || {
@@ -663,8 +679,8 @@ impl Oracle {
 
     /// Invariant 2.
     fn read(&mut self, open: &Open, answered: &Answered, seen: &Expected) -> Result<(), Violation> {
-        self.is_not_stale(open, answered)?;
-        let (first, last) = answered.applied;
+        let (first, last) = (self.entry_shown(open, answered, seen), answered.applied.1);
+        self.is_not_stale(open, answered, first)?;
         let Some(moments) = self.model.moments(first, last) else {
             // A server that has just joined may return, to a serializable read, a state that the
             // model has already dropped.
@@ -685,6 +701,34 @@ impl Oracle {
             format!("the model has {} at entry {first}", brief(&expected))
         })
     }
+
+    /// The entry whose state a read must show. For a read that has waited for the disk, it is the
+    /// oldest one that the read may show and that explains its response.
+    fn entry_shown(&self, open: &Open, answered: &Answered, seen: &Expected) -> Index {
+        let (resumed, last) = answered.applied;
+        let mut oldest = earliest(open, answered).0;
+        if open.request.kind().is_linearizable_read() {
+            oldest = oldest.max(open.acknowledged);
+        }
+        if resumed <= oldest {
+            return resumed;
+        }
+        let moments = |last| self.model.moments(oldest, last).into_iter().flatten();
+        let compacted = moments(last).last().map_or(-1, |moment| moment.compacted);
+        let credential = open.credential.clone().unwrap_or_default();
+        let explains = |moment: &Moment| {
+            (*seen == Err(ApiError::Compacted) && moment.compacted < compacted)
+                || *seen == self.model.read(&open.request, *moment, &credential)
+        };
+        moments(resumed).find(explains).map_or(resumed, |moment| moment.index.max(oldest))
+    }
+}
+
+/// The applied index and the term at the earliest moment at which the response may have begun.
+fn earliest(open: &Open, answered: &Answered) -> (Index, u64) {
+    let reads_keys = matches!(*open.request, Request::Range(_) | Request::Txn(_))
+        && !open.request.kind().is_logged();
+    answered.offloaded_since.filter(|_| reads_keys).unwrap_or((answered.applied.0, answered.term))
 }
 
 const UNIMPLEMENTED: i32 = 12;

@@ -117,6 +117,9 @@ pub struct Answered {
     pub term: u64,
     /// The last applied entry when the member began the response, and when it finished it.
     pub applied: (Index, Index),
+    /// If the call has waited for another thread: the last applied entry and the term when it
+    /// arrived. A read of keys may take its state before that wait, or after it.
+    pub offloaded_since: Option<(Index, u64)>,
     /// Whether building the response took more than one iteration.
     pub slices: bool,
     /// Whether the disk of the responding member is corrupted.
@@ -138,6 +141,9 @@ struct Call {
     waker: Waker,
     /// The applied index and the term when the call last continued after waiting.
     begun: Option<(Index, u64)>,
+    /// The same when it was first polled.
+    arrived: Option<(Index, u64)>,
+    is_offloaded: bool,
     /// Whether it yielded while it built its response.
     slices: bool,
 }
@@ -191,6 +197,8 @@ pub(crate) struct SimTimer {
     /// The wakers in the order of time, then of creation.
     sleepers: Arc<Mutex<Sleepers>>,
     drawn: Arc<AtomicU64>,
+    /// Whether work was offloaded since this was last cleared.
+    has_offloaded: Arc<AtomicBool>,
     polls_stream: Arc<AtomicBool>,
 }
 
@@ -217,6 +225,7 @@ impl SimTimer {
 
 impl Timer for SimTimer {
     async fn offload<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
+        self.has_offloaded.store(true, Ordering::Relaxed);
         // A stream that waits counts as idle, so its own work must take no time.
         if !self.polls_stream.load(Ordering::Relaxed) {
             let lasts = Duration::from_micros(self.draw() % HASH_US_MAX);
@@ -412,7 +421,16 @@ impl Service {
 
     fn begin(&mut self, id: CallId, member: NodeId, boot_id: u64, future: Answering) {
         let waker = Waker::from(Arc::new(CallWaker { call: id, ready: Arc::clone(&self.ready) }));
-        let call = Call { member, boot_id, future, waker, begun: None, slices: false };
+        let call = Call {
+            member,
+            boot_id,
+            future,
+            waker,
+            begun: None,
+            arrived: None,
+            is_offloaded: false,
+            slices: false,
+        };
         self.calls.insert(id, call);
         lock(&self.ready.calls).push(id);
     }
@@ -689,13 +707,17 @@ impl Service {
         // Readers can see a new snapshot before the member has reported it.
         let applied = status.applied_state.applied.index.max(status.machine_durable);
         let proposed_before = process.pending.proposed_last();
+        self.timer.has_offloaded.store(false, Ordering::Relaxed);
         let polled = call.future.as_mut().poll(&mut Context::from_waker(&call.waker));
+        call.is_offloaded |= self.timer.has_offloaded.load(Ordering::Relaxed);
         let sequence = process.pending.proposed_last();
         if proposed_before < sequence {
             let proposal_id = ProposalId { boot_id: process.number, sequence };
             became.push((id, Became::Proposed(proposal_id)));
         }
         let begun = *call.begun.get_or_insert((applied, status.soft_state.term.0));
+        let offloaded_since =
+            Some(*call.arrived.get_or_insert(begun)).filter(|_| call.is_offloaded);
         let Poll::Ready(result) = polled else {
             // A call that wakes itself is still building its response.
             let goes_on = lock(&self.ready.calls).last() == Some(&id);
@@ -722,6 +744,7 @@ impl Service {
             boot_id,
             term,
             applied,
+            offloaded_since,
             slices,
             corrupted,
             quarantined,

@@ -1,0 +1,209 @@
+//! Keeps the newest values of the keys in memory up to a limit, and evicts the others
+//! (`docs/adr/017-values-on-disk.md`).
+//!
+//! An evicted value is found like a superseded one: by its revision, in a batch or in the engine.
+//! Eviction visits the keys in a circle, so a read records nothing. A value that is read often is
+//! evicted once per round, and its next read brings it back.
+//!
+//! Invariants:
+//! 1. No result and no digest depends on which values are in memory.
+//! 2. `bytes` is the sum of the values in the index that have at least `value_bytes_min` bytes.
+//! 3. A store without an engine evicts nothing.
+
+use bytes::Bytes;
+
+use super::Store;
+use super::apply::Branch;
+use super::history::Lookup;
+use super::range::fetch;
+use crate::data::api::{Compare, CompareTarget, KeyValue, RequestOp, TxnRequest};
+use crate::data::interval::Interval;
+use crate::engine::{EngineError, Snapshot};
+use crate::index::key_index::KeyIndex;
+use crate::index::mvcc_index::Cursor;
+
+/// The limit and the use of the memory for values.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ValueCache {
+    pub(crate) bytes_max: u64,
+    /// Shorter values always stay in memory, and do not count.
+    value_bytes_min: usize,
+    pub(crate) bytes: u64,
+    /// How often a value was evicted, or not loaded with its key.
+    pub(crate) evictions: u64,
+    /// Where the next eviction starts.
+    hand: Cursor,
+    /// Counts the installed snapshots. A replaced state may have other values at the same revision.
+    pub(crate) generation: u64,
+}
+
+impl ValueCache {
+    pub(crate) fn new(bytes_max: u64, value_bytes_min: usize) -> ValueCache {
+        let (value_bytes_min, hand) = (value_bytes_min.max(1), Cursor::default());
+        ValueCache { bytes_max, value_bytes_min, bytes: 0, evictions: 0, hand, generation: 0 }
+    }
+
+    /// Invariant 3.
+    pub(crate) fn unlimited() -> ValueCache {
+        ValueCache::new(u64::MAX, usize::MAX)
+    }
+
+    /// An empty cache for a second store, within the room that this one leaves.
+    pub(crate) fn remainder(&self) -> ValueCache {
+        ValueCache::new(self.bytes_max.saturating_sub(self.bytes), self.value_bytes_min)
+    }
+
+    /// Takes the place of the cache of a replaced state.
+    pub(crate) fn succeed(&mut self, replaced: &ValueCache) {
+        self.bytes_max = replaced.bytes_max;
+        self.evictions += replaced.evictions;
+        self.generation = replaced.generation + 1;
+    }
+
+    /// What a value of this length counts.
+    pub(crate) fn weight(&self, value_bytes: usize) -> u64 {
+        if value_bytes < self.value_bytes_min { 0 } else { value_bytes as u64 }
+    }
+
+    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+        self.bytes + bytes <= self.bytes_max
+    }
+
+    /// False if all values are certain to be in memory.
+    pub(crate) fn has_evicted(&self) -> bool {
+        self.evictions != 0
+    }
+}
+
+/// Reads the newest values of keys, wherever they are.
+pub(crate) struct ValueReader<'a> {
+    store: &'a Store,
+    snapshot: Option<Box<dyn Snapshot>>,
+}
+
+impl ValueReader<'_> {
+    pub(crate) fn new(store: &Store) -> ValueReader<'_> {
+        ValueReader { store, snapshot: None }
+    }
+
+    /// May wait for the disk.
+    #[cold]
+    pub(crate) fn evicted(&mut self, record: &KeyIndex) -> Result<Bytes, EngineError> {
+        let revision = record.newest().revision;
+        if let Lookup::Here(content) = self.store.lookup(revision) {
+            return Ok(content.value);
+        }
+        let snapshot = match self.snapshot.take() {
+            Some(snapshot) => snapshot,
+            None => self.store.history().snapshot()?,
+        };
+        Ok(fetch(&**self.snapshot.insert(snapshot), revision)?.value)
+    }
+}
+
+impl Store {
+    /// Evicts values until the others fit.
+    pub(crate) fn evict(&mut self) {
+        let Store { keys, cache, .. } = self;
+        if cache.has_room_for(0) {
+            return;
+        }
+        let mut hand = cache.hand;
+        keys.evict(&mut hand, |record| {
+            let weight = record.value().map_or(0, |value| cache.weight(value.len()));
+            if 0 < weight {
+                record.evict();
+                cache.bytes -= weight;
+                cache.evictions += 1;
+            }
+            cache.has_room_for(0)
+        });
+        cache.hand = hand;
+        assert!(cache.has_room_for(0), "value cache invariant 2");
+    }
+
+    /// Keeps values that a read has fetched, if their keys have not changed since.
+    pub(crate) fn cache_values(&mut self, generation: u64, kvs: &[KeyValue]) {
+        if generation != self.cache.generation {
+            return;
+        }
+        for kv in kvs {
+            let is_current = |record: &KeyIndex| record.newest().revision.main == kv.mod_revision;
+            if self
+                .keys
+                .get(&kv.key)
+                .is_some_and(|record| record.is_evicted() && is_current(record))
+            {
+                self.keys.load(&kv.key, &kv.value);
+                self.cache.bytes += self.cache.weight(kv.value.len());
+            }
+        }
+        self.evict();
+    }
+
+    /// Brings values into memory for a command. They stay at least until it has ended.
+    #[cold]
+    pub(super) fn load_values(&mut self, interval: Interval<'_>) {
+        let Some(bounds) = interval.bounds() else { return };
+        let values: Vec<(Bytes, Bytes)> = self.read_for_command(|store| {
+            let mut reader = ValueReader::new(store);
+            let evicted = store.keys.range(bounds).filter(|record| record.is_evicted());
+            evicted.map(|record| Ok((record.shared_key(), reader.evicted(record)?))).collect()
+        });
+        for (key, value) in values {
+            self.keys.load(&key, &value);
+            self.cache.bytes += self.cache.weight(value.len());
+        }
+    }
+
+    /// Establishes invariant 2 after rows were merged into the index.
+    pub(super) fn count_values(&mut self) {
+        let values = self.keys.iter().filter_map(KeyIndex::value);
+        self.cache.bytes = values.map(|value| self.cache.weight(value.len())).sum();
+    }
+
+    /// Whether a condition compares a value that is evicted.
+    pub(crate) fn compares_evicted(&self, compare: &Compare) -> bool {
+        let Compare { key, range_end, target: CompareTarget::Value(_), .. } = compare else {
+            return false;
+        };
+        let bounds = Interval::new(key, range_end).bounds();
+        bounds.is_some_and(|bounds| self.keys.range(bounds).any(KeyIndex::is_evicted))
+    }
+
+    /// Adds the single keys whose evicted values a transaction would read if it ran now. Visits no
+    /// interval, and does not wait for the disk.
+    pub(crate) fn evicted_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
+        let mut holds = Some(true);
+        for compare in &txn.compare {
+            if !compare.range_end.is_empty() {
+                holds = None;
+            } else if self.compares_evicted(compare) {
+                keys.push(compare.key.clone());
+                holds = None;
+            } else {
+                holds = holds.map(|so_far| so_far && self.holds(compare) == Ok(true));
+            }
+        }
+        let branches: &[Branch] = match holds {
+            Some(true) => &[Branch::Success],
+            Some(false) => &[Branch::Failure],
+            None => &[Branch::Success, Branch::Failure],
+        };
+        for op in branches.iter().flat_map(|branch| branch.of(txn)) {
+            let key = match op {
+                RequestOp::Put(put) if put.prev_kv || put.ignore_value => &put.key,
+                RequestOp::DeleteRange(delete) if delete.prev_kv => &delete.key,
+                RequestOp::Range(range) if !range.keys_only && !range.count_only => &range.key,
+                RequestOp::Txn(nested) => {
+                    self.evicted_keys(nested, keys);
+                    continue;
+                }
+                RequestOp::Put(_) | RequestOp::DeleteRange(_) | RequestOp::Range(_) => continue,
+            };
+            if self.keys.get(key).is_some_and(KeyIndex::is_evicted) {
+                keys.push(key.clone());
+            }
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Which values stay in memory, and which reads wait for the disk. `against_model.rs` checks that
+//! no result depends on it.
+
+use bytes::Bytes;
+use jangada_kv::{
+    Command, CommandResponse, Compare, CompareResult, CompareTarget, EngineError, KvError, Options,
+    PutRequest, RangeRequest, RangeSlices, ReadHandle, RequestOp, TxnRequest,
+};
+
+use crate::harness::disk::Disk;
+use crate::harness::{OPTIONS, Subject};
+
+const KEYS: usize = 1_200;
+const VALUE_BYTES: usize = 6_000;
+
+/// Room for a twelfth of the values. The file is larger than the engine's own cache.
+const SMALL: Options = Options {
+    commit_bytes: 4 << 20,
+    value_cache_bytes: 100 * VALUE_BYTES as u64,
+    evicted_value_bytes_min: 128,
+    ..OPTIONS
+};
+
+fn key(at: usize) -> String {
+    format!("key {at:04}")
+}
+
+fn value(at: usize) -> Bytes {
+    format!("{at:06}").repeat(VALUE_BYTES / 6).into()
+}
+
+fn get(at: usize) -> RangeRequest {
+    RangeRequest { key: key(at).into(), ..RangeRequest::default() }
+}
+
+fn all() -> RangeRequest {
+    RangeRequest { key: "key ".into(), range_end: "key!".into(), ..RangeRequest::default() }
+}
+
+fn filled(disk: &Disk) -> (Subject, ReadHandle) {
+    let mut subject = Subject::open_with(Some(disk), SMALL);
+    subject.put("a short one", &[1; 127]);
+    (0..KEYS).for_each(|at| subject.put(&key(at), &value(at)));
+    subject.settle();
+    let reader = subject.machine.reader();
+    (subject, reader)
+}
+
+fn evicted(reader: &ReadHandle) -> Vec<usize> {
+    (0..KEYS).filter(|at| reader.read().is_evicted(key(*at).as_bytes())).collect()
+}
+
+#[test]
+fn the_limit_holds_after_writes_a_restart_and_a_snapshot() {
+    let disk = Disk::default();
+    let (subject, _) = filled(&disk);
+    let restarted = Subject::open_with(Some(&disk.crashed()), SMALL);
+    let mut restored = Subject::open_with(Some(&Disk::default()), SMALL);
+    restored.restore(&subject.chunks(&[]));
+    for subject in [subject, restarted, restored] {
+        let reader = subject.machine.reader();
+        let cache = reader.read().value_cache();
+        assert_eq!([cache.bytes, cache.bytes_max], [SMALL.value_cache_bytes; 2]);
+        assert_eq!(evicted(&reader).len(), KEYS - 100);
+        assert!(!reader.read().is_evicted(b"a short one"));
+        let kvs = reader.range_in_slices(&all()).1.expect("the disk is well").kvs;
+        assert!(kvs.into_iter().map(|kv| kv.value).eq((0..KEYS).map(value)));
+    }
+}
+
+#[test]
+fn a_read_of_one_key_brings_its_value_back_and_a_scan_displaces_none() {
+    let (_subject, reader) = filled(&Disk::default());
+    let before = evicted(&reader);
+    reader.range_in_slices(&all()).1.expect("the disk is well");
+    assert_eq!(evicted(&reader), before);
+    let read = get(before[0]);
+    assert_eq!(reader.range_in_memory(&read), None);
+    assert_eq!(reader.with_latest(&read, |_, _| ()), None);
+    let from_disk = reader.range(&read);
+    assert_eq!(reader.range_in_memory(&read), Some(from_disk));
+    assert_eq!(evicted(&reader).len(), before.len(), "another value has made room");
+}
+
+#[test]
+fn requests_that_need_no_value_do_not_read_the_disk() {
+    let disk = Disk::default();
+    let (mut subject, reader) = filled(&disk);
+    let (at, reads) = (evicted(&reader)[0], disk.reads());
+    for range in [
+        RangeRequest { keys_only: true, ..all() },
+        RangeRequest { count_only: true, ..all() },
+        RangeRequest { min_mod_revision: i64::MAX, ..all() },
+    ] {
+        assert!(reader.range_in_memory(&range).is_some_and(|(_, read)| read.is_ok()), "{range:?}");
+    }
+    assert_eq!(RangeSlices::new(all()).next_in_memory(&reader), None);
+    // An update by Kubernetes, which reads the value only if its condition fails.
+    let update = |revision| TxnRequest {
+        compare: vec![Compare {
+            result: CompareResult::Equal,
+            target: CompareTarget::Mod(revision),
+            key: key(at).into(),
+            range_end: Bytes::new(),
+        }],
+        success: vec![RequestOp::Put(PutRequest { key: key(at).into(), ..PutRequest::default() })],
+        failure: vec![RequestOp::Range(get(at))],
+    };
+    assert_eq!(reader.read().evicted_keys(&update(1)), [key(at)]);
+    let current = update(at as i64 + 3);
+    assert_eq!(reader.read().evicted_keys(&current), [""; 0]);
+    let result = subject.reply(&Command::Txn(current)).result;
+    assert!(matches!(result, Ok(CommandResponse::Txn(txn)) if txn.succeeded));
+    subject.delete(&key(at + 1));
+    assert_eq!(disk.reads(), reads);
+}
+
+#[test]
+fn a_slice_of_evicted_values_has_a_limited_size() {
+    let (_subject, reader) = filled(&Disk::default());
+    let first = RangeSlices::new(all()).next(&reader).expect("the disk is well");
+    assert!((1..100).contains(&first.len()), "{} values", first.len());
+}
+
+#[test]
+fn a_slow_read_does_not_cache_a_value_that_was_replaced_meanwhile() {
+    let options = Options { value_cache_bytes: 300, evicted_value_bytes_min: 1, ..OPTIONS };
+    let with = |value: u8| {
+        let mut subject = Subject::open_with(Some(&Disk::default()), options);
+        subject.put("other", &[0; 300]);
+        subject.put(&key(0), &[value; 200]);
+        subject.put("other", &[0; 300]);
+        subject.delete("other");
+        subject.settle();
+        assert!(subject.machine.reader().read().is_evicted(key(0).as_bytes()));
+        subject
+    };
+    // A put replaces it, or the state of another member with the same revisions.
+    let replacements: [&dyn Fn(&mut Subject); 2] = [
+        &|subject| {
+            subject.put(&key(0), &[2; 200]);
+            subject.put("other", &[0; 300]);
+            subject.put("other", &[0; 300]);
+        },
+        &|subject| subject.restore(&with(2).chunks(&[])),
+    ];
+    for replace in replacements {
+        let mut subject = with(1);
+        let (reader, mut slow) = (subject.machine.reader(), RangeSlices::new(all()));
+        assert_eq!(slow.next_in_memory(&reader), None);
+        replace(&mut subject);
+        assert!(reader.read().is_evicted(key(0).as_bytes()));
+        assert_eq!(slow.next(&reader).expect("the disk is well")[0].value, [1; 200][..]);
+        assert_eq!(reader.range(&get(0)).1.expect("the disk is well").kvs[0].value, [2; 200][..]);
+    }
+}
+
+#[test]
+fn a_corrupted_value_is_not_served() {
+    let disk = Disk::default();
+    let (_subject, reader) = filled(&disk);
+    // The scan leaves only the last rows in the engine's cache.
+    reader.range_in_slices(&all()).1.expect("the disk is well");
+    let at = evicted(&reader)[0];
+    disk.corruption(&value(at));
+    assert_eq!(reader.range(&get(at)).1, Err(KvError::Corrupt));
+    assert!(reader.fault().as_ref().is_some_and(EngineError::is_corruption));
+}
+
+#[test]
+fn commands_read_evicted_values_while_the_disk_is_full() {
+    let disk = Disk::default();
+    let (mut subject, reader) = filled(&disk);
+    let mut writer = subject.machine.take_writer().expect("the machine has an engine");
+    let mut slow = RangeSlices::new(all());
+    assert_eq!(slow.next_in_memory(&reader), None);
+    disk.set_bytes_max(Some(0));
+    (0..40).for_each(|at| subject.put(&format!("large {at}"), &vec![1; 500_000]));
+    subject.machine.log_durable(subject.index);
+    let error = (0..10_000).find_map(|step| writer.step(step * 500).err());
+    assert!(matches!(error, Some(EngineError::NoSpace(_))), "{error:?}");
+    // First the engine has failed and is not closed yet, then it is closed.
+    for at in evicted(&reader).into_iter().step_by(300).take(2) {
+        let put = PutRequest { key: key(at).into(), prev_kv: true, ..PutRequest::default() };
+        let Ok(CommandResponse::Put(put)) = subject.reply(&Command::Put(put)).result else {
+            panic!("a put is answered as a put")
+        };
+        assert_eq!(put.prev_kv.map(|kv| kv.value), Some(value(at)));
+        writer.close();
+    }
+    assert_eq!(reader.range(&get(1)).1.expect("the file is readable").kvs[0].value, value(1));
+    assert_eq!(slow.next(&reader).expect("it changes to the open engine")[2].value, value(2));
+}
