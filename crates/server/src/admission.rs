@@ -56,6 +56,10 @@ const LONG_READS_MAX: usize = 4;
 /// use half of them.
 const DISK_READS_MAX: usize = 16;
 
+/// Reads of old events and previous values for watches. They may wait for the disk, so they do not
+/// share the permits for CPU-intensive work.
+const HISTORY_READS_MAX: usize = 4;
+
 /// Each takes a thread and keeps the storage engine from reusing pages.
 const SNAPSHOTS_MAX: usize = 2;
 
@@ -86,13 +90,15 @@ struct LargeResponses {
     long_reads: Arc<Semaphore>,
     snapshots: Arc<Semaphore>,
     disk_reads: Arc<Semaphore>,
+    history_reads: Arc<Semaphore>,
 }
 
 impl LargeResponses {
-    fn new(long_reads: usize, snapshots: usize, disk_reads: usize) -> LargeResponses {
-        let [long_reads, snapshots, disk_reads] =
-            [long_reads, snapshots, disk_reads].map(|most| Arc::new(Semaphore::new(most)));
-        LargeResponses { long_reads, snapshots, disk_reads }
+    /// The limits are in the order of the fields.
+    fn new(limits: [usize; 4]) -> LargeResponses {
+        let [long_reads, snapshots, disk_reads, history_reads] =
+            limits.map(|most| Arc::new(Semaphore::new(most)));
+        LargeResponses { long_reads, snapshots, disk_reads, history_reads }
     }
 }
 
@@ -181,7 +187,8 @@ impl Admission {
         let largest = largest.min(u32::MAX as usize).next_multiple_of(1 << 20);
         let client_bytes = CLIENT_BYTES_MAX.max(LARGEST_REQUESTS * largest);
         let budget = Budget::new(CLIENTS_AT_ONCE * client_bytes, client_bytes);
-        let large_responses = LargeResponses::new(LONG_READS_MAX, SNAPSHOTS_MAX, DISK_READS_MAX);
+        let large_responses =
+            LargeResponses::new([LONG_READS_MAX, SNAPSHOTS_MAX, DISK_READS_MAX, HISTORY_READS_MAX]);
         let (watcher_bytes, clients) = Default::default();
         let member = Member { permits, large_responses, budget, watcher_bytes, clients };
         Admission { member: Arc::new(member) }
@@ -207,7 +214,7 @@ impl Member {
     fn new_client(&self) -> Client {
         Client {
             permit: Arc::new(Semaphore::new(1)),
-            large_responses: LargeResponses::new(1, 1, DISK_READS_MAX / 2),
+            large_responses: LargeResponses::new([1, 1, DISK_READS_MAX / 2, 1]),
             budget: self.budget.for_client(),
             unread: Arc::default(),
             watcher_bytes: AtomicUsize::new(0),
@@ -244,6 +251,10 @@ impl Share {
 
     pub(crate) async fn disk_read(&self) -> LargeResponsePermit {
         self.large_response(|permits| &permits.disk_reads).await
+    }
+
+    pub(crate) async fn history_read(&self) -> LargeResponsePermit {
+        self.large_response(|permits| &permits.history_reads).await
     }
 
     pub(crate) async fn snapshot(&self) -> LargeResponsePermit {

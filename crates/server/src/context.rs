@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::Extensions;
-use jangada_kv::ReadHandle;
+use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
 
 use crate::admission::{LargeResponsePermit, Share};
 use crate::auth::Guard;
@@ -66,6 +66,11 @@ impl<B: MemberApi> Context<B> {
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
     ) -> R {
         self.read_with(self.share.disk_read().await, read).await
+    }
+
+    /// Runs a watch's read of the storage engine on another thread.
+    pub(crate) async fn read_history(&self, read: HistoryRead) -> Result<HistoryPart, WatchError> {
+        self.read_with(self.share.history_read().await, |_| read.run()).await
     }
 
     async fn read_with<R: Send + 'static>(

@@ -200,7 +200,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                 WatchStep::More => return Ok(true),
                 WatchStep::Read(read) => {
                     let context = self.context.clone();
-                    let reading = async move { context.work_offloaded(move || read.run()).await };
+                    let reading = async move { context.read_history(read).await };
                     self.reading = Some(Box::pin(reading));
                     self.stream.report();
                     return Ok(true);
