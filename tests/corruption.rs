@@ -262,6 +262,14 @@ fn a_missing_log_is_reported_at_every_start() {
         let mut cluster = Cluster::three().await;
         let mut acknowledged = Acknowledged::default();
         acknowledged.fill(&mut cluster.client(0), 20, 100).await;
+        // If its store is still empty at the end, the member has lost its whole directory instead.
+        acknowledged.verify(&mut cluster.client(CORRUPTED)).await;
+        let address = cluster.members[CORRUPTED].client_url.trim_start_matches("http://");
+        until(async || {
+            let metrics = get_http(address, "/metrics").await?;
+            metrics.contains("\njangada_backend_lag_bytes 0\n").then_some(())
+        })
+        .await;
         cluster.terminate(CORRUPTED).await;
         for segment in segments(&cluster.members[CORRUPTED].data) {
             let log = segment.parent().expect("it lies in a folder");
