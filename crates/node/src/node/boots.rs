@@ -12,8 +12,9 @@
 //! | 28..32 | CRC-32C of the bytes before |
 //!
 //! The file is written in place, within one sector, and synced before any peer receives the count.
-//! A file that is missing or torn begins a new count at the time of day in seconds, which is above
-//! any count so far: peers would take a member that counts from 1 again for an older image.
+//! A power failure can tear that sector or leave it unreadable. A file that is missing, torn or
+//! unreadable begins a new count at the time of day in seconds, which is above any count so far:
+//! peers would take a member that counts from 1 again for an older image.
 
 use std::io::{self, ErrorKind};
 
@@ -23,6 +24,10 @@ use jangada_wal::{Disk, File};
 const NAME: &str = "boots";
 const MAGIC: &[u8; 8] = b"jboots\n\n";
 const BYTES: usize = 32;
+
+/// A read that fails this often is taken for an unreadable sector. One failure may be transient,
+/// and must not remove the mark of a copy.
+const READS_MAX: usize = 3;
 
 /// What the file holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,20 +41,18 @@ pub struct Boots {
 }
 
 impl Boots {
-    /// Reads the file; `None` if it is missing or torn.
+    /// Reads the file; `None` if it is missing, torn or unreadable.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// If the file exists and cannot be opened.
     pub fn load<D: Disk>(disk: &D) -> io::Result<Option<Boots>> {
         let mut bytes = [0; BYTES];
-        let read = disk.open(NAME).and_then(|file| file.read_at(0, &mut bytes));
-        match read {
-            Err(error)
-                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) =>
-            {
-                return Ok(None);
-            }
-            read => read?,
+        let file = match disk.open(NAME) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file?,
+        };
+        if (0..READS_MAX).all(|_| file.read_at(0, &mut bytes).is_err()) {
+            return Ok(None);
         }
         let (body, crc) = bytes.split_at(BYTES - 4);
         if !body.starts_with(MAGIC) || crc != crc32c::crc32c(body).to_le_bytes() {
@@ -70,7 +73,12 @@ impl Boots {
     /// # Errors
     /// If the disk fails.
     pub fn count<D: Disk>(disk: &D, boot_id: u64, time_s: u32) -> io::Result<Option<Boots>> {
-        let before = Boots::load(disk)?.map_or(time_s, |boots| boots.count);
+        let before = Boots::load(disk)?.map(|boots| boots.count);
+        if before.is_none() && disk.open(NAME).is_ok() {
+            // A write to a part of an unreadable sector would have to read the rest.
+            disk.remove(NAME)?;
+        }
+        let before = before.unwrap_or(time_s);
         let boots = Boots { count: before.saturating_add(1), boot_id, copy_seen_by: None };
         match boots.save(disk) {
             Ok(()) => Ok(Some(boots)),
