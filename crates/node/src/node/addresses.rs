@@ -19,10 +19,11 @@
 //! 4. A change that the log held when the member started is older than its flags. If it was not
 //!    committed, the list may still fall back to earlier addresses, which is no operator's change.
 //!
-//! Responsible for that rule, and for changing the list. The leader lists the addresses of a peer
-//! once the peer has answered there under its incarnation. Followers ask the leader to list its
-//! own. A single member corrects its log when it starts ([`super::forced::move_alone`]). Not
-//! responsible for finding members: see `jangada_net::Transport`.
+//! Responsible for that rule, and for changing the list. A member asks the leader to list the
+//! addresses of a peer once the peer has answered there under its incarnation. Followers ask, too:
+//! the peer may be the leader, or lag too far to know the leader. A single member corrects its log
+//! when it starts ([`super::forced::move_alone`]). Not responsible for finding members: see
+//! `jangada_net::Transport`.
 //!
 //! Invariant: a change names the configuration that it was made from, and none is made while
 //! another is in progress, so that no correction undoes an operator's change.
@@ -300,8 +301,6 @@ impl Moves {
         Some((ConfigurationTag::of(configuration), correction(configuration, due)?))
     }
 
-    /// The corrections that this member may ask for: all that it knows of, if it leads or if the
-    /// leader itself has moved.
     fn due(&self, leader: NodeId, configuration: &Configuration) -> Corrections {
         let members = self.members.borrow();
         let list = &configuration.addresses;
@@ -309,7 +308,7 @@ impl Moves {
         let mut due: Corrections =
             due.map(|(member, moved)| (*member, moved.addresses.clone())).collect();
         if leader != self.own {
-            return if due.contains_key(&leader) { due } else { Corrections::new() };
+            return due;
         }
         // If another member has answered at this member's listed addresses, this member is no
         // longer there, even if no peer has confirmed its new addresses.
@@ -536,10 +535,10 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_lists_its_peers_and_followers_the_leader() {
+    fn each_member_lists_the_moves_that_peers_have_proven() {
         assert_eq!(due((3, "d:1"), 3, &[(1, "x:1"), (2, "y:1")]), [1, 2]);
         assert_eq!(due((3, "d:1"), 1, &[(1, "x:1"), (2, "y:1")]), [1, 2]);
-        assert_eq!(due((3, "d:1"), 1, &[(2, "y:1")]), [], "the leader sees to that");
+        assert_eq!(due((3, "d:1"), 1, &[(2, "y:1")]), [2], "2 may not know the leader");
         assert_eq!(
             due((3, "b:1"), 3, &[(2, "c:1")]),
             [2, 3],
