@@ -299,6 +299,8 @@ impl Links {
         if link.peer_id != route.link_id {
             link.down(DownReason::Restarted, &mut self.events);
             link.peer_id = route.link_id;
+            // Pings may overtake each other, so the earlier process may have answered a later one.
+            link.pong_last = link.ping_last;
             link.version = newest.clamp(OLDEST_VERSION, NEWEST_VERSION);
             (link.sent, link.reported, link.received) = Default::default();
         }

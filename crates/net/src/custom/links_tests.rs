@@ -143,6 +143,26 @@ fn a_late_pong_of_an_earlier_process_does_not_reset_the_link() {
 }
 
 #[test]
+fn an_earlier_process_that_answered_a_later_ping_does_not_return() {
+    let (mut one, mut two) = connected();
+    let [first, second] = [(); 2].map(|()| {
+        one.links.tick();
+        one.sent.try_iter().next().expect("a ping")
+    });
+    two.deliver(second);
+    let late_pong = two.sent.try_recv().expect("a pong");
+    let message = two.send(1);
+    one.deliver(message.clone());
+    assert_eq!(one.received(), [1]);
+    let mut two = End::start(2, 22);
+    two.deliver(first);
+    one.deliver(two.sent.try_iter().last().expect("a pong"));
+    one.deliver(late_pong);
+    one.deliver(message);
+    assert_eq!(one.received(), [], "a repeated message is dropped");
+}
+
+#[test]
 fn a_silent_peer_is_down_until_it_answers_again() {
     let (mut one, mut two) = connected();
     (0..UNANSWERED_MAX).for_each(|_| one.links.tick());
