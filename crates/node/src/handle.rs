@@ -250,6 +250,9 @@ impl<M: StateMachine> Handle<M> {
     /// `version` tells the state machine how the command is encoded. The proposal fails with
     /// [`ProposeError::UnsupportedVersion`] until [`Handle::command_version`] has reached it, and
     /// the cluster version the level that [`StateMachine::required_cluster_version`] requires.
+    ///
+    /// # Panics
+    /// If the buffer has no room for the entry's header.
     pub fn propose_buffer(&self, buffer: BytesMut, version: u16) -> Proposed<M> {
         self.propose_traced(buffer, version, Event::Propose)
     }
@@ -280,6 +283,8 @@ impl<M: StateMachine> Handle<M> {
         version: u16,
         event: impl FnOnce(EntryBuilder) -> Event,
     ) -> Proposed<M> {
+        // Outside the lock, so that the panic concerns only the caller.
+        assert!(HEADER_BYTES <= buffer.len(), "write the command into an `EntryBuilder::buffer`");
         if ENTRY_BYTES_MAX < buffer.len() {
             return Proposed::refused(self.shared.clone(), ProposeError::TooLarge);
         }
@@ -663,7 +668,8 @@ impl<M: StateMachine> Shared<M> {
     /// The loop has stopped: fails all requests that still wait.
     pub(crate) fn close(&self) {
         let mut wake = Vec::new();
-        let mut inner = lock(&self.inner);
+        // This also runs while the loop unwinds, where a second panic would abort the process.
+        let mut inner = self.inner.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         inner.stopped = true;
         inner.stopping = true;
         inner.open = None;

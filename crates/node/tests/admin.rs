@@ -8,7 +8,7 @@ use jangada::{
 };
 
 use crate::operators::{change, put_to, transfer, wanted};
-use crate::single_member::{Harness, Observed, SELF, THREE, TWO, heartbeat};
+use crate::single_member::{Harness, Observed, SELF, THREE, TWO, heartbeat, matched};
 
 #[test]
 fn an_admin_request_waits_for_a_leader_and_is_sent_once() {
@@ -92,6 +92,27 @@ fn a_member_about_to_stop_transfers_leadership_or_gives_up_in_time() {
         }
         assert_eq!(harness.observed, [Observed::LeftLeadership]);
     }
+}
+
+#[test]
+fn the_cluster_version_rises_after_a_transfer_has_failed() {
+    let mut harness = Harness::leader();
+    harness.step([transfer(1, TWO)]);
+    let level = jangada::FEATURE_LEVEL;
+    harness.step([TWO, THREE].map(|peer| Event::HandshakeCompleted {
+        peer,
+        incarnation: peer.0,
+        level,
+    }));
+    assert_eq!(harness.member.status().last.0, 1, "the transfer keeps entries out");
+    for _ in 0..100 {
+        harness.sleep();
+        harness.step([matched(TWO, 1, 1), matched(THREE, 1, 1)]);
+        if harness.member.status().last.0 == 2 {
+            return assert_eq!(harness.member.status().soft_state.term.0, 1);
+        }
+    }
+    panic!("no version entry: {:?}", harness.member.status());
 }
 
 #[test]

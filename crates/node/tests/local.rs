@@ -70,6 +70,7 @@ fn options_that_cannot_work_are_refused_with_an_error() {
         Options { heartbeat_interval_us: u64::MAX - 1, election_timeout_us: u64::MAX, ..default },
         Options { snapshot_chunk_bytes: 0, ..default },
         Options { stall_abort_us: 0, ..default },
+        Options { leader_wait_us: 0, ..default },
         no_window,
     ];
     for options in wrong {
@@ -228,6 +229,15 @@ fn a_read_may_use_a_handle() {
 fn end_of_panicked(cluster: LocalCluster<impl StateMachine>) {
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| drop(cluster)));
     assert!(ended.is_err(), "the panic is reported");
+}
+
+#[test]
+fn a_buffer_without_a_header_affects_only_its_caller() {
+    let cluster = cluster(1);
+    let handle = &cluster.handles()[0];
+    let propose = || drop(handle.propose_buffer(bytes::BytesMut::from("short"), 1));
+    assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(propose)).is_err());
+    handle.read_barrier().wait().expect("the member runs");
 }
 
 #[test]

@@ -195,3 +195,14 @@ fn a_slow_receiver_costs_a_window_and_no_more() {
     assert!(0 < sent && sent < 40, "{sent} chunks of some 50 bytes in half a second");
     cluster.settle();
 }
+
+#[test]
+fn a_member_with_a_slower_disk_than_the_quorum_saves_its_state_under_load() {
+    let mut cluster = Cluster::<Whole>::new(3);
+    cluster.propose(1);
+    let follower = cluster.leader().expect("it has applied a command") % 3 + 1;
+    cluster.slow_disk = Some(follower);
+    cluster.propose(1000);
+    let saved = jangada::SavedState::load(&cluster.disks[&follower].states).expect("in memory");
+    assert!(saved.is_some(), "its log can be purged");
+}

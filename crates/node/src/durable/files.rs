@@ -12,7 +12,8 @@ use bytes::Bytes;
 
 use crate::snapshot::{CHUNK_BYTES_MAX, Chunk, SnapshotError, SnapshotReader};
 
-/// A directory that is removed when this is dropped.
+/// A directory that is removed when this is dropped, on another thread: large files take long to
+/// remove, and the member's thread drops it when a transfer fails.
 pub(super) struct Scratch(PathBuf);
 
 impl Scratch {
@@ -28,7 +29,12 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        remove(&self.0);
+        let path = std::mem::take(&mut self.0);
+        if path.exists() {
+            // Without a thread, the next start removes it.
+            let thread = std::thread::Builder::new().name("jangada-remove".into());
+            let _ = thread.spawn(move || remove(&path));
+        }
     }
 }
 
@@ -128,7 +134,6 @@ impl SnapshotReader for CheckpointReader {
         })?;
         let is_last = bytes.is_empty();
         if is_last {
-            // Large files take long to remove, and the member's thread drops this reader.
             remove(self.scratch.path());
         }
         Ok(Chunk { bytes: bytes.into(), resume: Bytes::new(), is_last })
@@ -234,7 +239,9 @@ mod tests {
             assert_eq!(fs::read(writer.path().join(path))?, bytes);
         }
         drop(writer);
-        assert_eq!(list(folder.path())?, [""; 0]);
+        while fs::read_dir(folder.path())?.next().is_some() {
+            std::thread::yield_now();
+        }
         Ok(())
     }
 

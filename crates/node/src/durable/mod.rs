@@ -114,7 +114,6 @@ pub struct Durable<D> {
     /// Holds the directory's lock.
     directory: FileDisk,
     generation: u64,
-    scratch_last: u64,
     /// The mark of the last commit.
     mark: Option<Mark>,
     in_transaction: bool,
@@ -152,7 +151,6 @@ impl<D: DurableStateMachine> Durable<D> {
             open: Arc::new(open),
             directory,
             generation,
-            scratch_last: 0,
             synced: mark.as_ref().map_or(Index(0), |mark| mark.applied),
             mark,
             in_transaction: false,
@@ -179,9 +177,10 @@ impl<D: DurableStateMachine> Durable<D> {
         }
     }
 
-    fn scratch(&mut self) -> std::io::Result<Scratch> {
-        self.scratch_last += 1;
-        Scratch::create(self.directory.path().join(format!("{SCRATCH}{}", self.scratch_last)))
+    /// The name is random, since an earlier member in this process may still be removing its own.
+    fn scratch(&self) -> std::io::Result<Scratch> {
+        let number = getrandom::u64().map_err(std::io::Error::other)?;
+        Scratch::create(self.directory.path().join(format!("{SCRATCH}{number}")))
     }
 }
 
@@ -303,7 +302,7 @@ fn keep_newest(directory: &Path) -> std::io::Result<u64> {
     let newest = names.iter().filter_map(|name| number(name, STATE)).max().unwrap_or(1);
     for name in &names {
         if number(name, SCRATCH).is_some() || number(name, STATE).is_some_and(|n| n < newest) {
-            std::fs::remove_dir_all(directory.join(name))?;
+            files::remove(&directory.join(name));
         }
     }
     Ok(newest)

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! 1. A state machine that commits each batch receives only entries that this member's own log
-//!    holds durably.
+//!    holds durably. So does one whose state is due to be saved: on a member with a slower disk
+//!    than the quorum's, it would otherwise stay ahead of the log for ever.
 //! 2. No entry is applied after one that raises the cluster version above what this program
 //!    supports.
 //! 3. An entry at which the checksum is due begins a batch, so that the checksum covers the same
@@ -22,7 +23,7 @@ impl<M: StateMachine> Member<M> {
         if !supports(self.levels.own, self.applier.state().version) {
             return applied; // invariant 2
         }
-        match M::COMMITS_EACH_BATCH {
+        match M::COMMITS_EACH_BATCH || self.is_save_due() {
             true => commit.min(self.raft.durable_index()).max(applied),
             false => commit,
         }

@@ -98,6 +98,7 @@ impl Options {
         let positive = [
             ("heartbeat_interval_us", heartbeat_us),
             ("unapplied_entries_max", self.unapplied_entries_max),
+            ("leader_wait_us", self.leader_wait_us),
             ("stall_abort_us", self.stall_abort_us),
             ("snapshot_chunk_bytes", self.snapshot_chunk_bytes as u64),
             ("limits.inflight_messages_max", self.limits.inflight_messages_max as u64),

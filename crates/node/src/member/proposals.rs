@@ -369,8 +369,9 @@ impl<M: StateMachine> Member<M> {
         let mut refused_to: BTreeMap<(NodeId, u64), Vec<u64>> = BTreeMap::new();
         let mut forward = Vec::new();
         for Submission { builder, from, term } in submissions.drain(..) {
-            // No client waits for a version entry, and the next leader proposes it again.
+            // No client waits for a version entry.
             if builder.kind() == EntryType::Version {
+                self.levels.refused();
                 continue;
             }
             let ProposalId { boot_id, sequence } = builder.proposal_id();

@@ -30,6 +30,11 @@ impl Levels {
     pub(super) fn new(own: u16) -> Levels {
         Levels { own, peers: BTreeMap::new(), proposed: (Term(0), 0) }
     }
+
+    /// The last proposal did not enter the log, so it must be made again.
+    pub(super) fn refused(&mut self) {
+        self.proposed = (Term(0), 0);
+    }
 }
 
 impl<M: StateMachine> Member<M> {

@@ -60,6 +60,10 @@ pub struct Config {
     /// loss. The other members must never run again with their old data. Nothing changes for a
     /// member that is alone already.
     pub force_new_cluster: bool,
+    /// For [`restore`](crate::restore): how often any backup was restored since this one was made.
+    /// It keeps indexes and terms above those of the clusters that came of these restores. All
+    /// members need the same number, which may be too high.
+    pub earlier_restores: u16,
     /// The addresses at which others should find this member; if empty, its addresses in `members`.
     /// If the log lists others, the newer ones count and the log is corrected. These are newer if
     /// they differ from the log's at the start, until the log's are changed.
@@ -129,6 +133,7 @@ impl Config {
             seeds: Vec::new(),
             initial_cluster_state: InitialClusterState::Bootstrap,
             force_new_cluster: false,
+            earlier_restores: 0,
             advertised: Vec::new(),
             log_directory: log_directory.into(),
             log_disk: None,

@@ -92,7 +92,8 @@ fn log_failed(error: impl std::error::Error + Send + Sync + 'static) -> RestoreE
 ///
 /// Restore the same backup for every member, and then start each as usual. Give the new cluster
 /// another [`Config::cluster`] than the old one, so that surviving old members are rejected.
-/// Indexes and terms continue far above those of the old cluster.
+/// Indexes and terms continue far above those of the old cluster; if that came of a restore itself,
+/// see [`Config::earlier_restores`].
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -115,9 +116,10 @@ pub fn restore<M: StateMachine>(
         return Err(RestoreError::StateMachine(SnapshotError::Invalid(sentence)));
     }
     let configuration = config.first_configuration();
+    let steps = u64::from(config.earlier_restores) + 1;
     let applied = LogId {
-        index: Index((old.applied.index.0 / INDEX_STEP + 1) * INDEX_STEP),
-        term: Term((old.applied.term.0 / TERM_STEP + 1) * TERM_STEP),
+        index: Index((old.applied.index.0 / INDEX_STEP + steps) * INDEX_STEP),
+        term: Term((old.applied.term.0 / TERM_STEP + steps) * TERM_STEP),
     };
     let membership = Arc::new(Membership::new(configuration.clone()));
     let record = AppliedState { applied, membership, ..old.clone() }.encode();

@@ -210,6 +210,10 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
     /// Propose that command and all later ones again, in their order. Each that was applied gets
     /// its stored reply. A different command would get that reply, too, and not be applied.
     ///
+    /// Each command lets the cluster forget the replies that have arrived before it. So record a
+    /// reply before another command of the session is polled. Otherwise the repeated command fails
+    /// with [`SessionError::StaleSerial`], although it may have been applied.
+    ///
     /// Fails with [`SessionError::Expired`] if the session has ended.
     pub fn resume<'a>(
         handles: impl IntoIterator<Item = Handle<Sessions<M>>>,
@@ -269,7 +273,17 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
                 answered_up_to: lock(&self.window).answered_up_to,
                 command,
             };
-            let Repeated { reply, in_doubt } = ask(&self.handles, &self.at, version, make).await;
+            let Repeated { mut reply, in_doubt } =
+                ask(&self.handles, &self.at, version, make).await;
+            if let Err(
+                SessionError::Stopped { in_doubt }
+                | SessionError::NoSpace { in_doubt }
+                | SessionError::Quarantined { in_doubt },
+            ) = &mut reply
+            {
+                // The earlier process may have proposed the same command.
+                *in_doubt |= self.is_resumed;
+            }
             match reply? {
                 SessionReply::Applied(reply) => Ok(reply),
                 SessionReply::Refused(SessionRefusal::Unknown) => {
@@ -329,7 +343,10 @@ async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
 ) -> Repeated<M::Reply> {
     let mut in_doubt = false;
     let mut turned_away = 0;
-    while let Some(handle) = running(handles, at) {
+    // This command's own place: concurrent ones must not make it skip a member.
+    let mut next = running(handles, at.load(Ordering::Relaxed));
+    while let Some(place) = next {
+        let handle = &handles[place];
         let reply = match handle.propose_buffer(make().encode(), version).await {
             // An earlier reply will have been acknowledged by the next attempt.
             Ok(SessionReply::Refused(SessionRefusal::TooMany))
@@ -358,20 +375,17 @@ async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
         }
         // Another member may do better. The read only paces the attempts: it completes once there
         // is a leader.
-        at.fetch_add(1, Ordering::Relaxed);
-        if let Some(handle) = running(handles, at) {
-            let _ = handle.read_barrier().await;
+        at.store(place + 1, Ordering::Relaxed);
+        if let Some(place) = running(handles, place + 1) {
+            let _ = handles[place].read_barrier().await;
         }
+        next = running(handles, place + 1);
     }
     Repeated { reply: Err(SessionError::Stopped { in_doubt }), in_doubt }
 }
 
-/// The handle to use next, unless all members have stopped.
-fn running<'a, M: StateMachine>(
-    handles: &'a [Handle<M>],
-    at: &AtomicUsize,
-) -> Option<&'a Handle<M>> {
-    let first = at.load(Ordering::Relaxed);
-    let in_turn = (0..handles.len()).map(|step| first.wrapping_add(step) % handles.len());
-    in_turn.map(|place| &handles[place]).find(|handle| !handle.is_stopped())
+/// The place of the first handle from `first` on whose member has not stopped.
+fn running<M: StateMachine>(handles: &[Handle<M>], first: usize) -> Option<usize> {
+    let mut in_turn = (0..handles.len()).map(|step| (first + step) % handles.len());
+    in_turn.find(|place| !handles[*place].is_stopped())
 }

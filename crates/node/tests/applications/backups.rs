@@ -58,10 +58,20 @@ fn check_restore<M: Summing>() {
     assert!(last.index.0 < session(&nodes[0]).id().0, "no session ID is used again");
     assert!(last.term < nodes[0].handle().status().soft_state.term, "fencing tokens rise");
     assert!(resume(after.id()).is_err());
+    let first_restore = nodes[0].handle().status().applied_state.applied;
     drop(nodes);
     for node in &new.start_all::<M>() {
         assert_eq!(sum(node), 5);
     }
+
+    let again = Cluster::new();
+    for id in 1..=3 {
+        let mut config = jangada::Config { earlier_restores: 1, ..again.config(id) };
+        restore(&bytes[..], &mut config, again.machine::<M>(id)).expect("it is empty");
+    }
+    let nodes = again.start_all::<M>();
+    assert!(first_restore.index.0 < session(&nodes[0]).id().0, "no session ID is used again");
+    assert!(first_restore.term < nodes[0].handle().status().soft_state.term, "tokens rise again");
 }
 
 #[test]

@@ -26,4 +26,9 @@ fn a_resumed_session_gets_the_stored_reply_and_continues() {
     assert_eq!(stale.propose(b"a").wait(), Err(SessionError::StaleSerial));
     assert_eq!(resume(SessionId(9_999), 1).err(), Some(SessionError::Expired { in_doubt: true }));
     assert_eq!(sum(&nodes[0]), 100_002);
+
+    let interrupted = resume(id, serial + 1).expect("the session is open");
+    drop(nodes);
+    let stopped = SessionError::Stopped { in_doubt: true };
+    assert_eq!(interrupted.propose(b"b").wait(), Err(stopped), "the earlier process applied it");
 }

@@ -33,10 +33,14 @@ pub(crate) struct Process<M: Remembers> {
     works: VecDeque<(u64, SnapshotWork)>,
     /// States that must be written and saved, and when.
     unsaved: VecDeque<(u64, UnsavedState)>,
+    /// The end of a slow sync, and when it comes.
+    syncing: Option<(u64, Event)>,
 }
 
 /// Long enough for more entries to be applied in the meantime.
 const SAVING_US: u64 = 20_000;
+
+const SLOW_SYNC_US: u64 = 1_000;
 
 pub(crate) struct Cluster<M: Remembers> {
     pub(crate) disks: BTreeMap<u64, Disks>,
@@ -51,6 +55,8 @@ pub(crate) struct Cluster<M: Remembers> {
     pub(crate) dies: Option<(u64, usize)>,
     pub(crate) chunks: BTreeMap<u64, usize>,
     pub(crate) read_us: u64,
+    /// The member whose log takes [`SLOW_SYNC_US`] for each batch.
+    pub(crate) slow_disk: Option<u64>,
     proposed: u64,
     pub(crate) doubtful: BTreeMap<u64, u64>,
 }
@@ -79,6 +85,7 @@ impl<M: Remembers> Cluster<M> {
             dies: None,
             chunks: BTreeMap::new(),
             read_us: 0,
+            slow_disk: None,
             proposed: 0,
             doubtful: BTreeMap::new(),
         };
@@ -134,7 +141,7 @@ impl<M: Remembers> Cluster<M> {
         let now = Now { monotonic_us: self.now_us, wall_ms: 0 };
         let member = Member::new(now, start, machine)?;
         let (events, works, unsaved) = (Vec::new(), VecDeque::new(), VecDeque::new());
-        self.running.insert(id, Process { member, wal, events, works, unsaved });
+        self.running.insert(id, Process { member, wal, events, works, unsaved, syncing: None });
         for peer in self.disks.keys().copied().filter(|peer| *peer != id).collect::<Vec<_>>() {
             for (one, other) in [(id, peer), (peer, id)] {
                 if let (true, Some(process)) =
@@ -259,7 +266,8 @@ impl<M: Remembers> Cluster<M> {
         let works = self.running.values().flat_map(|p| p.works.iter().map(|(at, _)| *at));
         let unsaved = self.running.values().flat_map(|p| p.unsaved.iter().map(|(at, _)| *at));
         let next = self.running.values().map(|p| p.member.next_step_us());
-        let next = next.chain(works).chain(unsaved).min();
+        let syncing = self.running.values().filter_map(|p| Some(p.syncing.as_ref()?.0));
+        let next = next.chain(works).chain(unsaved).chain(syncing).min();
         self.now_us = next.unwrap_or(0).max(self.now_us + 1);
     }
 
@@ -316,6 +324,8 @@ impl<M: Remembers> Cluster<M> {
             state.save(&self.disks[&id].states).expect("in memory");
             process.events.push(Event::StateSaved(state.saved_event()));
         }
+        let synced = process.syncing.take_if(|(at, _)| *at <= self.now_us);
+        process.events.extend(synced.map(|(_, event)| event));
         if process.events.is_empty() && self.now_us < process.member.next_step_us() {
             return worked;
         }
@@ -350,7 +360,13 @@ impl<M: Remembers> Cluster<M> {
         let event = match effect {
             Effect::Write(batch) => {
                 Log::append(&mut process.wal, &batch).expect("in memory");
-                Event::LogWritten(LogWritten { number: batch.number, last: batch.last })
+                let event =
+                    Event::LogWritten(LogWritten { number: batch.number, last: batch.last });
+                if self.slow_disk == Some(id) {
+                    process.syncing = Some((self.now_us + SLOW_SYNC_US, event));
+                    return;
+                }
+                event
             }
             Effect::Read(read) => {
                 let entries = Log::read(&mut process.wal, &read).expect("in memory");

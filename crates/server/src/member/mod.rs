@@ -314,6 +314,7 @@ fn node_config(
         seeds: start.seeds,
         initial_cluster_state: start.initial_cluster_state,
         force_new_cluster: config.force_new_cluster,
+        earlier_restores: 0,
         advertised: start.advertised,
         log_directory: config.wal_dir.clone(),
         log_disk: Some(disk),

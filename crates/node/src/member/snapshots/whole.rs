@@ -43,21 +43,21 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Saves the state once more bytes have been applied than it has itself. The disk then writes
-    /// at most twice as much as the log does.
-    pub(super) fn save_when_due(&mut self) {
-        if self.applier.offers() != SnapshotSupport::Whole {
-            return;
-        }
+    /// Whether more bytes have been applied since the last save than the state has itself. The disk
+    /// then writes at most twice as much as the log does.
+    pub(in crate::member) fn is_save_due(&self) -> bool {
         let saver = &self.snapshots.saver;
-        let due_bytes = self.options.save_after_bytes.max(saver.state_bytes);
+        self.applier.offers() == SnapshotSupport::Whole
+            && !saver.saving
+            && self.options.save_after_bytes.max(saver.state_bytes) <= saver.since_bytes
+    }
+
+    pub(super) fn save_when_due(&mut self) {
         // As for a storage engine: after a crash, the log may lack entries that are not committed
         // and durable here.
-        let safe = self.applier.may_persist();
-        if saver.saving || saver.since_bytes < due_bytes || !safe || self.is_paused() {
-            return;
+        if self.is_save_due() && self.applier.may_persist() && !self.is_paused() {
+            self.save();
         }
-        self.save();
     }
 
     fn save(&mut self) {
