@@ -201,7 +201,7 @@ fn random_requests_are_answered_as_etcd_does() {
     third_party::compare_with_etcds(LIMIT, async |etcd| {
         let theirs = Plan::new(Program::Etcd(etcd.clone()), 1).flag("bcrypt-cost", COST);
         let theirs = theirs.start().await;
-        let ours = Plan::new(Program::Jangada, 1).flag("bcrypt-cost", COST).start().await;
+        let ours = Plan::like(etcd, 1).flag("bcrypt-cost", COST).start().await;
         let seed = std::env::var("JANGADA_SEED").ok().and_then(|seed| seed.parse().ok());
         compare(seed.unwrap_or(5), &etcd.version, &theirs, &ours).await;
     });

@@ -135,12 +135,14 @@ fn is_before(version: &str, major: u32, minor: u32) -> bool {
 }
 
 /// The known differences in responses about members and alarms: etcd's line, and Jangada's.
-const KNOWN_OF_MEMBERS: [(&str, &str); 3] = [
-    // etcd forgets that a member is a learner when its URLs are updated (#13196 and others).
+const KNOWN_OF_MEMBERS: [(&str, &str); 4] = [
+    // etcd sorts the URLs of a member that is added, but not those of an update.
     (
-        "list: [\"\" at [\"http://127.0.0.1:3\", \"http://127.0.0.1:2\"], learner false; ",
-        "list: [\"\" at [\"http://127.0.0.1:2\", \"http://127.0.0.1:3\"], learner true; ",
+        "list: [\"\" at [\"http://127.0.0.1:3\", \"http://127.0.0.1:2\"], ",
+        "list: [\"\" at [\"http://127.0.0.1:2\", \"http://127.0.0.1:3\"], ",
     ),
+    // etcd forgets that a member is a learner when its URLs are updated (#13196 and others).
+    ("127.0.0.1:3\"], learner false; ", "127.0.0.1:3\"], learner true; "),
     // etcd 3.4 and 3.5 raise an alarm without a kind; later ones do not.
     ("alarm Activate 7 None: [NONE of 7]", "alarm Activate 7 None: []"),
     ("alarm Deactivate 7 None: [NONE of 7]", "alarm Deactivate 7 None: []"),

@@ -10,16 +10,20 @@ enum Known {
     Equal,
     /// Equal to the response of 3.5, but not to that of 3.4, for this reason.
     Newer(&'static str),
+    /// As the given one up to 3.5. From 3.6 on, etcd differs for this reason.
+    Older(&'static Known, &'static str),
     /// The text of an error: what Go's library reports about JSON that it cannot decode.
     Text,
     /// The whole response. Ours has this status, for this reason.
     ComparableResponse(u16, &'static str),
 }
 
-use Known::{ComparableResponse, Equal, Newer, Text};
+use Known::{ComparableResponse, Equal, Newer, Older, Text};
 
 const AS_3_6: &str =
     "as etcd's gateway does since 3.6, whose library reads JSON as protobuf has it";
+
+const UNKNOWN_NAME: &str = "it takes an unknown name for the default";
 
 /// `a` is `YQ==`, `b` is `Yg==`. A word with `@` stands for a value that differs between the sides.
 /// A put separates membership changes: etcd drops a change that comes before the last one is
@@ -31,7 +35,7 @@ const STEPS: &[(&str, &str, Known)] = &[
     ("kv/range", r#"{"key":"YQ==","rangeEnd":"Yg=="}"#, Equal),
     ("kv/range", r#"{"key":"YQ==","range_end":"Yg==","count_only":true}"#, Equal),
     ("kv/range", r#"{"key":"YQ==","limit":null,"sort_order":"DESCEND"}"#, Equal),
-    ("kv/range", r#"{"key":"Yg==","key":"YQ=="}"#, Equal),
+    ("kv/range", r#"{"key":"Yg==","key":"YQ=="}"#, Older(&Equal, "it refuses a repeated field")),
     ("kv/range", r#"{"key":"YQ=="} {"key":"Yg=="}"#, Equal),
     ("kv/range", r#"{"key":"YQ=="} x"#, Equal),
     ("kv/range", "", Equal),
@@ -44,8 +48,8 @@ const STEPS: &[(&str, &str, Known)] = &[
     ("kv/range", r#"{"key":"YQ==","limit":1.5}"#, Text),
     ("kv/range", r#"{"key":"YQ==","limit":99999999999999999999}"#, Text),
     ("kv/range", r#"{"key":"YQ==","serializable":"true"}"#, Text),
-    ("kv/range", r#"{"key":"YQ==","sort_order":"NOPE"}"#, Text),
-    ("kv/range", r#"{"key":"YQ==","sort_order":"1"}"#, Text),
+    ("kv/range", r#"{"key":"YQ==","sort_order":"NOPE"}"#, Older(&Text, UNKNOWN_NAME)),
+    ("kv/range", r#"{"key":"YQ==","sort_order":"1"}"#, Older(&Text, UNKNOWN_NAME)),
     ("kv/range", "{", Text),
     ("kv/range", "[]", Text),
     ("kv/range", "\"x\"", Text),
@@ -238,6 +242,10 @@ pub(crate) fn strip(value: &mut Value) {
 }
 
 fn compare(what: &str, version: &str, known: Known, etcd: &Answered, ours: &Answered) {
+    let known = match known {
+        Older(known, _) if version < "3.6" => *known,
+        known => known,
+    };
     let (mut etcd, mut ours) = (heard(etcd), heard(ours));
     if version.starts_with("3.4.") && etcd.0 == 412 {
         // Later versions return 400 if a request does not fit the present state.
@@ -246,6 +254,7 @@ fn compare(what: &str, version: &str, known: Known, etcd: &Answered, ours: &Answ
     match known {
         Known::Newer(_) if version.starts_with("3.4.") => return,
         Known::Equal | Known::Newer(_) => {}
+        Known::Older(..) => return assert_ne!(ours.0, etcd.0, "{what}: etcd {version} agrees"),
         Known::ComparableResponse(200, AS_3_6) if "3.6" < version => {}
         Known::Text => {
             for (_, _, lines) in [&mut etcd, &mut ours] {

@@ -250,7 +250,14 @@ async fn status<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
 ) -> Result<Bytes, Status> {
-    let header = look(context, credentials, Access::Root).await?;
+    let header = if context.settings.version.is_before(3, 7) {
+        look(context, credentials, Access::Root).await?
+    } else {
+        // Since etcd 3.7, a client may ask whether it has to log in.
+        kv::barrier(context).await?;
+        context.guard.caller(&context.api, credentials).await?;
+        Some(header(&context.api, context.api.store().read().revision()))
+    };
     let (enabled, auth_revision) = {
         let guard = context.api.store().read();
         (guard.auth().is_enabled(), guard.auth().revision())

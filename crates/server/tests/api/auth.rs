@@ -7,7 +7,7 @@ use jangada_server::proto::authpb::{Permission, UserAddOptions, permission::Type
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_server::proto::v3lockpb::LockRequest;
 use jangada_server::proto::v3lockpb::lock_client::LockClient;
-use jangada_server::settings::{AuthSettings, TokenSettings};
+use jangada_server::settings::{AuthSettings, TokenSettings, Versions};
 use jangada_server::{ApiService, Metrics, Settings};
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
@@ -514,6 +514,17 @@ async fn a_token_of_an_older_auth_revision_gets_a_specific_error() {
     root.run("role-delete later").await.expect("what is root's is not judged by the revision");
     anonymous.log_in("u").await.put("a").await.expect("with a new one");
     assert_refused(anonymous.with("a.b.c").put("a").await, E::InvalidAuthToken);
+}
+
+#[tokio::test]
+async fn auth_status_needs_no_login_if_the_reported_version_is_3_7() {
+    let version = Versions::compatible_with("3.7.0");
+    let server = Server::with(Settings { version, ..settings() }).await;
+    let anonymous = Client::of(&server).await;
+    anonymous.run_all(USERS).await;
+    anonymous.run("enable").await.expect("root is there");
+    assert!(anonymous.status().await.expect("it needs no user").into_inner().enabled);
+    assert_refused(anonymous.with("none.1").status().await, E::InvalidAuthToken);
 }
 
 /// A client may take days to send its message.
