@@ -60,7 +60,8 @@ impl Space {
     pub fn step(&mut self, now: Duration, observed: &SpaceObservation) -> Option<Command> {
         let used_percent = |quota: u64| observed.in_use.saturating_mul(100) / quota.max(1);
         let fits = observed.quota.is_none_or(|quota| used_percent(quota) < ENOUGH_PERCENT);
-        if fits {
+        // An alarm that a client raises lasts for a minute, too.
+        if fits && !observed.raised.is_empty() {
             self.enough_since.get_or_insert(now);
         } else {
             self.enough_since = None;
@@ -115,6 +116,15 @@ mod tests {
         assert_eq!(space.step(seconds(71), &raised(900)), None, "it is full again");
         assert_eq!(space.step(seconds(130), &raised(890)), None);
         assert_eq!(space.step(seconds(190), &raised(890)), ended(1));
+    }
+
+    #[test]
+    fn an_alarm_that_a_client_raises_lasts_for_a_minute() {
+        let mut space = Space::default();
+        let raised = SpaceObservation { raised: vec![1], ..observed() };
+        assert_eq!(space.step(seconds(0), &observed()), None);
+        assert_eq!(space.step(seconds(100), &raised), None);
+        assert_eq!(space.step(seconds(160), &raised), ended(1));
     }
 
     #[test]
