@@ -23,53 +23,55 @@ pub(super) struct Runs {
 #[derive(Serialize)]
 pub(super) struct Scenario(pub(super) Vec<Runs>);
 
-struct Figure {
+struct Metric {
+    name: &'static str,
     of: fn(&Report) -> Option<f64>,
     text: fn(f64) -> String,
 }
 
-const HEADING: &[&str] = &[
-    "operation",
-    "clients",
-    "server",
-    "rate /s",
-    "p50",
-    "p99",
-    "CPU us/op",
-    "disk B/op",
-    "memory",
-    "peak RssAnon",
-];
-
-/// The columns after the scenario's, in the order of the heading.
-const FIGURES: &[Figure] = &[
-    Figure { of: |report| Some(report.rate), text: |rate| format!("{rate:.0}") },
-    Figure { of: |report| Some(report.latency.p50_us as f64), text: |time| time_text(time as u64) },
-    Figure { of: |report| Some(report.latency.p99_us as f64), text: |time| time_text(time as u64) },
-    Figure {
+const METRICS: &[Metric] = &[
+    Metric { name: "rate /s", of: |report| Some(report.rate), text: |rate| format!("{rate:.0}") },
+    Metric { name: "p50", of: |report| Some(report.latency.p50_us as f64), text: time },
+    Metric { name: "p99", of: |report| Some(report.latency.p99_us as f64), text: time },
+    Metric { name: "p99.9", of: |report| Some(report.latency.p999_us as f64), text: time },
+    Metric {
+        name: "CPU us/op",
         of: |report| Some(report.servers?.cpu_us_per_request),
         text: |time| format!("{time:.1}"),
     },
-    Figure { of: |report| report.disk_bytes_per_request, text: |bytes| format!("{bytes:.0}") },
-    Figure {
-        of: |report| Some(report.servers?.resident_bytes as f64),
-        text: |bytes| output::bytes_text(bytes as u64),
+    Metric {
+        name: "disk B/op",
+        of: |report| report.disk_bytes_per_request,
+        text: |bytes| format!("{bytes:.0}"),
     },
-    Figure {
+    Metric { name: "memory", of: |report| Some(report.servers?.resident_bytes as f64), text: size },
+    Metric {
+        name: "peak RssAnon",
         of: |report| Some(report.servers?.anonymous_peak_bytes as f64),
-        text: |bytes| output::bytes_text(bytes as u64),
+        text: size,
     },
 ];
 
+fn time(microseconds: f64) -> String {
+    time_text(microseconds as u64)
+}
+
+fn size(bytes: f64) -> String {
+    output::bytes_text(bytes as u64)
+}
+
+/// Prints a table for each scenario, with a column for each server.
 pub(super) fn print(scenarios: &[Scenario], baseline: Option<&Baseline>) -> io::Result<()> {
-    let mut rows = Vec::new();
     for Scenario(servers) in scenarios {
-        rows.extend(servers.iter().map(row));
+        let Report { operation, clients, .. } = &servers[0].reports[0];
+        let mut heading = vec![format!("{operation}, clients: {clients}")];
+        heading.extend(servers.iter().map(name));
         if let [theirs, ours] = &servers[..] {
-            rows.push(ratios(ours, theirs));
+            heading.push(format!("{} / {}", ours.server, theirs.server));
         }
+        let rows: Vec<_> = METRICS.iter().filter_map(|metric| row(metric, servers)).collect();
+        output::print_table(&heading.iter().map(String::as_str).collect::<Vec<_>>(), &rows)?;
     }
-    output::print_table(HEADING, &rows)?;
     let mut out = io::stdout().lock();
     let runs = scenarios.first().map_or(0, |Scenario(servers)| servers[0].reports.len());
     if 1 < runs {
@@ -92,39 +94,33 @@ pub(super) fn print(scenarios: &[Scenario], baseline: Option<&Baseline>) -> io::
     Ok(())
 }
 
-fn row(runs: &Runs) -> Vec<String> {
-    let errors: u64 = runs.reports.iter().map(Report::error_count).sum();
-    let server = match errors {
+fn name(runs: &Runs) -> String {
+    match runs.reports.iter().map(Report::error_count).sum::<u64>() {
         0 => runs.server.clone(),
         errors => format!("{} ({errors} errors)", runs.server),
-    };
-    let first = &runs.reports[0];
-    let mut row = vec![first.operation.clone(), first.clients.to_string(), server];
-    for Figure { of, text } in FIGURES {
-        let figures: Option<Vec<f64>> = runs.reports.iter().map(of).collect();
-        row.push(figures.map_or(String::new(), |figures| text(median(figures))));
     }
-    row
 }
 
-fn ratios(ours: &Runs, theirs: &Runs) -> Vec<String> {
-    let mut row =
-        vec![String::new(), String::new(), format!("{} / {}", ours.server, theirs.server)];
-    for Figure { of, .. } in FIGURES {
-        let pairs = ours.reports.iter().zip(&theirs.reports);
-        let ratios: Option<Vec<f64>> = pairs
-            .map(|(ours, theirs)| Some(of(ours)? / of(theirs).filter(|&it| it != 0.0)?))
-            .collect();
-        row.push(ratios.map_or(String::new(), |mut ratios| {
-            let middle = ratio(median(ratios.clone()), 1.0);
-            ratios.sort_by(f64::total_cmp);
-            match &ratios[..] {
-                [lowest, .., highest] => format!("{middle} ({lowest:.2} to {highest:.2})"),
-                _ => middle,
-            }
-        }));
+/// `None` if the metric is unknown for a server.
+fn row(metric: &Metric, servers: &[Runs]) -> Option<Vec<String>> {
+    let values = servers.iter().map(|runs| runs.reports.iter().map(metric.of).collect());
+    let values: Vec<Vec<f64>> = values.collect::<Option<_>>()?;
+    let mut row = vec![metric.name.to_owned()];
+    row.extend(values.iter().map(|values| (metric.text)(median(values.clone()))));
+    if let [theirs, ours] = &values[..] {
+        row.push(if theirs.contains(&0.0) { String::new() } else { ratios(ours, theirs) });
     }
-    row
+    Some(row)
+}
+
+fn ratios(ours: &[f64], theirs: &[f64]) -> String {
+    let mut ratios: Vec<f64> = ours.iter().zip(theirs).map(|(a, b)| a / b).collect();
+    ratios.sort_by(f64::total_cmp);
+    let middle = ratio(median(ratios.clone()), 1.0);
+    match &ratios[..] {
+        [lowest, .., highest] => format!("{middle} ({lowest:.2} to {highest:.2})"),
+        _ => middle,
+    }
 }
 
 /// Prints the median, minimum and maximum of each server's results, and of their ratios.
