@@ -70,7 +70,7 @@ fn main() {
             Subject::new("jangada, own thread, workers", move |time| {
                 run(Jangada::on_thread(Placement::Worker), proposers, time)
             }),
-            Subject::new("openraft 0.9", move |time| run(OpenRaft::start(), proposers, time)),
+            Subject::new("openraft 0.10", move |time| run(OpenRaft::start(), proposers, time)),
             Subject::new("raft-rs 0.7", move |time| run(RaftRs::start(), proposers, time)),
             Subject::new("omnipaxos 0.2", move |time| run(OmniPaxos::start(), proposers, time)),
             Subject::new("baseline: one task", move |time| run(Baseline::start(), proposers, time)),

@@ -1,21 +1,27 @@
 //! openraft: log, state machine and network in memory, `client_write` on the leader.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
-use std::io::Cursor;
+use std::fmt::{self, Debug, Display};
+use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use futures_util::{Stream, TryStreamExt};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
+use openraft::network::v2::RaftNetworkV2;
+use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
+    VoteResponse,
 };
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage, RaftStateMachine, Snapshot};
+use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftStateMachine};
+use openraft::type_config::alias::{
+    EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
+};
 use openraft::{
-    BasicNode, Config, EntryPayload, LogId, Raft, RaftLogReader, RaftSnapshotBuilder, SnapshotMeta,
-    SnapshotPolicy, StorageError, StoredMembership, Vote,
+    BasicNode, Config, EntryPayload, Raft, RaftLogReader, RaftSnapshotBuilder, SnapshotPolicy,
+    StoredMembership,
 };
 
 use crate::MEMBERS;
@@ -28,9 +34,18 @@ openraft::declare_raft_types!(
         R = u64,
 );
 
-type Node = Raft<Types>;
-type Entry = openraft::Entry<Types>;
-type RemoteError<E = openraft::error::Infallible> = RPCError<u64, BasicNode, RaftError<u64, E>>;
+type Node = Raft<Types, StoreMachine>;
+type Entry = EntryOf<Types>;
+type LogId = LogIdOf<Types>;
+type Vote = VoteOf<Types>;
+type Snapshot = SnapshotOf<Types, ()>;
+type Remote<T> = Result<T, RPCError<Types>>;
+
+impl Display for Put {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Debug::fmt(self, formatter)
+    }
+}
 
 /// All nodes, once they have started: the network.
 type Nodes = Arc<OnceLock<Vec<Node>>>;
@@ -111,36 +126,51 @@ impl Connection {
     }
 }
 
-impl RaftNetwork<Types> for Connection {
+impl RaftNetworkV2<Types> for Connection {
+    type SnapshotData = ();
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RemoteError> {
+    ) -> Remote<AppendEntriesResponse<Types>> {
         self.target().append_entries(request).await.map_err(lost)
     }
 
-    async fn install_snapshot(
+    /// Pipelines appends. By default, each waits for the response to the one before.
+    fn stream_append<S>(
         &mut self,
-        request: InstallSnapshotRequest<Types>,
+        requests: S,
         _: RPCOption,
-    ) -> Result<InstallSnapshotResponse<u64>, RemoteError<InstallSnapshotError>> {
-        self.target().install_snapshot(request).await.map_err(lost)
+    ) -> BoxFuture<'_, Remote<BoxStream<'_, Remote<StreamAppendResult<Types>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+    {
+        let responses: BoxStream<_> = Box::pin(self.target().stream_append(requests).map_err(lost));
+        Box::pin(async { Ok(responses) })
     }
 
     async fn vote(
         &mut self,
-        request: VoteRequest<u64>,
+        request: VoteRequest<Types>,
         _: RPCOption,
-    ) -> Result<VoteResponse<u64>, RemoteError> {
+    ) -> Remote<VoteResponse<Types>> {
         self.target().vote(request).await.map_err(lost)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        _: Vote,
+        _: Snapshot,
+        _: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        unreachable!("snapshots are off")
     }
 }
 
 /// A node that has stopped does not respond.
-fn lost<E: std::error::Error + 'static, F: std::error::Error>(
-    error: E,
-) -> RPCError<u64, BasicNode, F> {
+fn lost<E: std::error::Error + 'static>(error: E) -> RPCError<Types> {
     RPCError::Network(NetworkError::new(&error))
 }
 
@@ -155,7 +185,7 @@ struct Log {
 #[derive(Default)]
 struct Kept {
     entries: Vec<Entry>,
-    vote: Option<Vote<u64>>,
+    vote: Option<Vote>,
 }
 
 impl Log {
@@ -169,10 +199,14 @@ fn place(index: u64) -> usize {
 }
 
 impl RaftLogReader<Types> for Log {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.kept().vote)
+    }
+
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry>, StorageError<u64>> {
+    ) -> io::Result<Vec<Entry>> {
         let kept = self.kept();
         let begin = match range.start_bound() {
             Bound::Included(index) => place(*index),
@@ -192,7 +226,7 @@ impl RaftLogReader<Types> for Log {
 impl RaftLogStorage<Types> for Log {
     type LogReader = Log;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError<u64>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let last_log_id = self.kept().entries.last().map(|entry| entry.log_id);
         Ok(LogState { last_purged_log_id: None, last_log_id })
     }
@@ -201,35 +235,27 @@ impl RaftLogStorage<Types> for Log {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), StorageError<u64>> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.kept().vote = Some(*vote);
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, StorageError<u64>> {
-        Ok(self.kept().vote)
-    }
-
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<Types>,
-    ) -> Result<(), StorageError<u64>>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
         self.kept().entries.extend(entries);
-        callback.log_io_completed(Ok(()));
+        callback.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId<u64>) -> Result<(), StorageError<u64>> {
-        self.kept().entries.truncate(place(from.index));
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        self.kept().entries.truncate(last.map_or(0, |last| place(last.index) + 1));
         Ok(())
     }
 
-    async fn purge(&mut self, _: LogId<u64>) -> Result<(), StorageError<u64>> {
+    async fn purge(&mut self, _: LogId) -> io::Result<()> {
         unreachable!("without snapshots nothing is purged")
     }
 }
@@ -239,68 +265,59 @@ impl RaftLogStorage<Types> for Log {
 #[derive(Default)]
 struct StoreMachine {
     store: Store,
-    applied: Option<LogId<u64>>,
-    membership: StoredMembership<u64, BasicNode>,
+    applied: Option<LogId>,
+    membership: StoredMembershipOf<Types>,
 }
 
 /// Never used, because snapshots are off.
 struct Builder;
 
 impl RaftSnapshotBuilder<Types> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError<u64>> {
+    type SnapshotData = ();
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         unreachable!("snapshots are off")
     }
 }
 
 impl RaftStateMachine<Types> for StoreMachine {
+    type SnapshotData = ();
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogId<u64>>, StoredMembership<u64, BasicNode>), StorageError<u64>> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<u64>, StorageError<u64>>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + Send,
-        I::IntoIter: Send,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let entries = entries.into_iter();
-        let mut revisions = Vec::with_capacity(entries.size_hint().0);
-        for entry in entries {
+        while let Some((entry, responder)) = entries.try_next().await? {
             self.applied = Some(entry.log_id);
-            revisions.push(match entry.payload {
+            let revision = match entry.payload {
                 EntryPayload::Blank => 0,
                 EntryPayload::Normal(put) => self.store.apply(put),
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
                     0
                 }
-            });
+            };
+            if let Some(responder) = responder {
+                responder.send(revision);
+            }
         }
-        Ok(revisions)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder
     }
 
-    async fn begin_receiving_snapshot(
-        &mut self,
-    ) -> Result<Box<Cursor<Vec<u8>>>, StorageError<u64>> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        _: &SnapshotMeta<u64, BasicNode>,
-        _: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError<u64>> {
+    async fn install_snapshot(&mut self, _: &SnapshotMetaOf<Types>, _: ()) -> io::Result<()> {
         unreachable!("snapshots are off")
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError<u64>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         Ok(None)
     }
 }
