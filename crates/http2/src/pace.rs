@@ -23,6 +23,14 @@ use crate::connection::IDLE_FRAMES_PER_ANSWER;
 /// for a handful of slices.
 const RUN_MAX: Duration = Duration::from_micros(100);
 
+/// A successful call lets its connection exceed later slices by this much: about twice what a small
+/// call takes. Each slice ends with a write and an iteration of the runtime, which would otherwise
+/// take a tenth of a busy member's time.
+const CREDIT_PER_CALL: Duration = Duration::from_micros(10);
+
+/// Enough for the calls of one iteration.
+const CREDIT_MAX: Duration = Duration::from_micros(400);
+
 pub(crate) const READ_BYTES_MAX: usize = 64 << 10;
 
 /// The size of the first read, and of reads after too many idle frames, in bytes. It costs less to
@@ -92,6 +100,8 @@ pub(crate) struct Pace {
     began: Instant,
     /// When the slice is used up.
     until: Instant,
+    /// By how much the next slice may be longer.
+    credit: Duration,
     acquiring: Option<Pin<Box<dyn Future<Output = Permits> + Send>>>,
     held: Option<Permits>,
     /// Idle frames that have been delayed for.
@@ -110,6 +120,7 @@ impl Pace {
             goes_on: false,
             began,
             until: began + RUN_MAX,
+            credit: Duration::ZERO,
             acquiring: None,
             held: None,
             paid: 0,
@@ -131,8 +142,12 @@ impl Pace {
             (self.acquiring, self.goes_on) = (None, false);
         }
         self.began = Instant::now();
-        self.until = self.began + RUN_MAX;
+        self.until = self.began + RUN_MAX + self.credit;
         Poll::Ready(())
+    }
+
+    pub(crate) fn call_succeeded(&mut self) {
+        self.credit = (self.credit + CREDIT_PER_CALL).min(CREDIT_MAX);
     }
 
     pub(crate) fn is_run_over(&self) -> bool {
@@ -142,6 +157,7 @@ impl Pace {
     /// Ends a slice; `goes_on` says whether the connection has more to do.
     pub(crate) fn end_run(&mut self, goes_on: bool) {
         self.goes_on = goes_on;
+        self.credit = self.credit.saturating_sub(self.began.elapsed().saturating_sub(RUN_MAX));
         if !goes_on {
             self.held = None;
         } else if self.is_run_over() {
@@ -280,6 +296,22 @@ mod tests {
         assert!(runs(&mut one));
         one.end_run(false);
         assert!(runs(&mut many[1]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_successful_calls_lengthen_a_slice_and_only_once() {
+        let mut pace = Pace::new(Fairness::new());
+        let slice = async |pace: &mut Pace| {
+            assert!(runs(pace));
+            let slice = pace.until - pace.began;
+            tokio::time::advance(slice).await;
+            pace.end_run(false);
+            slice
+        };
+        assert_eq!(slice(&mut pace).await, RUN_MAX);
+        (0..1000).for_each(|_| pace.call_succeeded());
+        assert_eq!(slice(&mut pace).await, RUN_MAX + CREDIT_MAX);
+        assert_eq!(slice(&mut pace).await, RUN_MAX);
     }
 
     /// Invariant 2.

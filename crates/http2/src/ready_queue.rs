@@ -82,8 +82,7 @@ impl ReadyQueue {
     fn notice(&self, note: impl FnOnce(&mut Inner) -> bool) {
         let connection = {
             let mut inner = self.lock();
-            let is_due = note(&mut inner);
-            inner.connection.clone().filter(|_| is_due)
+            if note(&mut inner) { inner.connection.clone() } else { None }
         };
         if let Some(connection) = connection {
             connection.wake();
@@ -119,7 +118,8 @@ impl Wake for CallWaker {
         if !self.rung.swap(true, Ordering::SeqCst) {
             self.ready.notice(|inner| {
                 inner.woken.push(self.place);
-                true
+                // The connection takes all of them once the first has woken it.
+                inner.woken.len() == 1
             });
         }
     }

@@ -79,14 +79,21 @@ const HELD_BYTES_COUNTED: usize = 64 << 10;
 /// The steps of a call between two readings of the clock: more than a unary call takes.
 const UNTIMED_STEPS: usize = 8;
 
-/// The most allocations of finished calls kept for new ones.
+/// The allocations of finished calls that a connection keeps for new ones while it is idle.
 const SPARES_MAX: usize = 16;
+
+/// How many it keeps at most. Each takes about 2 KiB.
+const CROWD_SPARES_MAX: usize = 256;
+
+/// How long it keeps more than [`SPARES_MAX`]. A busy client sends its next calls far sooner, and a
+/// thread ends at most some ten thousand calls in this time.
+const SPARES_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The response to a request.
 #[derive(Debug)]
 pub enum ServerResponse<B> {
     /// A successful gRPC call with one length-prefixed message. Headers and trailers are the same
-    /// for all such responses.
+    /// for all such responses. Each lets its connection run a little longer before it yields.
     Call(Bytes),
     /// Any other response.
     Http(Response<B>),
@@ -139,6 +146,8 @@ struct Server<'a, IO, S, F, B> {
     slots: Vec<CallSlot<F, B>>,
     free: Vec<usize>,
     spares: Vec<Pin<Box<Option<F>>>>,
+    /// Runs while there are more than [`SPARES_MAX`].
+    spares_timer: Option<Pin<Box<Sleep>>>,
     /// Slots of calls that can continue, in order. The time slice may end before all of them have
     /// run.
     ready: VecDeque<usize>,
@@ -284,6 +293,7 @@ where
             slots: Vec::new(),
             free: Vec::new(),
             spares: Vec::new(),
+            spares_timer: None,
             ready: VecDeque::new(),
             crowded: VecDeque::new(),
             woken: Vec::new(),
@@ -317,6 +327,7 @@ where
             self.connection.announce_end();
             self.end = End::Announced;
         }
+        self.poll_spares(context);
         ready!(self.pace.poll_run(context));
         let mut read = 0;
         for _ in 0..TURNS_MAX {
@@ -354,7 +365,7 @@ where
             // Nothing was read while requests were waiting, so the socket must be polled now.
             if !received && !went_on && !has_room && !was_behind {
                 self.room.shrink(self.connection.used());
-                self.forget_crowd();
+                self.poll_spares(context);
                 self.pace.end_run(false);
                 return Poll::Pending;
             }
@@ -524,16 +535,28 @@ where
         self.free.push(place);
     }
 
-    /// Frees the memory of many slots after the last stream has closed.
-    fn forget_crowd(&mut self) {
-        if SPARES_MAX < self.slots.len() && !self.connection.is_busy() {
+    /// Frees what many calls have left behind, after [`SPARES_TIMEOUT`].
+    fn poll_spares(&mut self, context: &mut Context<'_>) {
+        let has_idle_slots = SPARES_MAX < self.slots.len() && !self.connection.is_busy();
+        if !has_idle_slots && self.spares.len() <= SPARES_MAX {
+            return;
+        }
+        let timer = &mut self.spares_timer;
+        let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(SPARES_TIMEOUT)));
+        if timer.as_mut().poll(context).is_pending() {
+            return;
+        }
+        self.spares_timer = None;
+        self.spares.truncate(SPARES_MAX);
+        self.spares.shrink_to_fit();
+        if has_idle_slots {
             (self.slots, self.free, self.ready, self.crowded) = Default::default();
         }
     }
 
     fn spare(&mut self, mut work: Pin<Box<Option<F>>>) {
         work.set(None);
-        if self.spares.len() < SPARES_MAX {
+        if self.spares.len() < CROWD_SPARES_MAX {
             self.spares.push(work);
         }
     }
@@ -657,6 +680,7 @@ where
         let stream = slot.stream;
         let (state, ended) = match answer {
             ServerResponse::Call(message) => {
+                self.pace.call_succeeded();
                 self.connection.send_call_head(stream);
                 (State::Sending(message, Rest::EndOfCall), false)
             }

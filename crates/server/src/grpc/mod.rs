@@ -100,6 +100,10 @@ pub(crate) async fn answer<B: MemberApi>(
         ServerResponse::Http(Box::pin(streaming).await)
     };
     match encoding {
+        // It needs no credentials, so it must not lengthen the connection's time slices.
+        Encoding::Identity if method == Method::HealthCheck => {
+            ServerResponse::Http(framing::response(response))
+        }
         Encoding::Identity => response,
         Encoding::Gzip => {
             ServerResponse::Http(gzip::response(context, framing::response(response)))
@@ -510,8 +514,9 @@ pub(crate) async fn check_call<B: MemberApi>(
     method: Method,
     credentials: Credentials<'_>,
 ) -> Result<(), ApiError> {
-    check_metadata(context, method, credentials.headers)?;
-    if waits_for_leader(context.api.status(), method)? {
+    let status = context.api.status();
+    check_metadata(status, method, credentials.headers)?;
+    if waits_for_leader(status, method)? {
         Box::pin(kv::barrier(context)).await?;
     }
     context.guard.check_method(&context.api, method, credentials).await
@@ -539,12 +544,11 @@ fn waits_for_leader(status: member_api::Status, method: Method) -> Result<bool, 
     })
 }
 
-fn check_metadata<B: MemberApi>(
-    context: &Context<B>,
+fn check_metadata(
+    status: member_api::Status,
     method: Method,
     metadata: &HeaderMap,
 ) -> Result<(), ApiError> {
-    let status = context.api.status();
     let for_learner = matches!(
         method,
         Method::Status

@@ -123,7 +123,8 @@ pub struct LocalMemberOptions {
     pub member_id: u64,
     /// The minimum election timeout.
     pub election_timeout: Duration,
-    /// The request timeout: 5 s plus two election timeouts, as in etcd.
+    /// The request timeout: 5 s plus two election timeouts, as in etcd. It must equal the node's
+    /// `leader_wait_us`, which ends reads and writes.
     pub request_timeout: Duration,
     /// The storage quota in bytes; 0 for none.
     pub quota_bytes: u64,
@@ -227,35 +228,29 @@ impl<T: Timer> LocalMember<T> {
         counts.pending.fetch_add(1, Ordering::Relaxed);
         let _pending = Pending(&counts.pending);
         let again = (buffer.len() <= member.retry_bytes_max).then(|| buffer.clone());
-        let waits_for_leader = AtomicBool::new(false);
         let began = timer.now();
         let is_late = || began + *request_timeout <= timer.now() + EXPIRY_MARGIN;
-        let first = handle.propose_buffer(buffer, COMMAND_VERSION);
-        let proposed = async {
-            match (first.await, again) {
-                // Boxed, so that this rare case does not enlarge every put's future.
-                (Err(ProposeError::NoLeader), Some(copy)) if !is_late() => {
-                    Box::pin(self.propose_again(copy, &waits_for_leader, &is_late)).await
-                }
-                (answer, _) => answer,
+        // The node ends each attempt after the request timeout, so a write needs no timer.
+        let answer = match (handle.propose_buffer(buffer, COMMAND_VERSION).await, again) {
+            // Boxed, so that this rare case does not enlarge every put's future.
+            (Err(ProposeError::NoLeader), Some(copy)) if !is_late() => {
+                Box::pin(self.propose_again(copy, &is_late)).await
             }
+            (answer, _) => answer,
         };
-        let answer = match timer.within(*request_timeout + EXPIRY_MARGIN, proposed).await {
-            Some(Ok(reply)) => Ok(reply),
-            Some(Err(ProposeError::NoLeader)) => Err(RequestError::NotProposed),
-            Some(Err(ProposeError::Busy)) if is_late() => Err(RequestError::NotProposed),
-            Some(Err(ProposeError::Busy)) => Err(RequestError::Busy),
-            Some(Err(ProposeError::TooLarge)) => Err(RequestError::TooLarge),
-            Some(Err(ProposeError::UnsupportedVersion)) => Err(RequestError::NotCapable),
-            Some(Err(ProposeError::NoSpace)) => Err(RequestError::NoSpace),
-            Some(Err(ProposeError::Quarantined)) => Err(RequestError::Corrupt),
-            Some(Err(ProposeError::Stopped)) => Err(RequestError::Stopped),
+        let answer = answer.map_err(|error| match error {
+            ProposeError::NoLeader => RequestError::NotProposed,
+            ProposeError::Busy if is_late() => RequestError::NotProposed,
+            ProposeError::Busy => RequestError::Busy,
+            ProposeError::TooLarge => RequestError::TooLarge,
+            ProposeError::UnsupportedVersion => RequestError::NotCapable,
+            ProposeError::NoSpace => RequestError::NoSpace,
+            ProposeError::Quarantined => RequestError::Corrupt,
+            ProposeError::Stopped => RequestError::Stopped,
             // Whatever else fails, the command may still be applied.
-            Some(Err(_)) if is_late() => Err(RequestError::Timeout),
-            Some(Err(_)) => Err(RequestError::InDoubt),
-            None if waits_for_leader.load(Ordering::Relaxed) => Err(RequestError::NotProposed),
-            None => Err(RequestError::Timeout),
-        };
+            _ if is_late() => RequestError::Timeout,
+            _ => RequestError::InDoubt,
+        });
         match answer {
             // The entry comes after everything that was committed when the member started.
             Ok(_) => self.caught_up(),
@@ -271,14 +266,11 @@ impl<T: Timer> LocalMember<T> {
     async fn propose_again(
         &self,
         buffer: BytesMut,
-        waits_for_leader: &AtomicBool,
         is_late: impl Fn() -> bool,
     ) -> Result<Reply, ProposeError> {
         let Inner { member, timer, .. } = &*self.inner;
         for _ in 0..AGAIN_MAX {
-            waits_for_leader.store(true, Ordering::Relaxed);
             timer.within(LEADER_PAUSE, std::future::pending::<()>()).await;
-            waits_for_leader.store(false, Ordering::Relaxed);
             match member.handle.propose_buffer(buffer.clone(), COMMAND_VERSION).await {
                 Err(ProposeError::NoLeader) if !is_late() => {}
                 answer => return answer,
@@ -288,8 +280,8 @@ impl<T: Timer> LocalMember<T> {
     }
 }
 
-/// The node gives up a proposal after the request timeout, and only the node knows whether it has
-/// reached a log. So the timer of a write expires this much later.
+/// The node counts a proposal's time from the start of its iteration. So a write that fails this
+/// much before the request timeout has timed out.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(250);
 
 /// Each scan of the whole store takes a processor and keeps the storage engine from reusing pages.
@@ -567,20 +559,19 @@ impl<T: Timer> MemberApi for LocalMember<T> {
     }
 
     async fn read_barrier(&self) -> Result<(), RequestError> {
-        let Inner { member, timer, .. } = &*self.inner;
         if self.is_cut_off() {
             // etcd's clients retry this error on another endpoint.
             return Err(RequestError::TimeoutApplied);
         }
-        let barrier = member.handle.read_barrier();
-        match timer.within(member.request_timeout, barrier).await {
-            Some(Ok(())) => {
+        // The node ends it after the request timeout.
+        match self.handle().read_barrier().await {
+            Ok(()) => {
                 self.caught_up();
                 Ok(())
             }
-            Some(Err(ReadError::Quarantined)) => Err(RequestError::Corrupt),
-            Some(Err(ReadError::Stopped)) => Err(RequestError::Stopped),
-            Some(Err(_)) | None => Err(RequestError::Timeout),
+            Err(ReadError::Quarantined) => Err(RequestError::Corrupt),
+            Err(ReadError::Stopped) => Err(RequestError::Stopped),
+            Err(_) => Err(RequestError::Timeout),
         }
     }
 
