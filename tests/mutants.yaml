@@ -65,7 +65,7 @@ mutants:
   prints: assertion `left == right` failed
   edits:
   - file: crates/kv/src/engine/file.rs
-    before: self.unsynced.fetch_add(bytes, Ordering::Relaxed) + bytes < PIECE_BYTES
+    before: unsynced < self.piece_bytes.load(Ordering::Relaxed)
     after: "true"
 
 - name: members_led_apart_stay_apart
@@ -140,7 +140,7 @@ mutants:
   prints: assertion `left == right` failed
   edits:
   - file: crates/server/src/grpc/mod.rs
-    before: waits_for_leader(context.api.status(), method)?
+    before: waits_for_leader(status, method)?
     after: "false"
 
 - name: watch_without_a_leader

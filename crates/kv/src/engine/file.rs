@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use redb::StorageBackend;
 use redb::backends::FileBackend;
@@ -111,19 +112,38 @@ fn open_as_it_is(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let backend = FileBackend::new(options.open(path)?).map_err(std::io::Error::other)?;
-    Ok(Box::new(InPieces { backend, unsynced: AtomicU64::new(0) }))
+    Ok(Box::new(InPieces::new(backend)))
 }
 
-/// The most bytes that are written between two syncs. A sync of the log waits for everything else
-/// that the disk has to write, so one commit of several megabytes would delay every client. A
-/// server's disk writes 256 KiB in one or two milliseconds.
-const PIECE_BYTES: u64 = 256 << 10;
+/// How long the disk should take for what is written between two syncs. A sync of the log waits for
+/// everything else that the disk has to write, so a longer one would delay every client.
+const PIECE_TIME: Duration = Duration::from_millis(4);
+
+/// Each sync takes processor time, too, so even a slow disk gets this much at a time.
+const PIECE_BYTES_MIN: u64 = 256 << 10;
+
+/// An ordinary commit fits.
+const PIECE_BYTES_MAX: u64 = 4 << 20;
+
+/// The size of the next piece, after a sync of `bytes`. It rises at once and falls slowly: a sync
+/// also seems slow if its thread has waited for a processor.
+fn next_piece_bytes(piece_bytes: u64, bytes: u64, took: Duration) -> u64 {
+    let fits = bytes as f64 * PIECE_TIME.div_duration_f64(took);
+    (fits as u64).max(piece_bytes - piece_bytes / 32).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
+}
 
 /// A file that syncs large commits in pieces.
 #[derive(Debug)]
 struct InPieces<B> {
     backend: B,
     unsynced: AtomicU64,
+    piece_bytes: AtomicU64,
+}
+
+impl<B> InPieces<B> {
+    fn new(backend: B) -> InPieces<B> {
+        InPieces { backend, unsynced: 0.into(), piece_bytes: PIECE_BYTES_MIN.into() }
+    }
 }
 
 impl<B: StorageBackend> StorageBackend for InPieces<B> {
@@ -140,14 +160,22 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.unsynced.store(0, Ordering::Relaxed);
-        self.backend.sync_data()
+        let (bytes, began) = (self.unsynced.swap(0, Ordering::Relaxed), Instant::now());
+        self.backend.sync_data()?;
+        // A smaller sync says little about the disk's rate.
+        if PIECE_BYTES_MIN <= bytes {
+            let piece_bytes = self.piece_bytes.load(Ordering::Relaxed);
+            let next = next_piece_bytes(piece_bytes, bytes, began.elapsed());
+            self.piece_bytes.store(next, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.backend.write(offset, data)?;
         let bytes = data.len() as u64;
-        if self.unsynced.fetch_add(bytes, Ordering::Relaxed) + bytes < PIECE_BYTES {
+        let unsynced = self.unsynced.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if unsynced < self.piece_bytes.load(Ordering::Relaxed) {
             return Ok(());
         }
         // Never retried: after a failed sync, it is unknown what is on the disk.
@@ -187,7 +215,7 @@ fn sync_folder(file: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Records how many bytes were written before each sync.
+    /// A slow disk that records how many bytes were written before each sync.
     #[derive(Debug, Default)]
     struct Syncs {
         written: AtomicU64,
@@ -210,6 +238,7 @@ mod tests {
         fn sync_data(&self) -> io::Result<()> {
             let found = self.written.swap(0, Ordering::Relaxed);
             self.largest.fetch_max(found, Ordering::Relaxed);
+            std::thread::sleep(PIECE_TIME);
             Ok(())
         }
 
@@ -220,14 +249,24 @@ mod tests {
     }
 
     #[test]
+    fn pieces_follow_the_rate_of_the_disk() {
+        let piece = next_piece_bytes(PIECE_BYTES_MIN, PIECE_BYTES_MIN, PIECE_TIME / 4);
+        assert_eq!(piece, 4 * PIECE_BYTES_MIN);
+        assert_eq!(next_piece_bytes(piece, piece, Duration::ZERO), PIECE_BYTES_MAX);
+        let slow = |piece, _| next_piece_bytes(piece, piece, 10 * PIECE_TIME);
+        assert!(3 * PIECE_BYTES_MIN < slow(piece, 0), "one slow sync changes little");
+        assert_eq!((0..50).fold(piece, slow), PIECE_BYTES_MIN);
+    }
+
+    #[test]
     fn a_large_commit_reaches_the_disk_in_pieces() {
-        let file = InPieces { backend: Syncs::default(), unsynced: AtomicU64::new(0) };
+        let file = InPieces::new(Syncs::default());
         let page = [0; 8 << 10];
         for number in 0..1000 {
             file.write(number * page.len() as u64, &page).expect("it is written");
         }
         file.sync_data().expect("it is synced");
-        assert_eq!(file.backend.largest.load(Ordering::Relaxed), PIECE_BYTES);
+        assert_eq!(file.backend.largest.load(Ordering::Relaxed), PIECE_BYTES_MIN);
         assert_eq!(file.backend.written.load(Ordering::Relaxed), 0);
     }
 }

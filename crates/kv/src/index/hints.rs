@@ -11,6 +11,9 @@
 /// How many words are compared one by one to find equal ones: as many as fit into a cache line.
 const NEARBY: usize = 8;
 
+/// The square root of the number of keys in a full chunk.
+const STRIDE: usize = 16;
+
 /// The words of a sorted list of distinct keys. The owner holds the keys themselves.
 #[derive(Default)]
 pub(crate) struct Hints {
@@ -26,6 +29,17 @@ pub(crate) fn word(key: &[u8], skip: usize) -> u64 {
     let length = rest.len().min(8);
     bytes[..length].copy_from_slice(&rest[..length]);
     u64::from_be_bytes(bytes)
+}
+
+/// How many of the ascending words are below `word`. Each step of a binary search waits for its own
+/// cache miss. The loads of each of these two passes are independent, so their misses overlap.
+fn count_below(words: &[u64], word: u64) -> usize {
+    if STRIDE * STRIDE < words.len() {
+        return words.partition_point(|other| *other < word);
+    }
+    let strides = words.chunks_exact(STRIDE).filter(|stride| stride[STRIDE - 1] < word).count();
+    let rest = words[strides * STRIDE..].iter().take(STRIDE);
+    strides * STRIDE + rest.filter(|other| **other < word).count()
 }
 
 pub(crate) fn shared(a: &[u8], b: &[u8]) -> usize {
@@ -56,7 +70,7 @@ impl Hints {
             return Err(if *head < *self.prefix { 0 } else { self.words.len() });
         }
         let word = word(key, skip);
-        let mut low = self.words.partition_point(|other| *other < word);
+        let mut low = count_below(&self.words, word);
         let rest = &self.words[low..];
         // Usually there is one equal word, or none. A binary search would read memory further away.
         let nearby = rest.iter().take(NEARBY).take_while(|other| **other == word).count();
@@ -123,6 +137,13 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn counts_as_a_binary_search_does(mut words in vec(0..400u64, 0..300), word in 0..401u64) {
+            words.sort_unstable();
+            let expected = words.partition_point(|other| *other < word);
+            prop_assert_eq!(count_below(&words, word), expected);
+        }
+
         #[test]
         fn finds_as_a_plain_search_does(
             keys in btree_set(key(), 0..40),
