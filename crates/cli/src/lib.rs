@@ -10,13 +10,13 @@
 
 #[macro_use]
 mod output;
+mod allocator;
 mod arguments;
 mod client;
 mod commands;
 mod dev;
 mod discovery_service;
 mod failure;
-mod huge_pages;
 mod server;
 mod signals;
 

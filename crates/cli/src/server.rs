@@ -8,7 +8,7 @@ use jangada_server::config::{Config, FATAL_TARGET, Invocation, install_log};
 use rustix::process::{Pid, Signal};
 
 use crate::failure::Failure;
-use crate::{discovery_service, huge_pages};
+use crate::{allocator, discovery_service};
 
 /// Set by `jangada dev`: the ID of the parent process, which this member must not outlive.
 pub(crate) const PARENT_VARIABLE: &str = "JANGADA_DEV_PARENT";
@@ -17,7 +17,7 @@ pub(crate) fn run(flags: Vec<OsString>) -> Result<(), Failure> {
     stop_with_parent()?;
     // Executes the program again, so it must come before anything is consumed, such as data from a
     // pipe.
-    huge_pages::use_them();
+    allocator::tune();
     // Variables that are not UTF-8 cannot be settings, whose names are ASCII.
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));

@@ -1,8 +1,7 @@
-//! Enables huge pages for a member's memory.
+//! Tunes glibc's allocator for a member (`docs/performance.md`).
 //!
-//! With pages of 4 KiB, nearly every access to a key misses the TLB, which costs a fifth to a third
-//! of a request (`docs/performance.md`). glibc's allocator uses huge pages only if an environment
-//! variable requests them before the program starts. So the program executes itself once more.
+//! The allocator reads its settings from an environment variable before the program starts. So the
+//! program executes itself once more.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::process::CommandExt;
@@ -12,28 +11,29 @@ use std::process::Command;
 /// glibc's tunables, as `name=value` separated by colons.
 const VARIABLE: &str = "GLIBC_TUNABLES";
 
-/// Enables huge pages in the allocator (glibc 2.35 and later; others ignore it).
-const TUNABLE: &str = "glibc.malloc.hugetlb";
+/// Versions of glibc that lack one of these ignore it.
+const TUNABLES: [(&str, &str); 2] = [
+    // Huge pages. With pages of 4 KiB, nearly every access to a key misses the TLB, which costs a
+    // fifth to a third of a request.
+    ("glibc.malloc.hugetlb", "1"),
+    // No fast bins. The next large allocation merges them again, long after their memory has left
+    // the processor's cache.
+    ("glibc.malloc.mxfast", "0"),
+];
 
 /// Marks the second start. The system removes [`VARIABLE`] for programs with elevated privileges,
 /// which would otherwise restart forever.
 const STARTED_AGAIN: &str = "JANGADA_STARTED_AGAIN";
 
-/// The system's policy for huge pages: always, on request (`madvise`), or never.
-const POLICY: &str = "/sys/kernel/mm/transparent_hugepage/enabled";
-
-/// Executes the program once more if that enables huge pages. If it fails, the program continues
-/// without them.
-pub(crate) fn use_them() {
-    let policy = std::fs::read_to_string(POLICY).unwrap_or_default();
-    let is_possible = cfg!(target_env = "gnu") && policy.contains("[madvise]");
+/// Executes the program once more with [`TUNABLES`]. If that fails, it continues without them.
+pub(crate) fn tune() {
     if std::env::var_os(STARTED_AGAIN).is_some() {
         return take_the_name();
     }
-    if !is_possible {
+    if !cfg!(target_env = "gnu") {
         return;
     }
-    let Some(tunables) = with_large_pages(std::env::var_os(VARIABLE).as_deref()) else { return };
+    let Some(tunables) = with_ours(std::env::var_os(VARIABLE).as_deref()) else { return };
     let Ok(program) = std::env::current_exe() else { return };
     if is_loader(&program) {
         return;
@@ -64,19 +64,17 @@ fn is_loader(program: &Path) -> bool {
     name.starts_with(b"ld-") || name.starts_with(b"ld.")
 }
 
-/// The variable's new value; `None` if it contains the tunable already.
-fn with_large_pages(tunables: Option<&OsStr>) -> Option<OsString> {
+/// The variable's new value; `None` if it contains all of [`TUNABLES`] already.
+fn with_ours(tunables: Option<&OsStr>) -> Option<OsString> {
     let tunables = tunables.unwrap_or_default();
-    if tunables.to_string_lossy().contains(TUNABLE) {
-        return None;
-    }
     let mut next = OsString::from(tunables);
-    if !next.is_empty() {
-        next.push(":");
+    for (name, value) in TUNABLES {
+        if !tunables.to_string_lossy().contains(name) {
+            let separator = if next.is_empty() { "" } else { ":" };
+            next.push(format!("{separator}{name}={value}"));
+        }
     }
-    next.push(TUNABLE);
-    next.push("=1");
-    Some(next)
+    (next != tunables).then_some(next)
 }
 
 #[cfg(test)]
@@ -85,11 +83,13 @@ mod tests {
 
     #[test]
     fn existing_glibc_tunables_are_kept() {
-        let next = |now: &str| with_large_pages(Some(now.as_ref()));
-        assert_eq!(with_large_pages(None), Some("glibc.malloc.hugetlb=1".into()));
-        assert_eq!(next(""), Some("glibc.malloc.hugetlb=1".into()));
-        assert_eq!(next("a.b=2"), Some("a.b=2:glibc.malloc.hugetlb=1".into()));
-        assert_eq!(next("a.b=2:glibc.malloc.hugetlb=0"), None, "the user's own setting stays");
+        let next = |now: &str| with_ours(Some(now.as_ref()));
+        let ours = "glibc.malloc.hugetlb=1:glibc.malloc.mxfast=0";
+        assert_eq!(with_ours(None), Some(ours.into()));
+        assert_eq!(next("a.b=2"), Some(format!("a.b=2:{ours}").into()));
+        let own = next("glibc.malloc.hugetlb=0");
+        assert_eq!(own, Some("glibc.malloc.hugetlb=0:glibc.malloc.mxfast=0".into()));
+        assert_eq!(next(ours), None);
     }
 
     #[test]
