@@ -20,7 +20,20 @@ pub(crate) struct Difference {
     ) -> bool,
 }
 
-pub(crate) const DIFFERENCES: [Difference; 2] = [UNKNOWN_SORT, TIES];
+pub(crate) const DIFFERENCES: [Difference; 3] = [FIRST_ERROR, UNKNOWN_SORT, TIES];
+
+const FIRST_ERROR: Difference = Difference {
+    name: "first error",
+    reason: "of several errors in a transaction, etcd 3.6 reports the first. We report that of a \
+             put before that of a range, as 3.5 does; all members must, whatever they report",
+    explains: |version, request, etcd, ours| {
+        let of_put = ours.is_refused_with("etcdserver: requested lease not found")
+            || ours.is_refused_with("etcdserver: key not found");
+        let of_range = matches!(etcd, ComparableResponse::Refused(_, text)
+            if text.starts_with("etcdserver: mvcc: required revision"));
+        matches!(request, Request::Txn(_)) && !is_before(version, 3, 6) && of_put && of_range
+    },
+};
 
 const UNKNOWN_SORT: Difference = Difference {
     name: "unknown sort",
