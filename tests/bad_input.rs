@@ -304,7 +304,7 @@ fn every_flag_of_a_real_etcd_is_known() {
         let theirs = help(&mut Command::new(&etcd.path));
         let lines = theirs.lines().map(str::trim_start);
         let flags = lines.filter_map(|line| line.strip_prefix("--"));
-        let names = flags.filter_map(|flag| flag.split([' ', '=']).next());
+        let names = flags.filter_map(|flag| flag.split([' ', '=', ')']).next());
         let mut count = 0;
         for name in names {
             count += 1;

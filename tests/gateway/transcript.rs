@@ -40,7 +40,7 @@ const STEPS: &[(&str, &str, Known)] = &[
     ("kv/range", r#"{"key":"YQ=="} x"#, Equal),
     ("kv/range", "", Equal),
     ("kv/range", "  ", Equal),
-    ("kv/range", "null", Equal),
+    ("kv/range", "null", Older(&Equal, "it takes null for a syntax error")),
     ("kv/range", r#"{"key":"YQ==","revision":"999999999"}"#, Equal),
     ("kv/range", r#"{"key":"a?"}"#, Text),
     ("kv/range", r#"{"key":1}"#, Text),
@@ -254,7 +254,7 @@ fn compare(what: &str, version: &str, known: Known, etcd: &Answered, ours: &Answ
     match known {
         Known::Newer(_) if version.starts_with("3.4.") => return,
         Known::Equal | Known::Newer(_) => {}
-        Known::Older(..) => return assert_ne!(ours.0, etcd.0, "{what}: etcd {version} agrees"),
+        Known::Older(..) => return assert_ne!(ours, etcd, "{what}: etcd {version} agrees"),
         Known::ComparableResponse(200, AS_3_6) if "3.6" < version => {}
         Known::Text => {
             for (_, _, lines) in [&mut etcd, &mut ours] {
