@@ -401,13 +401,17 @@ impl<T: Timer> LocalMember<T> {
 
     async fn change_once(&self, change: &Change, rules: Rules) -> Result<(), Step> {
         let Inner { member, .. } = &*self.inner;
-        let connectivity = self.connectivity().await;
-        let check =
-            || membership::check(change, member.member_id, &self.members_by(&connectivity), rules);
-        check()?;
+        let check = |connectivity: &Connectivity| {
+            membership::check(change, member.member_id, &self.members_by(connectivity), rules)
+        };
+        check(&self.connectivity().await)?;
         self.read_barrier().await.map_err(ApiError::from)?;
-        // The configuration may have changed before the read index.
-        check()?;
+        // That may have taken seconds, in which members have changed or failed.
+        let connectivity = self.connectivity().await;
+        if self.status().leader.is_none() {
+            return Err(Step::Again);
+        }
+        check(&connectivity)?;
         let before = member.handle.membership().configuration().clone();
         let steps = membership::steps(&before, change)?;
         if rules.strict && !membership::keeps_quorum(&before, &steps, &connectivity) {
