@@ -90,7 +90,14 @@ impl OpenRaft {
 
 impl Cluster for OpenRaft {
     async fn put(&self, put: Put) -> u64 {
-        self.first().client_write(put).await.expect("the leader stays").data
+        loop {
+            match self.first().client_write(put).await {
+                Ok(response) => return response.data,
+                // A new leader refuses writes until a quorum has acknowledged it.
+                Err(error) if error.forward_to_leader().is_some() => tokio::task::yield_now().await,
+                Err(error) => panic!("{error}"),
+            }
+        }
     }
 
     async fn stop(&self) {
