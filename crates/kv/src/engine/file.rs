@@ -160,6 +160,7 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        #[expect(clippy::disallowed_methods, reason = "it paces a real file, and changes no state")]
         let (bytes, began) = (self.unsynced.swap(0, Ordering::Relaxed), Instant::now());
         self.backend.sync_data()?;
         // A smaller sync says little about the disk's rate.
