@@ -303,6 +303,12 @@ impl<A: Application> World<A> {
         &self.ledger
     }
 
+    /// Announces that a workload asks for the removal of `member`. From now on, corruption affects
+    /// at most a minority of the voters that would remain.
+    pub fn expect_removal(&mut self, member: NodeId) {
+        self.ledger.expects_removal(member);
+    }
+
     /// The invariants, with all observations so far.
     #[must_use]
     pub fn invariants(&self) -> &Invariants {

@@ -399,6 +399,7 @@ impl Operations {
                 (Method::MemberUpdate, request.encode_to_vec(), Change::Move { member, address })
             }
             _ => {
+                world.expect_removal(member);
                 let request = pb::MemberRemoveRequest { id: member.0 };
                 (Method::MemberRemove, request.encode_to_vec(), Change::Other)
             }

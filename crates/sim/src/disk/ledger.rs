@@ -198,6 +198,14 @@ impl Ledger {
         self.electorates.insert(voters.to_vec());
     }
 
+    pub(crate) fn expects_removal(&mut self, member: NodeId) {
+        let without = |voters: &Vec<NodeId>| {
+            voters.iter().copied().filter(|voter| *voter != member).collect::<Vec<_>>()
+        };
+        let smaller: Vec<_> = self.electorates.iter().map(without).collect();
+        self.electorates.extend(smaller);
+    }
+
     /// Whether a fault has affected, or will affect, the data of a member.
     #[must_use]
     pub fn is_struck(&self, member: NodeId) -> bool {
