@@ -120,10 +120,12 @@ pub struct Entry {
     bytes: Bytes,
 }
 
+#[inline]
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
+#[inline]
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
@@ -139,6 +141,7 @@ impl EntryType {
     ///
     /// # Errors
     /// A number that this version does not know.
+    #[inline]
     pub fn of(number: u8) -> Result<EntryType, EntryError> {
         match number {
             0 => Ok(EntryType::NoOp),
@@ -185,6 +188,7 @@ impl Header {
         Ok(Header::read(bytes, kind))
     }
 
+    #[inline]
     fn read(bytes: &[u8], kind: EntryType) -> Header {
         Header {
             length: u32_at(bytes, 0),
@@ -222,6 +226,7 @@ impl EntryBuilder {
     /// A buffer for a payload of about `capacity` bytes, with room for the header in front. Append
     /// the payload to it and pass it to [`EntryBuilder::new`].
     #[must_use]
+    #[inline]
     pub fn buffer(capacity: usize) -> BytesMut {
         let mut buffer = BytesMut::with_capacity(HEADER_BYTES + capacity);
         buffer.resize(HEADER_BYTES, 0);
@@ -319,18 +324,21 @@ impl Entry {
 
     /// The header.
     #[must_use]
+    #[inline]
     pub fn header(&self) -> Header {
         Header::read(&self.bytes, self.kind())
     }
 
     /// The entry's log ID.
     #[must_use]
+    #[inline]
     pub fn log_id(&self) -> LogId {
         LogId { index: Index(u64_at(&self.bytes, 24)), term: Term(u64_at(&self.bytes, 32)) }
     }
 
     /// The entry's type.
     #[must_use]
+    #[inline]
     pub fn kind(&self) -> EntryType {
         EntryType::of(self.bytes[12]).expect("an entry is verified when it is decoded")
     }
@@ -343,6 +351,7 @@ impl Entry {
 
     /// The payload.
     #[must_use]
+    #[inline]
     pub fn payload(&self) -> &[u8] {
         &self.bytes[HEADER_BYTES..]
     }

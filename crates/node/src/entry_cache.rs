@@ -5,6 +5,7 @@
 //! 2. An entry that is not durable yet is never dropped.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use jangada_entry::Entry;
 use jangada_raft::{Index, LogId};
@@ -62,19 +63,30 @@ impl EntryCache {
 
     /// Returns at least one entry. The cache must hold `from`.
     pub(crate) fn read(&self, from: Index, last: Index, bytes_max: u64) -> Vec<Entry> {
+        self.entries.range(self.positions(from, last, bytes_max)).cloned().collect()
+    }
+
+    /// The entries of [`EntryCache::read`] without cloning them; `None` if the ring buffer wraps
+    /// around among them.
+    pub(crate) fn slice(&self, from: Index, last: Index, bytes_max: u64) -> Option<&[Entry]> {
+        let Range { start, end } = self.positions(from, last, bytes_max);
+        let (front, back) = self.entries.as_slices();
+        match start.checked_sub(front.len()) {
+            Some(start) => back.get(start..end - front.len()),
+            None => front.get(start..end),
+        }
+    }
+
+    fn positions(&self, from: Index, last: Index, bytes_max: u64) -> Range<usize> {
         assert!(self.holds(from) && last <= self.last().index, "the range is held");
         let skip = usize::try_from(from.0 - self.before.index.0 - 1).expect("held in memory");
         let count = usize::try_from(last.0 - from.0 + 1).expect("held in memory");
-        let mut entries = Vec::with_capacity(count.min(1024));
         let mut bytes = 0;
-        for entry in self.entries.range(skip..skip + count) {
+        let beyond = self.entries.range(skip..skip + count).position(|entry| {
             bytes += entry.bytes().len() as u64;
-            if bytes_max < bytes && !entries.is_empty() {
-                break;
-            }
-            entries.push(entry.clone());
-        }
-        entries
+            bytes_max < bytes
+        });
+        skip..skip + beyond.map_or(count, |beyond| beyond.max(1))
     }
 
     /// Drops the oldest entries while more than `bytes_max` are held, up to `releasable`, which
@@ -122,6 +134,23 @@ mod tests {
         let read = entry_cache.read(Index(6), Index(9), u64::MAX);
         assert_eq!(read.iter().map(|f| f.log_id().index.0).collect::<Vec<_>>(), [6, 7, 8, 9]);
         assert_eq!(entry_cache.read(Index(6), Index(9), 1).len(), 1, "one entry always passes");
+    }
+
+    #[test]
+    fn a_slice_holds_what_a_read_returns() {
+        let mut entry_cache = EntryCache::new(at(0, 0));
+        let mut wrapped = 0;
+        for index in 1..=40 {
+            entry_cache.push(entry(index, 1));
+            entry_cache.shrink(5 * 64, Index(index));
+            for from in (entry_cache.before().index.0 + 1..=index).map(Index) {
+                match entry_cache.slice(from, Index(index), 3 * 64) {
+                    Some(slice) => assert_eq!(slice, entry_cache.read(from, Index(index), 3 * 64)),
+                    None => wrapped += 1,
+                }
+            }
+        }
+        assert!((1..100).contains(&wrapped), "{wrapped}");
     }
 
     #[test]

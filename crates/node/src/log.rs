@@ -189,8 +189,8 @@ impl MemoryLog {
     }
 }
 
-fn bytes_of(frames: impl IntoIterator<Item: Borrow<Entry>>) -> u64 {
-    frames.into_iter().map(|entry| entry.borrow().bytes().len() as u64).sum()
+pub(crate) fn bytes_of(entries: impl IntoIterator<Item: Borrow<Entry>>) -> u64 {
+    entries.into_iter().map(|entry| entry.borrow().bytes().len() as u64).sum()
 }
 
 impl Log for MemoryLog {

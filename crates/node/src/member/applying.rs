@@ -1,11 +1,12 @@
 //! Applies committed entries (member invariant 2).
 
 use jangada_entry::{Entry, ProposalId};
-use jangada_raft::{Input, RoleKind};
+use jangada_raft::{Index, Input, RoleKind};
 
 use super::applier::{Applier, Change};
 use super::batches::batch_len;
 use super::{Effect, LogRead, LogReader, Member, Now};
+use crate::log::bytes_of;
 use crate::machine::StateMachine;
 
 /// How long the member waits before it asks a stalled state machine again (microseconds): the time
@@ -64,8 +65,7 @@ impl<M: StateMachine> Member<M> {
         let from = applied.next();
         let bytes_max = self.options.apply_bytes_max;
         if self.log.entry_cache.holds(from) {
-            let entries = self.log.entry_cache.read(from, commit, bytes_max);
-            self.apply_entries(entries);
+            self.apply_cached(from, commit);
             self.applying.has_more =
                 !self.applier.is_busy() && self.applier.applied() < self.last_applicable();
             return;
@@ -75,6 +75,20 @@ impl<M: StateMachine> Member<M> {
         let last = commit.min(self.log.entry_cache.before().index);
         let read = LogRead { reader: LogReader::Apply, from, last, bytes_max };
         self.effects.push(Effect::Read(read));
+    }
+
+    /// An inline state machine borrows the entries: each clone would cost two atomic operations.
+    fn apply_cached(&mut self, from: Index, last: Index) {
+        let (cache, bytes_max) = (&self.log.entry_cache, self.options.apply_bytes_max);
+        if let Some(applier) = self.applier.inline()
+            && let Some(entries) = cache.slice(from, last, bytes_max)
+        {
+            let entries = &entries[..batch_len::<M>(entries)];
+            self.snapshots.saver.applied(bytes_of(entries));
+            let changes = apply_for(self.boot_id, applier, entries, &mut self.effects);
+            return self.follow_changes(changes);
+        }
+        self.apply_entries(cache.read(from, last, bytes_max));
     }
 
     pub(super) fn log_read_to_apply(&mut self, entries: Vec<Entry>) {
@@ -106,7 +120,7 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn apply_entries(&mut self, mut entries: Vec<Entry>) {
         entries.truncate(batch_len::<M>(&entries));
         let last = entries.last().expect("at least one entry is read").log_id();
-        self.snapshots.saver.applied(entries.iter().map(|f| f.bytes().len() as u64).sum());
+        self.snapshots.saver.applied(bytes_of(&entries));
         assert!(last.index <= self.raft.commit_index(), "member invariant 2: only committed");
         let boot_id = self.boot_id;
         if let Some(applier) = self.applier.inline() {
