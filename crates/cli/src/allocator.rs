@@ -12,13 +12,16 @@ use std::process::Command;
 const VARIABLE: &str = "GLIBC_TUNABLES";
 
 /// Versions of glibc that lack one of these ignore it.
-const TUNABLES: [(&str, &str); 2] = [
+const TUNABLES: [(&str, &str); 3] = [
     // Huge pages. With pages of 4 KiB, nearly every access to a key misses the TLB, which costs a
     // fifth to a third of a request.
     ("glibc.malloc.hugetlb", "1"),
     // No fast bins. The next large allocation merges them again, long after their memory has left
     // the processor's cache.
     ("glibc.malloc.mxfast", "0"),
+    // Calls begin and end in batches, which overflow a thread's usual cache of 7 blocks of each
+    // size. This saves a twentieth of a call's CPU time, for a few megabytes.
+    ("glibc.malloc.tcache_count", "256"),
 ];
 
 /// Marks the second start. The system removes [`VARIABLE`] for programs with elevated privileges,
@@ -84,11 +87,12 @@ mod tests {
     #[test]
     fn existing_glibc_tunables_are_kept() {
         let next = |now: &str| with_ours(Some(now.as_ref()));
-        let ours = "glibc.malloc.hugetlb=1:glibc.malloc.mxfast=0";
+        let others = "glibc.malloc.mxfast=0:glibc.malloc.tcache_count=256";
+        let ours = &format!("glibc.malloc.hugetlb=1:{others}");
         assert_eq!(with_ours(None), Some(ours.into()));
         assert_eq!(next("a.b=2"), Some(format!("a.b=2:{ours}").into()));
         let own = next("glibc.malloc.hugetlb=0");
-        assert_eq!(own, Some("glibc.malloc.hugetlb=0:glibc.malloc.mxfast=0".into()));
+        assert_eq!(own, Some(format!("glibc.malloc.hugetlb=0:{others}").into()));
         assert_eq!(next(ours), None);
     }
 
