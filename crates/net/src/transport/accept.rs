@@ -115,9 +115,13 @@ async fn shake_hands(
     session: &mut Incoming,
     address: SocketAddr,
 ) -> Option<(PeerIdentity, Advertised)> {
+    let mut is_paced = shared.key.is_none();
     let checked = loop {
         if stream.read_buf(session.buffer()).await.ok()? == 0 {
             return None;
+        }
+        if !std::mem::replace(&mut is_paced, true) {
+            shared.pace_hello(address.ip()).await;
         }
         match session.check_hello(|hello| shared.known(hello, address)) {
             Ok(None) => {}
@@ -156,6 +160,10 @@ async fn shake_hands(
                 return None;
             }
             shared.greet(peer_identity.member, &advertised);
+            // The welcome tells this member's incarnation, and anybody can claim to be a guest.
+            if shared.is_guest(peer_identity.member) {
+                shared.until_met(&peer_identity).await.ok()?;
+            }
             send(stream, &reply).await.ok()?;
             Some((peer_identity, advertised))
         }

@@ -39,6 +39,8 @@ pub(super) struct Shared {
     is_proof_demanded: bool,
     /// See [`Transport::believe_terms_up_to`](super::Transport::believe_terms_up_to).
     pub(super) term_max: Cell<Term>,
+    /// When the next hello is checked: from an unknown address, and from the address of a peer.
+    next_hello: [tokio::sync::Mutex<Option<Instant>>; 2],
     sink: RefCell<Option<EventHandler>>,
     state: RefCell<State>,
 }
@@ -54,6 +56,10 @@ const GUESTS_MAX: usize = 16;
 /// How long until a peer's new addresses are probed again. They rarely fail while the peer runs,
 /// unless its flags are wrong, which needs a restart.
 const MOVE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A hello takes some 0.2 ms of the event thread, for a signature and a verification. At this pace,
+/// strangers get a twentieth of it.
+const HELLO_INTERVAL: Duration = Duration::from_millis(4);
 
 /// The most addresses probed at a time: one for each member of the largest cluster.
 const PROBES_MAX: usize = 64;
@@ -190,6 +196,7 @@ impl Shared {
             is_proof_demanded: proof.as_ref().is_some_and(|proof| proof.is_demanded),
             key: proof.map(|proof| proof.key),
             term_max,
+            next_hello: Default::default(),
             sink,
             state,
         }
@@ -805,6 +812,21 @@ impl Shared {
         if let Some(given_up) = pending.add(address, is_of_peer, *number, connection) {
             given_up.task.abort();
         }
+    }
+
+    /// Waits until a hello from `address` may be checked. Peers do not wait behind other addresses.
+    pub(super) async fn pace_hello(&self, address: IpAddr) {
+        let address = site(address);
+        let is_of_peer = self.state.borrow().peers.values().any(|peer| peer.is_at(address));
+        let mut next = self.next_hello[usize::from(is_of_peer)].lock().await;
+        if let Some(next) = next.filter(|next| Instant::now() < *next) {
+            tokio::time::sleep_until(next).await;
+        }
+        *next = Some(Instant::now() + HELLO_INTERVAL);
+    }
+
+    pub(super) fn is_guest(&self, id: NodeId) -> bool {
+        self.state.borrow().peers.get(&id).is_some_and(|peer| peer.standing == PeerStanding::Guest)
     }
 
     pub(super) fn is_peer(&self, id: NodeId) -> bool {

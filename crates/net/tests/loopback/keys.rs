@@ -128,6 +128,29 @@ fn an_unknown_member_is_introduced_by_a_peer() {
     });
 }
 
+/// A welcome tells the member's incarnation.
+#[test]
+fn a_guest_is_welcome_only_if_it_responds_at_the_address_that_it_claims() {
+    run(async {
+        let [(one, one_at), (two, two_at), (stranger, _)] = [listener(), listener(), listener()];
+        let seeds = vec![two_at.to_string()];
+        let of_one = TransportConfig { seeds, proof: proof(&key(), &[]), ..config(1, vec![]) };
+        let one = Member::start(of_one, one);
+        let guest = |id, listener| {
+            let mut config = config(id, vec![peer(1, one_at)]);
+            config.advertised.addresses = vec![format!("http://{two_at}")];
+            Member::start(TransportConfig { proof: proof(&key(), &[]), ..config }, listener)
+        };
+        let two = guest(2, two);
+        two.until_open(1, 1).await;
+        one.until_open(2, 1).await;
+        let stranger = guest(9, stranger);
+        stranger.until_refused("cannot connect to member 1").await;
+        let is_up = |event: &TransportEvent| matches!(event, TransportEvent::Up { .. });
+        assert!(!stranger.events().iter().any(is_up), "{:?}", stranger.events());
+    });
+}
+
 #[test]
 fn a_term_that_no_elections_explain_ends_the_connection() {
     run(async {
