@@ -336,10 +336,6 @@ fn the_last_of_three_goes_on_alone_and_lets_new_members_in() {
         assert_eq!(count(&mut cluster.client(2), "kept ").await, KEYS);
         assert_eq!(listed(&cluster, 2).await, ids(&cluster, &[2]).await);
         cluster.client(2).put_key("kept on", "yes").await.expect("one is a majority of one");
-        // Without the flag, the membership stays as it is now. With it, nothing more is given up.
-        cluster.terminate(2).await;
-        cluster.start(2);
-        cluster.ready(2).await;
         let mut present = vec![2];
         for _ in 0..2 {
             let member = cluster.lay_out();
@@ -348,6 +344,20 @@ fn the_last_of_three_goes_on_alone_and_lets_new_members_in() {
             present.push(member);
         }
         assert_eq!(listed(&cluster, 4).await, ids(&cluster, &present).await);
+        // A flag that was left in the configuration gives up no new member, even after a power cut.
+        cluster.terminate(2).await;
+        for member in [3, 4] {
+            cluster.kill(member).await;
+        }
+        cluster.start_with(2, FORCE);
+        cluster.process(2).logged("the last start had it, too").await;
+        for member in [3, 4] {
+            cluster.start(member);
+        }
+        for member in [2, 3, 4] {
+            cluster.ready(member).await;
+        }
+        assert_eq!(listed(&cluster, 2).await, ids(&cluster, &present).await);
         // A lost member that starts as before, on an empty disk, learns that it is no member any
         // more.
         cluster.start(0);

@@ -89,7 +89,8 @@ impl std::fmt::Display for ForceError {
                 f,
                 "at least one of the other members ({others}) answers: if a majority of them runs, \
                  nothing is lost, and this member joins them when it is started without forcing a new \
-                 cluster; if not, stop them for good first, and empty their data directories"
+                 cluster; if not, stop them all, keep their data, and continue from the member with \
+                 the newest log"
             ),
             ForceError::Quarantined => {
                 write!(

@@ -15,6 +15,7 @@ mod clean_shutdown;
 mod clock;
 mod compaction;
 mod disks;
+mod forced;
 mod join;
 mod lessor_driver;
 mod local_member;
@@ -168,12 +169,8 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let has_log = has_data(&config)?;
     if !has_log {
         config.discover()?;
-        // Installers pass the flag at every start of a first member, and etcd ignores it, too.
-        if std::mem::take(&mut config.force_new_cluster) {
-            let directory = config.wal_dir.display();
-            tracing::warn!(%directory, "--force-new-cluster is ignored: this member has no data");
-        }
     }
+    let forced = forced::Forced::decide(&mut config, has_log);
     start::check_flags(&config, has_log)?;
     raise_open_files_limit();
     let mut listeners = config.listen()?;
@@ -224,6 +221,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let security = Arc::clone(&peer_security);
     let node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
     let opened = jangada::open(node, machine)?;
+    forced.record()?;
     tracing::info!(found = opened.recovered(), "opened the log");
     let applied = opened.handle().status().applied_state.applied;
     let startup = clean_shutdown.startup(applied, has_log)?;
