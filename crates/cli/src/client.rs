@@ -311,7 +311,8 @@ impl Client {
         }
         Failure::Unanswered(format!(
             "no member has answered ({}); check that the cluster runs, that these are its endpoints, \
-             and whether they want TLS (https://) or a client certificate (--cert)",
+             whether they want TLS (https://, --cacert) or a client certificate (--cert), and that \
+             yours has not expired",
             problems.join("; ")
         ))
     }

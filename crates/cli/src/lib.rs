@@ -38,7 +38,9 @@ pub fn main() -> ExitCode {
         Err(failure) => {
             if !matches!(failure, Failure::Unread | Failure::AlreadyReported | Failure::Command(_))
             {
-                tell!("{}: {failure}", name_of(&program));
+                // Some of the server's errors begin with the program's name, as etcd's do.
+                let sentence = failure.to_string();
+                tell!("{}: {}", name_of(&program), sentence.trim_start_matches("jangada: "));
             }
             ExitCode::from(failure.exit_status())
         }

@@ -59,9 +59,11 @@ impl Login {
             names.filter_map(|name| std::env::var(name).ok()).find(|value| !value.is_empty())
         };
         let flag = self.user.clone().filter(|user| !user.is_empty());
+        let has_password = flag.as_ref().is_some_and(|user| user.contains(':'));
         let user = flag.or_else(|| variable(["JANGADA_USER", "ETCDCTL_USER"]))?;
-        let password =
-            self.password.clone().or_else(|| variable(["JANGADA_PASSWORD", "ETCDCTL_PASSWORD"]));
+        let password = self.password.clone().or_else(|| {
+            variable(["JANGADA_PASSWORD", "ETCDCTL_PASSWORD"]).filter(|_| !has_password)
+        });
         Some(match (password, user.split_once(':')) {
             (Some(password), _) => (user, Some(password)),
             (None, Some((name, password))) => (name.to_owned(), Some(password.to_owned())),

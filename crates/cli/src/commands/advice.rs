@@ -30,14 +30,16 @@ fn advice(error: ApiError) -> Option<&'static str> {
         }
         ApiError::MemberNotEnoughStarted => {
             "the change would leave too few running members; start those that 'member list' shows \
-             as unstarted, or remove them before you add another"
+             as unstarted, or remove them before you add another; the last voter cannot be removed"
         }
         ApiError::Unhealthy => {
             "the change would leave too few connected members; start those that are down, or wait \
              for five seconds, and try again; to replace a member that is gone, remove it before \
-             you add the new one"
+             you add the new one, even as a learner"
         }
-        ApiError::BadLeaderTransferee => "name a voter by its id, as 'member list' shows it",
+        ApiError::BadLeaderTransferee => {
+            "only a voter can lead; 'member list' shows who is a learner"
+        }
         ApiError::TimeoutLeaderTransfer => {
             "the chosen member did not take over; the old leader continues"
         }

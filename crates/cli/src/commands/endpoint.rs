@@ -1,5 +1,6 @@
 //! `endpoint` and `defrag`: requests to each endpoint separately.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
@@ -40,24 +41,55 @@ fn all_answered<T>(answers: &[(String, Result<T, String>)], what: &str) -> Resul
     Err(Failure::Failed(format!("{failed} of {} endpoints {what}", answers.len())))
 }
 
+/// Fails if the endpoints that have answered belong to different clusters.
+pub(super) fn of_one_cluster<T>(
+    answers: &[(String, Result<T, String>)],
+    header: impl Fn(&T) -> Option<pb::ResponseHeader>,
+) -> Result<(), Failure> {
+    let mut clusters: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
+    for (endpoint, answer) in answers {
+        if let Some(header) = answer.as_ref().ok().and_then(&header) {
+            clusters.entry(header.cluster_id).or_default().push(endpoint);
+        }
+    }
+    if clusters.len() <= 1 {
+        return Ok(());
+    }
+    let each = clusters.iter().map(|(id, endpoints)| format!("{id:x} at {}", endpoints.join(", ")));
+    Err(Failure::Failed(format!(
+        "the endpoints belong to different clusters ({}); a server that was started without the \
+         flags from 'member add' forms a cluster of its own",
+        each.collect::<Vec<_>>().join("; ")
+    )))
+}
+
 fn health(options: &arguments::Client, cluster: bool) -> Result<(), Failure> {
     let client = Client::new(options);
     let answers = Client::block_on(async {
-        let mut answers: Vec<(String, Result<Duration, String>)> = Vec::new();
+        let mut answers: Vec<Health> = Vec::new();
         for endpoint in endpoints(&client, cluster).await? {
             let answer = judge_health(&client, &endpoint).await;
             answers.push((endpoint, answer));
         }
         Ok::<_, Failure>(answers)
     })?;
-    let row = |(endpoint, answer): &(String, Result<Duration, String>)| match answer {
+    let printed = print_health(options.output.unwrap_or(Format::Simple), &answers);
+    // The result counts even if nobody reads the output.
+    all_answered(&answers, "are unhealthy")?;
+    Ok(printed?)
+}
+
+type Health = (String, Result<Duration, String>);
+
+fn print_health(format: Format, answers: &[Health]) -> io::Result<()> {
+    let row = |(endpoint, answer): &Health| match answer {
         Ok(took) => vec![endpoint.clone(), "true".to_owned(), format!("{took:?}"), String::new()],
         Err(error) => vec![endpoint.clone(), "false".to_owned(), String::new(), error.clone()],
     };
-    match options.output.unwrap_or(Format::Simple) {
+    match format {
         Format::Simple => {
             let mut out = io::stdout().lock();
-            for (endpoint, answer) in &answers {
+            for (endpoint, answer) in answers {
                 match answer {
                     Ok(took) => writeln!(out, "{endpoint} is healthy: took {took:?}")?,
                     Err(error) => writeln!(out, "{endpoint} is unhealthy: {error}")?,
@@ -69,7 +101,7 @@ fn health(options: &arguments::Client, cluster: bool) -> Result<(), Failure> {
             output::print_table(&["endpoint", "health", "took", "error"], &rows)?;
         }
         Format::Json => {
-            let answer = |(endpoint, answer): &(String, Result<Duration, String>)| match answer {
+            let answer = |(endpoint, answer): &Health| match answer {
                 Ok(took) => {
                     json!({"endpoint": endpoint, "health": true, "took": format!("{took:?}")})
                 }
@@ -78,7 +110,7 @@ fn health(options: &arguments::Client, cluster: bool) -> Result<(), Failure> {
             output::print_json(&answers.iter().map(answer).collect::<Value>())?;
         }
     }
-    all_answered(&answers, "are unhealthy")
+    Ok(())
 }
 
 /// The duration of a linearizable read. A permission error counts as a success, too. An endpoint is
@@ -167,6 +199,14 @@ fn hashkv(options: &arguments::Client, cluster: bool, rev: i64) -> Result<(), Fa
         }
     }
     all_answered(&answers, "did not answer")?;
+    // With a revision, a copy can be compared with its original.
+    if rev == 0 {
+        of_one_cluster(&answers, |answer| answer.header)?;
+    }
+    compare_hashes(&answers)
+}
+
+fn compare_hashes(answers: &[Hashed]) -> Result<(), Failure> {
     let mut hashes = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
     let Some(first) = hashes.next() else { return Ok(()) };
     let figures = |answer: &pb::HashKvResponse| (answer.compact_revision, answer.hash);
@@ -226,4 +266,21 @@ pub(crate) fn defrag(options: &arguments::Client, defrag: &Defrag) -> Result<(),
         }
     }
     all_answered(&answers, "did not answer")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_of_different_clusters_are_named() {
+        let answer = |endpoint: &str, cluster_id| {
+            (endpoint.to_owned(), Ok(pb::ResponseHeader { cluster_id, ..Default::default() }))
+        };
+        let silent = ("c".to_owned(), Err(String::new()));
+        let answers = [answer("a", 0xa1), answer("b", 0xa1), silent, answer("d", 0xd4)];
+        assert!(of_one_cluster(&answers[..3], |header| Some(*header)).is_ok());
+        let failure = of_one_cluster(&answers, |header| Some(*header)).expect_err("two clusters");
+        assert!(failure.to_string().contains("(a1 at a, b; d4 at d)"), "{failure}");
+    }
 }

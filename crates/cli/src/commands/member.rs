@@ -92,14 +92,19 @@ fn named(members: &[Member], word: &str, id: Option<u64>) -> Result<u64, String>
         });
         each.collect::<Vec<_>>().join(", ")
     };
-    let is_named = |member: &&Member| Some(member.id) == id || member.name == word;
+    let is_named =
+        |member: &&Member| Some(member.id) == id || member.name == word && !word.is_empty();
     let found: Vec<&Member> = members.iter().filter(is_named).collect();
     match (found.as_slice(), id) {
         ([member], _) => Ok(member.id),
         ([], Some(id)) => Ok(id),
         ([], None) => {
             let all: Vec<&Member> = members.iter().collect();
-            Err(format!("no member is called '{word}'; the members are {}", describe(&all)))
+            let note = match members.iter().any(|member| member.name.is_empty()) {
+                true => "; a member has no name until it has started, so give its id",
+                false => "",
+            };
+            Err(format!("no member is called '{word}'; the members are {}{note}", describe(&all)))
         }
         (several, _) => Err(format!(
             "'{word}' names {} members; give the id of the one that you mean: {}",
@@ -279,6 +284,8 @@ mod tests {
         assert_eq!(find("default"), Err(expected.to_owned()));
         let unknown = find("m4").expect_err("no member has this name");
         assert!(unknown.starts_with("no member is called 'm4'; the members are m1 (a1) at"));
+        let unstarted = named(&[member(0xd4, "")], "", None).expect_err("'' is no name");
+        assert!(unstarted.ends_with("until it has started, so give its id"), "{unstarted}");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_server::proto::etcdserverpb::{StatusRequest, StatusResponse};
 use serde_json::{Value, json};
 
-use super::member;
+use super::{endpoint, member};
 use crate::arguments::{self, Format, Status};
 use crate::client::Client;
 use crate::failure::Failure;
@@ -22,12 +22,23 @@ const FIELDS: usize = 11;
 pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Failure> {
     let client = Client::new(options);
     let (rows, names) = Client::block_on(gather(&client, status.cluster))?;
-    match options.output.unwrap_or(Format::Table) {
+    let printed = print(options.output.unwrap_or(Format::Table), &rows, &names);
+    // The result counts even if nobody reads the output.
+    let silent = rows.iter().filter(|(_, answer)| answer.is_err()).count();
+    if 0 < silent {
+        return Err(Failure::Failed(format!("{silent} of {} members did not answer", rows.len())));
+    }
+    endpoint::of_one_cluster(&rows, |status| status.header)?;
+    Ok(printed?)
+}
+
+fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
+    match format {
         Format::Table => {
-            let table: Vec<_> = rows.iter().map(|answer| table_row(answer, &names)).collect();
+            let table: Vec<_> = rows.iter().map(|answer| table_row(answer, names)).collect();
             output::print_table(HEADING, &table)?;
             let mut out = io::stdout().lock();
-            for (endpoint, answer) in &rows {
+            for (endpoint, answer) in rows {
                 let errors = match answer {
                     Ok(status) => errors(status),
                     Err(problem) => vec![problem.clone()],
@@ -37,20 +48,16 @@ pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Fa
         }
         Format::Simple => {
             let mut out = io::stdout().lock();
-            for answer in &rows {
-                writeln!(out, "{}", row(answer, &names).join(", "))?;
+            for answer in rows {
+                writeln!(out, "{}", row(answer, names).join(", "))?;
             }
         }
         Format::Json => {
-            let rows: Vec<_> = rows.iter().map(|answer| row_json(answer, &names)).collect();
+            let rows: Vec<_> = rows.iter().map(|answer| row_json(answer, names)).collect();
             output::print_json(&Value::Array(rows))?;
         }
     }
-    let silent = rows.iter().filter(|(_, answer)| answer.is_err()).count();
-    if silent == 0 {
-        return Ok(());
-    }
-    Err(Failure::Failed(format!("{silent} of {} members did not answer", rows.len())))
+    Ok(())
 }
 
 type Answer = (String, Result<StatusResponse, String>);

@@ -93,8 +93,8 @@ impl Refusal {
             sentence: format!(
                 "member {dialer} of cluster {cluster:x} dialled member {member} of cluster \
                  {own:x}; check the peer addresses, and that all members were started with the \
-                 same initial cluster and token; one that was added, and started first as if the \
-                 cluster were new, begins again with an empty data directory"
+                 same initial cluster and token; if a new member was first started without the \
+                 flags from 'member add', empty its data directory and start it with them"
             ),
         }
     }
@@ -181,7 +181,8 @@ impl Refusal {
             sentence: format!(
                 "member {witness} met member {changed} with another data directory before; give \
                  member {changed} its data directory back, or remove it from the cluster and add \
-                 it as a new member; after a restore of the cluster, restore member {witness}, too"
+                 it as a new member; if several members have lost their data, stop them and keep \
+                 that of member {witness}; after a restore of the cluster, restore it, too"
             ),
         }
     }

@@ -73,6 +73,17 @@ pub(super) fn check_owner(config: &Config, id: u64, store: &ReadHandle) -> Resul
     let published = store.read().members();
     let [owner] = &*published else { return Ok(()) };
     let is_listed = |name: &str| config.initial.members.iter().any(|member| member.name == name);
+    if config.cluster_state == ClusterState::Existing
+        && 1 < config.initial.members.len()
+        && !config.force_new_cluster
+    {
+        tracing::warn!(
+            directory = %config.data_dir.display(),
+            "the flags name a cluster to join, but the data directory holds a cluster of one, \
+             which takes precedence; if this server should join, stop it, empty the directory \
+             and start it again"
+        );
+    }
     let is_other = owner.id == id && owner.name != config.name;
     if !is_other || config.force_new_cluster || !is_listed(&owner.name) || !is_listed(&config.name)
     {

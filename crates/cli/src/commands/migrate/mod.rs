@@ -132,7 +132,11 @@ impl Migration<'_> {
              changes of users and roles after the snapshot"
         );
         if let Some(alarm) = self.target.side.alarms().await?.first() {
-            return Err(alarmed(self.target.side, alarm));
+            return Err(Failure::Failed(format!(
+                "{}; if an earlier migration froze it, do not disarm it, but restore the target \
+                 from a new snapshot of the source",
+                alarmed(self.target.side, alarm)
+            )));
         }
         if let Some(etcd) = &self.target.etcd {
             tell!("etcd has no standby mode: keep its client port closed to all other clients");
@@ -290,8 +294,8 @@ impl Migration<'_> {
             if to_etcd {
                 self.target.side.set_freeze(AlarmAction::Deactivate, self.freeze_id).await?;
             }
-            let sentence = "the target accepts writes, which --undo would lose; to go back, migrate \
-                            with the sides exchanged";
+            let sentence = "the target accepts writes, which --undo would lose; to go back, \
+                            restore a new cluster from its snapshot, and migrate to that";
             return Err(Failure::Failed(sentence.to_owned()));
         }
         // etcd has no epochs. A later freeze belongs to a --finish that may have succeeded.
