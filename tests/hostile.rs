@@ -16,7 +16,7 @@ use support::raw::{
 };
 use support::run;
 use support::target::Target;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 const LIMIT: Duration = Duration::from_secs(240);
@@ -33,6 +33,10 @@ const WINDOW_UPDATE: u8 = 8;
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+const OPEN_WEBSOCKET: &str = "GET /v3/kv/put HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\n\
+                              Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+                              Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
 /// A transaction that takes long to translate and has too many operations.
 fn large_json() -> String {
@@ -61,18 +65,78 @@ fn large_json_holds_up_no_other_client() {
     });
 }
 
+/// Enables authentication, with the password `r` for root.
+async fn enable_auth(http: &mut Http) {
+    for (path, body) in [
+        ("/v3/auth/user/add", r#"{"name":"root","password":"r"}"#),
+        ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
+        ("/v3/auth/enable", "{}"),
+    ] {
+        assert_eq!(http.post(path, body).await.status, 200, "{path}");
+    }
+}
+
+#[test]
+fn a_stranger_learns_nothing_from_the_size_of_a_transaction() {
+    run(LIMIT, async {
+        let plan =
+            Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4).flag("max-txn-ops", 20_000);
+        let target = Target::of(plan).await;
+        let mut http = target.http().await;
+        let put = |number| json!({"request_put": {"key": format!("a{number:07}")}});
+        let puts = json!({"success": (0..20_000).map(put).collect::<Vec<_>>()});
+        assert_eq!(http.post("/v3/kv/txn", puts.to_string()).await.status, 200);
+        // Together they examine more keys than a transaction may.
+        let ranges = vec![json!({"request_range": {"key": "AA==", "range_end": "AA=="}}); 60];
+        let reads = json!({"success": ranges}).to_string();
+        let writes = json!({"success": ranges, "failure": [put(0)]}).to_string();
+        for expected in ["too many operations in txn request", "user name is empty"] {
+            for txn in [&reads, &writes] {
+                let answered = http.post("/v3/kv/txn", txn.clone()).await.json();
+                assert_eq!(answered["message"], format!("etcdserver: {expected}"));
+            }
+            if expected.starts_with("too many") {
+                enable_auth(&mut http).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_stream_takes_no_large_message_from_a_stranger() {
+    run(LIMIT, async {
+        let target = Target::of(Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)).await;
+        let mut http = target.http().await;
+        enable_auth(&mut http).await;
+        let mut raw = Raw::open(&target.address).await;
+        raw.send(&frame(HEADERS, END_HEADERS, 1, &head(WATCH, &[]))).await;
+        raw.send(&frame(DATA, 0, 1, &message(PART_BYTES as u32, b"begin"))).await;
+        let ends = |frame: &Frame| frame.kind == HEADERS && frame.flags & END_STREAM != 0;
+        let refused = raw.until(ends).await.expect("the member answers").payload;
+        let exhausted = b"grpc-status\x018";
+        assert!(refused.windows(exhausted.len()).any(|word| word == exhausted), "{refused:?}");
+
+        let large = format!(r#"{{}}{{"unknown":"{}"}}"#, "x".repeat(PART_BYTES));
+        let begin = format!(
+            "POST /v3/watch HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
+            large.len()
+        );
+        let mut stream = TcpStream::connect(&target.address).await.expect("it accepts");
+        // Little enough that the member has read all of it when it closes the connection.
+        let sent = [begin.as_bytes(), &large.as_bytes()[..33 << 10]].concat();
+        stream.write_all(&sent).await.expect("it reads");
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.expect("it answers");
+        assert!(answer.contains("request is too large"), "{answer}");
+    });
+}
+
 #[test]
 fn json_is_not_translated_for_a_client_without_credentials() {
     run(LIMIT, async {
         let target = Target::of(Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)).await;
         let mut http = target.http().await;
-        for (path, body) in [
-            ("/v3/auth/user/add", r#"{"name":"root","password":"r"}"#),
-            ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
-            ("/v3/auth/enable", "{}"),
-        ] {
-            assert_eq!(http.post(path, body).await.status, 200, "{path}");
-        }
+        enable_auth(&mut http).await;
         // A large message over gRPC is rejected before it has arrived completely.
         for (token, code) in [(Some("none.1"), &b"16"[..]), (None, b"3")] {
             let mut raw = Raw::open(&target.address).await;
@@ -220,12 +284,9 @@ fn requests_that_never_end_keep_within_the_budget_of_their_client() {
         drop(raw);
 
         let post = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\n{";
-        let websocket = "GET /v3/kv/put HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\n\
-                         Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
-                         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
         // A text of 3 MB, masked with zeros.
         let text = [&[0x81, 0xff][..], &3_000_000_u64.to_be_bytes(), &[0; 4]].concat();
-        let of_websocket = [websocket.as_bytes(), &text].concat();
+        let of_websocket = [OPEN_WEBSOCKET.as_bytes(), &text].concat();
         for (what, begin) in [
             ("JSON that never ends, on many connections", post.as_bytes().to_vec()),
             ("messages of websockets that never end", of_websocket),
@@ -248,6 +309,18 @@ fn requests_that_never_end_keep_within_the_budget_of_their_client() {
             };
             target.keeps_within_budget(what, attack).await;
         }
+    });
+}
+
+#[test]
+fn a_websocket_that_reads_no_pongs_is_not_read_either() {
+    run(LIMIT, async {
+        let target = Target::start().await;
+        let mut stream = TcpStream::connect(&target.address).await.expect("it accepts");
+        stream.write_all(OPEN_WEBSOCKET.as_bytes()).await.expect("it reads");
+        // The largest ping, masked with zeros; far more of them than the sockets' buffers hold.
+        let pings = [&[0x89, 0x80 | 125][..], &[0; 4 + 125]].concat().repeat(500_000);
+        assert!(send_until_stuck(&mut stream, &pings).await < pings.len());
     });
 }
 

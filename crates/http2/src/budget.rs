@@ -9,9 +9,11 @@
 //!    sent one at a time, never wait.
 //! 2. Memory without which a connection cannot continue comes first, in the order of the requests
 //!    for it. Large messages get what is left.
+//! 3. All clients that are not [trusted](Budget::trust) together get as much as one client.
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -46,6 +48,8 @@ pub struct Budget {
     client: Arc<Semaphore>,
     client_bytes: usize,
     all: Arc<Semaphore>,
+    strangers: Arc<Semaphore>,
+    is_trusted: Arc<AtomicBool>,
     /// Only the first of a client's waiting messages polls for memory.
     polling: Arc<tokio::sync::Mutex<()>>,
     pub(crate) fairness: Fairness,
@@ -56,6 +60,8 @@ pub struct Budget {
 pub struct Taken {
     client: OwnedSemaphorePermit,
     all: OwnedSemaphorePermit,
+    /// The part that was taken while the client was not trusted.
+    strangers: OwnedSemaphorePermit,
 }
 
 impl Budget {
@@ -64,16 +70,45 @@ impl Budget {
     #[must_use]
     pub fn new(bytes: usize, client_bytes: usize) -> Budget {
         let semaphore = |bytes| Arc::new(Semaphore::new(bytes / UNIT_BYTES));
-        let (client, all) = (semaphore(client_bytes), semaphore(bytes));
-        Budget { client, client_bytes, all, polling: Arc::default(), fairness: Fairness::new() }
+        Budget {
+            client: semaphore(client_bytes),
+            client_bytes,
+            all: semaphore(bytes),
+            strangers: semaphore(client_bytes),
+            is_trusted: Arc::default(),
+            polling: Arc::default(),
+            fairness: Fairness::new(),
+        }
     }
 
-    /// The budget of another client, within the same total.
+    /// The budget of another client, within the same total. The client is not trusted yet.
     #[must_use]
     pub fn for_client(&self) -> Budget {
-        let client = Arc::new(Semaphore::new(self.client_bytes / UNIT_BYTES));
-        let (all, fairness) = (Arc::clone(&self.all), self.fairness.for_client());
-        Budget { client, client_bytes: self.client_bytes, all, polling: Arc::default(), fairness }
+        Budget {
+            client: Arc::new(Semaphore::new(self.client_bytes / UNIT_BYTES)),
+            is_trusted: Arc::default(),
+            polling: Arc::default(),
+            fairness: self.fairness.for_client(),
+            ..self.clone()
+        }
+    }
+
+    /// Lets the client use memory that strangers cannot take, for example once it has shown
+    /// credentials (invariant 3).
+    pub fn trust(&self) {
+        self.is_trusted.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Budget::trust`] was called for this client.
+    #[must_use]
+    pub fn is_trusted(&self) -> bool {
+        self.is_trusted.load(Ordering::Relaxed)
+    }
+
+    /// Whether the client's connections are read slowly at the moment, because of idle frames.
+    #[must_use]
+    pub fn is_delayed(&self) -> bool {
+        self.fairness.is_delayed()
     }
 
     /// Takes memory for a large message as soon as no connection needs it more (invariant 2). Takes
@@ -90,22 +125,30 @@ impl Budget {
     }
 
     fn try_take(&self, bytes: usize) -> Option<Taken> {
-        let try_acquire = |semaphore: &Arc<Semaphore>| {
+        let try_acquire = |semaphore: &Arc<Semaphore>, bytes| {
             Arc::clone(semaphore).try_acquire_many_owned(units(bytes)).ok()
         };
-        Some(Taken { client: try_acquire(&self.client)?, all: try_acquire(&self.all)? })
+        Some(Taken {
+            client: try_acquire(&self.client, bytes)?,
+            strangers: try_acquire(&self.strangers, self.as_stranger(bytes))?,
+            all: try_acquire(&self.all, bytes)?,
+        })
     }
 
     /// Waits for memory in the order of the calls.
     async fn take_in_turn(&self, bytes: usize) -> Taken {
-        let units = units(bytes);
-        let acquire = async |semaphore: &Arc<Semaphore>| {
-            let permit = Arc::clone(semaphore).acquire_many_owned(units).await;
+        let acquire = async |semaphore: &Arc<Semaphore>, bytes| {
+            let permit = Arc::clone(semaphore).acquire_many_owned(units(bytes)).await;
             permit.expect("the semaphore is never closed")
         };
-        // The client's own limit first, so that a client at its limit does not block others.
-        let client = acquire(&self.client).await;
-        Taken { client, all: acquire(&self.all).await }
+        // The narrowest limit first, so that a client at its limit does not block others.
+        let client = acquire(&self.client, bytes).await;
+        let strangers = acquire(&self.strangers, self.as_stranger(bytes)).await;
+        Taken { client, strangers, all: acquire(&self.all, bytes).await }
+    }
+
+    fn as_stranger(&self, bytes: usize) -> usize {
+        if self.is_trusted() { 0 } else { bytes }
     }
 }
 
@@ -121,11 +164,13 @@ impl Taken {
     fn merge(&mut self, other: Taken) {
         self.client.merge(other.client);
         self.all.merge(other.all);
+        self.strangers.merge(other.strangers);
     }
 
     fn give_back(&mut self, bytes: usize) {
         let units = (bytes / UNIT_BYTES).min(self.all.num_permits());
-        drop((self.client.split(units), self.all.split(units)));
+        let of_strangers = self.strangers.split(units.min(self.strangers.num_permits()));
+        drop((self.client.split(units), self.all.split(units), of_strangers));
     }
 }
 
@@ -237,6 +282,7 @@ mod tests {
     fn a_client_at_its_limit_blocks_no_other_client() {
         let greedy = Budget::new(4 << 20, 2 << 20);
         let other = greedy.for_client();
+        other.trust();
         let mut context = Context::from_waker(Waker::noop());
         let mut room = Room::new(greedy.clone());
         assert!(room.poll(&mut context, OWN_BYTES + (2 << 20)).is_ready());
@@ -246,6 +292,19 @@ mod tests {
         assert!(is_ready(pin!(other.take_in_turn(2 << 20))));
         room.shrink(0);
         assert!(more.poll(&mut context, OWN_BYTES + (1 << 20)).is_ready());
+    }
+
+    /// Invariant 3.
+    #[test]
+    fn strangers_together_take_no_more_than_one_client() {
+        let first = Budget::new(4 << 20, 1 << 20);
+        let [second, user] = [first.for_client(), first.for_client()];
+        let mut held = first.try_take(1 << 20).expect("it is the first");
+        assert!(second.try_take(1).is_none() && !is_ready(pin!(second.take_in_turn(1))));
+        user.trust();
+        assert!(user.try_take(1 << 20).is_some() && is_ready(pin!(user.take_in_turn(1 << 20))));
+        held.give_back(STEP_BYTES);
+        assert!(second.try_take(STEP_BYTES).is_some());
     }
 
     #[test]

@@ -115,7 +115,7 @@ pub(crate) struct Connection {
     /// body must not block the bodies of other streams.
     granted: i64,
     received: u32,
-    /// Memory of open streams without their bodies, in bytes.
+    /// Memory of open streams, with the bodies that their calls received whole, in bytes.
     costs: usize,
     /// Bytes of bodies that were received and not read.
     unread: usize,
@@ -285,8 +285,10 @@ impl Connection {
             };
             stream.place = place;
             let body = if all {
-                // The call owns the body now.
+                // The call may keep the body until it ends.
                 self.unread -= body.len();
+                self.costs += body.len();
+                stream.cost += body.len();
                 Incoming::whole(body.into())
             } else {
                 let window_bytes = self.limits.stream_window_bytes;

@@ -78,6 +78,10 @@ impl Fairness {
         Permits { _client: client, _all: acquire(self.all).await }
     }
 
+    pub(crate) fn is_delayed(&self) -> bool {
+        Some(Instant::now()) < *self.idle_until.lock().expect("nothing panics under the lock")
+    }
+
     /// When the server may read `frames` further idle frames.
     fn delay(&self, frames: u32) -> Instant {
         let mut idle_until = self.idle_until.lock().expect("nothing panics under the lock");

@@ -5,11 +5,15 @@
 //! Invariants:
 //! 1. Each connection and each address runs at most one piece of CPU-intensive work at a time, so a
 //!    request waits for one piece per competing client.
+//! 2. Beyond a burst, one address takes at most a quarter of the time of the threads for such work
+//!    with JSON, gzip, costly messages and old events. A low priority is not enough: the scheduler
+//!    lets a thread finish its time slice, and a cgroup's quota counts all threads alike.
+//! 3. An address gains no time by closing its connections.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use jangada::net::site;
@@ -37,8 +41,8 @@ const CLIENT_BYTES_MAX: usize = 128 << 20;
 /// raised.
 const LARGEST_REQUESTS: usize = 8;
 
-/// Several clients can use their whole budget, so that one alone cannot slow down the others. The
-/// total is small for a host that serves so many.
+/// Several clients can use their whole budget, so that one alone cannot slow down the others. All
+/// clients without credentials count as one.
 const CLIENTS_AT_ONCE: usize = 4;
 
 /// Memory for one client's watchers: half a million with short keys. Further ones are rejected,
@@ -67,6 +71,16 @@ const SNAPSHOTS_MAX: usize = 2;
 /// calls never wait.
 const WAITING_PART: u32 = 10;
 
+/// The quarter of invariant 2.
+const CPU_PART: u32 = 4;
+
+/// Time that work waits for a processor counts, too, up to this multiple of its CPU time. So a
+/// client gets less while the machine is busy.
+const CONTENTION_MAX: u32 = 3;
+
+/// A client may spend its CPU time this far in advance (invariant 2).
+const CPU_BURST: Duration = Duration::from_secs(1);
+
 /// Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
@@ -77,6 +91,7 @@ pub(crate) struct Admission {
 struct Member {
     /// Permits for CPU-intensive work, shared by all clients.
     permits: Arc<Semaphore>,
+    threads: u32,
     large_responses: LargeResponses,
     budget: Budget,
     watcher_bytes: AtomicUsize,
@@ -104,8 +119,8 @@ impl LargeResponses {
 
 #[derive(Debug, Default)]
 struct Clients {
-    by_address: HashMap<IpAddr, Weak<Client>>,
-    /// At this number of addresses, those without a connection are removed.
+    by_address: HashMap<IpAddr, Arc<Client>>,
+    /// At this number of addresses, those without a connection are removed (invariant 3).
     purge_at: usize,
 }
 
@@ -120,6 +135,8 @@ struct Client {
     compressed_messages: Arc<Semaphore>,
     /// When the client may next run work that blocks others.
     may_block: tokio::sync::Mutex<Option<Instant>>,
+    /// Until when the client has spent its CPU time (invariant 2).
+    cpu_spent_until: Mutex<Instant>,
 }
 
 /// One connection's access to the limits. Clones share the same state.
@@ -128,6 +145,8 @@ pub(crate) struct Share {
     permit: Arc<Semaphore>,
     client: Arc<Client>,
     member: Arc<Member>,
+    /// Only requests from the network count for invariant 2, so a simulation measures no time.
+    is_remote: bool,
 }
 
 /// Permits for one piece of CPU-intensive work, released on drop.
@@ -180,6 +199,11 @@ async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed")
 }
 
+fn thread_cpu_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    time.try_into().unwrap_or_default()
+}
+
 impl Admission {
     pub(crate) fn new(settings: &Settings, threads: usize) -> Admission {
         let permits = Arc::new(Semaphore::new(threads));
@@ -190,17 +214,19 @@ impl Admission {
         let large_responses =
             LargeResponses::new([LONG_READS_MAX, SNAPSHOTS_MAX, DISK_READS_MAX, HISTORY_READS_MAX]);
         let (watcher_bytes, clients) = Default::default();
-        let member = Member { permits, large_responses, budget, watcher_bytes, clients };
+        let threads = u32::try_from(threads).unwrap_or(u32::MAX);
+        let member = Member { permits, threads, large_responses, budget, watcher_bytes, clients };
         Admission { member: Arc::new(member) }
     }
 
     pub(crate) fn connection(&self, remote: Option<&SocketAddr>) -> Share {
         let address = client(remote);
         let mut clients = self.member.clients.lock().expect("nothing panics under the lock");
-        let client = clients.by_address.get(&address).and_then(Weak::upgrade);
+        let client = clients.by_address.get(&address).cloned();
         let client = client.unwrap_or_else(|| clients.add(address, self.member.new_client()));
         drop(clients);
-        Share { permit: Arc::new(Semaphore::new(1)), client, member: Arc::clone(&self.member) }
+        let (permit, member) = (Arc::new(Semaphore::new(1)), Arc::clone(&self.member));
+        Share { permit, client, member, is_remote: remote.is_some() }
     }
 }
 
@@ -220,29 +246,68 @@ impl Member {
             watcher_bytes: AtomicUsize::new(0),
             compressed_messages: Arc::new(Semaphore::new(COMPRESSED_MESSAGES_MAX)),
             may_block: tokio::sync::Mutex::default(),
+            cpu_spent_until: Mutex::new(Instant::now()),
         }
+    }
+}
+
+impl Client {
+    /// Whether the client has used time in advance.
+    fn must_wait(&self) -> bool {
+        let now = Instant::now();
+        let may_block = self.may_block.try_lock().ok().and_then(|next| *next);
+        let cpu_spent_until = *self.cpu_spent_until.lock().expect("nothing panics under the lock");
+        Some(now) < may_block || now < cpu_spent_until || self.budget.is_delayed()
     }
 }
 
 impl Clients {
     fn add(&mut self, address: IpAddr, client: Client) -> Arc<Client> {
         if self.purge_at <= self.by_address.len() {
-            self.by_address.retain(|_, client| 0 < client.strong_count());
+            self.by_address.retain(|_, client| 1 < Arc::strong_count(client) || client.must_wait());
             self.purge_at = 2 * self.by_address.len() + 16;
         }
         let client = Arc::new(client);
-        self.by_address.insert(address, Arc::downgrade(&client));
+        self.by_address.insert(address, Arc::clone(&client));
         client
     }
 }
 
 impl Share {
     /// Permits for CPU-intensive work are granted in the order of the calls (invariant 1).
-    pub(crate) async fn permit(&self) -> Permit {
+    pub(crate) async fn permit(&self, pause: impl FnOnce(Duration) -> Pause) -> Permit {
         let own = acquire(&self.permit).await;
         let of_client = acquire(&self.client.permit).await;
+        self.wait_for_cpu(pause).await;
         let of_member = acquire(&self.member.permits).await;
         Permit { _permits: [own, of_client, of_member] }
+    }
+
+    /// Invariant 2. The caller holds its client's permit, and none that other clients need.
+    async fn wait_for_cpu(&self, pause: impl FnOnce(Duration) -> Pause) {
+        let until = *self.client.cpu_spent_until.lock().expect("nothing panics under the lock");
+        let in_advance = until.saturating_duration_since(Instant::now());
+        if CPU_BURST < in_advance {
+            pause(in_advance - CPU_BURST).await;
+        }
+    }
+
+    /// Makes the CPU time of `work` count for the client (invariant 2).
+    pub(crate) fn charged<R, W: FnOnce() -> R>(&self, work: W) -> impl FnOnce() -> R + use<R, W> {
+        let share = self.is_remote.then(|| self.clone());
+        move || {
+            let Some(share) = share else { return work() };
+            let (began, before) = (std::time::Instant::now(), thread_cpu_time());
+            let result = work();
+            let cpu_time = thread_cpu_time().saturating_sub(before);
+            share.spend(began.elapsed().min(CONTENTION_MAX * cpu_time));
+            result
+        }
+    }
+
+    fn spend(&self, cpu_time: Duration) {
+        let mut until = self.client.cpu_spent_until.lock().expect("nothing panics under the lock");
+        *until = Instant::now().max(*until) + cpu_time * CPU_PART / self.member.threads;
     }
 
     pub(crate) async fn long_read(&self) -> LargeResponsePermit {
@@ -253,8 +318,14 @@ impl Share {
         self.large_response(|permits| &permits.disk_reads).await
     }
 
-    pub(crate) async fn history_read(&self) -> LargeResponsePermit {
-        self.large_response(|permits| &permits.history_reads).await
+    pub(crate) async fn history_read(
+        &self,
+        pause: impl FnOnce(Duration) -> Pause,
+    ) -> LargeResponsePermit {
+        let of_client = acquire(&self.client.large_responses.history_reads).await;
+        self.wait_for_cpu(pause).await;
+        let of_member = acquire(&self.member.large_responses.history_reads).await;
+        LargeResponsePermit { _permits: [of_client, of_member] }
     }
 
     pub(crate) async fn snapshot(&self) -> LargeResponsePermit {
@@ -315,6 +386,10 @@ mod tests {
         SocketAddr::new(address.parse().expect("it is an address"), 1)
     }
 
+    fn sleep(time: Duration) -> Pause {
+        Box::pin(tokio::time::sleep(time))
+    }
+
     fn poll<P>(permit: std::pin::Pin<&mut impl Future<Output = P>>) -> Option<P> {
         match permit.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(permit) => Some(permit),
@@ -327,10 +402,10 @@ mod tests {
         let admission = admission(1);
         let greedy = admission.connection(Some(&from("10.0.0.1")));
         let other = admission.connection(Some(&from("10.0.0.2")));
-        let first = poll(pin!(greedy.permit())).expect("it is the first");
-        let mut waiting: Vec<_> = (0..10).map(|_| Box::pin(greedy.permit())).collect();
+        let first = poll(pin!(greedy.permit(sleep))).expect("it is the first");
+        let mut waiting: Vec<_> = (0..10).map(|_| Box::pin(greedy.permit(sleep))).collect();
         assert!(waiting.iter_mut().all(|permit| poll(permit.as_mut()).is_none()));
-        let mut others = pin!(other.permit());
+        let mut others = pin!(other.permit(sleep));
         assert!(poll(others.as_mut()).is_none());
         drop(first);
         // One request of the greedy client may already be queued.
@@ -362,13 +437,33 @@ mod tests {
         let began = Instant::now();
         let takes = Duration::from_millis(100);
         let block = async |share: &Share| {
-            share.may_block(takes, |time| Box::pin(tokio::time::sleep(time))).await;
+            share.may_block(takes, sleep).await;
             began.elapsed().as_secs()
         };
         assert_eq!((block(&greedy[0]).await, block(&other).await), (0, 0));
         assert_eq!((block(&greedy[1]).await, block(&greedy[0]).await), (1, 2));
         tokio::time::sleep(Duration::from_secs(5)).await;
         assert_eq!(block(&greedy[1]).await, 7, "it has waited long enough");
+    }
+
+    /// Invariant 2.
+    #[tokio::test(start_paused = true)]
+    async fn a_client_waits_for_the_cpu_time_that_it_has_spent_and_others_do_not() {
+        let admission = admission(2);
+        let [greedy, again, other] = ["10.0.0.1", "10.0.0.1", "10.0.0.2"]
+            .map(|address| admission.connection(Some(&from(address))));
+        let began = Instant::now();
+        greedy.spend(CPU_BURST / 2);
+        drop(again.permit(sleep).await);
+        assert_eq!(began.elapsed(), Duration::ZERO, "a burst does not wait");
+        greedy.spend(Duration::from_secs(3));
+        let mut waiting = pin!(again.permit(sleep));
+        assert!(poll(waiting.as_mut()).is_none());
+        assert!(poll(pin!(again.history_read(sleep))).is_none());
+        assert!(poll(pin!(other.permit(sleep))).is_some());
+        assert!(poll(pin!(other.history_read(sleep))).is_some());
+        waiting.await;
+        assert_eq!(began.elapsed().as_secs(), 6, "a quarter of two threads");
     }
 
     #[test]
@@ -403,8 +498,8 @@ mod tests {
             ("2001:db8::1", "2001:db8:0:1::1", false),
         ] {
             let [one, other] = [one, other].map(|from_| admission.connection(Some(&from(from_))));
-            let held = poll(pin!(one.permit())).expect("both threads are free");
-            assert_eq!(poll(pin!(other.permit())).is_none(), is_shared);
+            let held = poll(pin!(one.permit(sleep))).expect("both threads are free");
+            assert_eq!(poll(pin!(other.permit(sleep))).is_none(), is_shared);
             drop(held);
         }
     }
@@ -419,5 +514,19 @@ mod tests {
         assert!(admission.member.clients.lock().expect("no panic").by_address.len() < 100);
         let again = admission.connection(Some(&from("10.1.0.0")));
         assert!(Arc::ptr_eq(&kept.client, &again.client));
+    }
+
+    /// Invariant 3.
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_connects_again_still_waits() {
+        let admission = admission(1);
+        let connect = |address| admission.connection(Some(&from(address)));
+        connect("10.1.0.1").spend(CPU_BURST);
+        connect("10.1.0.2").may_block(Duration::from_secs(1), sleep).await;
+        for number in 0..100 {
+            admission.connection(Some(&from(&format!("10.0.0.{number}"))));
+        }
+        assert!(poll(pin!(connect("10.1.0.1").permit(sleep))).is_none());
+        assert!(poll(pin!(connect("10.1.0.2").may_block(Duration::ZERO, sleep))).is_none());
     }
 }

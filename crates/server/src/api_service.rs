@@ -96,6 +96,9 @@ impl<B: MemberApi> ApiService<B> {
     pub(crate) fn for_connection(&self, remote: Option<&SocketAddr>) -> ApiService<B> {
         let Inner { context, http, calls, slots, admission } = &*self.inner;
         let share = admission.connection(remote);
+        if !context.api.store().is_auth_enabled() {
+            share.budget().trust();
+        }
         let backlog = context.backlog.of_another(share.unread());
         let context = Context { backlog, share, ..context.clone() };
         let (http, slots, admission) = (http.clone(), Arc::clone(slots), admission.clone());

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use http::Extensions;
 use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
 
-use crate::admission::{LargeResponsePermit, Share};
-use crate::auth::Guard;
+use crate::admission::{LargeResponsePermit, Share, UNCHECKED_BYTES_MAX};
+use crate::auth::{Credentials, Guard};
 use crate::backlog::Backlog;
 use crate::member_api::MemberApi;
 use crate::metrics::Metrics;
@@ -51,6 +51,22 @@ pub(crate) struct OfConnection {
 pub(crate) const INLINE_BYTES_MAX: usize = 4 << 10;
 
 impl<B: MemberApi> Context<B> {
+    /// Valid credentials give a client memory that strangers cannot take.
+    pub(crate) fn note_credentials(&self, credentials: Credentials<'_>) {
+        let budget = self.share.budget();
+        if !budget.is_trusted() && !self.guard.is_stranger(&self.api, credentials) {
+            budget.trust();
+        }
+    }
+
+    /// The size limit for a stream's messages in bytes: `usual`, or less without valid credentials.
+    pub(crate) fn stream_limit(&self, credentials: Credentials<'_>, usual: usize) -> usize {
+        match self.guard.is_stranger(&self.api, credentials) {
+            true => usual.min(UNCHECKED_BYTES_MAX),
+            false => usual,
+        }
+    }
+
     /// Runs a long read on another thread, so that it does not block the event loop.
     pub(crate) async fn read_offloaded<R: Send + 'static>(
         &self,
@@ -70,7 +86,9 @@ impl<B: MemberApi> Context<B> {
 
     /// Runs a watch's read of the storage engine on another thread.
     pub(crate) async fn read_history(&self, read: HistoryRead) -> Result<HistoryPart, WatchError> {
-        self.read_with(self.share.history_read().await, |_| read.run()).await
+        let permit = self.share.history_read(|wait| self.api.pause(wait)).await;
+        let read = self.share.charged(|| read.run());
+        self.read_with(permit, |_| read()).await
     }
 
     async fn read_with<R: Send + 'static>(
@@ -97,7 +115,7 @@ impl<B: MemberApi> Context<B> {
         if bytes <= INLINE_BYTES_MAX {
             return work();
         }
-        self.work_offloaded(work).await
+        self.work_offloaded(self.share.charged(work)).await
     }
 
     /// For work of about a millisecond or more. Waits for an admission permit.
@@ -105,7 +123,7 @@ impl<B: MemberApi> Context<B> {
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> R {
-        let waiter = self.share.permit().await;
+        let waiter = self.share.permit(|wait| self.api.pause(wait)).await;
         // The work completes even if the client cancels the request, and counts towards the limit
         // until then.
         let work = move || {

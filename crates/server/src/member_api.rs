@@ -60,6 +60,8 @@ pub struct Status {
     pub startup: Startup,
     /// Whether this member is a learner.
     pub is_learner: bool,
+    /// Whether this member has been removed from its cluster, and is about to stop.
+    pub is_removed: bool,
     /// Whether this member is quarantined, because its state differs from the majority's.
     pub is_quarantined: bool,
     /// Leader changes that this member has seen since it started.

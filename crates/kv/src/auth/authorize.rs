@@ -28,6 +28,8 @@ pub enum Access<'a> {
     Leases,
     /// Renews or ends a lease, or attaches a key to it. Needs write permission for all its keys.
     LeaseWrite(i64),
+    /// Deletes a range of keys.
+    Delete(&'a DeleteRangeRequest),
     /// Runs a transaction.
     Txn(&'a TxnRequest),
     /// Reads a user. Permitted to that user and to `root`.
@@ -66,6 +68,7 @@ impl AccessControl<'_> {
             Access::LeaseRead(id) => self.permit_lease(auth_info, Verb::Read, id),
             Access::Leases => self.permit_leases(auth_info),
             Access::LeaseWrite(id) => self.permit_lease(auth_info, Verb::Write, id),
+            Access::Delete(delete) => auth.permit_delete(auth_info, delete),
             Access::Txn(txn) => self.permit_txn(auth_info, txn),
             Access::User(name) if auth_info.user == name && !auth_info.is_anonymous() => Ok(()),
             Access::Role(role) if auth.has_role(auth_info, role) => Ok(()),

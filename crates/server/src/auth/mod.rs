@@ -7,6 +7,8 @@
 //! 2. A read is authorised against the state that it reads, after its read index. It is rejected if
 //!    permissions changed meanwhile. Open streams are checked again when permissions change.
 //! 3. Passwords and tokens are never logged or stored.
+//! 4. A request is authorised before the store is examined for it. Otherwise its error or its
+//!    duration would tell which keys exist.
 
 mod hash_queue;
 mod open_call;
@@ -272,6 +274,12 @@ impl Guard {
         }
     }
 
+    /// Whether authentication is enabled and this member's state does not confirm the credentials.
+    pub(crate) fn is_stranger<B: MemberApi>(&self, api: &B, credentials: Credentials<'_>) -> bool {
+        api.store().is_auth_enabled()
+            && !self.identify_now(api, credentials).is_ok_and(|user| !user.is_anonymous())
+    }
+
     /// Whether a token's check can take as long as a whole time slice.
     pub(crate) fn verifies_signatures(&self) -> bool {
         matches!(self.tokens, Tokens::Jwt(_))
@@ -345,8 +353,18 @@ impl Guard {
         if api.store().is_auth_enabled() && is_judged_once(method, api.status().leader.is_some()) {
             api.read_barrier().await.map_err(ApiError::from)?;
         }
+        self.authorize_without_barrier(api, credentials, access).await
+    }
+
+    /// As [`Guard::authorize`], for a request that has not waited for a read index. It waits for
+    /// one before it fails, because this member may lag, especially after a restart.
+    pub(crate) async fn authorize_without_barrier<B: MemberApi>(
+        &self,
+        api: &B,
+        credentials: Credentials<'_>,
+        access: Access<'_>,
+    ) -> Result<(), ApiError> {
         if self.authorize(api, credentials, access).await.is_err() {
-            // This member may lag, especially after a restart.
             api.read_barrier().await.map_err(ApiError::from)?;
             self.authorize(api, credentials, access).await?;
         }

@@ -7,7 +7,7 @@ use prost::Message;
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, SerializeOptions,
 };
-use serde_json::Value;
+use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use tonic::Status;
 
 use super::Described;
@@ -47,7 +47,9 @@ pub(super) fn read(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Statu
         Ok(message) => message,
         Err(_) => {
             let message = parse(kind, json, &UNKNOWN).map_err(invalid)?;
-            check_names(kind, &serde_json::from_slice(json).map_err(invalid)?)?;
+            let names = EnumNames(Kind::Message(kind.clone()));
+            let checked = names.deserialize(&mut serde_json::Deserializer::from_slice(json));
+            checked.map_err(|error| Status::invalid_argument(error.to_string()))?;
             message
         }
     };
@@ -70,32 +72,67 @@ fn invalid(error: serde_json::Error) -> Status {
     Status::invalid_argument(format!("the request is not the JSON of its message: {error}"))
 }
 
-/// Rejects unknown names of enumeration values, which the parser would take for the default. The
-/// JSON parser limits the depth.
-fn check_names(kind: &MessageDescriptor, json: &Value) -> Result<(), Status> {
-    let Value::Object(fields) = json else { return Ok(()) };
-    for (name, json) in fields {
-        let by_name = || kind.get_field_by_name(name);
-        let Some(field) = kind.get_field_by_json_name(name).or_else(by_name) else { continue };
-        let values = json.as_array().map_or(std::slice::from_ref(json), Vec::as_slice);
-        for value in values {
-            match (field.kind(), value) {
-                (Kind::Message(kind), value) => check_names(&kind, value)?,
-                (Kind::Enum(kind), Value::String(text))
-                    if kind.get_value_by_name(text).is_none() =>
-                {
-                    let names: Vec<_> = kind.values().map(|v| v.name().to_owned()).collect();
-                    return Err(Status::invalid_argument(format!(
-                        "unknown value {text:?} for enum {}; it has {}",
-                        kind.full_name(),
-                        names.join(", ")
-                    )));
-                }
-                _ => {}
-            }
+/// Rejects unknown names of enumeration values, which the parser would take for the default. It
+/// keeps nothing: as a tree, JSON can take a hundred times its size. The parser limits the depth.
+struct EnumNames(Kind);
+
+impl<'de> DeserializeSeed<'de> for EnumNames {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
+        match self.0 {
+            Kind::Message(_) | Kind::Enum(_) => json.deserialize_any(self),
+            _ => json.deserialize_ignored_any(IgnoredAny).map(drop),
         }
     }
-    Ok(())
+}
+
+impl<'de> Visitor<'de> for EnumNames {
+    type Value = ();
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a message, or a value of an enumeration")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
+        while let Some(name) = fields.next_key::<String>()? {
+            let field = self.0.as_message().and_then(|kind| {
+                kind.get_field_by_json_name(&name).or_else(|| kind.get_field_by_name(&name))
+            });
+            match field {
+                Some(field) => fields.next_value_seed(EnumNames(field.kind()))?,
+                None => fields.next_value::<IgnoredAny>().map(drop)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<(), A::Error> {
+        while values.next_element_seed(EnumNames(self.0.clone()))?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
+        let Some(kind) = self.0.as_enum().filter(|kind| kind.get_value_by_name(text).is_none())
+        else {
+            return Ok(());
+        };
+        let names: Vec<_> = kind.values().map(|value| value.name().to_owned()).collect();
+        let (kind, names) = (kind.full_name(), names.join(", "));
+        Err(E::custom(format!("unknown value {text:?} for enum {kind}; it has {names}")))
+    }
+
+    fn visit_i64<E>(self, _: i64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_u64<E>(self, _: u64) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        Ok(())
+    }
 }
 
 pub(super) fn write(
@@ -112,7 +149,7 @@ pub(super) fn write(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::methods::METHODS;
@@ -154,7 +191,7 @@ mod tests {
         assert_eq!(
             refused(Method::Range, json!({"sort_order": "DESC"})),
             "unknown value \"DESC\" for enum etcdserverpb.RangeRequest.SortOrder; it has NONE, \
-             ASCEND, DESCEND"
+             ASCEND, DESCEND at line 1 column 20"
         );
         let nested = json!({"success": [{"requestTxn": {"compare": [{"target": "VALU"}]}}]});
         assert!(refused(Method::Txn, nested).starts_with("unknown value \"VALU\" for enum"));

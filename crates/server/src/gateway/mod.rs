@@ -106,6 +106,9 @@ async fn answer_post<B: MemberApi>(
         }
         return errors.response(&status);
     }
+    if flow == Flow::Bidirectional {
+        messages.set_limit(context.stream_limit(credentials, limit));
+    }
     let refusal = messages.refusal();
     let row = method.description();
     let path = format!("/{}/{}", row.service, row.name);

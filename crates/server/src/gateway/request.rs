@@ -122,6 +122,11 @@ impl JsonMessages {
         }
     }
 
+    /// Changes the size limit of later messages, in bytes.
+    pub(super) fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+    }
+
     /// Receives the error if a later request is invalid.
     pub(super) fn refusal(&self) -> Refusal {
         self.refusal.clone()
@@ -182,6 +187,8 @@ impl JsonMessages {
     /// Closing a connection while its client still sends resets it, and the client may miss the
     /// response.
     pub(super) async fn discard(mut self) {
+        // These bytes may have no part of the budget.
+        (self.gathered, self.value) = (BytesMut::new(), None);
         let mut left = self.limit;
         let discarding = async {
             while let Some(Ok(response)) = self.body.frame().await {

@@ -18,7 +18,7 @@ use futures_util::{SinkExt, StreamExt};
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use http_body::Frame;
 use http_body_util::BodyExt;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 
 use super::request::Rest;
 use super::{HttpResponse, Sender, answer_post, message_bytes_max, metadata};
@@ -34,6 +34,8 @@ const BEARER: &str = "Bearer";
 
 /// Most messages are smaller.
 const READ_BYTES: usize = 16 << 10;
+
+type ToClient = Mutex<SplitSink<WebSocket, Message>>;
 
 pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
     let upgrade = headers.get(header::UPGRADE);
@@ -101,7 +103,8 @@ async fn converse<B: MemberApi>(
     socket: WebSocket,
     meter: Option<&Meter>,
 ) {
-    let (mut to_client, mut from_client) = socket.split();
+    let (to_client, mut from_client) = socket.split();
+    let to_client = Mutex::new(to_client);
     // A capacity of one slows down a client that sends faster than the call reads.
     let (to_call, pieces) = mpsc::channel(1);
     let reading = async {
@@ -117,7 +120,11 @@ async fn converse<B: MemberApi>(
                 Message::Text(text) => Bytes::from(text),
                 Message::Binary(bytes) => bytes,
                 Message::Ping(_) | Message::Pong(_) => {
-                    // Each ping is answered with a write, and one piece may contain thousands.
+                    // Pongs would pile up for a client that does not read.
+                    if to_client.lock().await.flush().await.is_err() {
+                        break;
+                    }
+                    // One piece may contain thousands of pings.
                     tokio::task::yield_now().await;
                     continue;
                 }
@@ -132,18 +139,18 @@ async fn converse<B: MemberApi>(
         let body = axum::body::Body::new(Pieces { pieces, ends: false });
         let call = answer_post(context, method, sender, None, body, Rest::Leave);
         let answer = Box::pin(call).await;
-        send_lines(answer.into_body(), &mut to_client).await;
+        send_lines(answer.into_body(), &to_client).await;
     };
     tokio::select! {
         () = reading => {}
         () = writing => {}
     }
     // The client may have disconnected already.
-    let _ = to_client.send(Message::Close(None)).await;
+    let _ = to_client.into_inner().send(Message::Close(None)).await;
 }
 
 /// Sends each line of a response until the client disconnects.
-async fn send_lines(mut body: axum::body::Body, to_client: &mut SplitSink<WebSocket, Message>) {
+async fn send_lines(mut body: axum::body::Body, to_client: &ToClient) {
     let mut gathered = BytesMut::new();
     while let Some(Ok(response)) = body.frame().await {
         let Ok(data) = response.into_data() else { continue };
@@ -164,12 +171,9 @@ async fn send_lines(mut body: axum::body::Body, to_client: &mut SplitSink<WebSoc
     }
 }
 
-async fn send_line(
-    line: Bytes,
-    to_client: &mut SplitSink<WebSocket, Message>,
-) -> Result<(), axum::Error> {
+async fn send_line(line: Bytes, to_client: &ToClient) -> Result<(), axum::Error> {
     let text = Utf8Bytes::try_from(line).expect("answers are JSON or sentences");
-    to_client.send(Message::Text(text)).await
+    to_client.lock().await.send(Message::Text(text)).await
 }
 
 /// The client's messages as a body, with one message per line as in etcd.

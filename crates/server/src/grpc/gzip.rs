@@ -144,7 +144,8 @@ async fn decompress<B: MemberApi>(
     check_sender(context, method, credentials, length).await?;
     let _budget = context.share.budget().take(length + compressed.len()).await;
     // Even a short message can take milliseconds, since each of its blocks needs new tables.
-    let message = context.work_offloaded(move || inflate(&compressed, length)).await?;
+    let inflate = context.share.charged(move || inflate(&compressed, length));
+    let message = context.work_offloaded(inflate).await?;
     Ok(Bytes::from_owner(Decompressed { message, _budget }))
 }
 

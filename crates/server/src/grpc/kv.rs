@@ -261,6 +261,8 @@ pub(crate) async fn delete_range<B: MemberApi>(
     let delete = convert::delete(request.message)?;
     check_size(context, request.bytes)?;
     if !delete.range_end.is_empty() {
+        let access = Access::Delete(&delete);
+        context.guard.authorize_without_barrier(&context.api, credentials, access).await?;
         let (key, range_end) = (delete.key.clone(), delete.range_end.clone());
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
         // Includes deleted keys until they are compacted.
@@ -288,22 +290,17 @@ pub(crate) async fn txn<B: MemberApi>(
 ) -> Result<Bytes, Status> {
     let serializable = convert::is_serializable(&request.message);
     let txn = convert::txn(request.message, context.settings.max_txn_ops)?;
-    let (reach, evicted) = {
-        let guard = context.api.store().read();
-        (guard.keys_examined(&txn).ok_or(ApiError::TooManyOps)?, guard.evicted_keys(&txn))
-    };
-    if !evicted.is_empty() {
-        Box::pin(prefetch(context, credentials, Access::Txn(&txn), evicted)).await;
-    }
     if jangada_kv::is_read_only(&txn) {
         before_read(context, serializable).await?;
-        return read_txn(context, credentials, txn, reach).await;
+        return read_txn(context, credentials, txn).await;
     }
     check_size(context, request.bytes)?;
     // The transaction is authorised against this member's state.
     if matches!(context.api.status().startup, Startup::Joining | Startup::Crashed) {
         barrier(context).await?;
     }
+    context.guard.authorize_without_barrier(&context.api, credentials, Access::Txn(&txn)).await?;
+    let reach = prepare(context, &txn).await?;
     wait_to_scan(context, reach).await;
     let (revision, answer) = propose_for(context, credentials, Command::Txn(txn)).await?;
     let CommandResponse::Txn(response) = answer else {
@@ -315,14 +312,26 @@ pub(crate) async fn txn<B: MemberApi>(
     encode(context, bytes, move || convert::txn_response(response, header)).await
 }
 
-/// Evaluates a read-only transaction that examines `reach` keys.
+/// Reads the evicted values that an authorised transaction needs. Returns how many keys it
+/// examines.
+async fn prepare<B: MemberApi>(context: &Context<B>, txn: &TxnRequest) -> Result<u64, ApiError> {
+    let (reach, evicted) = {
+        let guard = context.api.store().read();
+        (guard.keys_examined(txn).ok_or(ApiError::TooManyOps)?, guard.evicted_keys(txn))
+    };
+    if !evicted.is_empty() {
+        Box::pin(context.read_from_disk(move |store| store.prefetch(evicted))).await;
+    }
+    Ok(reach)
+}
+
 async fn read_txn<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     txn: TxnRequest,
-    reach: u64,
 ) -> Result<Bytes, Status> {
     let authorized = context.guard.authorize(&context.api, credentials, Access::Txn(&txn)).await?;
+    let reach = prepare(context, &txn).await?;
     context.backlog.room().await;
     let (store, header) = (context.api.store(), header(&context.api, 0));
     let most = context.api.sizes().in_use.max(TXN_BYTES_MAX);

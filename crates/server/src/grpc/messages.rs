@@ -15,6 +15,7 @@ use tonic::Status;
 use super::framing::{PREFIX_BYTES, broke_off, check_prefix, message_bytes};
 use super::{message_bytes_max, not_in_time};
 use crate::admission::MESSAGE_TIMEOUT;
+use crate::auth::Credentials;
 use crate::context;
 use crate::grpc::body::RequestBody;
 use crate::member_api::{MemberApi, Pause};
@@ -38,10 +39,14 @@ impl Requests for BoxStream<'static, Result<Bytes, Status>> {
 
 pub(crate) fn of_body<B: MemberApi>(
     context: &context::Context<B>,
+    credentials: Credentials<'_>,
     body: RequestBody,
 ) -> Box<dyn Requests + Send> {
     match body {
-        RequestBody::Wire(body) => Box::new(WireMessages::new(context, body)),
+        RequestBody::Wire(body) => {
+            let limit = context.stream_limit(credentials, message_bytes_max(context));
+            Box::new(WireMessages { limit, ..WireMessages::new(context, body) })
+        }
         body @ RequestBody::Local(_) => Box::new(Messages::new(body, message_bytes_max(context))),
     }
 }

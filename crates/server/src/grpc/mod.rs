@@ -41,7 +41,7 @@ use tonic::{Code, Status};
 
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 use crate::auth::Credentials;
-use crate::context::Context;
+use crate::context::{Context, INLINE_BYTES_MAX};
 use crate::convert;
 use crate::errors::ApiError;
 use crate::grpc::body::{Body, RequestBody, StreamBody};
@@ -84,6 +84,7 @@ pub(crate) async fn answer<B: MemberApi>(
     if let Err(status) = check_call(context, method, credentials).await {
         return call.failed(status);
     }
+    context.note_credentials(credentials);
     let response = if method.description().flow == Flow::Unary {
         let message = match receive(context, method, credentials, body, encoding).await {
             Ok(message) => message,
@@ -125,7 +126,7 @@ async fn answer_with_many<B: MemberApi>(
             RequestBody::Wire(body) if encoding == Encoding::Gzip => {
                 Box::new(gzip::requests(context, method, credentials, body))
             }
-            body => messages::of_body(context, body),
+            body => messages::of_body(context, credentials, body),
         };
         return call.streaming(|call| stream_of(context, method, credentials, requests, call));
     }
@@ -274,6 +275,11 @@ async fn answer_unary<B: MemberApi>(
         // Each branch enlarges the future of every call, so only the most frequent methods are
         // handled inline.
         Method::Txn => {
+            // Checking thousands of nested operations takes milliseconds.
+            if INLINE_BYTES_MAX < message.len() && context.api.store().is_auth_enabled() {
+                let guard = &context.guard;
+                Box::pin(guard.check_sender(&context.api, method, credentials, false)).await?;
+            }
             let operations_max = context.settings.max_txn_ops;
             let check = move |message: &[u8]| convert::check_encoded_txn(message, operations_max);
             let request = decode_checked(context, message, check).await?;
@@ -443,6 +449,7 @@ async fn wait_for_message<B: MemberApi>(
         if UNCHECKED_BYTES_MAX < length {
             let guard = &context.guard;
             guard.check_sender(&context.api, method, credentials, false).await?;
+            context.note_credentials(credentials);
         }
         framing::read_rest(&mut body, length).await
     };
@@ -468,6 +475,7 @@ pub(crate) async fn check_sender<B: MemberApi>(
     is_small: bool,
 ) -> Result<(), Status> {
     let checked = context.guard.check_sender(&context.api, method, credentials, is_small).await;
+    context.note_credentials(credentials);
     checked.map_err(|error| {
         let status = Status::from(error);
         Call::begin(&context.metrics, method).end(status.code());
@@ -549,6 +557,10 @@ fn check_metadata(
     method: Method,
     metadata: &HeaderMap,
 ) -> Result<(), ApiError> {
+    // It would never learn the outcome of a write.
+    if status.is_removed {
+        return Err(ApiError::Stopped);
+    }
     let for_learner = matches!(
         method,
         Method::Status

@@ -651,6 +651,11 @@ impl<T: Timer> MemberApi for LocalMember<T> {
                 status.applied_state.membership.configuration(),
                 member.member_id,
             ),
+            is_removed: status
+                .applied_state
+                .membership
+                .removed()
+                .contains(&NodeId(member.member_id)),
             is_quarantined: status.quarantine.is_some(),
             leader_changes: status.leader_changes,
             proposals_pending: counts.pending.load(Ordering::Relaxed),

@@ -127,6 +127,15 @@ async fn a_member_that_is_set_aside_ends_its_streams_and_opens_none() {
     Watching::open(&server).await.create(on("a")).await;
 }
 
+/// The outcome of a write would be unknown.
+#[tokio::test]
+async fn a_removed_member_accepts_no_request() {
+    let server = Server::start().await;
+    server.fake.script(|script| script.is_removed = true);
+    let request = pb::PutRequest { key: bytes("a"), ..Default::default() };
+    assert_refused(server.kv().await.put(request).await, ApiError::Stopped);
+}
+
 fn serializable(key: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: bytes(key), serializable: true, ..Default::default() }
 }
