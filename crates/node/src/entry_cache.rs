@@ -4,6 +4,7 @@
 //! 1. The entries are contiguous, and terms never fall along them.
 //! 2. An entry that is not durable yet is never dropped.
 
+use std::borrow::Borrow;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -102,6 +103,10 @@ impl EntryCache {
             self.entries.pop_front();
         }
     }
+}
+
+pub(crate) fn bytes_of(entries: impl IntoIterator<Item: Borrow<Entry>>) -> u64 {
+    entries.into_iter().map(|entry| entry.borrow().bytes().len() as u64).sum()
 }
 
 #[cfg(test)]

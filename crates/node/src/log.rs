@@ -2,7 +2,6 @@
 //!
 //! [`jangada_wal::Wal`] survives a crash. [`MemoryLog`] is for members that end with their process.
 
-use std::borrow::Borrow;
 use std::collections::VecDeque;
 
 use jangada_entry::Entry;
@@ -11,6 +10,7 @@ use jangada_wal::{
     BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, Batch, Disk, LogReset, Recovered, Wal, WalError,
 };
 
+use crate::entry_cache::bytes_of;
 use crate::member::{LogBatch, LogPurge, LogRead, RepairCommand, RepairResult};
 
 /// A log, for a runtime that drives a [`Member`](crate::Member) itself. To replace the log of a
@@ -187,10 +187,6 @@ impl MemoryLog {
         let place = index.0.checked_sub(self.begins.index.0 + 1).expect("the log reaches so far");
         usize::try_from(place).expect("held in memory")
     }
-}
-
-pub(crate) fn bytes_of(entries: impl IntoIterator<Item: Borrow<Entry>>) -> u64 {
-    entries.into_iter().map(|entry| entry.borrow().bytes().len() as u64).sum()
 }
 
 impl Log for MemoryLog {

@@ -74,7 +74,7 @@ fn health(options: &arguments::Client, cluster: bool) -> Result<(), Failure> {
         Ok::<_, Failure>(answers)
     })?;
     let printed = print_health(options.output.unwrap_or(Format::Simple), &answers);
-    // The result counts even if nobody reads the output.
+    // The result counts even if the output is closed.
     all_answered(&answers, "are unhealthy")?;
     Ok(printed?)
 }

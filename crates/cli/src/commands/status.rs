@@ -23,7 +23,7 @@ pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Fa
     let client = Client::new(options);
     let (rows, names) = Client::block_on(gather(&client, status.cluster))?;
     let printed = print(options.output.unwrap_or(Format::Table), &rows, &names);
-    // The result counts even if nobody reads the output.
+    // The result counts even if the output is closed.
     let silent = rows.iter().filter(|(_, answer)| answer.is_err()).count();
     if 0 < silent {
         return Err(Failure::Failed(format!("{silent} of {} members did not answer", rows.len())));

@@ -6,7 +6,7 @@ use jangada_raft::{Index, Input, RoleKind};
 use super::applier::{Applier, Change};
 use super::batches::batch_len;
 use super::{Effect, LogRead, LogReader, Member, Now};
-use crate::log::bytes_of;
+use crate::entry_cache::bytes_of;
 use crate::machine::StateMachine;
 
 /// How long the member waits before it asks a stalled state machine again (microseconds): the time

@@ -455,6 +455,7 @@ impl LeaseClients {
             Some(
                 ApiError::NoLeader
                 | ApiError::NotSupportedForLearner
+                | ApiError::Stopped
                 | ApiError::Timeout
                 | ApiError::TimeoutWaitingApplied
                 | ApiError::Unhealthy,

@@ -358,6 +358,17 @@ impl Model {
         if keys { judge.keys_of(&caller, id, false) } else { Ok(()) }
     }
 
+    /// Whether a client has the permission for a logged request at a moment.
+    pub(super) fn may_write(
+        &self,
+        moment: Moment,
+        credential: &Credential,
+        request: &Request,
+    ) -> Result<(), ApiError> {
+        let judge = self.judge(moment);
+        judge.entry(Some(&judge.users.identify(credential)?), request)
+    }
+
     /// The users at a moment.
     #[must_use]
     pub fn users_at(&self, moment: Moment) -> &Users {

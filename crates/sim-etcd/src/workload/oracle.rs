@@ -413,6 +413,7 @@ impl Oracle {
             }
             // The member rejected it at once. It may have become a voter since.
             ApiError::NotSupportedForLearner => self.never_happened(open)?,
+            ApiError::Stopped if answered.removed => self.never_happened(open)?,
             // A quarantined member serves no requests until its state was checked, even if that is
             // already correct.
             ApiError::Corrupt if answered.quarantined => self.never_happened(open)?,
@@ -455,6 +456,16 @@ impl Oracle {
                 };
                 let right = self.was(open.acknowledged, answered, is_stranger);
                 require(right, || "it has credentials, or needs none".to_owned())?;
+            }
+            // Transactions and deletions are authorised before keys are examined for them.
+            ApiError::PermissionDenied | ApiError::UserNotFound | ApiError::AuthOldRevision
+                if open.proposal_id.is_none() && kind.is_logged() =>
+            {
+                let credential = open.credential.clone().unwrap_or_default();
+                let is_denied =
+                    |moment| self.model.may_write(moment, &credential, &open.request) == Err(error);
+                let right = self.was(open.acknowledged, answered, is_denied);
+                require(right, || "the user has the permission".to_owned())?;
             }
             // The member must first know everything that was acknowledged.
             ApiError::InvalidAuthToken => {

@@ -74,6 +74,7 @@ impl Bench {
                 slices: false,
                 corrupted: false,
                 quarantined: self.quarantined,
+                removed: false,
                 full: Vec::new(),
                 time_ms: 0,
             },
@@ -201,6 +202,7 @@ fn a_stale_read_is_caught() {
             slices: false,
             corrupted: false,
             quarantined: false,
+            removed: false,
             full: Vec::new(),
             time_ms: 0,
         },
@@ -256,6 +258,15 @@ fn an_applied_command_that_was_rejected_is_caught() {
     let (id, proposal_id) = bench.propose(put("a", "two"));
     bench.apply(proposal_id).expect("it was asked for");
     caught(bench.refuse(id, ApiError::TooManyRequests), "it happened, and is refused");
+}
+
+#[test]
+fn a_write_is_not_refused_early_without_a_reason() {
+    let mut bench = Bench::new();
+    for error in [ApiError::PermissionDenied, ApiError::Stopped] {
+        let (id, _) = bench.propose(put("a", "one"));
+        caught(bench.refuse(id, error), "the model has None");
+    }
 }
 
 #[test]

@@ -126,6 +126,8 @@ pub struct Answered {
     pub corrupted: bool,
     /// Whether the responding member is quarantined.
     pub quarantined: bool,
+    /// Whether the responding member has applied its own removal.
+    pub removed: bool,
     /// The members whose disk is full, or was a moment ago.
     pub full: Vec<NodeId>,
     /// The cluster time of the last applied entry, in milliseconds.
@@ -748,6 +750,7 @@ impl Service {
             slices,
             corrupted,
             quarantined,
+            removed: status.applied_state.membership.removed().contains(&member),
             full,
             time_ms,
         };

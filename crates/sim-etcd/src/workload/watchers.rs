@@ -404,7 +404,7 @@ impl Watchers {
                         self.checker.may_end(id, sight)
                     }
                     Some(ApiError::NoLeader | ApiError::NotSupportedForLearner) => true,
-                    Some(ApiError::Unhealthy | ApiError::Timeout) => true,
+                    Some(ApiError::Unhealthy | ApiError::Timeout | ApiError::Stopped) => true,
                     Some(ApiError::Corrupt) => told.is_faulty,
                     _ => false,
                 };
