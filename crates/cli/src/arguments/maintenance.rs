@@ -138,7 +138,7 @@ Examples:
 Without --rev, the newest revision that all endpoints have is hashed."
     )]
     Hashkv {
-        /// Last revision to hash; 0: newest common one
+        /// Last revision; 0: the newest that all have
         #[arg(long, default_value_t = 0)]
         rev: i64,
     },

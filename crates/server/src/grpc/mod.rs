@@ -277,8 +277,7 @@ async fn answer_unary<B: MemberApi>(
         Method::Txn => {
             // Checking thousands of nested operations takes milliseconds.
             if INLINE_BYTES_MAX < message.len() && context.api.store().is_auth_enabled() {
-                let guard = &context.guard;
-                Box::pin(guard.check_sender(&context.api, method, credentials, false)).await?;
+                Box::pin(context.guard.writer(&context.api, credentials)).await?;
             }
             let operations_max = context.settings.max_txn_ops;
             let check = move |message: &[u8]| convert::check_encoded_txn(message, operations_max);
