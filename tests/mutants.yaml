@@ -52,7 +52,7 @@ mutants:
 
 - name: full_disk_stops_all_writes
   bug: A full disk of one of three members refuses all writes
-  find: jangada sim --seed 0 --world store --faults disk-filled=0.01 --seconds 40
+  find: jangada sim --seed 0 --world operator --faults disk-filled=0.001 --seconds 40
   prints: writes succeed while a quorum is healthy and connected is violated
   edits:
   - file: crates/server/src/member/disks.rs
