@@ -109,7 +109,7 @@ mutants:
 
 - name: refused_start_leaves_a_log
   bug: A refused start leaves a log, so that the server cannot be added again
-  find: cargo test --workspace --test members a_member_that_lost_its_disk
+  find: cargo test --workspace --test members a_member_with_a_lost_disk
   prints: instead of serving
   edits:
   - file: crates/node/src/node/open.rs
