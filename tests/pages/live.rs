@@ -543,7 +543,10 @@ async fn measure_failover(browser: &Browser, cluster: &mut Cluster) {
         let leader = cluster.leader().await;
         let own = (leader + 1) % 3;
         browser.open(&cluster.members[own].client_url).await;
-        browser.wait_for_text("h1", "all 3 members are up to date").await;
+        // After a few kills, the headline warns of frequent elections instead.
+        for follower in [own, (own + 1) % 3] {
+            browser.wait_for_text(&card(cluster, follower), "Up to date").await;
+        }
         let old = cluster.id(leader).await;
         // The kill must not be in step with the page's requests.
         tokio::time::sleep(Duration::from_millis(fastrand::u64(1000..2000))).await;
