@@ -377,7 +377,7 @@ impl LeaseClients {
                 // cannot renew leases.
                 let is_anonymous = ApiError::of_text(&refusal.text) == Some(ApiError::UserEmpty);
                 if !is_anonymous || !self.have_names {
-                    self.may_refuse(refusal, told.is_faulty)?;
+                    self.may_refuse(refusal, told.is_faulty, told.is_removed)?;
                 }
                 self.count("keep-alive streams refused or ended", 1);
             }
@@ -409,7 +409,11 @@ impl LeaseClients {
                 return Ok(true);
             }
             Err(refusal) => {
-                self.may_refuse(refusal, answered.quarantined || answered.corrupted)?;
+                self.may_refuse(
+                    refusal,
+                    answered.quarantined || answered.corrupted,
+                    answered.removed,
+                )?;
                 self.count("remainders refused", 1);
                 return Ok(true);
             }
@@ -450,17 +454,22 @@ impl LeaseClients {
         Ok(true)
     }
 
-    fn may_refuse(&self, refusal: &Refusal, is_faulty: bool) -> Result<(), Violation> {
+    fn may_refuse(
+        &self,
+        refusal: &Refusal,
+        is_faulty: bool,
+        is_removed: bool,
+    ) -> Result<(), Violation> {
         let may = match ApiError::of_text(&refusal.text) {
             Some(
                 ApiError::NoLeader
                 | ApiError::NotSupportedForLearner
-                | ApiError::Stopped
                 | ApiError::Timeout
                 | ApiError::TimeoutWaitingApplied
                 | ApiError::Unhealthy,
             ) => true,
             Some(ApiError::Corrupt) => is_faulty,
+            Some(ApiError::Stopped) => is_removed,
             _ => false,
         };
         if may {

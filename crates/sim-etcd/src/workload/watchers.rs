@@ -404,7 +404,8 @@ impl Watchers {
                         self.checker.may_end(id, sight)
                     }
                     Some(ApiError::NoLeader | ApiError::NotSupportedForLearner) => true,
-                    Some(ApiError::Unhealthy | ApiError::Timeout | ApiError::Stopped) => true,
+                    Some(ApiError::Unhealthy | ApiError::Timeout) => true,
+                    Some(ApiError::Stopped) => told.is_removed,
                     Some(ApiError::Corrupt) => told.is_faulty,
                     _ => false,
                 };

@@ -43,6 +43,8 @@ pub struct StreamUpdate {
     pub time_ms: u64,
     /// Whether the member is quarantined or its disk is corrupted.
     pub is_faulty: bool,
+    /// Whether the member has applied its own removal.
+    pub is_removed: bool,
 }
 
 /// How a stream has ended.
@@ -302,9 +304,20 @@ impl Service {
         let (applied, time_ms) = (status.applied_state.applied.index, status.applied_state.time_ms);
         let shown = applied.max(status.machine_durable);
         let is_faulty = status.quarantine.is_some() || world.ledger().is_marked(member);
+        let is_removed = status.applied_state.membership.removed().contains(&member);
         updates.push((
             id,
-            StreamUpdate { messages, ended, is_idle, boot_id, applied, shown, time_ms, is_faulty },
+            StreamUpdate {
+                messages,
+                ended,
+                is_idle,
+                boot_id,
+                applied,
+                shown,
+                time_ms,
+                is_faulty,
+                is_removed,
+            },
         ));
     }
 }
@@ -320,6 +333,7 @@ impl StreamUpdate {
             shown: Index(0),
             time_ms: 0,
             is_faulty: false,
+            is_removed: false,
         }
     }
 }
