@@ -75,6 +75,16 @@ impl FileDisk {
         self.inner.path.join(name)
     }
 
+    /// Adds the path to the error for a file that was deleted while the log was open.
+    fn naming<T>(&self, name: &str, result: io::Result<T>) -> io::Result<T> {
+        result.map_err(|error| match error.kind() {
+            kind @ io::ErrorKind::NotFound => {
+                io::Error::new(kind, format!("{}: {error}", self.at(name).display()))
+            }
+            _ => error,
+        })
+    }
+
     fn writable(&self) -> io::Result<()> {
         match self.inner.lock {
             Some(_) => Ok(()),
@@ -133,19 +143,19 @@ impl Disk for FileDisk {
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(self.at(name))?;
-        Ok(FileDiskFile { file })
+            .open(self.at(name));
+        Ok(FileDiskFile { file: self.naming(name, file)? })
     }
 
     fn open(&self, name: &str) -> io::Result<FileDiskFile> {
         let write = self.inner.lock.is_some();
-        let file = fs::OpenOptions::new().read(true).write(write).open(self.at(name))?;
-        Ok(FileDiskFile { file })
+        let file = fs::OpenOptions::new().read(true).write(write).open(self.at(name));
+        Ok(FileDiskFile { file: self.naming(name, file)? })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.writable()?;
-        fs::rename(self.at(from), self.at(to))
+        self.naming(from, fs::rename(self.at(from), self.at(to)))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

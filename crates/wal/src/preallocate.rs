@@ -57,7 +57,10 @@ impl Preallocation {
 
     fn try_run<D: Disk>(self, disk: &D) -> io::Result<Option<Spare>> {
         for name in &self.remove {
-            disk.remove(name)?;
+            match disk.remove(name) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed?,
+            }
         }
         let Some(make) = self.make else { return Ok(None) };
         match make.run(disk) {
@@ -77,7 +80,10 @@ impl Make {
     pub(crate) fn run<D: Disk>(&self, disk: &D) -> io::Result<(Spare, D::File)> {
         let file = match self.origin {
             SegmentSource::New => disk.create(&self.name)?,
-            SegmentSource::Recycled => disk.open(&self.name)?,
+            SegmentSource::Recycled => match disk.open(&self.name) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(&self.name)?,
+                opened => opened?,
+            },
         };
         let bytes = self.bytes.max(file.length()?);
         let mut at = 0;

@@ -4,7 +4,7 @@
 mod support;
 
 use jangada_raft::Index;
-use jangada_wal::{Batch, LastApplied, Options, Space, Wal, WalError, Weight};
+use jangada_wal::{Batch, Disk, FileDisk, LastApplied, Options, Space, Wal, WalError, Weight};
 use support::fault::{Fault, FaultDisk, State};
 use support::{command, configuration, identity, log_id, options, term};
 
@@ -168,4 +168,31 @@ fn a_corrupted_log_can_be_repaired_after_a_full_disk() {
     assert_eq!(wal.repair(&[]).expect("it is tried again with what has come"), 0);
     assert!(wal.faulty().is_empty());
     assert_eq!(wal.read(Index(3), Index(3), 1).expect("sound"), [entry]);
+}
+
+#[test]
+fn the_log_continues_after_its_spare_files_were_deleted() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let disk = FileDisk::open(folder.path()).expect("it is empty");
+    let options = Options { spares: 2, segment_bytes_max: 8192, ..options(1) };
+    let (mut wal, _) = Wal::create(disk.clone(), options.clone(), identity(), configuration())
+        .expect("a sound disk takes a log");
+    for index in 1..=200 {
+        let entries = [command(index, 1, 400)];
+        let after = Index(index - 1);
+        let batch = Batch { hard_state: term(1), metadata: None, after, entries: &entries };
+        wal.append(&batch).expect("there is space");
+        if index % 50 == 0 {
+            wal.purge(log_id(index - 20, 1), &configuration()).expect("it is a sound log");
+        }
+        for name in disk.list().expect("it exists").iter().filter(|it| it.starts_with("spare-")) {
+            disk.remove(name).expect("it was listed");
+        }
+        if let Some(job) = wal.preallocation() {
+            wal.prepared(job.run(&disk)).expect("there is space");
+        }
+    }
+    drop(wal);
+    let (wal, _) = Wal::open(disk, options, Index(180)).expect("no segment was deleted");
+    assert_eq!(wal.last_log_id(), log_id(200, 1));
 }

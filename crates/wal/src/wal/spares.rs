@@ -126,8 +126,14 @@ impl<D: Disk> Wal<D> {
         let fit = self.spares.iter().position(|spare| needed <= spare.bytes);
         if let Some(at) = fit.filter(|_| reserved < self.spares.len()) {
             let spare = self.spares.remove(at);
-            let file = self.disk.open(&spare.name).map_err(|error| self.failed_write(error))?;
-            return Ok((spare, file));
+            return match self.disk.open(&spare.name) {
+                Ok(file) => Ok((spare, file)),
+                // An operator has deleted it to free space. It held no entries.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    self.try_take_spare(needed, weight)
+                }
+                Err(error) => Err(self.failed_write(error)),
+            };
         }
         let bytes = needed.max(sectors(self.options.segment_bytes_min));
         let name = self.new_spare_name();
