@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 use support::cluster::{Cluster, Plan, Program};
 use support::{run, third_party, until};
@@ -99,6 +100,14 @@ fn issued_certificates_secure_both_ports_and_survive_a_renewal() {
         let status = |stem| format!("status {}", holding(&cluster, stem));
         fails(home, &status("m1-peer"), 1, "did not answer");
         fails(home, &status("m1-server"), 1, "did not answer");
+        let get = |stem| format!("get a {}", holding(&cluster, stem));
+        fails(home, &get("m1-peer"), 1, "trust the issuer of your certificate certs/m1-peer.pem");
+        let (key, mut old) = (KeyPair::generate().expect("a key"), CertificateParams::default());
+        old.not_after = rcgen::date_time_ymd(2020, 2, 29);
+        let old = old.self_signed(&key).expect("it can be signed");
+        fs::write(home.join("certs/old.pem"), old.pem()).expect("there is space");
+        fs::write(home.join("certs/old-key.pem"), key.serialize_pem()).expect("there is space");
+        fails(home, &get("old"), 1, "your certificate certs/old.pem expired on 2020-02-29");
 
         let files = || ["certs/m1-server.pem", "certs/m1-server-key.pem"].map(|f| read(home, f));
         let [certificate, key] = files();
@@ -133,6 +142,7 @@ fn cert_protects_its_files_and_explains_mistakes() {
     }
     fails(home, "cert ca", 1, "--renew");
     fails(home, "cert client a", 1, "--renew");
+    fails(home, "cert client b --renew", 1, "b-client.pem does not exist");
     fails(home, "cert client ../a", 2, "without '/'");
     fails(home, "cert member m --hosts 10.0.0.1:2380", 2, "without scheme and port");
 

@@ -44,6 +44,9 @@ const REFUSALS: &[&str] = &[
     "etcdserver: re-configuration failed due to not enough started members",
 ];
 
+/// Words in the errors of a connection that the member has closed. They have no common type.
+const CLOSED: &[&str] = &["closed", "alert", "reset", "broken pipe", "canceled"];
+
 /// A connection to a member that adds the user's token to every request.
 pub(crate) type Channel = InterceptedService<transport::Channel, Token>;
 
@@ -229,6 +232,23 @@ impl Client {
         time: Duration,
         call: &impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Result<T, Attempt> {
+        let mut result = self.connect_and_call(endpoint, time, call).await;
+        if let Err(Attempt::NotSent(problem) | Attempt::Open(problem)) = &mut result
+            && self.tls.secures(endpoint)
+            && CLOSED.iter().any(|word| problem.to_lowercase().contains(word))
+            && let Some(cause) = self.tls.certificate_problem()
+        {
+            *problem = format!("{problem}: {cause}");
+        }
+        result
+    }
+
+    async fn connect_and_call<T>(
+        &self,
+        endpoint: &str,
+        time: Duration,
+        call: &impl AsyncFn(Channel) -> Result<T, Status>,
+    ) -> Result<T, Attempt> {
         let begin = Instant::now();
         let channel =
             self.connect(endpoint, time.min(CONNECT_TIMEOUT)).await.map_err(Attempt::NotSent)?;
@@ -311,8 +331,7 @@ impl Client {
         }
         Failure::Unanswered(format!(
             "no member has answered ({}); check that the cluster runs, that these are its endpoints, \
-             whether they want TLS (https://, --cacert) or a client certificate (--cert), and that \
-             yours has not expired",
+             and whether they want TLS (https://, --cacert) or a client certificate (--cert)",
             problems.join("; ")
         ))
     }

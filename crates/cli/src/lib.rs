@@ -33,7 +33,7 @@ use failure::Failure;
 pub fn main() -> ExitCode {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_else(|| OsString::from("jangada"));
-    match run(&program, words.collect()) {
+    match run(&program, words.collect()).map_err(commands::advice::given) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !matches!(failure, Failure::Unread | Failure::AlreadyReported | Failure::Command(_))

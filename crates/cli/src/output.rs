@@ -37,6 +37,39 @@ pub(crate) fn print_table(heading: &[&str], rows: &[Vec<String>]) -> io::Result<
     writeln!(io::stdout().lock(), "{table}")
 }
 
+/// Prints a table without its `optional` columns, first to last, for as long as its cells would
+/// wrap. An endpoint or an ID that wraps cannot be copied.
+pub(crate) fn print_narrowed(
+    heading: &[&str],
+    rows: &[Vec<String>],
+    optional: &[&str],
+) -> io::Result<()> {
+    let kept = kept_columns(heading, rows, optional, usize::from(columns()));
+    let cells = |row: &Vec<String>| kept.iter().filter_map(|at| row.get(*at).cloned()).collect();
+    let heading: Vec<&str> = kept.iter().map(|at| heading[*at]).collect();
+    print_table(&heading, &rows.iter().map(cells).collect::<Vec<_>>())
+}
+
+fn kept_columns(
+    heading: &[&str],
+    rows: &[Vec<String>],
+    optional: &[&str],
+    width_max: usize,
+) -> Vec<usize> {
+    // A column has a border and two spaces, and the table one more border.
+    let width = |at: &usize| {
+        let cells = rows.iter().filter_map(|row| row.get(*at));
+        cells.map(|cell| cell.chars().count()).fold(heading[*at].len(), usize::max) + 3
+    };
+    let mut kept: Vec<usize> = (0..heading.len()).collect();
+    for name in optional {
+        if width_max <= kept.iter().map(width).sum() {
+            kept.retain(|at| heading[*at] != *name);
+        }
+    }
+    kept
+}
+
 fn columns() -> u16 {
     let size = rustix::termios::tcgetwinsize(io::stdout());
     size.map(|size| size.ws_col).ok().filter(|columns| 0 < *columns).unwrap_or(COLUMNS)
@@ -129,6 +162,13 @@ mod tests {
         check(b"foo", "Zm9v");
         check(b"foobar", "Zm9vYmFy");
         check(&[0xff, 0xfe, 0xfd], "//79");
+    }
+
+    #[test]
+    fn optional_columns_give_way_until_no_cell_wraps() {
+        let rows = [vec!["x".repeat(10), "y".repeat(5), "z".repeat(5)]];
+        let kept = |width| kept_columns(&["a", "b", "c"], &rows, &["c", "b"], width);
+        assert_eq!((kept(30), kept(29), kept(21)), (vec![0, 1, 2], vec![0, 1], vec![0]));
     }
 
     #[test]

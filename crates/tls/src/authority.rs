@@ -41,7 +41,7 @@ pub struct Authorities {
     pub directory: PathBuf,
     /// How long new certificates are valid.
     pub days: u16,
-    /// Whether a new certificate may replace an existing one.
+    /// Whether to replace existing certificates, instead of creating new ones.
     pub renew: bool,
 }
 
@@ -116,6 +116,12 @@ impl Authorities {
         if files.certificate.exists() && !self.renew {
             return Err(TlsError::Refused(format!(
                 "{} exists; pass --renew to replace it, or choose another --dir",
+                files.certificate.display()
+            )));
+        }
+        if self.renew && !files.certificate.exists() && !files.key.exists() {
+            return Err(TlsError::Refused(format!(
+                "{} does not exist; check the name and --dir, or omit --renew to create it",
                 files.certificate.display()
             )));
         }

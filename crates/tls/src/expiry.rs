@@ -17,6 +17,8 @@ pub struct Expiry {
     pub serial: String,
     /// The last second of its validity, in seconds since the Unix epoch.
     pub not_after: i64,
+    /// The day of that second, as `YYYY-MM-DD` in UTC.
+    pub last_day: String,
 }
 
 /// The certificates in a PEM file, in its order. Malformed ones are skipped, because TLS does not
@@ -32,6 +34,7 @@ pub fn expiries(path: &Path) -> Result<Vec<Expiry>, TlsError> {
             subject: parsed.subject().to_string(),
             serial: format!("{:x}", parsed.serial),
             not_after: parsed.validity().not_after.timestamp(),
+            last_day: parsed.validity().not_after.to_datetime().date().to_string(),
         })
     };
     Ok(certificates.iter().filter_map(|der| expiry(der.as_ref())).collect())

@@ -102,6 +102,19 @@ impl Tls {
         Dialer::open(settings).map_err(|error| error.to_string())
     }
 
+    /// Why members may close the connections of this client. With TLS 1.3 they do so after the
+    /// handshake, and their reason rarely arrives.
+    pub(crate) fn certificate_problem(&self) -> Option<String> {
+        let path = self.file("CERT")?;
+        let own = jangada_tls::expiries(&path).ok()?.into_iter().next()?;
+        let now = std::time::UNIX_EPOCH.elapsed().ok()?.as_secs();
+        let (path, day) = (path.display(), own.last_day);
+        Some(match u64::try_from(own.not_after).is_ok_and(|not_after| now <= not_after) {
+            true => format!("check that the members trust the issuer of your certificate {path}"),
+            false => format!("your certificate {path} expired on {day}; renew it"),
+        })
+    }
+
     fn file(&self, name: &str) -> Option<PathBuf> {
         let option = match name {
             "CACERT" => &self.cacert,

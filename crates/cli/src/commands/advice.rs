@@ -43,6 +43,14 @@ fn advice(error: ApiError) -> Option<&'static str> {
         ApiError::TimeoutLeaderTransfer => {
             "the chosen member did not take over; the old leader continues"
         }
+        ApiError::NoSpace => {
+            "the quota is reached, or most members have a full disk; 'jangada status' shows the \
+             sizes, and names members without space"
+        }
+        ApiError::InvalidAuthManagement => {
+            "while authentication is enabled, the user root must exist and keep the role root; \
+             'jangada auth disable' ends that"
+        }
         _ => return None,
     })
 }

@@ -6,7 +6,7 @@ use jangada_server::proto::etcdserverpb::MoveLeaderRequest;
 use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use serde_json::json;
 
-use super::{advice, member};
+use super::member;
 use crate::arguments::{self, Format, MemberRef};
 use crate::client::Client;
 use crate::client::leader::leader_among;
@@ -17,9 +17,9 @@ pub(crate) fn run(options: &arguments::Client, to: &MemberRef) -> Result<(), Fai
     let client = Client::new(options);
     let handed = async {
         let to = member::find(&client, &to.member).await?;
-        Ok((transfer_to(&client, to).await?, to))
+        Ok::<_, Failure>((transfer_to(&client, to).await?, to))
     };
-    let (from, to) = Client::block_on(handed).map_err(advice::given)?;
+    let (from, to) = Client::block_on(handed)?;
     match options.output.unwrap_or(Format::Simple) {
         Format::Json => {
             output::print_json(&json!({"from": format!("{from:x}"), "to": format!("{to:x}")}))?;

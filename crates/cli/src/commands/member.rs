@@ -9,7 +9,6 @@ use pb::{Member, MemberListRequest, MemberListResponse, ResponseHeader};
 use serde_json::{Map, Value, json};
 use tonic::Request;
 
-use super::advice;
 use crate::arguments::{self, Format, MemberAdd, MemberCommand, MemberRef, MemberUpdate};
 use crate::client::Client;
 use crate::failure::Failure;
@@ -28,8 +27,7 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
             let request = pb::MemberRemoveRequest { id };
             let response = Client::block_on(client.write(async |channel| {
                 Ok(ClusterClient::new(channel).member_remove(request).await?.into_inner())
-            }));
-            let response = response.map_err(advice::given)?;
+            }))?;
             let sentence = format!("Member {id:x} removed from");
             print_change(format, &sentence, response.header, &response.members)
         }
@@ -38,8 +36,7 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
             let request = pb::MemberPromoteRequest { id };
             let response = Client::block_on(client.write(async |channel| {
                 Ok(ClusterClient::new(channel).member_promote(request).await?.into_inner())
-            }));
-            let response = response.map_err(advice::given)?;
+            }))?;
             let sentence = format!("Member {id:x} promoted in");
             print_change(format, &sentence, response.header, &response.members)
         }
@@ -48,8 +45,7 @@ pub(crate) fn run(options: &arguments::Client, member: &arguments::Member) -> Re
             let request = pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls.clone() };
             let response = Client::block_on(client.write(async |channel| {
                 Ok(ClusterClient::new(channel).member_update(request.clone()).await?.into_inner())
-            }));
-            let response = response.map_err(advice::given)?;
+            }))?;
             let sentence = format!("Member {id:x} updated in");
             print_change(format, &sentence, response.header, &response.members)
         }
@@ -136,7 +132,7 @@ async fn added(client: &Client, add: &MemberAdd) -> Result<pb::MemberAddResponse
         }
         Ok(ClusterClient::new(channel).member_add(request).await?.into_inner())
     });
-    answer.await.map_err(advice::given)
+    answer.await
 }
 
 fn print_list(format: Format, response: &MemberListResponse) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! The commands that call a cluster, read a log or run simulations.
 
-mod advice;
+pub(crate) mod advice;
 pub(crate) mod alarm;
 pub(crate) mod auth;
 #[cfg(feature = "lab")]

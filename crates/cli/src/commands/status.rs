@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// The table's columns, which fit into 80 characters; JSON has all fields.
+/// The table's columns, as far as they fit; JSON has all fields.
 const HEADING: &[&str] = &["endpoint", "name", "role", "version", "size", "applied"];
 
 /// The number of fields per line in the simple format.
@@ -36,7 +36,7 @@ fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
     match format {
         Format::Table => {
             let table: Vec<_> = rows.iter().map(|answer| table_row(answer, names)).collect();
-            output::print_table(HEADING, &table)?;
+            output::print_narrowed(HEADING, &table, &["version", "size", "applied"])?;
             let mut out = io::stdout().lock();
             for (endpoint, answer) in rows {
                 let errors = match answer {

@@ -35,7 +35,7 @@ impl Certificates {
             Kind::Gauge,
             "When a certificate expires, in seconds since the Unix epoch.",
         );
-        for (file, Expiry { subject, serial, not_after }) in self.locked().iter() {
+        for (file, Expiry { subject, serial, not_after, .. }) in self.locked().iter() {
             let file = file.to_string_lossy();
             let labels = [("file", &*file), ("serial", serial), ("subject", subject)];
             family.sample(&labels, not_after);
