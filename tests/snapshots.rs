@@ -220,23 +220,23 @@ fn members_that_are_restored_from_different_files_do_not_go_on_together() {
         let first = save(&old, &old.home().join("first.db"));
         old.client(0).put_key("more", "of it").await.expect("it is put");
         let second = save(&old, &old.home().join("second.db"));
-        let mut new = Plan::new(Program::Jangada, 3).prepare();
-        for member in 0..3 {
-            let snapshot = if member == 2 { &second } else { &first };
-            restore(jangada(), snapshot, &new, member, &[]);
+        // The majority is restored from an older file, or not at all.
+        for majority in [Some(&first), None] {
+            let mut new = Plan::new(Program::Jangada, 3).prepare();
+            for (member, snapshot) in [majority, majority, Some(&second)].into_iter().enumerate() {
+                snapshot.inspect(|snapshot| restore(jangada(), snapshot, &new, member, &[]));
+                new.start(member);
+            }
+            until(async || new.client(0).put_key("goes", "on").await.ok()).await;
+            for member in 0..3 {
+                new.process(member).logged("restored from the same file").await;
+            }
+            let local = RangeRequest { serializable: true, ..everything(0) };
+            let kept = new.client(2).range(local).await.expect("it needs no quorum").kvs;
+            assert!(
+                kept.iter().any(|kv| kv.key == "more") && kept.iter().all(|kv| kv.key != "goes")
+            );
         }
-        for member in 0..3 {
-            new.start(member);
-        }
-        new.ready(0).await;
-        // The others' state repairs the diverged member.
-        until(async || {
-            new.client(0).put_key("goes", "on").await.ok()?;
-            let found = new.client(2).get_key("more").await.ok()?;
-            let goes = new.client(2).get_key("goes").await.ok()?;
-            (found.is_none() && goes.as_deref() == Some("on")).then_some(())
-        })
-        .await;
     });
 }
 

@@ -93,7 +93,8 @@ impl Refusal {
             sentence: format!(
                 "member {dialer} of cluster {cluster:x} dialled member {member} of cluster \
                  {own:x}; check the peer addresses, and that all members were started with the \
-                 same initial cluster and token; if a new member was first started without the \
+                 same initial cluster and token; after a restore, every member must have been \
+                 restored from the same file; if a new member was first started without the \
                  flags from 'member add', empty its data directory and start it with them"
             ),
         }
@@ -115,8 +116,8 @@ impl Refusal {
         Refusal {
             code: RefusalCode::WrongMember,
             sentence: format!(
-                "member {dialer} looked for member {wanted} and met member {member}; correct the \
-                 peer address of member {wanted}"
+                "member {dialer} looked for member {wanted} and met member {member}; unless \
+                 member {wanted} has just been replaced, correct its peer address"
             ),
         }
     }
@@ -181,8 +182,8 @@ impl Refusal {
             sentence: format!(
                 "member {witness} met member {changed} with another data directory before; give \
                  member {changed} its data directory back, or remove it from the cluster and add \
-                 it as a new member; if several members have lost their data, stop them and keep \
-                 that of member {witness}; after a restore of the cluster, restore it, too"
+                 it as a new member; if several members have lost their data, they may run a \
+                 SECOND CLUSTER: stop them, and keep the data of member {witness}"
             ),
         }
     }

@@ -69,6 +69,17 @@ impl ClusterId {
         }
         ClusterId(first_eight_bytes(hash))
     }
+
+    /// The ID of this cluster if it is restored from a state with the running hash `state`. Only
+    /// the lower half changes, and always does.
+    pub(crate) fn restored(self, state: u64) -> ClusterId {
+        ClusterId(self.0 ^ u64::from(((state >> 32 ^ state) as u32).max(1)))
+    }
+
+    /// Whether this is the ID that the flags give, or that of a restore with these flags.
+    pub(crate) fn comes_from(self, flags: ClusterId) -> bool {
+        self.0 >> 32 == flags.0 >> 32
+    }
 }
 
 fn first_eight_bytes(hash: Context) -> u64 {

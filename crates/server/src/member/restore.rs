@@ -4,8 +4,8 @@
 //! to the first entry of a new log.
 //!
 //! Invariants:
-//! 1. Members restored from different files or options have different running hashes, so the first
-//!    comparison reveals it.
+//! 1. Members restored from different files or options, or not at all, have different cluster IDs.
+//!    They reject one another, so no majority replaces the state of a restored member.
 //! 2. No other process writes to the directories meanwhile. A marker file prevents a start until
 //!    the restore is complete. The next restore replaces an incomplete one.
 
@@ -22,7 +22,7 @@ use jangada_kv::{Import, ImportMetadata, Imported};
 use prost::Message;
 
 use super::{CleanShutdown, STORE_FILE, Start};
-use crate::config::{Config, Directories, RESTORING, real};
+use crate::config::{ClusterId, Config, Directories, RESTORING, real};
 use crate::etcd_file::auth::Found;
 use crate::etcd_file::buckets::{
     AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LeaseRow, META, ROLES, SCHEDULED, USERS,
@@ -119,7 +119,6 @@ pub(super) fn fill(
         0 => metadata.compacted,
         bump => Some(newest.saturating_add(bump).min(REVISION_MAX)),
     };
-    // restore invariant 1
     let hash = import.digest() ^ compacted.unwrap_or_default().rotate_left(32) as u64;
     let hash = hash ^ u64::from(what.standby);
     let applied_state = AppliedState {
@@ -140,6 +139,7 @@ pub(super) fn fill(
         standby: what.standby,
     };
     let Imported { revision, rows, leases_recreated } = import.finish(rest)?;
+    let start = &Start { cluster: ClusterId(start.cluster).restored(hash).0, ..start.clone() };
     make_log(directories, start, configuration)?;
     let noted = CleanShutdown::in_directory(&config.data_dir).write(APPLIED);
     noted.map_err(|error| io_at(&config.data_dir, error))?;

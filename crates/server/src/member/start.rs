@@ -113,7 +113,8 @@ pub(super) fn check_restore(
         let owner = jangada::wal::owner(&FileDisk::read_only(path).ok()?);
         owner.ok()?.map(|identity| identity.incarnation)
     };
-    let is_alone = ClusterId::of_first_members([MemberId(start.member)]).0 == start.cluster;
+    let is_alone =
+        ClusterId(start.cluster).comes_from(ClusterId::of_first_members([MemberId(start.member)]));
     let problem = match incarnation(&config.data_dir.join("wal")) {
         Some(own) if Some(own) != incarnation(&config.wal_dir) => {
             "it was restored with another log than --wal-dir; empty both, and restore with --wal-dir"
@@ -157,8 +158,8 @@ impl Start {
     }
 
     pub(super) fn of_log(config: &Config, found: Identity) -> Start {
-        let flags = (config.initial.id.0, config.own().ok().map(|own| own.id.0));
-        let differ = flags != (found.cluster, Some(found.member));
+        let differ = !ClusterId(found.cluster).comes_from(config.initial.id)
+            || !config.own().is_ok_and(|own| own.id.0 == found.member);
         let says = config.cluster_state == ClusterState::New
             && config.discovery.is_none()
             && config.discovery_service.is_none();
@@ -177,10 +178,10 @@ impl Start {
         let advertised = if config.advertise_peer_urls_set { texts(own) } else { Vec::new() };
         let named = config.initial.members.iter();
         let seeds = named.flat_map(|member| texts(&member.peer_urls)).collect();
-        let (members, initial_cluster_state) = match flags == (cluster, Some(member)) {
-            true => (addresses(&config.initial.members), InitialClusterState::Bootstrap),
+        let (members, initial_cluster_state) = match differ {
+            false => (addresses(&config.initial.members), InitialClusterState::Bootstrap),
             // The log has the other members; IDs derived from the flags would differ.
-            false => {
+            true => {
                 let own = MemberAddress { id: NodeId(member), addresses: advertised.clone() };
                 (vec![own], InitialClusterState::Join)
             }
