@@ -257,6 +257,30 @@ pub fn fetch_member_list(
     })
 }
 
+/// What listens at a peer address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Presence {
+    /// Nothing, or a program that is no member.
+    Absent,
+    /// A process that holds the port and does not respond, such as a member that is starting or
+    /// frozen.
+    Silent,
+    /// A member of the cluster with this ID.
+    Member(u64),
+}
+
+/// Finds out what listens at `address`. Blocks the calling thread, for at most `timeout` at each
+/// step of the conversation.
+#[must_use]
+pub fn presence(address: &str, security: Option<&dyn Security>, timeout: Duration) -> Presence {
+    match request(address, &[], security, timeout) {
+        Ok(member_list) => Presence::Member(member_list.cluster),
+        // A read has timed out. A connection that was never accepted gives `TimedOut`.
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Presence::Silent,
+        Err(_) => Presence::Absent,
+    }
+}
+
 /// Measures how long the member at `address` takes to respond, once connected. This includes the
 /// round trip and the lookup of the member list. Blocks the calling thread.
 ///

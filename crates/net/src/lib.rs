@@ -26,7 +26,10 @@ pub mod transport;
 pub mod wire;
 
 pub use admin::*;
-pub use join::{MemberInfo, MemberList, MemberListError, fetch_member_list, host_port, round_trip};
+pub use join::{
+    MemberInfo, MemberList, MemberListError, Presence, fetch_member_list, host_port, presence,
+    round_trip,
+};
 pub use message::*;
 pub use security::{Accepting, Duplex, PeerListener, Secured, Security, host_of, is_secured};
 pub use snapshot::*;

@@ -17,15 +17,16 @@
 //! - *Two entries could get the same log ID.* The log gets a new incarnation ID, so this member and
 //!   the former ones reject one another.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jangada_entry::{
     CONFIGURATION_VERSION, EntryBuilder, EntryType, ProposalId, encode_configuration,
 };
 use jangada_net::handshake::checksum_of;
-use jangada_net::{MemberListError, Security, fetch_member_list};
+use jangada_net::{Presence, Security, host_port, presence};
 use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, TERM_JUMP_MAX, Term};
-use jangada_wal::{Batch, Disk, Recovered, Wal, WalError, Weight};
+use jangada_wal::{Batch, Disk, Identity, Recovered, Wal, WalError, Weight};
 
 use super::addresses::OwnAddresses;
 use crate::applied_state::{AppliedState, MetadataError, members_of};
@@ -53,8 +54,14 @@ pub enum ForceError {
     /// Another member is running. Two members that each continue alone would be two clusters with
     /// one ID.
     OthersRun {
-        /// The other members of the configuration in force.
-        others: String,
+        /// The address at which it responds.
+        address: String,
+    },
+    /// A process holds the peer port of another member, and does not respond. It may be forcing a
+    /// new cluster, too.
+    OtherIsSilent {
+        /// The address of that port.
+        address: String,
     },
     /// This member is quarantined: its state differs from the majority's.
     Quarantined,
@@ -85,12 +92,18 @@ impl std::fmt::Display for ForceError {
                 "the state machine has applied up to entry {applied}, and the log begins after \
                  entry {begins}: {ELSE}"
             ),
-            ForceError::OthersRun { others } => write!(
+            ForceError::OthersRun { address } => write!(
                 f,
-                "at least one of the other members ({others}) answers: if a majority of them runs, \
+                "another member answers at {address}: if a majority of the members runs, \
                  nothing is lost, and this member joins them when it is started without forcing a new \
                  cluster; if not, stop them all, keep their data, and continue from the member with \
                  the newest log"
+            ),
+            ForceError::OtherIsSilent { address } => write!(
+                f,
+                "a process listens at {address}, the address of another member, and does not \
+                 answer: if it is starting, force a new cluster on one member only; if it hangs, \
+                 stop it, or block that port"
             ),
             ForceError::Quarantined => {
                 write!(
@@ -126,24 +139,33 @@ pub(super) struct Others<'a> {
 }
 
 impl Others<'_> {
-    pub(super) fn answer(&self, own: NodeId, known: &Configuration, cluster: u64) -> bool {
-        let (ours, theirs): (Vec<_>, Vec<_>) =
-            known.addresses.iter().partition(|(member, _)| **member == own);
-        let [ours, mut theirs] = [ours, theirs].map(|of| {
-            of.into_iter().flat_map(|(_, addresses)| addresses.clone()).collect::<Vec<_>>()
-        });
-        theirs.extend(self.seeds.iter().filter(|seed| !ours.contains(seed)).cloned());
-        match fetch_member_list(&theirs, &ours, self.security, PATIENCE) {
-            Ok(member_list) => member_list.cluster == cluster,
-            // They respond, and have removed this member.
-            Err(MemberListError::Unknown { member_list, .. }) => member_list.cluster == cluster,
-            Err(MemberListError::Unreachable { .. }) => false,
+    /// A server opens its peer port before it calls this. So of two that force a new cluster at
+    /// once, at least one finds the other.
+    pub(super) fn check_gone(
+        &self,
+        own: &[String],
+        known: &Configuration,
+        identity: Identity,
+    ) -> Result<(), ForceError> {
+        let listed = known.addresses.get(&NodeId(identity.member)).into_iter().flatten();
+        let ours: Vec<&str> = listed.chain(own).map(|address| host_port(address)).collect();
+        let all: BTreeSet<&String> =
+            known.addresses.values().flatten().chain(&self.seeds).collect();
+        for address in all.into_iter().filter(|it| !ours.contains(&host_port(it))).cloned() {
+            match presence(&address, self.security, PATIENCE) {
+                Presence::Member(cluster) if cluster == identity.cluster => {
+                    return Err(ForceError::OthersRun { address });
+                }
+                Presence::Silent => return Err(ForceError::OtherIsSilent { address }),
+                Presence::Member(_) | Presence::Absent => {}
+            }
         }
+        Ok(())
     }
 }
 
 /// Makes `own` the only member. Its addresses become `addresses` or, if that is empty, stay as they
-/// were. `others_run` tells whether another member of this configuration responds. Returns the
+/// were. `check_gone` fails if another member of this configuration runs. Returns the
 /// members that are given up, or none if `own` was alone before.
 ///
 /// # Errors
@@ -154,7 +176,7 @@ pub fn continue_alone<D: Disk + Clone>(
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
-    others_run: impl FnOnce(&Configuration) -> bool,
+    check_gone: impl FnOnce(&Configuration) -> Result<(), ForceError>,
 ) -> Result<Vec<NodeId>, ForceError> {
     let metadata = MemberMetadata::decode(&recovered.metadata).map_err(ForceError::Metadata)?;
     if metadata.quarantine.is_some() {
@@ -176,9 +198,8 @@ pub fn continue_alone<D: Disk + Clone>(
     others.dedup();
     others.retain(|member| *member != own);
     let is_alone = others.is_empty() && recovered.configuration.voters == [own];
-    if !is_alone && others_run(&recovered.configuration) {
-        let others: Vec<_> = others.iter().map(ToString::to_string).collect();
-        return Err(ForceError::OthersRun { others: others.join(", ") });
+    if !is_alone {
+        check_gone(&recovered.configuration)?;
     }
     take_term_back(own, wal, recovered, applied_state).map_err(ForceError::Log)?;
     if is_alone {
@@ -273,7 +294,7 @@ fn decide_alone<D: Disk>(
 
 #[cfg(test)]
 mod tests {
-    use jangada_wal::{Identity, MemoryDisk, Options};
+    use jangada_wal::{MemoryDisk, Options};
 
     use super::*;
 
@@ -321,7 +342,7 @@ mod tests {
         let applied_state = AppliedState::default();
         let at = ["http://new:1".to_owned()];
         let given_up =
-            continue_alone(OWN, &at, &mut wal, &mut recovered, &applied_state, |_| false);
+            continue_alone(OWN, &at, &mut wal, &mut recovered, &applied_state, |_| Ok(()));
         assert_eq!(given_up.expect("a sound log"), [1, 2].map(NodeId));
         drop(wal);
         let (mut wal, mut again) = open(&disk);
@@ -332,7 +353,7 @@ mod tests {
         assert_eq!((again.hard_state.term.0, again.hard_state.vote), (6, Some(OWN)));
         let before = (&recovered.configurations, &recovered.range, recovered.hard_state);
         assert_eq!(before, (&again.configurations, &again.range, again.hard_state));
-        let given_up = continue_alone(OWN, &[], &mut wal, &mut again, &applied_state, |_| false);
+        let given_up = continue_alone(OWN, &[], &mut wal, &mut again, &applied_state, |_| Ok(()));
         assert_eq!(given_up.expect("a sound log"), [], "it is alone already");
         assert_eq!(wal.last_log_id().index, Index(5));
     }
@@ -349,7 +370,7 @@ mod tests {
         let applied = LogId { index: Index(2), term: Term(5) };
         let applied_state = AppliedState { applied, ..AppliedState::default() };
         let given_up =
-            continue_alone(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| false);
+            continue_alone(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| Ok(()));
         assert_eq!(given_up.expect("a sound log"), [1, 2].map(NodeId));
         drop(wal);
         let opened = Wal::open(disk, Options::default(), applied.index);
@@ -390,7 +411,7 @@ mod tests {
             change(&mut recovered);
             let applied_state = AppliedState::default();
             let error =
-                continue_alone(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| false);
+                continue_alone(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| Ok(()));
             let error = error.expect_err("something is lost").to_string();
             assert!(error.contains(expect), "{error}");
             assert_eq!(wal.last_log_id().index, Index(4), "nothing is written");

@@ -379,9 +379,10 @@ fn force(
     }
     let others = Others { seeds: config.seed_addresses(), security: config.security.as_deref() };
     let addresses = config.advertised_addresses();
-    let run = |known: &Configuration| others.answer(config.id, known, config.cluster);
+    let identity = recovered.identity;
+    let check = |known: &Configuration| others.check_gone(&addresses, known, identity);
     let given_up =
-        continue_alone(config.id, &addresses, &mut wal, &mut recovered, applied_state, run);
+        continue_alone(config.id, &addresses, &mut wal, &mut recovered, applied_state, check);
     let given_up = given_up.map_err(NodeError::Force)?;
     if given_up.is_empty() {
         tracing::warn!(

@@ -282,7 +282,7 @@ impl<A: Application> SimNode<A> {
             self.opened = Some(Opened { hard_state, log: log.clone(), decides });
         }
         if self.forces {
-            continue_alone(self.id, &at, &mut wal, &mut recovered, &applied_state, |_| false)?;
+            continue_alone(self.id, &at, &mut wal, &mut recovered, &applied_state, |_| Ok(()))?;
         }
         let own = own_list_entry(self.id, &at, &handle, &mut wal, &mut recovered, &applied_state)?;
         let decided = Written::since(log.last_log_id(), &recovered);
