@@ -15,9 +15,11 @@ mod limits;
 mod pace;
 mod ready_queue;
 mod server;
+mod wake_filter;
 
 pub use budget::{Budget, Taken};
 pub use incoming::{Incoming, RequestAborted};
 pub use limits::Limits;
 pub use pace::take_turns;
 pub use server::{ServerResponse, serve};
+pub use wake_filter::WakeFilter;

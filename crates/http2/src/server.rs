@@ -11,9 +11,10 @@
 //! 4. A connection does a bounded amount of work before it yields to others, whatever its client
 //!    sends, also while it closes. `pace.rs` decides how often it runs.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -34,6 +35,7 @@ use crate::incoming::Incoming;
 use crate::limits::Limits;
 use crate::pace::{Pace, READ_BYTES_MAX};
 use crate::ready_queue::{CallWaker, ReadyQueue};
+use crate::wake_filter::WakeFilter;
 
 /// Iterations before a connection yields to others on its thread.
 const TURNS_MAX: usize = 8;
@@ -64,6 +66,9 @@ thread_local! {
     /// The thread's send buffer, lent to a connection while it writes. Thousands of connections
     /// share it, so that it stays in the processor's cache.
     static KEPT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    /// What connections read into. On the stack, each poll would touch all of its pages.
+    static READ_SPACE: RefCell<Box<[MaybeUninit<u8>]>> =
+        RefCell::new(Box::new_uninit_slice(READ_BYTES_MAX));
 }
 
 /// How many pings may arrive early in a row: as many as grpc-go's server tolerates.
@@ -164,6 +169,8 @@ struct Server<'a, IO, S, F, B> {
     is_behind: bool,
     end: End,
     keep_alive: KeepAlive,
+    /// For the timer of `keep_alive`, and the signal to stop.
+    rare: WakeFilter,
     enforcement: EnforcementPolicy,
     /// When the connection is dropped if the client does not read the final `GOAWAY`.
     farewell: Option<Pin<Box<Sleep>>>,
@@ -221,12 +228,12 @@ impl KeepAlive {
         KeepAlive { timer, interval, timeout, heard: false, ping_sent: false }
     }
 
-    fn hear(&mut self, context: &Context<'_>) {
+    fn hear(&mut self, filter: &WakeFilter) {
         self.heard = true;
         if self.ping_sent {
             (self.ping_sent, self.heard) = (false, false);
             self.timer.as_mut().reset(Instant::now() + self.interval);
-            context.waker().wake_by_ref(); // polls the new timer
+            filter.wake(); // polls the new timer
         }
     }
 
@@ -303,6 +310,7 @@ where
             is_behind: false,
             end: End::NotYet,
             keep_alive: KeepAlive::new(&limits),
+            rare: WakeFilter::default(),
             enforcement: EnforcementPolicy {
                 interval_min: limits.client_ping_interval_min,
                 last: None,
@@ -319,13 +327,15 @@ where
         mut stop: Pin<&mut impl Future<Output = ()>>,
     ) -> Poll<io::Result<()>> {
         self.notices.register(context.waker());
-        if self.keep_alive.poll(context, &mut self.connection) {
-            let problem = "the client does not answer pings";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, problem)));
-        }
-        if self.end == End::NotYet && stop.as_mut().poll(context).is_ready() {
-            self.connection.announce_end();
-            self.end = End::Announced;
+        if let Some(context) = &mut self.rare.context(context) {
+            if self.keep_alive.poll(context, &mut self.connection) {
+                let problem = "the client does not answer pings";
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, problem)));
+            }
+            if self.end == End::NotYet && stop.as_mut().poll(context).is_ready() {
+                self.connection.announce_end();
+                self.end = End::Announced;
+            }
         }
         self.poll_spares(context);
         ready!(self.pace.poll_run(context));
@@ -407,14 +417,14 @@ where
         }
         let (idle_frames, calls) = (self.connection.idle_frames, self.connection.streams_open());
         let bytes = ready!(self.pace.poll_read(context, idle_frames, calls));
-        let mut space = [std::mem::MaybeUninit::uninit(); READ_BYTES_MAX];
-        let mut read = ReadBuf::uninit(&mut space[..bytes]);
-        ready!(Pin::new(&mut *self.socket).poll_read(context, &mut read))?;
-        self.pace.was_read();
-        let read = read.filled();
-        self.keep_alive.hear(context);
-        self.receive(read);
-        Poll::Ready(Ok(read.len()))
+        READ_SPACE.with_borrow_mut(|space| {
+            let mut read = ReadBuf::uninit(&mut space[..bytes]);
+            ready!(Pin::new(&mut *self.socket).poll_read(context, &mut read))?;
+            self.pace.was_read();
+            self.keep_alive.hear(&self.rare);
+            self.receive(read.filled());
+            Poll::Ready(Ok(read.filled().len()))
+        })
     }
 
     fn receive(&mut self, bytes: &[u8]) {

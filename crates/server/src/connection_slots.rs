@@ -9,9 +9,13 @@
 //!    share ([`KEPT_PART`]).
 
 use std::collections::{BTreeMap, HashMap};
+use std::future::poll_fn;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::task::Poll;
 
+use jangada_http2::WakeFilter;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
@@ -123,11 +127,18 @@ impl State {
 impl ConnectionSlot {
     /// Runs `work`. Returns `None` if the connection has to close first.
     pub async fn hold<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        tokio::select! {
-            biased;
-            () = self.0.has_to_go.notified() => None,
-            done = work => Some(done),
-        }
+        let (mut has_to_go, mut work) = (pin!(self.0.has_to_go.notified()), pin!(work));
+        let mut filter = WakeFilter::default();
+        poll_fn(|context| {
+            if filter
+                .context(context)
+                .is_some_and(|mut it| has_to_go.as_mut().poll(&mut it).is_ready())
+            {
+                return Poll::Ready(None);
+            }
+            work.as_mut().poll(context).map(Some)
+        })
+        .await
     }
 
     /// Closes the connection once `end` resolves. Only the first call has an effect.
