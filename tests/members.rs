@@ -328,7 +328,7 @@ fn the_last_of_three_goes_on_alone_and_lets_new_members_in() {
         cluster.start_with(2, FORCE);
         let status = cluster.process(2).ended().await;
         assert_eq!(status.code(), Some(1), "{}", cluster.process(2).tail());
-        assert!(cluster.process(2).log().contains("at least one of the other members"));
+        assert!(cluster.process(2).log().contains("another member answers at"));
         lose(&mut cluster, 1).await;
         cluster.start_with(2, FORCE);
         cluster.ready(2).await;
@@ -584,5 +584,67 @@ fn a_first_member_that_lost_its_disk_is_reported_as_a_second_cluster() {
         lose(&mut cluster, 0).await;
         cluster.start(0);
         cluster.process(0).logged("SECOND CLUSTER").await;
+    });
+}
+
+#[test]
+fn two_members_that_lost_their_disks_are_reported_as_a_second_cluster() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        cluster.client(2).put_key("kept", "yes").await.expect("a healthy cluster");
+        cluster.terminate(2).await;
+        for member in 0..2 {
+            lose(&mut cluster, member).await;
+        }
+        (0..2).for_each(|member| cluster.start(member));
+        cluster.ready(0).await;
+        cluster.start(2);
+        for member in 0..3 {
+            cluster.process(member).logged("SECOND CLUSTER").await;
+        }
+    });
+}
+
+#[test]
+fn at_most_one_of_the_members_that_are_forced_at_once_forms_a_cluster() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        for member in 0..3 {
+            cluster.kill(member).await;
+        }
+        // The port of a member that has not got far enough to answer.
+        let address = cluster.members[1].peer_url.trim_start_matches("http://").to_owned();
+        let starting = std::net::TcpListener::bind(&address).expect("its member has ended");
+        cluster.start_with(0, FORCE);
+        cluster.process(0).logged(&format!("a process listens at http://{address}")).await;
+        assert!(!cluster.process(0).ended().await.success());
+        drop(starting);
+        (0..3).for_each(|member| cluster.start_with(member, FORCE));
+        let mut forced = 0;
+        for member in 0..3 {
+            let process = &*cluster.process(member);
+            let is_forced = || process.log().contains(FORCED);
+            until(async || (process.status().is_some() || is_forced()).then_some(())).await;
+            forced += usize::from(is_forced());
+        }
+        assert!(forced <= 1, "{forced} clusters");
+    });
+}
+
+#[test]
+fn a_member_whose_data_is_deleted_refuses_writes_and_still_saves_a_snapshot() {
+    run(LIMIT, async {
+        let cluster = &mut Plan::new(Program::Jangada, 1).start().await;
+        cluster.client(0).put_key("kept", "yes").await.expect("a healthy member");
+        std::fs::remove_dir_all(&cluster.members[0].data).expect("a folder can be removed");
+        cluster.process(0).logged("was deleted or moved while it runs").await;
+        let refusal = until(async || cluster.client(0).put_key("lost", "").await.err()).await;
+        assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
+        let file = cluster.home().join("saved.db");
+        let mut save = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        save.args(["snapshot", "save", "--timeout=60s", "--endpoints", &cluster.endpoints()]);
+        assert!(save.arg(&file).status().expect("it runs").success());
+        let saved = std::fs::read(file).expect("it was saved");
+        assert!(saved.windows(4).any(|bytes| bytes == b"kept"));
     });
 }

@@ -325,3 +325,17 @@ fn only_what_does_not_fit_into_the_queue_is_refused_as_busy() {
         );
     }
 }
+
+#[test]
+fn a_full_follower_leaves_forwarded_commands_in_doubt_after_an_election_timeout() {
+    for events in [[propose(1), Event::LogFull], [Event::LogFull, propose(1)]] {
+        let mut harness = Harness::follower();
+        events.into_iter().for_each(|event| harness.step([event]));
+        harness.sleep_until(
+            options().election_timeout_us + options().heartbeat_interval_us,
+            TWO,
+            1,
+        );
+        assert_eq!(harness.observed, [Observed::InDoubt(1)]);
+    }
+}

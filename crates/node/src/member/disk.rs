@@ -20,6 +20,8 @@
 //!   application may know better which voters have space, and transfer leadership again.
 //! - As a follower it lets [`ELECTIONS_SKIPPED_MAX`] election timeouts pass before it campaigns. If
 //!   only full members are left, one of them leads, so that space can be freed.
+//! - As a follower it may never apply what it forwards. Such commands are in doubt after an election
+//!   timeout, so that their clients turn to another member.
 //!
 //! Until another member leads, a leader continues to accept proposals: the followers can commit
 //! them without its disk. It rejects commands that are not essential
@@ -123,11 +125,21 @@ impl<M: StateMachine> Member<M> {
 
     /// Whether this member leaves an election to voters that have space. Counts how often it does.
     pub(super) fn skips_election(&mut self) -> bool {
-        let is_full = self.disk.is_full || self.disk.report.machine_is_full;
-        let skips =
-            is_full && !self.is_only_voter() && self.disk.elections_skipped < ELECTIONS_SKIPPED_MAX;
+        let skips = self.lacks_space()
+            && !self.is_only_voter()
+            && self.disk.elections_skipped < ELECTIONS_SKIPPED_MAX;
         self.disk.elections_skipped += u32::from(skips);
         skips
+    }
+
+    fn lacks_space(&self) -> bool {
+        self.disk.is_full || self.disk.report.machine_is_full
+    }
+
+    pub(super) fn mark_in_doubt_if_full(&mut self) {
+        if self.lacks_space() && !self.leads() {
+            self.mark_in_doubt();
+        }
     }
 
     /// There is a leader, so the next election is a new one.
@@ -137,6 +149,7 @@ impl<M: StateMachine> Member<M> {
 
     pub(super) fn space_reported(&mut self, report: SpaceReport) {
         self.disk.report = report;
+        self.mark_in_doubt_if_full();
     }
 
     pub(super) fn log_space(&mut self, is_full: bool) {
@@ -148,6 +161,7 @@ impl<M: StateMachine> Member<M> {
             self.disk.full_leader_us = None;
         }
         self.disk.is_full = is_full;
+        self.mark_in_doubt_if_full();
         // A log that waits for space reports it. Its disk is not stalled.
         self.disk.progressed();
     }

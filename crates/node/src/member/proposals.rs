@@ -399,6 +399,7 @@ impl<M: StateMachine> Member<M> {
         self.proposals.submissions = submissions;
         if let RejectReason::NotLeader(Some(leader)) = refused {
             self.forward(leader, forward);
+            self.mark_in_doubt_if_full();
         }
         self.send_refusals(refused_to, refusal);
     }
@@ -469,6 +470,9 @@ impl<M: StateMachine> Member<M> {
         let (now_us, wait_us) = (self.now.monotonic_us, self.options.leader_wait_us);
         if let Some(sequence_max) = self.proposals.take_in_doubt(now_us) {
             self.effects.push(Effect::InDoubt { sequence_max });
+        }
+        if self.proposals.held.is_empty() {
+            return;
         }
         let is_late = |_: &Submission, since_us: u64| since_us + wait_us <= now_us;
         let expired: Vec<_> = std::iter::from_fn(|| self.proposals.held.pop_if(is_late)).collect();

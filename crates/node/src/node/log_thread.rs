@@ -236,6 +236,7 @@ impl<M: StateMachine> LogThread<M> {
                 Err(error) => broken(&error),
             };
             self.tell_space(Space::Reserve);
+            self.metrics.log_blocked.store(true, Ordering::Relaxed);
             if report_at <= Instant::now() {
                 report_at += FULL_REPORT_INTERVAL;
                 tracing::error!("{error}; nothing is acknowledged until then");
@@ -257,6 +258,7 @@ impl<M: StateMachine> LogThread<M> {
             self.log.retry_space();
             self.prepare();
         };
+        self.metrics.log_blocked.store(false, Ordering::Relaxed);
         // A store shows only by a write that it has space again.
         if let OpenLog::Store(_) = self.log {
             self.tell_space(Space::Plenty);

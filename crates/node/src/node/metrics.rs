@@ -15,8 +15,10 @@ use crate::member::Status;
 pub struct NodeMetrics {
     /// The bytes that the log retains.
     pub log_bytes: AtomicU64,
-    /// Set while the log waits for space on its disk.
+    /// Set while the log is short of space on its disk.
     pub log_full: AtomicBool,
+    /// Set while the log has used up its reserve, too, and a write waits for space.
+    pub log_blocked: AtomicBool,
     /// The heartbeats and votes that were not sent because the queue to the peer was full.
     pub control_queue_full: AtomicU64,
     /// When the write to the log in progress began.

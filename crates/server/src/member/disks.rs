@@ -115,6 +115,7 @@ pub(super) struct Disks {
     /// The leader's applied index in its last response.
     leader_applied: Option<u64>,
     is_cut_off: bool,
+    are_files_missing: bool,
 }
 
 impl Disks {
@@ -126,6 +127,14 @@ impl Disks {
     /// so requests would only time out.
     pub(super) fn is_cut_off(&self) -> bool {
         self.is_cut_off
+    }
+
+    pub(super) fn are_files_missing(&self) -> bool {
+        self.are_files_missing
+    }
+
+    pub(super) fn set_files_missing(&mut self, are_missing: bool) {
+        self.are_files_missing = are_missing;
     }
 
     /// Whether [`Disks::step`] has nothing to do while this member's disk has space.

@@ -134,7 +134,8 @@ impl<T: Timer> LessorDriver<T> {
     }
 
     fn look_at_disks(self: &Rc<Self>) {
-        let is_engine_full = self.store.is_short_of_space();
+        let are_files_missing = lock(&self.disks).are_files_missing();
+        let is_engine_full = are_files_missing || self.store.is_short_of_space();
         let is_log_full = self.handle.with_status(|status| status.log_full);
         let is_full = is_engine_full || is_log_full;
         if !is_full && lock(&self.disks).is_idle() {
@@ -156,6 +157,7 @@ impl<T: Timer> LessorDriver<T> {
         };
         let actions = lock(&self.disks).step(self.timer.now(), &observed);
         match actions.changed {
+            Some(true) if are_files_missing => {}
             Some(true) => tracing::error!(
                 is_log_full,
                 is_engine_full,

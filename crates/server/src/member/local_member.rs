@@ -222,7 +222,9 @@ impl<T: Timer> LocalMember<T> {
     async fn proposed(&self, buffer: BytesMut) -> Result<Reply, RequestError> {
         let Inner { member, timer, counts, .. } = &*self.inner;
         let LocalMemberOptions { handle, request_timeout, .. } = member;
-        if self.is_cut_off() {
+        let is_blocked = member.metrics.log_blocked.load(Ordering::Relaxed)
+            && handle.with_status(|status| status.soft_state.role != RoleKind::Leader);
+        if is_blocked || self.is_cut_off() {
             return Err(RequestError::DiskFull);
         }
         counts.pending.fetch_add(1, Ordering::Relaxed);
@@ -249,6 +251,7 @@ impl<T: Timer> LocalMember<T> {
             ProposeError::Stopped => RequestError::Stopped,
             // Whatever else fails, the command may still be applied.
             _ if is_late() => RequestError::Timeout,
+            _ if self.is_disk_full() => RequestError::TimeoutApplied,
             _ => RequestError::InDoubt,
         });
         match answer {

@@ -14,6 +14,7 @@ mod checks;
 mod clean_shutdown;
 mod clock;
 mod compaction;
+mod directories;
 mod disks;
 mod forced;
 mod join;
@@ -227,7 +228,8 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let startup = clean_shutdown.startup(applied, has_log)?;
     if startup == Startup::Crashed {
         tracing::warn!(
-            "restarted after a crash; local reads are refused until a leader confirms the state"
+            "restarted after a crash, or a stop with a full disk; local reads are refused until a \
+             leader confirms the state"
         );
     }
     let member = LocalMemberOptions {
@@ -264,8 +266,10 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         .on_thread_start(let_member_go_first)
         .build()?;
     let local = tokio::task::LocalSet::new();
-    let ended = local
-        .block_on(&runtime, serve::serve(config, opened, engine, api, service, metrics, outside));
+    // As a task of its own, it is not polled whenever another task wakes.
+    let serving =
+        local.spawn_local(serve::serve(config, opened, engine, api, service, metrics, outside));
+    let ended = local.block_on(&runtime, serving).map_err(std::io::Error::other)?;
     // Does not wait for blocking work, such as a slow DNS lookup of a peer.
     drop(local);
     accepting.shutdown_background();

@@ -23,8 +23,8 @@ use super::local_member::{LocalMember, TokioTimer};
 use super::machine::KvMachine;
 use super::reports::Reports;
 use super::{
-    CleanShutdown, RunError, certificates, checks, compaction, membership_log, probe, reporter,
-    texts,
+    CleanShutdown, RunError, certificates, checks, compaction, directories, membership_log, probe,
+    reporter, texts,
 };
 use crate::config::{Config, Listener, Listeners, MemberId, Scheme};
 use crate::connection::{ClientListener, Security, serve_secured};
@@ -100,6 +100,8 @@ pub(super) async fn serve(
         .auto_compaction
         .map(|settings| tokio::task::spawn_local(compaction::tick(settings, api.clone())));
     let logging = tokio::task::spawn_local(membership_log::follow(api.clone()));
+    let files = directories::watch(config.data_dir.clone(), config.wal_dir.clone(), api.clone());
+    let files = tokio::task::spawn_local(files);
     let publishing = tokio::task::spawn_local(publish(api.clone(), config));
     let watching = tokio::task::spawn_local(checks::run(node_metrics, api, shutdown, reports));
     let mut signals = Signals::open()?;
@@ -116,6 +118,7 @@ pub(super) async fn serve(
         logging.abort();
         watching.abort();
         probing.abort();
+        files.abort();
         certificates.abort();
         compacting.inspect(|compacting| compacting.abort());
         reporter.inspect(|reporter| reporter.abort());
