@@ -46,7 +46,7 @@ struct Options {
     /// How many clients put at the same time
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64, 256, 1024, 4096])]
     proposers: Vec<usize>,
-    /// Only the libraries whose name contains this
+    /// Only the subject of this name, or else those whose name contains it
     #[arg(long)]
     subject: Option<String>,
     #[command(flatten)]
@@ -76,7 +76,8 @@ fn main() {
             Subject::new("baseline: one task", move |time| run(Baseline::start(), proposers, time)),
         ];
         if let Some(wanted) = &subject {
-            subjects.retain(|subject| subject.name().contains(wanted));
+            let is_whole = subjects.iter().any(|subject| subject.name() == wanted);
+            subjects.retain(|it| it.name() == wanted || !is_whole && it.name().contains(wanted));
         }
         suite.scenario(&format!("{proposers} proposers"), subjects);
     }

@@ -250,8 +250,16 @@ impl EntryBuilder {
         EntryBuilder { buffer, kind, version, group, proposal_id, payload_crc }
     }
 
+    /// The same entry for another proposal, without computing the payload's checksum again.
+    #[must_use]
+    #[inline]
+    pub fn with_proposal_id(self, proposal_id: ProposalId) -> EntryBuilder {
+        EntryBuilder { proposal_id, ..self }
+    }
+
     /// The size of the future entry in bytes.
     #[must_use]
+    #[inline]
     pub fn entry_bytes(&self) -> usize {
         self.buffer.len()
     }
@@ -264,6 +272,7 @@ impl EntryBuilder {
 
     /// The proposal that creates the entry.
     #[must_use]
+    #[inline]
     pub fn proposal_id(&self) -> ProposalId {
         self.proposal_id
     }
@@ -345,6 +354,7 @@ impl Entry {
 
     /// The whole entry, as encoded.
     #[must_use]
+    #[inline]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }

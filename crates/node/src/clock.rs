@@ -16,10 +16,13 @@ impl Clock {
     }
 
     pub(crate) fn now(&self) -> Now {
-        let monotonic = self.origin.elapsed();
         // Before 1970, the wall clock reads 0, and entries keep the highest time seen so far.
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-        Now { monotonic_us: micros(monotonic), wall_ms: micros(wall) / 1000 }
+        Now { monotonic_us: self.monotonic_us(), wall_ms: micros(wall) / 1000 }
+    }
+
+    pub(crate) fn monotonic_us(&self) -> u64 {
+        micros(self.origin.elapsed())
     }
 
     pub(crate) fn instant(&self, monotonic_us: u64) -> Instant {

@@ -14,17 +14,20 @@ use jangada_raft::{Index, LogId};
 #[derive(Debug)]
 pub(crate) struct EntryCache {
     before: LogId,
+    /// Kept here, since reading it from the last entry often misses the processor's cache.
+    last: LogId,
     entries: VecDeque<Entry>,
     bytes: u64,
 }
 
 impl EntryCache {
     pub(crate) fn new(last: LogId) -> EntryCache {
-        EntryCache { before: last, entries: VecDeque::new(), bytes: 0 }
+        EntryCache { before: last, last, entries: VecDeque::new(), bytes: 0 }
     }
 
+    #[inline]
     pub(crate) fn last(&self) -> LogId {
-        self.entries.back().map_or(self.before, Entry::log_id)
+        self.last
     }
 
     /// The log ID before the first entry held. All entries up to it are durable (invariant 2), so
@@ -46,18 +49,16 @@ impl EntryCache {
         while log_id.index < self.last().index {
             match self.entries.pop_back() {
                 Some(entry) => self.bytes -= entry.bytes().len() as u64,
-                None => {
-                    self.before = log_id;
-                    return;
-                }
+                None => self.before = log_id,
             }
+            self.last = self.entries.back().map_or(self.before, Entry::log_id);
         }
     }
 
     pub(crate) fn push(&mut self, entry: Entry) {
-        let last = self.last();
-        assert!(entry.log_id().index == last.index.next(), "entry cache invariant 1: contiguous");
-        assert!(last.term <= entry.log_id().term, "entry cache invariant 1: terms never fall");
+        let last = std::mem::replace(&mut self.last, entry.log_id());
+        assert!(self.last.index == last.index.next(), "entry cache invariant 1: contiguous");
+        assert!(last.term <= self.last.term, "entry cache invariant 1: terms never fall");
         self.bytes += entry.bytes().len() as u64;
         self.entries.push_back(entry);
     }
@@ -82,6 +83,9 @@ impl EntryCache {
         assert!(self.holds(from) && last <= self.last().index, "the range is held");
         let skip = usize::try_from(from.0 - self.before.index.0 - 1).expect("held in memory");
         let count = usize::try_from(last.0 - from.0 + 1).expect("held in memory");
+        if self.bytes <= bytes_max {
+            return skip..skip + count;
+        }
         let mut bytes = 0;
         let beyond = self.entries.range(skip..skip + count).position(|entry| {
             bytes += entry.bytes().len() as u64;

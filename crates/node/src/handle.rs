@@ -289,6 +289,9 @@ impl<M: StateMachine> Handle<M> {
             return Proposed::refused(self.shared.clone(), ProposeError::TooLarge);
         }
         let level = M::required_cluster_version(version); // outside the lock, since it is user code
+        // So is the payload's checksum.
+        let (group, unnamed) = (self.shared.group, ProposalId::default());
+        let builder = EntryBuilder::new(buffer, EntryType::Command, version, group, unnamed);
         let mut inner = lock(&self.shared.inner);
         if inner.stopped {
             return Proposed::refused(self.shared.clone(), ProposeError::Stopped);
@@ -297,16 +300,14 @@ impl<M: StateMachine> Handle<M> {
         if cluster.feature_level < level || cluster.commands < version {
             return Proposed::refused(self.shared.clone(), ProposeError::UnsupportedVersion);
         }
-        let queued_bytes = inner.queued_bytes + buffer.len();
+        let queued_bytes = inner.queued_bytes + builder.entry_bytes();
         if PROPOSALS_MAX <= inner.proposals.slots.len() || QUEUED_BYTES_MAX < queued_bytes {
             return Proposed::refused(self.shared.clone(), ProposeError::Busy);
         }
         inner.queued_bytes = queued_bytes;
         let sequence = inner.proposals.push();
         let proposal_id = ProposalId { boot_id: self.shared.boot_id, sequence };
-        let builder =
-            EntryBuilder::new(buffer, EntryType::Command, version, self.shared.group, proposal_id);
-        inner.events.push(event(builder));
+        inner.events.push(event(builder.with_proposal_id(proposal_id)));
         let is_alone = inner.proposals.slots.len() == 1;
         self.shared.go_on(inner, is_alone);
         let (shared, span) = (self.shared.clone(), RequestSpan::default());

@@ -415,7 +415,7 @@ const WAITING_MAX: usize = 8;
 
 /// The fewest entries that are purged at once: enough to make the check for them cheap, and few
 /// enough to fit into the processor's cache.
-const PURGE_ENTRIES: u64 = 4096;
+const PURGE_ENTRIES: u64 = 1024;
 
 /// A log of this size is purged even if it holds fewer entries.
 const PURGE_BYTES: u64 = 16 << 20;
@@ -603,7 +603,7 @@ impl<M: StateMachine> Cluster<M> {
     /// postpone the deadline, and a loop that wakes too early finds nothing to do.
     fn arm(&mut self) -> Option<Instant> {
         let next_us = self.next_us();
-        let has_passed = self.armed_us <= self.clock.now().monotonic_us;
+        let has_passed = self.armed_us <= self.clock.monotonic_us();
         (next_us < self.armed_us || has_passed).then(|| {
             self.armed_us = next_us;
             self.clock.instant(next_us)
@@ -623,7 +623,7 @@ fn run_on_this_thread<M: StateMachine>(lender: &Lender<M>) {
             continue;
         }
         cluster.armed_us = cluster.next_us();
-        let wait = cluster.armed_us.saturating_sub(cluster.clock.now().monotonic_us);
+        let wait = cluster.armed_us.saturating_sub(cluster.clock.monotonic_us());
         drop(cluster);
         std::thread::park_timeout(Duration::from_micros(wait));
     }

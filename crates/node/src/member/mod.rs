@@ -322,10 +322,7 @@ impl<M: StateMachine> Member<M> {
                 self.log_read_for(peer, entries);
             }
             Event::LogRead { reader: LogReader::Apply, entries } => self.log_read_to_apply(entries),
-            Event::LogPurged(log_id) => {
-                self.log.last_purged = log_id;
-                self.raft.purge(log_id);
-            }
+            Event::LogPurged(log_id) => self.log_purged(log_id),
             Event::LogFull => self.log_space(true),
             Event::LogHasSpace => self.log_space(false),
             Event::SpaceReported(report) => self.space_reported(report),

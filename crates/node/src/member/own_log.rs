@@ -116,6 +116,16 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// No peer can be sent purged entries. Freed now, their memory is still in the processor's
+    /// cache if the log is short.
+    pub(super) fn log_purged(&mut self, log_id: LogId) {
+        self.log.last_purged = log_id;
+        self.raft.purge(log_id);
+        if self.log.writes_at_once {
+            self.log.entry_cache.shrink(0, log_id.index.min(self.releasable()));
+        }
+    }
+
     /// The last index that is durable here and either applied or never will be. A quarantined
     /// member applies nothing more if its state machine supports no snapshots, since nothing can
     /// replace the state.

@@ -63,6 +63,9 @@ impl<W, S> LeaderRequests<W, S> {
     }
 
     pub(super) fn take_sent(&mut self, is_taken: impl Fn(&Sent<S>) -> bool) -> Vec<(RequestId, S)> {
+        if self.sent.is_empty() {
+            return Vec::new();
+        }
         let taken = self.sent.iter().filter(|(_, sent)| is_taken(sent));
         let request_ids: Vec<RequestId> = taken.map(|(request_id, _)| *request_id).collect();
         let remove =
@@ -71,6 +74,9 @@ impl<W, S> LeaderRequests<W, S> {
     }
 
     pub(super) fn take_expired(&mut self, now_us: u64) -> Vec<W> {
+        if self.waiting.is_empty() {
+            return Vec::new();
+        }
         let is_late = |(_, expires_us): &&(W, u64)| *expires_us <= now_us;
         let late = self.waiting.iter().take_while(is_late).count();
         self.waiting.drain(..late).map(|(request, _)| request).collect()
