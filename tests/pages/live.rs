@@ -267,7 +267,9 @@ async fn see_locks_and_leases(browser: &Browser, api: &Api) {
     browser.wait_for_text(".locks", "eve.example").await;
     let first = browser.text(".lock li:first-child").await;
     assert!(first.contains("workers/ada") && first.contains("bob.example"), "{first}");
-    assert!(!first.contains("eve"), "{first}");
+    assert!(!first.contains("eve") && first.contains("fencing token"), "{first}");
+    let waiters = browser.text(".lock li:not(:first-child)").await;
+    assert!(waiters.contains("place 1 in the queue") && !waiters.contains("token"), "{waiters}");
     browser.resize(1280, 380).await;
     browser.screenshot("locks").await;
     browser.resize(1280, 800).await;
@@ -305,7 +307,8 @@ async fn see_tree_and_history(browser: &Browser, api: &Api) {
     assert_eq!(browser.text("del").await, "-   \"image\": \"shop:1.4\",\n-   \"replicas\": 3");
     assert_eq!(browser.text("ins").await, "+   \"image\": \"shop:1.5\",\n+   \"replicas\": 5");
     browser.prefer("dark").await;
-    browser.resize(1280, 900).await;
+    assert_eq!(browser.text(".diff .omitted").await, "2 unchanged lines");
+    browser.resize(1280, 1000).await;
     browser.screenshot("keys").await;
     browser.click(".choice button:nth-child(2)").await;
     browser.wait_for_text(".value", "regions:\n  - eu\n  - \"no\"\nreplicas: 5").await;

@@ -557,7 +557,8 @@ function problemsOf(cluster) {
       `${reached === 1 && own.votes ? "itself" : reached}. Writes are refused.`,
     `Start ${needed - reached < gone.length ? `at least ${needed - reached} of ` : ""}` +
       `${namesOf(gone)}, or repair the network to the peer port. If a majority is lost for ` +
-      "good, see “Recover from quorum loss” in the operations guide.",
+      "good, one member can continue alone with `--force-new-cluster`, which may lose writes. " +
+      "Follow the steps under “Recover from quorum loss” in `docs/operations.md`.",
     links.length && [" If the others run, they may have a leader:", links]);
   } else if (!leader) {
     add("bad", "Writes wait until a leader is elected.", "That takes a second or two. If it " +
@@ -1018,11 +1019,19 @@ function diffPanel(lines) {
   const isChanged = ([sign]) => sign !== " ";
   if (!lines.some(isChanged)) return h("p.muted", "What is shown of the two values is equal.");
   const isNear = (at) => lines.slice(Math.max(0, at - 3), at + 4).some(isChanged);
-  const rows = lines.flatMap(([sign, line], at) => {
-    if (isNear(at)) return [[{ "+": "ins", "-": "del", " ": "span" }[sign], `${sign} ${line}`]];
-    return at === 0 || isNear(at - 1) ? [["span.muted", "  ⋯"]] : [];
-  });
-  if (DIFF_LINES_MAX < rows.length) rows.splice(DIFF_LINES_MAX, Infinity, ["span.muted", "  ⋯"]);
+  const rows = [];
+  for (let at = 0; at < lines.length; ) {
+    const first = at++;
+    while (!isNear(first) && at < lines.length && !isNear(at)) at++;
+    const [sign, line] = lines[first];
+    // A note about a single line would be no shorter than the line.
+    rows.push(at - first === 1 ? [{ "+": "ins", "-": "del", " ": "span" }[sign], `${sign} ${line}`]
+      : ["span.omitted", `${number(at - first)} unchanged lines`]);
+  }
+  if (DIFF_LINES_MAX < rows.length) {
+    const note = `The difference is longer. These were its first ${number(DIFF_LINES_MAX)} lines.`;
+    rows.splice(DIFF_LINES_MAX, Infinity, ["span.omitted", note]);
+  }
   return h("pre.diff", { tabindex: 0 }, rows.map(([tag, text]) => h(tag, text)));
 }
 
@@ -1239,7 +1248,7 @@ function lockCard({ name, count: total, queue }) {
       ? ["lease ", leaseLink(lease)]
       : [keyLink(atob(key)), " has no lease and never expires"];
     const details = [lease && remaining_s !== null && `${timeLeft(remaining_s)} left`,
-      `fencing token ${create_revision}`].filter(Boolean).join(" · ");
+      at ? `place ${at} in the queue` : `fencing token ${create_revision}`].filter(Boolean).join(" · ");
     return h("li", { "data-id": key }, role, h("div", h("p", who || h("strong", session)),
       h("p.muted", who && [session, " · "], details)));
   };
@@ -1379,7 +1388,7 @@ function masthead() {
     h("div.actions",
       h("span", { role: "status" },
         isPaused ? badge("plain", `Paused at ${clock(state.clusterAt)}`) : badge(tone, word)),
-      button(isPaused ? "Resume" : "Pause", togglePause, { id: "pause" }),
+      button(isPaused ? "Resume updates" : "Pause updates", togglePause, { id: "pause" }),
       cluster.user && button(`Log out ${cluster.user}`, () => logOut(), { id: "logout" })));
 }
 
