@@ -16,6 +16,8 @@ const STAGE_HEIGHT = 400;
 const RADIUS = 27;
 /** The part of a cut link that a message travels. */
 const BARRIER = 0.3;
+/** The words with which a reason begins if a member says no. */
+const REFUSAL = /^ (refuses to vote|would not vote|ignores the vote request|rejects)/;
 
 const $ = (id) => document.getElementById(id);
 const isCalm = () => matchMedia("(prefers-reduced-motion: reduce)").matches;
@@ -340,7 +342,7 @@ function finishGlide() {
 
 function play(shall) {
   isPlaying = shall;
-  $("play").textContent = shall ? "Pause" : "Play";
+  $("play").textContent = shall ? "Stop" : "Play";
   if (shall) wake();
   if (view) drawNarration();
 }
@@ -727,11 +729,13 @@ function drawEvents() {
 function drawReason({ level, text, section, function: path }) {
   const link = path && html("a", { href: `/source/${path}` }, path.split("/")[1]);
   const [, subject, rest] = unbroken(text).match(/^([\da-f]+(?= ))?(.*)$/s);
+  const refusal = rest.match(REFUSAL)?.[0] ?? "";
   return html(
     "p",
-    { class: level },
+    { class: refusal ? `${level} refusal` : level },
     subject && html("b", { class: "subject" }, subject),
-    `${rest} `,
+    refusal && html("strong", {}, refusal),
+    `${rest.slice(refusal.length)} `,
     path && html("small", {}, `${section} `, link),
   );
 }
@@ -742,7 +746,7 @@ function drawActions() {
   for (const [action, command] of Object.entries(ACTIONS)) button(action).disabled = !command(id);
   $("selected").textContent = `Member ${id}`;
   button("kill").textContent = isDown(id) ? "Restart" : "Kill";
-  button("pause").textContent = isPaused(id) ? "Resume" : "Pause";
+  button("pause").textContent = isPaused(id) ? "Resume process" : "Pause process";
   button("slow").ariaPressed = view.faults.slow.includes(id);
   const links = view.ids.filter((peer) => peer !== id).map((peer) => [peer, isCut(id, peer)]);
   redraw("cuts", [id, links], () =>
@@ -842,7 +846,7 @@ on("show-bug", () =>
           .map((it) => [`${sign} ${it}`, name]);
       const added = edit.after ? lines(edit.after, "+", "bad") : [];
       return [
-        [`// ${edit.file}`, "comment"],
+        [`// In ${edit.file}, this bug changes only the following part.`, "comment"],
         ...lines(edit.before, "-", "good"),
         ...added,
         ["", ""],
