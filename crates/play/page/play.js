@@ -210,11 +210,11 @@ function voters() {
   return state.pending ?? state.voters;
 }
 
-/** A member that has never joined, or else a new one. */
+/** A member that has never joined, or else a new one. The ID of a removed one is never reused. */
 function joiner() {
   const ids = Array.from({ length: MEMBERS_MAX }, (_, index) => String(index + 1));
   const isFree = (id) => !view.members.get(id)?.voters.length && !voters().includes(id);
-  return ids.find(isFree) ?? ids.find((id) => !voters().includes(id));
+  return ids.find(isFree);
 }
 
 /** The command of each button, for the selected member. A button without one is disabled. */
@@ -239,11 +239,11 @@ const ACTIONS = {
   "read-here": (id) => `read ${id}`,
 };
 
-function lose({ from, to, sent, due }) {
+function lose({ from, to, text, sent, due }) {
   act(() => {
     const isOnLink = (it) => it.from === from && it.to === to && it.fate !== "blocked";
     const link = recording.flights.filter((it) => isOnLink(it) && isInFlight(it));
-    const older = link.findIndex((it) => it.sent === sent && it.due === due);
+    const older = link.findIndex((it) => it.text === text && it.sent === sent && it.due === due);
     return older < 0 ? [] : [`lose ${from} ${to} ${older}`];
   });
 }
@@ -437,12 +437,13 @@ function redraw(id, key, children) {
 /** One word for a member. It also selects its style. */
 function status(id) {
   const { role, voters, outgoing = [], learners = [], recovering } = view.members.get(id);
+  const isVoter = role !== "follower" || voters.includes(id) || outgoing.includes(id);
+  const isJoining = voters.length === 0 || view.members.get(leader())?.learners?.includes(id);
+  // A removed member stops by itself, which is no fault.
+  if (!isVoter && !learners.includes(id) && !isJoining && !recovering) return "removed";
   if (isDown(id)) return "down";
   if (recovering) return "recovering";
-  if (role !== "follower" || voters.includes(id) || outgoing.includes(id)) return role;
-  if (learners.includes(id)) return "learner";
-  const leads = view.members.get(leader());
-  return voters.length === 0 || leads?.learners?.includes(id) ? "joining" : "removed";
+  return isVoter ? role : learners.includes(id) ? "learner" : "joining";
 }
 
 /** Draws what changes only from frame to frame. */

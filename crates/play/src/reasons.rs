@@ -77,7 +77,7 @@ impl<'a> Explanation<'a> {
                 self,
                 Decision,
                 rules::PEER_DOWN,
-                "finds that its leader {peer} refuses connections, and stops waiting for it."
+                "cannot reconnect to its leader {peer}, and stops waiting for it."
             ),
             Input::PeerUp(peer) if before.leader() != after.leader() => {
                 say!(self, Decision, rules::PEER_UP, "reaches {peer} again, and follows it.");

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use jangada_raft::{AppendOutcome, Index, Input, LogIdRange, Message, NodeId, Raft};
-use jangada_sim::world::observer::{Conditions, Observation, Observer, Step};
+use jangada_sim::world::observer::{Conditions, Observation, Observer, Payload, Step};
 use serde::{Serialize, Serializer};
 
 use crate::reasons::{Level, Reason, explain};
@@ -59,7 +59,7 @@ struct Recorder {
     /// Whether a note has described the next change of the conditions.
     has_note: bool,
     /// The messages in flight on each link, oldest first, with the numbers of their flights.
-    in_flight: BTreeMap<(NodeId, NodeId), VecDeque<(usize, Message)>>,
+    in_flight: BTreeMap<(NodeId, NodeId), VecDeque<(usize, Payload)>>,
     dropped_flights: usize,
 }
 
@@ -146,7 +146,7 @@ pub(crate) enum Fate {
     Unknown,
     Received,
     Lost,
-    /// Sent on a link that is cut.
+    /// Sent on a link that is cut, or on a connection that is broken.
     Blocked,
 }
 
@@ -167,8 +167,9 @@ impl Observer for Recording {
                 let fate = if is_blocked { Fate::Blocked } else { Fate::Unknown };
                 self.send(at, (from, to), message, due_us, fate);
             }
-            Observation::Lost { from, to, position } => {
-                self.land(at, (from, to), position, Fate::Lost);
+            Observation::Landed { from, to, position, is_lost } => {
+                let fate = if is_lost { Fate::Lost } else { Fate::Received };
+                self.land(at, (from, to), position, fate);
             }
             Observation::Conditions(conditions) => self.conditions(at, conditions),
             Observation::Note { member, text } => {
@@ -243,7 +244,7 @@ impl Recording {
         })
     }
 
-    fn send(&mut self, at: u64, link: (NodeId, NodeId), it: Message, due: Option<u64>, fate: Fate) {
+    fn send(&mut self, at: u64, link: (NodeId, NodeId), it: Payload, due: Option<u64>, fate: Fate) {
         let number = self.recorder.dropped_flights + self.flights.len();
         self.flights.push_back(Flight {
             from: Id(link.0),
@@ -251,7 +252,7 @@ impl Recording {
             kind: kind(&it),
             text: describe(&it),
             entries: match &it {
-                Message::AppendRequest(request) => last_terms(&request.range),
+                Payload::Raft(Message::AppendRequest(request)) => last_terms(&request.range),
                 _ => Vec::new(),
             },
             sent: at,
@@ -269,13 +270,13 @@ impl Recording {
         }
     }
 
-    /// If losses are not reported, an older equal message was probably lost, so the newest counts.
+    /// Finds the flight of a message whose arrival is not reported. An older equal message was
+    /// probably lost, so the newest counts.
     fn receive(&mut self, at: u64, link: (NodeId, NodeId), message: &Message) {
         let Some(in_flight) = self.recorder.in_flight.get(&link) else { return };
-        let is_ordered = self.flights.back().is_some_and(|flight| flight.due.is_some());
-        let is_it = |(_, sent): &(usize, Message)| sent == message;
-        let position = if is_ordered { Some(0) } else { in_flight.iter().rposition(is_it) };
-        if let Some(position) = position {
+        let is_reported = self.flights.back().is_some_and(|flight| flight.due.is_some());
+        let is_it = |(_, sent): &(_, _)| matches!(sent, Payload::Raft(it) if it == message);
+        if !is_reported && let Some(position) = in_flight.iter().rposition(is_it) {
             self.land(at, link, position, Fate::Received);
         }
     }
@@ -434,7 +435,8 @@ fn last_terms(range: &LogIdRange) -> Vec<u64> {
 }
 
 /// The class by which the page draws a message.
-fn kind(message: &Message) -> &'static str {
+fn kind(payload: &Payload) -> &'static str {
+    let Payload::Raft(message) = payload else { return "other" };
     let answer = |is_granted| if is_granted { "yes" } else { "no" };
     match message {
         Message::PreVoteRequest(_) => "pre-vote",
@@ -452,9 +454,9 @@ fn kind(message: &Message) -> &'static str {
 }
 
 /// The module's own text lists each entry, and an append may have thousands.
-fn describe(message: &Message) -> String {
+fn describe(message: &Payload) -> String {
     match message {
-        Message::AppendRequest(request) if CARRIED_MAX < request.range.len() => {
+        Payload::Raft(Message::AppendRequest(request)) if CARRIED_MAX < request.range.len() => {
             let (term, prev, commit) = (request.term, request.range.prev, request.commit);
             let last = request.range.last_log_id();
             format!("AppendRequest term {term} {prev} + [... {last}] commit {commit}")

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use jangada_raft::{Index, NodeId, Raft};
-use jangada_sim::core_world::sandbox::{MEMBERS_MAX, Sandbox};
+use jangada_sim::sandbox::{MEMBERS_MAX, Sandbox};
 use jangada_sim::world::observer::{Observer, observed};
 use jangada_sim::{Plan, Scenario};
 

@@ -5,7 +5,7 @@
 use std::str::FromStr;
 
 use jangada_raft::{NodeId, RoleKind};
-use jangada_sim::core_world::sandbox::{Action, MEMBERS_MAX};
+use jangada_sim::sandbox::{Action, MEMBERS_MAX};
 
 /// An hour of clicks. It also keeps a link to the script within what browsers accept.
 pub(crate) const SCRIPT_BYTES_MAX: usize = 64 << 10;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use jangada::{ApplyResult, Entry, StateMachine};
 use jangada_raft::{Input, LogId, Message, Output, Term, Timer};
-use jangada_sim::core_world::sandbox::Sandbox;
+use jangada_sim::sandbox::Sandbox;
 use jangada_sim::run::scenario::SCENARIOS;
 use jangada_sim::world::observer::{Observation, Step, observed};
 use jangada_sim::{Choices, Plan};

@@ -8,8 +8,6 @@
 //! [`run`] injects faults, then stops them. The members must then elect a leader within
 //! [`LEADER_US`] and finish all work within [`FINISH_US`].
 
-pub mod sandbox;
-
 mod changes;
 mod chaos;
 mod network;

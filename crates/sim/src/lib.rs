@@ -23,7 +23,8 @@
 //!
 //! Two more tools test the consensus module. The [`checker`] explores all its interleavings within
 //! small bounds. The [`core_world`] runs it alone, which is fast enough for long runs. Both compare
-//! each step with the [`specification`].
+//! each step with the [`specification`]. So does the [`sandbox`], in which a script steers the
+//! production members.
 //!
 //! # Your own state machine
 //!
@@ -68,6 +69,7 @@ pub mod history;
 pub mod invariants;
 pub mod linearizability;
 pub mod run;
+pub mod sandbox;
 pub mod specification;
 pub mod world;
 

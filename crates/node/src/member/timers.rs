@@ -2,6 +2,9 @@
 
 use jangada_raft::Timer;
 
+use super::Member;
+use crate::machine::StateMachine;
+
 /// The clocks as the driver reads them for a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Now {
@@ -79,5 +82,13 @@ impl Timers {
 
     pub(super) fn next_us(&self) -> Option<u64> {
         self.deadlines.iter().flatten().copied().min()
+    }
+}
+
+impl<M: StateMachine> Member<M> {
+    /// When a timer of the consensus module fires, in microseconds of the monotonic clock; `None`
+    /// if it does not run. A debugger changes this between two steps, to hold or to fire the timer.
+    pub fn timer_deadline_mut(&mut self, timer: Timer) -> &mut Option<u64> {
+        self.timers.place(timer)
     }
 }

@@ -160,11 +160,6 @@ impl Disk {
         }
     }
 
-    /// Destroys the log and the state machine. Term and vote remain.
-    pub(super) fn lose_log(&mut self) {
-        *self = Disk { hard_state: self.hard_state, is_recovering: true, ..Disk::default() };
-    }
-
     /// Resets the log to the installed snapshot if the state machine is ahead of it.
     fn joins(&mut self) {
         let Some(Carried(covered)) = self.installed.take() else { return };

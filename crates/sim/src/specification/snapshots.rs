@@ -45,8 +45,12 @@ impl Specification {
         let mut kept = self.committed_up_to(log.prev)?;
         kept.splice(log);
         self.restarts(id, hard_state, commit, |disk| {
-            let is_one = (disk.term, disk.vote) == hard_state;
+            // A log that finds no vote of its term records one for the member itself, so that the
+            // member gives none (`docs/log-format.md`).
+            let abstains = (disk.term, disk.vote.or(Some(id))) == hard_state;
+            let is_one = (disk.term, disk.vote) == hard_state || abstains;
             if is_one {
+                disk.vote = hard_state.1;
                 disk.log = kept.clone();
             }
             is_one

@@ -18,22 +18,32 @@ use crate::choices::Choices;
 use crate::faults::{Fault, FaultCounts};
 use crate::world::fault_injector::FaultInjector;
 
-/// As on a local network.
-const DELAY_US: (u64, u64) = (50, 400);
-
 /// The delay of a late message.
 const DELAY_LONG_US: (u64, u64) = (5_000, 400_000);
-
-/// The delay before the first attempt to reconnect.
-const RECONNECT_US: (u64, u64) = (100, 2_000);
 
 /// How long an attempt waits for a silent peer. The transport allows the first attempt 50 ms.
 const SILENCE_US: (u64, u64) = (50_000, 60_000);
 
-const RETRY_US: (u64, u64) = (20_000, 150_000);
+/// The delays of a network in microseconds, most of them as the lowest and the highest value.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    pub(crate) delay_us: (u64, u64),
+    /// The least time between two arrivals on a connection.
+    pub(crate) gap_us: u64,
+    /// The delay before the first attempt to reconnect.
+    pub(crate) reconnect_us: (u64, u64),
+    pub(crate) retry_us: (u64, u64),
+    /// How long TCP retransmits before the connection fails.
+    pub(crate) give_up_us: (u64, u64),
+}
 
-/// How long TCP retransmits before the connection fails.
-const GIVE_UP_US: (u64, u64) = (100_000, 1_500_000);
+const LOCAL_NETWORK: Timing = Timing {
+    delay_us: (50, 400),
+    gap_us: 1,
+    reconnect_us: (100, 2_000),
+    retry_us: (20_000, 150_000),
+    give_up_us: (100_000, 1_500_000),
+};
 
 /// A message in flight.
 #[derive(Clone, Debug)]
@@ -159,6 +169,7 @@ pub struct SimNetwork<M> {
     slow: BTreeMap<(NodeId, NodeId), Slow>,
     /// The highest epoch of a connection that was added after the start.
     epoch_last: u64,
+    pub(crate) timing: Timing,
     /// Future events with their times in microseconds. The caller takes them.
     pub later: Vec<(u64, NetworkEvent<M>)>,
 }
@@ -190,6 +201,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
             cut: BTreeSet::new(),
             slow: BTreeMap::new(),
             epoch_last: LATER_EPOCHS,
+            timing: LOCAL_NETWORK,
             later: Vec::new(),
         }
     }
@@ -213,7 +225,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
                 let epoch = self.epoch_last;
                 self.connections.insert(key, Connection { epoch, ..Connection::default() });
                 if self.alive.contains(&member) {
-                    let at = between(weather, RECONNECT_US);
+                    let at = between(weather, self.timing.reconnect_us);
                     self.disconnect(key, at);
                     self.connections.get_mut(&key).expect("listed").lost = false;
                 }
@@ -231,7 +243,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
     /// Closes a connection at the receiver. The sender notices and dials again at once.
     pub fn hang_up(&mut self, weather: &mut Weather<'_>, way: (NodeId, NodeId, ConnectionClass)) {
         if self.is_connected(way.0, way.1, way.2) {
-            let at = between(weather, RECONNECT_US);
+            let at = between(weather, self.timing.reconnect_us);
             self.disconnect(way, at);
         }
     }
@@ -243,10 +255,26 @@ impl<M: Clone + Debug> SimNetwork<M> {
         (from, to, class): (NodeId, NodeId, ConnectionClass),
         epoch: u64,
     ) {
-        let at = between(weather, RETRY_US);
+        let at = between(weather, self.timing.retry_us);
         if self.is_due((from, to, class), epoch) {
             self.later.push((at, NetworkEvent::Reconnect { from, to, class, epoch }));
         }
+    }
+
+    /// Schedules an early attempt for each broken connection that could be established now.
+    pub(crate) fn redial(&mut self, weather: &mut Weather<'_>) {
+        for (&(from, to, class), &Connection { pending, epoch, .. }) in &self.connections {
+            if pending && self.reaches(from, to) {
+                let at = between(weather, self.timing.reconnect_us);
+                self.later.push((at, NetworkEvent::Reconnect { from, to, class, epoch }));
+            }
+        }
+    }
+
+    /// Whether the connection on which a message was sent has not broken since.
+    pub(crate) fn carries(&self, packet: &Packet<M>) -> bool {
+        let connection = self.connections.get(&(packet.from, packet.to, packet.class));
+        connection.is_some_and(|connection| connection.epoch == packet.epoch)
     }
 
     /// Whether a partition blocks this direction.
@@ -297,19 +325,19 @@ impl<M: Clone + Debug> SimNetwork<M> {
             return;
         }
         if !reachable {
-            let at = between(weather, GIVE_UP_US);
+            let at = between(weather, self.timing.give_up_us);
             self.disconnect(packet, at);
             return;
         }
         for fault in [Fault::MessageLost, Fault::ConnectionReset] {
             if weather.should_inject(fault) {
                 weather.counts.count(fault);
-                let at = between(weather, RECONNECT_US);
+                let at = between(weather, self.timing.reconnect_us);
                 self.disconnect(packet, at);
                 return;
             }
         }
-        let mut at = between(weather, DELAY_US);
+        let mut at = between(weather, self.timing.delay_us);
         if weather.should_inject(Fault::MessageDelayed) {
             weather.counts.count(Fault::MessageDelayed);
             at = between(weather, DELAY_LONG_US);
@@ -325,7 +353,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
             overtakes = true;
         }
         if !overtakes {
-            at = at.max(connection.last_us + 1);
+            at = at.max(connection.last_us + self.timing.gap_us);
             connection.last_us = at;
         }
         let packet = Packet { from, to, class, message, epoch: connection.epoch };
@@ -348,7 +376,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
             return true;
         }
         if connection.connected && self.alive.contains(&packet.from) {
-            let at = between(weather, GIVE_UP_US);
+            let at = between(weather, self.timing.give_up_us);
             self.disconnect(key, at);
         }
         false
@@ -396,7 +424,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
             connection.told_up = Some(false);
             notices.push(Notice::PeerDown);
         }
-        let wait = if certain { RETRY_US } else { SILENCE_US };
+        let wait = if certain { self.timing.retry_us } else { SILENCE_US };
         let at = between(weather, wait);
         self.later.push((at, NetworkEvent::Reconnect { from, to, class, epoch }));
         notices
@@ -410,13 +438,13 @@ impl<M: Clone + Debug> SimNetwork<M> {
             if key.0 == member {
                 let epoch = connection.epoch;
                 *connection = Connection { epoch, ..Connection::default() };
-                let at = between(weather, RECONNECT_US);
+                let at = between(weather, self.timing.reconnect_us);
                 self.disconnect(key, at);
                 self.connections.get_mut(&key).expect("listed").lost = false;
             } else if connection.connected {
                 // The peer has not noticed the end of the previous process, whose stream the new
                 // one does not know.
-                let at = between(weather, RECONNECT_US);
+                let at = between(weather, self.timing.reconnect_us);
                 self.disconnect(key, at);
             }
         }
@@ -434,7 +462,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
             }
             let heard = !self.cut.contains(&(key.1, key.0)) && self.alive.contains(&key.0);
             if ending == Ending::Refused && heard && self.connections[&key].connected {
-                let at = between(weather, RECONNECT_US);
+                let at = between(weather, self.timing.reconnect_us);
                 self.disconnect(key, at);
             }
         }
@@ -443,6 +471,11 @@ impl<M: Clone + Debug> SimNetwork<M> {
     /// Cuts the link from one member to another.
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
         self.cut.insert((from, to));
+    }
+
+    /// Restores the link from one member to another.
+    pub(crate) fn restore(&mut self, from: NodeId, to: NodeId) {
+        self.cut.remove(&(from, to));
     }
 
     /// Makes the link from one member to another slow. Each message takes up to `extra_us` longer.

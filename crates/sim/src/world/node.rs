@@ -366,7 +366,7 @@ impl<A: Application> SimNode<A> {
         }
     }
 
-    fn open_log(
+    pub(crate) fn open_log(
         &self,
         handle: &DiskHandle,
         machine: &LastApplied,

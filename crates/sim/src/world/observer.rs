@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use jangada_net::PeerMessage;
 use jangada_raft::{Input, Message, NodeId, Output, Raft};
 
 use crate::world::panics::caught;
@@ -30,20 +31,22 @@ pub enum Observation {
         /// The receiver.
         to: NodeId,
         /// The message.
-        message: Message,
-        /// When it arrives, if that is known. The link then delivers in order, and reports losses.
+        message: Payload,
+        /// When it arrives, if that is known. Its arrival or its loss is then reported.
         due_us: Option<u64>,
-        /// Whether the link is known to be cut. The message is then never in flight.
+        /// Whether its connection is known to be broken. The message is then never in flight.
         is_blocked: bool,
     },
-    /// A message in flight is lost.
-    Lost {
+    /// A message is no longer in flight.
+    Landed {
         /// The sender.
         from: NodeId,
         /// The receiver.
         to: NodeId,
         /// How many older messages are in flight on the link.
         position: usize,
+        /// Whether it was lost. Otherwise the receiver has it.
+        is_lost: bool,
     },
     /// The current state of hosts and links. It may be the same as before.
     Conditions(Conditions),
@@ -63,6 +66,39 @@ pub enum Observation {
     },
     /// A check has failed, or a module has panicked.
     Violation(String),
+}
+
+/// What a message says.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Payload {
+    /// A message between consensus modules.
+    Raft(Message),
+    /// The name of any other message between members, such as a forwarded proposal.
+    Other(String),
+}
+
+impl From<&PeerMessage> for Payload {
+    fn from(message: &PeerMessage) -> Payload {
+        match message {
+            PeerMessage::Raft(message) => Payload::Raft(message.clone()),
+            PeerMessage::Append { request, .. } => {
+                Payload::Raft(Message::AppendRequest(request.clone()))
+            }
+            other => {
+                let text = format!("{other:?}");
+                Payload::Other(text.chars().take_while(char::is_ascii_alphabetic).collect())
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for Payload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Payload::Raft(message) => message.fmt(f),
+            Payload::Other(name) => name.fmt(f),
+        }
+    }
 }
 
 /// One step of a consensus module.
@@ -143,6 +179,7 @@ impl Observation {
 
     /// A message whose fate is not known yet.
     pub(crate) fn sent(from: NodeId, to: NodeId, message: Message) -> Observation {
+        let message = Payload::Raft(message);
         Observation::Sent { from, to, message, due_us: None, is_blocked: false }
     }
 }

@@ -54,6 +54,11 @@ impl<E> Queue<E> {
         self.times.is_empty()
     }
 
+    /// The time of the next event.
+    pub(crate) fn next_us(&self) -> Option<u64> {
+        self.times.peek().map(|Reverse((at_us, ..))| *at_us)
+    }
+
     /// Schedules an event; at the current time if `at_us` has passed.
     pub fn push(&mut self, at_us: u64, event: E) {
         self.pushed += 1;
