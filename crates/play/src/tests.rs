@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use jangada::{ApplyResult, Entry, StateMachine};
 use jangada_raft::{Input, LogId, Message, Output, Term, Timer};
-use jangada_sim::sandbox::Sandbox;
 use jangada_sim::run::scenario::SCENARIOS;
+use jangada_sim::sandbox::Sandbox;
 use jangada_sim::world::observer::{Observation, Step, observed};
 use jangada_sim::{Choices, Plan};
 use serde_json::Value;
@@ -190,14 +190,126 @@ fn steps(script: &str) -> Vec<Step> {
     steps.collect()
 }
 
+/// Member 1 leads, all members have committed its no-op, and no message is in flight.
+const LED: &str = "members 3\ntimers manual\ntimeout 1\nuntil 1 commit 1\nwait 52\n";
+
+/// Runs commands that are separated by semicolons.
+#[track_caller]
+fn passes(start: &str, commands: &str) -> Recording {
+    let recording = run(&format!("{start}{}", commands.replace("; ", "\n")));
+    assert_eq!(recording.check(), Ok(()), "{commands}");
+    recording
+}
+
 #[test]
-fn a_lost_message_is_the_one_that_was_named() {
-    let start = "members 3\ntimers manual\ntimeout 1\nuntil 1 commit 1\nwait 15\nwrite\nwrite\n";
-    let recording =
-        run(&format!("{start}lose 1 2 1\nwait 16\nexpect 2 log 1 1\nexpect 3 log 1 1 1"));
-    assert_eq!(recording.check(), Ok(()));
+fn a_lost_message_breaks_its_connection_and_no_other() {
+    let recording = passes(
+        LED,
+        "write; read; write; lose 1 2 2; expect said 2/1 + [3/1]; \
+         expect said breaks its connection, which loses one more message; \
+         wait 16; expect 2 log 1; expect 3 log 1 1 1; expect said 2 answers the heartbeat; \
+         wait 15; expect 2 log 1 1 1",
+    );
     let lost: Vec<_> = recording.flights.iter().filter(|it| it.fate == Fate::Lost).collect();
-    assert!(lost.len() == 1 && format!("{lost:?}").contains("2/1 + [3/1]"), "{lost:?}");
+    let text = format!("{lost:?}");
+    assert!(
+        lost.len() == 2 && text.contains("1/1 + [2/1]") && text.contains("2/1 + [3/1]"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_broken_connection_needs_both_directions_to_return() {
+    passes(
+        LED,
+        "cut 1 2; write; cut 2 1; connect 1 2; wait 1200; expect 2 log 1; \
+         connect 2 1; wait 30; expect 2 log 1 1",
+    );
+}
+
+#[test]
+fn followers_notice_a_killed_leader_but_not_a_power_loss() {
+    let notices = |fault| {
+        let recording = passes(LED, &format!("{fault} 1; wait 300"));
+        recording.reasons_since(0).filter(|it| it.rule == Some(rules::PEER_DOWN)).count()
+    };
+    assert_eq!((notices("kill"), notices("power-off")), (2, 0));
+}
+
+#[test]
+fn a_follower_forwards_writes_and_reads_to_its_leader() {
+    let recording = passes(
+        LED,
+        "write 2; until said 2 has applied entry 2; read 3; until said 3 responds to a read",
+    );
+    let flights = format!("{:?}", recording.flights);
+    assert!(flights.contains("\"Forward\"") && flights.contains("\"ReadIndexResponse\""));
+}
+
+#[test]
+fn a_sync_in_progress_survives_a_kill_but_not_a_power_loss() {
+    passes(LED, "write; wait 1; kill 1; restart 1; expect 1 log 1 1; expect 1 commit 1");
+    passes(LED, "write; wait 1; power-off 1; restart 1; expect 1 log 1");
+    passes(LED, "write; wait 5; power-off 1; restart 1; expect 1 log 1 1");
+}
+
+#[test]
+fn the_recovery_of_the_log_decides_what_a_lost_log_means() {
+    passes(
+        LED,
+        "lose-log 2; restart 2; expect said 2 opens its log, and finds corruption at byte; \
+         expect 2 log; expect 2 term 1; until said 2 has recovered; expect 2 log 1",
+    );
+    // The log keeps the mark until the member has recovered.
+    passes(
+        LED,
+        "isolate 2; lose-log 2; restart 2; kill 2; restart 2; timeout 2; \
+         expect said 2 does not campaign: it is recovering",
+    );
+    passes(
+        "members 1\nuntil 1 commit 1\n",
+        "lose-log 1; lose-log 1; restart 1; expect 1 down; \
+         expect said 1 cannot start: the log is corrupt",
+    );
+}
+
+#[test]
+fn a_restarted_leader_reads_batches_from_its_log() {
+    passes(
+        LED,
+        "isolate 3; write; write; write; wait 60; batch 2; heal; wait 20; timeout 1; \
+         until 3 commit 5; expect said 3 appends entries 2 to 3 from 1",
+    );
+}
+
+#[test]
+fn a_removed_member_stops_and_never_returns() {
+    passes(
+        LED,
+        "voters 1 2; until 3 down; expect said 3 was removed from the cluster, and stops; \
+         restart 3; expect 3 down; voters 1 2 3; expect said was removed before",
+    );
+    // This member learns of its removal from a rejected handshake.
+    passes(LED, "isolate 3; voters 1 2; wait 700; expect 3 voters 1 2 3; heal; until 3 down");
+}
+
+/// The page draws a message until its flight ends, and names it by its position among the others.
+#[test]
+fn every_message_arrives_when_it_is_due_or_is_lost() {
+    for seed in 0..4 {
+        let script = random_script(seed).replace("pause", "resume");
+        let recording = json(&run(&script).to_json());
+        for flight in recording["flights"].as_array().expect("a recording has flights") {
+            let (due, end) = (flight["due"].as_u64(), flight["end"].as_u64());
+            let holds = match flight["fate"].as_str() {
+                Some("received") => end == due,
+                Some("lost") => end.is_some() && end <= due,
+                Some("blocked") => end.is_none(),
+                _ => recording["end"].as_u64() < due,
+            };
+            assert!(holds, "seed {seed}: {flight}");
+        }
+    }
 }
 
 #[test]

@@ -1,6 +1,6 @@
 title An election
 members 3
-seed 3
+seed 22
 
 say Three members have just started, all as followers. Each waits for a leader until its election
   timer fires. The ring around a member shows the time left, which is random.

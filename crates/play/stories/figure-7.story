@@ -9,6 +9,7 @@ write
 write
 wait 90
 kill 1
+wait 20
 restart 1
 wait 20
 
@@ -21,6 +22,7 @@ wait 10
 kill 7
 restart 7
 heal
+wait 20
 timeout 7
 until 7 leader
 isolate 7
@@ -51,6 +53,7 @@ until 2 leader
 write 2
 wait 70
 kill 2
+wait 20
 restart 2
 wait 20
 

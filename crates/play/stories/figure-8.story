@@ -6,6 +6,7 @@ timeout 1
 until 1 commit 1
 wait 30
 kill 1
+wait 20
 restart 1
 wait 20
 timeout 1

@@ -37,5 +37,5 @@ expect 2 voters 1 4 5
 expect 3 voters 1 4 5
 expect 4 voters 1 4 5
 expect 4 commit 6
-say The change is complete. Members 2 and 3 have learned of their removal, and may be switched off.
-  At no instant could two separate majorities have decided.
+say The change is complete. Members 2 and 3 have learned of their removal, and will soon stop by
+  themselves. At no instant could two separate majorities have decided.

@@ -1,6 +1,6 @@
 title A split vote
 members 5
-seed 8
+seed 3
 timers manual
 power-off 5
 

@@ -109,7 +109,9 @@ pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Op
 pub(crate) fn zero_batches(disk: &SimDisk) -> std::io::Result<()> {
     let mut batches = batches(disk, Index(0));
     batches.pop();
-    batches.iter().try_for_each(|it| disk.overwrite(&it.file, it.offset, &vec![0; it.bytes as usize]))
+    batches
+        .iter()
+        .try_for_each(|it| disk.overwrite(&it.file, it.offset, &vec![0; it.bytes as usize]))
 }
 
 /// Zeroes a place in the log and writes its bytes elsewhere, in the log or in the storage engine's

@@ -6,7 +6,7 @@ use jangada::{Effect, Now, Peers, StopReason};
 use jangada_raft::{
     Configuration, HardState, Index, LogId, Message, NodeId, Raft, Timer, WriteNumber,
 };
-use jangada_wal::{Batch, LastApplied};
+use jangada_wal::{Batch, LastApplied, OpenError};
 
 use super::Sandbox;
 use super::machine::Store;
@@ -91,8 +91,13 @@ impl Host {
     }
 
     fn corrupt_log(&self) -> Result<(), ExitReason> {
-        let nothing = LastApplied { applied: LogId::default(), configuration: Configuration::default() };
-        let (mut wal, log) = self.node.open_log(&self.node.disk.handle(), &nothing, &[], 0)?;
+        let nothing =
+            LastApplied { applied: LogId::default(), configuration: Configuration::default() };
+        let (mut wal, log) = match self.node.open_log(&self.node.disk.handle(), &nothing, &[], 0) {
+            // The only voter has lost its log before.
+            Err(ExitReason::Open(OpenError::Corruption { .. })) => return Ok(()),
+            opened => opened?,
+        };
         // Without a later batch, the loss would look like a write that was never acknowledged
         // (`docs/log-format.md`, "What is not protected").
         let (hard_state, after) = (log.hard_state, log.range.last);
@@ -268,9 +273,13 @@ impl Sandbox {
             }
             Effect::ReadReady(_) => self.respond(id, "responds to a read"),
             Effect::Reject { reason, .. } => self.request_fails(id, &reason),
-            Effect::ReadExpired(_) => self.request_fails(id, &"no leader confirmed the read in time"),
+            Effect::ReadExpired(_) => {
+                self.request_fails(id, &"no leader confirmed the read in time")
+            }
             Effect::ChangeAnswered { outcome: Err(reason), .. } => self.request_fails(id, &reason),
-            Effect::TransferAnswered { outcome: Err(reason), .. } => self.request_fails(id, &reason),
+            Effect::TransferAnswered { outcome: Err(reason), .. } => {
+                self.request_fails(id, &reason)
+            }
             Effect::Stop(StopReason::Removed(_)) => {
                 self.note(id, format!("{id} was removed from the cluster, and stops."));
                 self.exit(id);
@@ -294,7 +303,8 @@ impl Sandbox {
         let Some(running) = &mut host.node.running else { return };
         if let (None, Some(job)) = (host.job_us, running.jobs.front()) {
             let sync_us = if host.is_slow { SLOW_SYNC_US } else { SYNC_US };
-            host.job_us = Some(now_us + if matches!(job, Job::Read(_)) { READ_US } else { sync_us });
+            host.job_us =
+                Some(now_us + if matches!(job, Job::Read(_)) { READ_US } else { sync_us });
         }
         let member = &mut running.member;
         if is_manual {

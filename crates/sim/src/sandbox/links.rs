@@ -154,16 +154,20 @@ impl Sandbox {
         if is_removed && self.network.reaches(from, to) {
             self.tell(from, Event::Rejected { by: to, reason: PeerRejection::Removed });
         }
-        let notices =
-            self.with_network(|network, weather| network.reconnect(weather, way, epoch, !is_removed));
+        let notices = self
+            .with_network(|network, weather| network.reconnect(weather, way, epoch, !is_removed));
         notices.into_iter().for_each(|notice| self.notice(from, to, notice));
     }
 
     /// As the production runtime translates the events of its transport.
     fn notice(&mut self, id: NodeId, peer: NodeId, notice: Notice) {
         match notice {
-            Notice::LaneLost(ConnectionClass::Entries) => self.tell(id, Event::ConnectionLost(peer)),
-            Notice::LaneLost(ConnectionClass::Snapshots) => self.tell(id, Event::SnapshotsLost(peer)),
+            Notice::LaneLost(ConnectionClass::Entries) => {
+                self.tell(id, Event::ConnectionLost(peer))
+            }
+            Notice::LaneLost(ConnectionClass::Snapshots) => {
+                self.tell(id, Event::SnapshotsLost(peer))
+            }
             Notice::LaneLost(ConnectionClass::Control) => {}
             Notice::PeerDown => self.tell(id, Event::PeerDown(peer)),
             Notice::PeerUp => self.tell(id, Event::PeerUp(peer)),
@@ -188,7 +192,9 @@ impl Sandbox {
         // A removed peer dials again, and learns why it is rejected.
         for removed in &peers.removed {
             for class in ConnectionClass::ALL {
-                self.with_network(|network, weather| network.hang_up(weather, (*removed, id, class)));
+                self.with_network(|network, weather| {
+                    network.hang_up(weather, (*removed, id, class))
+                });
             }
         }
         self.host(id).peers = peers;
