@@ -1,7 +1,7 @@
 //! `jangada play`: a page on which to watch Raft and to break it. `docs/play.md` is its guide.
 //!
-//! The page decides nothing. It shows a [`Recording`] of the shipped consensus module, made in one
-//! of two ways:
+//! The page decides nothing. It shows a [`Recording`] of the shipped members, made in one of two
+//! ways:
 //!
 //! - A [`Script`] acts on the simulator's sandbox. A guided story is a script. So is free play:
 //!   each click adds a line, and the server runs the whole script again.

@@ -1247,8 +1247,9 @@ function lockCard({ name, count: total, queue }) {
     const session = lease
       ? ["lease ", leaseLink(lease)]
       : [keyLink(atob(key)), " has no lease and never expires"];
-    const details = [lease && remaining_s !== null && `${timeLeft(remaining_s)} left`,
-      at ? `place ${at} in the queue` : `fencing token ${create_revision}`].filter(Boolean).join(" · ");
+    const standing = at ? `place ${at} in the queue` : `fencing token ${create_revision}`;
+    const details = [lease && remaining_s !== null && `${timeLeft(remaining_s)} left`, standing]
+      .filter(Boolean).join(" · ");
     return h("li", { "data-id": key }, role, h("div", h("p", who || h("strong", session)),
       h("p.muted", who && [session, " · "], details)));
   };

@@ -478,3 +478,17 @@ fn the_sentence_names_the_rule_and_its_section() {
                     member 2 leads term 1";
     assert_eq!(violation.to_string(), sentence);
 }
+
+#[test]
+fn a_corrupted_log_may_add_a_vote_for_its_own_member_and_no_other() {
+    let restart = |term, vote| {
+        let log = Splice::from(&LogIdRange::empty(LogId::default()));
+        Fact::RecoversLess { term: Term(term), vote, log, commit: Index(0) }
+    };
+    let mut story = quiet();
+    story.takes(THREE, ONE, entries(name(0, 0), 1, 2));
+    story.illegal(THREE, restart(1, Some(TWO)), "what is durable survives");
+    story.illegal(TWO, restart(1, Some(TWO)), "what is durable survives");
+    story.illegal(TWO, restart(1, None), "what is durable survives");
+    story.legal(THREE, restart(1, Some(THREE)));
+}
