@@ -597,8 +597,11 @@ function drawFlights() {
     drawnFlights.delete(flight);
   }
   for (const flight of shown) {
-    if (!drawnFlights.has(flight))
-      drawnFlights.set(flight, $("flights").appendChild(drawFlight(flight)));
+    if (!drawnFlights.has(flight)) {
+      drawnFlights.set(flight, drawFlight(flight));
+      // The messages of the consensus module are drawn on top of the others.
+      $("flights")[flight.kind === "other" ? "prepend" : "append"](drawnFlights.get(flight));
+    }
     const part = Math.min((now - flight.sent) / flightTime(flight), 1);
     const isLost = !flight.due && !flight.end;
     const { x, y } = along(flight.from, flight.to, isLost ? part / 2 : part, 4);

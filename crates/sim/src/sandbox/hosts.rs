@@ -95,7 +95,7 @@ impl Host {
             LastApplied { applied: LogId::default(), configuration: Configuration::default() };
         let (mut wal, log) = match self.node.open_log(&self.node.disk.handle(), &nothing, &[], 0) {
             // The only voter has lost its log before.
-            Err(ExitReason::Open(OpenError::Corruption { .. })) => return Ok(()),
+            Err(ExitReason::Open(OpenError::Alone { .. })) => return Ok(()),
             opened => opened?,
         };
         // Without a later batch, the loss would look like a write that was never acknowledged
