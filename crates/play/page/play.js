@@ -16,6 +16,8 @@ const STAGE_HEIGHT = 400;
 const RADIUS = 27;
 /** The part of a cut link that a message travels. */
 const BARRIER = 0.3;
+/** The words with which a reason begins if a member says no. */
+const REFUSAL = /^ (refuses to vote|would not vote|ignores the vote request|rejects)/;
 
 const $ = (id) => document.getElementById(id);
 const isCalm = () => matchMedia("(prefers-reduced-motion: reduce)").matches;
@@ -208,11 +210,11 @@ function voters() {
   return state.pending ?? state.voters;
 }
 
-/** A member that has never joined, or else a new one. */
+/** A member that has never joined, or else a new one. The ID of a removed one is never reused. */
 function joiner() {
   const ids = Array.from({ length: MEMBERS_MAX }, (_, index) => String(index + 1));
   const isFree = (id) => !view.members.get(id)?.voters.length && !voters().includes(id);
-  return ids.find(isFree) ?? ids.find((id) => !voters().includes(id));
+  return ids.find(isFree);
 }
 
 /** The command of each button, for the selected member. A button without one is disabled. */
@@ -237,11 +239,11 @@ const ACTIONS = {
   "read-here": (id) => `read ${id}`,
 };
 
-function lose({ from, to, sent, due }) {
+function lose({ from, to, text, sent, due }) {
   act(() => {
     const isOnLink = (it) => it.from === from && it.to === to && it.fate !== "blocked";
     const link = recording.flights.filter((it) => isOnLink(it) && isInFlight(it));
-    const older = link.findIndex((it) => it.sent === sent && it.due === due);
+    const older = link.findIndex((it) => it.text === text && it.sent === sent && it.due === due);
     return older < 0 ? [] : [`lose ${from} ${to} ${older}`];
   });
 }
@@ -340,7 +342,7 @@ function finishGlide() {
 
 function play(shall) {
   isPlaying = shall;
-  $("play").textContent = shall ? "Pause" : "Play";
+  $("play").textContent = shall ? "Stop" : "Play";
   if (shall) wake();
   if (view) drawNarration();
 }
@@ -435,12 +437,13 @@ function redraw(id, key, children) {
 /** One word for a member. It also selects its style. */
 function status(id) {
   const { role, voters, outgoing = [], learners = [], recovering } = view.members.get(id);
+  const isVoter = role !== "follower" || voters.includes(id) || outgoing.includes(id);
+  const isJoining = voters.length === 0 || view.members.get(leader())?.learners?.includes(id);
+  // A removed member stops by itself, which is no fault.
+  if (!isVoter && !learners.includes(id) && !isJoining && !recovering) return "removed";
   if (isDown(id)) return "down";
   if (recovering) return "recovering";
-  if (role !== "follower" || voters.includes(id) || outgoing.includes(id)) return role;
-  if (learners.includes(id)) return "learner";
-  const leads = view.members.get(leader());
-  return voters.length === 0 || leads?.learners?.includes(id) ? "joining" : "removed";
+  return isVoter ? role : learners.includes(id) ? "learner" : "joining";
 }
 
 /** Draws what changes only from frame to frame. */
@@ -594,8 +597,11 @@ function drawFlights() {
     drawnFlights.delete(flight);
   }
   for (const flight of shown) {
-    if (!drawnFlights.has(flight))
-      drawnFlights.set(flight, $("flights").appendChild(drawFlight(flight)));
+    if (!drawnFlights.has(flight)) {
+      drawnFlights.set(flight, drawFlight(flight));
+      // The messages of the consensus module are drawn on top of the others.
+      $("flights")[flight.kind === "other" ? "prepend" : "append"](drawnFlights.get(flight));
+    }
     const part = Math.min((now - flight.sent) / flightTime(flight), 1);
     const isLost = !flight.due && !flight.end;
     const { x, y } = along(flight.from, flight.to, isLost ? part / 2 : part, 4);
@@ -727,11 +733,13 @@ function drawEvents() {
 function drawReason({ level, text, section, function: path }) {
   const link = path && html("a", { href: `/source/${path}` }, path.split("/")[1]);
   const [, subject, rest] = unbroken(text).match(/^([\da-f]+(?= ))?(.*)$/s);
+  const refusal = rest.match(REFUSAL)?.[0] ?? "";
   return html(
     "p",
-    { class: level },
+    { class: refusal ? `${level} refusal` : level },
     subject && html("b", { class: "subject" }, subject),
-    `${rest} `,
+    refusal && html("strong", {}, refusal),
+    `${rest.slice(refusal.length)} `,
     path && html("small", {}, `${section} `, link),
   );
 }
@@ -742,7 +750,7 @@ function drawActions() {
   for (const [action, command] of Object.entries(ACTIONS)) button(action).disabled = !command(id);
   $("selected").textContent = `Member ${id}`;
   button("kill").textContent = isDown(id) ? "Restart" : "Kill";
-  button("pause").textContent = isPaused(id) ? "Resume" : "Pause";
+  button("pause").textContent = isPaused(id) ? "Resume process" : "Pause process";
   button("slow").ariaPressed = view.faults.slow.includes(id);
   const links = view.ids.filter((peer) => peer !== id).map((peer) => [peer, isCut(id, peer)]);
   redraw("cuts", [id, links], () =>
@@ -842,7 +850,7 @@ on("show-bug", () =>
           .map((it) => [`${sign} ${it}`, name]);
       const added = edit.after ? lines(edit.after, "+", "bad") : [];
       return [
-        [`// ${edit.file}`, "comment"],
+        [`// In ${edit.file}, this bug changes only the following part.`, "comment"],
         ...lines(edit.before, "-", "good"),
         ...added,
         ["", ""],
