@@ -129,7 +129,8 @@ impl Refusal {
             sentence: format!(
                 "member {member} does not know member {dialer}, which dialled it; add the member \
                  to the cluster, or stop it if it was removed; if it was added while member \
-                 {member} was down, restart member {member} with a current --initial-cluster"
+                 {member} was down, restart member {member} with a current --initial-cluster, \
+                 and once with --peer-proof=false if the new member has the address of an old one"
             ),
         }
     }
@@ -140,8 +141,8 @@ impl Refusal {
         Refusal {
             code: RefusalCode::UnknownMember,
             sentence: format!(
-                "member {member} does not know member {dialer}, which met it with another data \
-                 directory; if member {member} has lost its disk, it runs a SECOND CLUSTER: stop \
+                "member {member} does not know member {dialer}, which claims to have met it with \
+                 another data directory; if member {member} has lost its disk, it runs a SECOND CLUSTER: stop \
                  it now, remove it, and add it again with an empty data directory"
             ),
         }

@@ -169,7 +169,7 @@ async fn shake_hands(
         }
         HandshakeOutcome::Refused { from, refusal, reply } => {
             if refusal.code == RefusalCode::UnknownMember {
-                shared.turned_away_stranger(from);
+                shared.turned_away_stranger();
             }
             let peer = shared.is_peer(from).then_some(from);
             shared.refused(peer, By::Us, &refusal, || {

@@ -74,8 +74,10 @@ struct State {
     /// The known keys, including those of future peers.
     keys: BTreeMap<NodeId, PublicKey>,
     have_keys_changed: bool,
-    /// Unknown members that have dialled since the last member list request to the peers.
-    strangers: BTreeSet<NodeId>,
+    /// Whether an unknown member has dialled since the last member list request to the peers.
+    has_strangers: bool,
+    /// When the transport started, or last lost a peer of the member list.
+    peer_lost_at: Instant,
     member_list: Option<MemberList>,
     /// Why this member is about to exit.
     ending: Option<Refusal>,
@@ -176,7 +178,8 @@ impl Shared {
             expected: BTreeMap::new(),
             keys: proof.as_ref().map(|proof| proof.peers.clone()).unwrap_or_default(),
             have_keys_changed: false,
-            strangers: BTreeSet::new(),
+            has_strangers: false,
+            peer_lost_at: Instant::now(),
             member_list: None,
             ending: None,
             dirty: Vec::new(),
@@ -274,11 +277,14 @@ impl Shared {
     /// Makes an unknown dialer a guest. It is dialled only at addresses from a trusted source.
     pub(super) fn greet(self: &Rc<Self>, id: NodeId, advertised: &Advertised) {
         let addresses = {
-            let state = self.state.borrow();
-            if state.peers.contains_key(&id) {
+            let mut state = self.state.borrow_mut();
+            let standing = state.peers.get(&id).map(|peer| peer.standing);
+            // A peer may know the guest's true address.
+            state.has_strangers |= standing != Some(PeerStanding::Named);
+            if standing.is_some() {
                 return;
             }
-            state.named(&advertised.addresses)
+            self.claimable(&state, &advertised.addresses)
         };
         self.add(Peer { id, addresses }, PeerStanding::Guest);
     }
@@ -334,11 +340,12 @@ impl Shared {
     /// If unknown members have dialled, the addresses of the peers that may know them.
     pub(super) fn to_ask(&self) -> Vec<String> {
         let state = self.state.borrow();
-        let up = state.peers.values().filter(|peer| peer.up && !state.strangers.is_empty());
+        let up = state.peers.values().filter(|peer| peer.up && state.has_strangers);
         up.filter_map(|peer| peer.seen_at.clone()).take(PROBES_MAX).collect()
     }
 
-    /// Unknown dialers that a peer's member list contains become guests.
+    /// Unknown members in a peer's member list become guests, even if strangers have taken all places
+    /// for guests that only claim an address.
     pub(super) fn introduced(self: &Rc<Self>, member_list: MemberList) {
         if member_list.cluster != self.identity.cluster {
             return;
@@ -347,8 +354,13 @@ impl Shared {
             let MemberInfo { id, addresses, .. } = member;
             {
                 let mut state = self.state.borrow_mut();
-                let has_called = state.strangers.remove(&id);
-                if !has_called || state.peers.contains_key(&id) || GUESTS_MAX <= state.guests() {
+                let is_new = match state.peers.get(&id) {
+                    Some(it) => {
+                        it.standing == PeerStanding::Guest && !it.up && *it.addresses != *addresses
+                    }
+                    None => state.guests() < 2 * GUESTS_MAX,
+                };
+                if !is_new || id == self.identity.member || state.removed.contains(&id) {
                     continue;
                 }
                 if let Some(key) = member_list.keys.get(&id) {
@@ -361,7 +373,7 @@ impl Shared {
 
     /// All peers were asked. If an unknown member dials again, they are asked again.
     pub(super) fn forget_strangers(&self) {
-        self.state.borrow_mut().strangers.clear();
+        self.state.borrow_mut().has_strangers = false;
     }
 
     pub(super) fn changed_keys(&self) -> Option<BTreeMap<NodeId, PublicKey>> {
@@ -732,6 +744,10 @@ impl Shared {
     pub(super) fn down(&self, peer: NodeId, reason: DownReason) {
         let was_up = {
             let mut state = self.state.borrow_mut();
+            if state.peers.get(&peer).is_some_and(|it| it.up && it.standing == PeerStanding::Named)
+            {
+                state.peer_lost_at = Instant::now();
+            }
             state.peers.get_mut(&peer).is_some_and(|known| std::mem::replace(&mut known.up, false))
         };
         if was_up {
@@ -850,19 +866,32 @@ impl Shared {
             }
             return peer.met.known(hello, here);
         }
-        let is_named = !state.named(&hello.addresses).is_empty();
+        let is_named = !self.claimable(&state, &hello.addresses).is_empty();
         match is_named && state.guests() < GUESTS_MAX {
             true => Known::Guest(state.expected.get(&id).copied()),
             false => Known::Stranger,
         }
     }
 
-    /// An unknown member was rejected. The peers are asked whether they know it.
-    pub(super) fn turned_away_stranger(&self, id: NodeId) {
-        let mut state = self.state.borrow_mut();
-        if id != self.identity.member && state.strangers.len() < GUESTS_MAX {
-            state.strangers.insert(id);
+    /// Those of an unknown member's addresses at which this member would dial it.
+    ///
+    /// An unknown member has no key to prove, and any program may listen at an outdated address. So
+    /// where proofs are demanded, this is the last resort of a member that reaches too few peers to
+    /// learn of new ones from them (`docs/adr/008-peer-keys.md`).
+    fn claimable(&self, state: &State, addresses: &[String]) -> Vec<String> {
+        let mut named = state.named(addresses);
+        if self.is_proof_demanded {
+            let is_cut_off = state.is_cut_off(self.identity.member, self.limits.handshake_timeout);
+            let keyed = state.peers.iter().filter(|(id, _)| state.keys.contains_key(id));
+            let taken = keyed.flat_map(|(_, peer)| peer.addresses.iter().chain(&peer.seen_at));
+            named.retain(|address| is_cut_off && !taken.clone().any(|it| is_same(it, address)));
         }
+        named
+    }
+
+    /// An unknown member was rejected. The peers are asked whether they know it.
+    pub(super) fn turned_away_stranger(&self) {
+        self.state.borrow_mut().has_strangers = true;
     }
 
     /// An incoming connection has completed its handshake, and replaces the peer's former one.
@@ -952,6 +981,15 @@ impl State {
         let known: Vec<&String> = listed.chain(&self.seeds).collect();
         let is_known = |address: &&String| known.iter().any(|known| is_same(known, address));
         addresses.iter().filter(is_known).cloned().collect()
+    }
+
+    /// Whether the member knows no voter, or has reached no majority of them for this long.
+    fn is_cut_off(&self, own: NodeId, patience: Duration) -> bool {
+        let members = self.member_list.iter().flat_map(|list| &list.members);
+        let voters = members.filter(|member| member.is_voter).map(|member| member.id);
+        let is_up = |id: &NodeId| *id == own || self.peers.get(id).is_some_and(|peer| peer.up);
+        let (up, all) = (voters.clone().filter(is_up).count(), voters.count());
+        all == 0 || up <= all / 2 && patience <= self.peer_lost_at.elapsed()
     }
 
     fn guests(&self) -> usize {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use jangada_net::handshake::{PeerKey, PublicKey};
 use jangada_net::transport::Proof;
@@ -149,6 +150,50 @@ fn a_guest_is_welcome_only_if_it_responds_at_the_address_that_it_claims() {
         let is_up = |event: &TransportEvent| matches!(event, TransportEvent::Up { .. });
         assert!(!stranger.events().iter().any(is_up), "{:?}", stranger.events());
     });
+}
+
+/// The stranger has no key, and listens where the member's flags or its member list name a peer.
+#[test]
+fn a_stranger_at_the_address_of_a_stopped_or_former_member_is_no_guest() {
+    for (voters, has_key) in [(&[1][..], false), (&[1, 2, 3], true)] {
+        run(async {
+            let [(one, one_at), (stranger, stale)] = [listener(), listener()];
+            let keys = [(2, key().public())];
+            let mut of_one = config(1, has_key.then(|| peer(2, stale)).into_iter().collect());
+            of_one.proof = proof(&key(), if has_key { &keys } else { &[] });
+            of_one.seeds = vec![stale.to_string()];
+            of_one.limits.handshake_timeout = Duration::from_secs(1);
+            let one = Member::start(of_one, one);
+            one.transport.set_member_list(list_of(voters));
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let mut config = config(9, vec![peer(1, one_at)]);
+            config.advertised.addresses = vec![stale.to_string()];
+            Member::start(config, stranger).until_refused("does not know member 9").await;
+            assert!(one.transport.stats().iter().all(|stats| stats.peer != NodeId(9)));
+        });
+    }
+}
+
+#[test]
+fn a_member_that_reaches_no_majority_accepts_a_guest_at_an_address_in_its_flags() {
+    run(async {
+        let [(one, one_at), (nine, nine_at)] = [listener(), listener()];
+        let mut of_one = TransportConfig { proof: proof(&key(), &[]), ..config(1, vec![]) };
+        of_one.seeds = vec![nine_at.to_string()];
+        of_one.limits.handshake_timeout = Duration::from_secs(2);
+        let one = Member::start(of_one, one);
+        one.transport.set_member_list(list_of(&[1, 2, 3]));
+        let mut config = config(9, vec![peer(1, one_at)]);
+        config.advertised.addresses = vec![nine_at.to_string()];
+        let nine = Member::start(TransportConfig { proof: proof(&key(), &[]), ..config }, nine);
+        nine.until_open(1, 1).await;
+        one.until_open(9, 1).await;
+    });
+}
+
+fn list_of(voters: &[u64]) -> MemberList {
+    let voter = |id: &u64| MemberInfo { id: NodeId(*id), is_voter: true, addresses: Vec::new() };
+    MemberList { members: voters.iter().map(voter).collect(), ..MemberList::default() }
 }
 
 #[test]
