@@ -12,7 +12,7 @@ use support::http::Http;
 use support::ports::free_port;
 use support::raw::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAME_BYTES_MAX, Frame, GOAWAY, HEADERS, PING,
-    PREFACE, RST_STREAM, Raw, SETTINGS, frame, head, message,
+    PREFACE, RST_STREAM, Raw, SETTINGS, frame, head, head_of_get, message,
 };
 use support::run;
 use support::target::Target;
@@ -308,6 +308,38 @@ fn requests_that_never_end_keep_within_the_budget_of_their_client() {
                 }
             };
             target.keeps_within_budget(what, attack).await;
+        }
+    });
+}
+
+#[test]
+fn unread_metrics_and_summaries_keep_within_the_backlog_of_their_connection() {
+    const STREAMS: u32 = 800;
+    run(LIMIT, async {
+        let mut target = Target::start().await;
+        let mut http = Http::connect(&format!("http://{}", target.address)).await;
+        for id in 1..=40 {
+            http.post("/v3/lease/grant", json!({"ID": id, "TTL": 3600}).to_string()).await;
+            for number in 0..8 {
+                let key = format!("{id:04}{number:04}{}", "AAAA".repeat(170));
+                http.post("/v3/kv/put", json!({"key": key, "lease": id}).to_string()).await;
+            }
+        }
+        for path in ["/metrics", "/ui/data/leases"] {
+            let mut raw = Raw::open(&target.address).await;
+            // SETTINGS_INITIAL_WINDOW_SIZE: no response body can leave.
+            let mut said = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
+            for stream in (1..2 * STREAMS).step_by(2) {
+                said.extend(frame(HEADERS, END_HEADERS | END_STREAM, stream, &head_of_get(path)));
+            }
+            assert!(raw.send(&said).await);
+            let mut built = 0;
+            let pause = Duration::from_secs(2);
+            while let Ok(Some(frame)) = tokio::time::timeout(pause, raw.next()).await {
+                built += u32::from(frame.kind == HEADERS);
+            }
+            assert!(built < STREAMS / 2, "{path}: {built} responses wait");
+            target.assert_well(None, 0, path).await;
         }
     });
 }

@@ -81,6 +81,16 @@ pub(crate) fn head(path: &str, more: &[(&str, &[u8])]) -> Vec<u8> {
     block
 }
 
+/// The header block of a plain request, as the web page sends it.
+pub(crate) fn head_of_get(path: &str) -> Vec<u8> {
+    let mut block = Vec::new();
+    let pseudo = [(":method", "GET"), (":scheme", "http"), (":path", path), (":authority", "a")];
+    for (name, value) in pseudo.into_iter().chain([("jangada-page", "1")]) {
+        header(&mut block, name, value.as_bytes());
+    }
+    block
+}
+
 /// A gRPC message that claims to have this length.
 pub(crate) fn message(claimed: u32, bytes: &[u8]) -> Vec<u8> {
     let mut message = vec![0];

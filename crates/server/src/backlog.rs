@@ -140,9 +140,13 @@ impl Backlog {
             && (own == 0 || (own < CONNECTION_BYTES_MAX && total < TOTAL_BYTES_MAX))
     }
 
+    pub(crate) fn is_full(&self) -> bool {
+        !self.has_room(Responses::all)
+    }
+
     /// Waits until the client has read enough of its backlog.
     pub(crate) async fn room(&self) {
-        self.wait(|| self.has_room(Responses::all)).await;
+        self.wait(|| !self.is_full()).await;
     }
 
     /// Waits for permission to build a multi-part response, of which `begun` bytes exist (invariant

@@ -1,8 +1,9 @@
 //! Plain responses and the check of origins, for the HTTP endpoints, the gateway and the page.
 
+use axum::body::Body;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 
-pub(crate) type HttpResponse = Response<axum::body::Body>;
+pub(crate) type HttpResponse = Response<Body>;
 
 /// The origin that may read the response, if any.
 pub(crate) fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option<HeaderValue> {
@@ -19,8 +20,8 @@ pub(crate) fn origin_may_connect<T>(request: &Request<T>, list: &[String]) -> bo
     !request.headers().contains_key(header::ORIGIN) || allowed_origin(request, list).is_some()
 }
 
-pub(crate) fn with_type(content_type: &'static str, body: String) -> HttpResponse {
-    let mut response = Response::new(axum::body::Body::from(body));
+pub(crate) fn with_type(content_type: &'static str, body: impl Into<Body>) -> HttpResponse {
+    let mut response = Response::new(body.into());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

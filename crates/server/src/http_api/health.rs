@@ -60,7 +60,7 @@ pub(super) async fn health<B: MemberApi>(
 
 async fn check_health<B: MemberApi>(
     context: &Context<B>,
-    query: &Query,
+    query: &Query<'_>,
     read: Read,
 ) -> Result<(), String> {
     let status = context.api.status();
@@ -213,23 +213,19 @@ fn alarm_name(kind: AlarmKind) -> &'static str {
 }
 
 /// A query whose names and values need no escaping: names of alarms and checks, and `true`.
-struct Query(Vec<(String, String)>);
+struct Query<'a>(&'a str);
 
-impl Query {
-    fn of(uri: &Uri) -> Query {
-        let query = uri.query().unwrap_or_default();
-        let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (name.to_owned(), value.to_owned())
-        });
-        Query(pairs.collect())
+impl<'a> Query<'a> {
+    fn of(uri: &'a Uri) -> Query<'a> {
+        Query(uri.query().unwrap_or_default())
     }
 
     fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|pair| pair.0 == name)
+        self.values(name).next().is_some()
     }
 
-    fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.0.iter().filter(move |pair| pair.0 == name).map(|pair| pair.1.as_str())
+    fn values(&self, name: &str) -> impl Iterator<Item = &'a str> {
+        let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        pairs.filter(move |pair| pair.0 == name).map(|pair| pair.1)
     }
 }

@@ -142,10 +142,17 @@ async fn exposition<B: MemberApi>(
     State(context): State<Context<B>>,
     request: Request<axum::body::Body>,
 ) -> HttpResponse {
-    let share = context.for_request(request.extensions()).share;
-    share.may_block(EXPOSITION_TIME, |time| context.api.pause(time)).await;
+    let Context { share, backlog, .. } = context.for_request(request.extensions());
+    loop {
+        backlog.room().await;
+        share.may_block(EXPOSITION_TIME, |time| context.api.pause(time)).await;
+        // Earlier requests may have filled it meanwhile.
+        if !backlog.is_full() {
+            break;
+        }
+    }
     let body = context.metrics.render(&context.api, &context.settings);
-    with_type(crate::prometheus::CONTENT_TYPE, body)
+    with_type(crate::prometheus::CONTENT_TYPE, backlog.counted(body.into()))
 }
 
 /// Prevents DNS rebinding (CVE-2018-5702); `*` allows all hosts. Over TLS, the browser has rejected

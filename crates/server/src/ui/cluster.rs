@@ -31,6 +31,7 @@ async fn authorize<B: MemberApi>(
     if status.startup == Startup::Joining && (0 < status.applied_index || status.leader.is_some()) {
         grpc::barrier(context).await?;
     }
+    context.backlog.room().await;
     grpc::check_call(context, Method::Status, credentials).await
 }
 

@@ -10,6 +10,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use jangada_kv::auth::{Access, AuthInfo};
 use jangada_kv::{KeyValue, KvError, Lease, RangeRequest, ReadGuard, SortOrder, SortTarget};
+use memchr::memmem::Finder;
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -29,8 +30,8 @@ const KEYS_MAX: usize = 8;
 /// Only this much of a key or a value is shown and searched.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// The leases that are examined before other requests run: some hundred microseconds.
-const SLICE_LEASES: usize = 512;
+/// The leases and keys that are examined before other requests run: some hundred microseconds.
+const SLICE_ITEMS: usize = 1024;
 
 /// A response lacks the remaining times if the leader takes longer.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -42,10 +43,11 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) async fn leases<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
-    filter: &[u8],
+    filter: &Finder<'_>,
 ) -> Result<String, Status> {
     let user = user(context, credentials, Method::LeaseLeases).await?;
     grpc::barrier(context).await?;
+    let _permit = context.backlog.permit(0).await;
     let (mut listed, mut count, mut sees_all) = (Vec::new(), 0_u64, None);
     let scanned = scan(context, |store, lease| {
         let id = lease.uid.id;
@@ -56,7 +58,7 @@ pub(super) async fn leases<B: MemberApi>(
         let keys = || store.lease_keys(id).into_iter().flatten();
         let key_count = store.lease_keys(id).map_or(0, |keys| keys.len());
         let is_visible = (sees_all || 0 < key_count) && may(store, &user, Access::LeaseRead(id))?;
-        let is_named = filter.is_empty() || contains(lease_id_text(id).as_bytes(), filter);
+        let is_named = filter.needle().is_empty() || contains(lease_id_text(id).as_bytes(), filter);
         let mut found = keys().filter(|key| is_named || contains(key, filter)).peekable();
         if !is_visible || !is_named && found.peek().is_none() {
             return Ok(());
@@ -87,10 +89,11 @@ pub(super) async fn leases<B: MemberApi>(
 pub(super) async fn locks<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
-    filter: &[u8],
+    filter: &Finder<'_>,
 ) -> Result<String, Status> {
     let user = user(context, credentials, Method::Range).await?;
     grpc::before_read(context, true).await?;
+    let _permit = context.backlog.permit(0).await;
     let mut names = BTreeSet::new();
     let scanned = scan(context, |store, lease| {
         let suffix = format!("/{}", lease_id_text(lease.uid.id));
@@ -190,7 +193,8 @@ fn may(store: &ReadGuard<'_>, user: &AuthInfo, access: Access<'_>) -> Result<boo
     }
 }
 
-/// Visits all leases, within the client's share of the event thread.
+/// Visits all leases, within the client's share of the event thread. It copies them, so the caller
+/// holds its client's permit to build a response.
 async fn scan<B: MemberApi>(
     context: &Context<B>,
     mut visit: impl FnMut(&ReadGuard<'_>, Lease) -> Result<(), KvError>,
@@ -206,10 +210,16 @@ async fn scan<B: MemberApi>(
         (leases, attached)
     };
     grpc::wait_to_scan(context, attached as u64).await;
-    for slice in leases.chunks(SLICE_LEASES) {
+    let mut leases = leases.into_iter();
+    while 0 < leases.len() {
         tokio::task::yield_now().await;
-        let store = store.read();
-        slice.iter().try_for_each(|lease| visit(&store, *lease))?;
+        let (store, mut examined) = (store.read(), 0);
+        while examined < SLICE_ITEMS
+            && let Some(lease) = leases.next()
+        {
+            examined += 1 + store.lease_keys(lease.uid.id).map_or(0, |keys| keys.len());
+            visit(&store, lease)?;
+        }
     }
     Ok(())
 }
@@ -236,8 +246,8 @@ fn beginning(text: &[u8]) -> &[u8] {
     &text[..text.len().min(TEXT_BYTES_MAX)]
 }
 
-fn contains(text: &[u8], part: &[u8]) -> bool {
-    part.is_empty() || beginning(text).windows(part.len()).any(|window| window == part)
+fn contains(text: &[u8], part: &Finder<'_>) -> bool {
+    part.find(beginning(text)).is_some()
 }
 
 fn shown(text: &[u8]) -> String {

@@ -19,12 +19,13 @@ use std::time::Duration;
 use axum::body::Body;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::{HeaderValue, Request, StatusCode, header};
+use memchr::memmem::Finder;
 use tonic::Status;
 
 use crate::auth::Credentials;
 use crate::context::{Context, Remote};
 use crate::gateway;
-use crate::http_common::{HttpResponse, method_not_allowed, not_found, text};
+use crate::http_common::{HttpResponse, method_not_allowed, not_found, text, with_type};
 use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::settings::UiMode;
@@ -78,7 +79,7 @@ async fn route<B: MemberApi>(context: &Context<B>, mut request: Request<Body>) -
             return method_not_allowed();
         }
         context.share.may_block(FILE_TIME, |time| context.api.pause(time)).await;
-        return with_body(content_type, *content);
+        return with_type(content_type, *content);
     }
     let path = uri.path().strip_prefix("/ui").unwrap_or_default();
     let (method, summary) = (gateway::method_of(path), path.strip_prefix("/data/"));
@@ -111,7 +112,7 @@ async fn route<B: MemberApi>(context: &Context<B>, mut request: Request<Body>) -
         _ => return not_found(),
     };
     match summary {
-        Ok(json) => with_body("application/json", context.backlog.count_text(json.into())),
+        Ok(json) => with_type("application/json", context.backlog.counted(json.into())),
         Err(status) => gateway::error(context, &status),
     }
 }
@@ -131,18 +132,13 @@ fn permit(mode: UiMode, method: Method) -> Result<(), Status> {
 }
 
 /// The search text, which is the whole query in base64, since keys are bytes.
-fn filter(query: Option<&str>) -> Result<Vec<u8>, Status> {
+fn filter(query: Option<&str>) -> Result<Finder<'static>, Status> {
     let query = query.unwrap_or_default();
     let query = Some(query).filter(|query| query.len() <= FILTER_BYTES_MAX.div_ceil(3) * 4);
-    query.and_then(|query| BASE64_STANDARD.decode(query).ok()).ok_or_else(|| {
+    let text = query.and_then(|query| BASE64_STANDARD.decode(query).ok());
+    text.map(|text| Finder::new(&text).into_owned()).ok_or_else(|| {
         let sentence =
             format!("the search text must be at most {FILTER_BYTES_MAX} bytes in base64");
         Status::invalid_argument(sentence)
     })
-}
-
-fn with_body(content_type: &'static str, body: impl Into<Body>) -> HttpResponse {
-    let mut response = HttpResponse::new(body.into());
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
 }
