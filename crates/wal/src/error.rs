@@ -127,6 +127,11 @@ pub enum OpenError {
     Exists,
     /// There is no log.
     NoLog,
+    /// The newest segment is gone, with the entries, the term and the vote in it.
+    SegmentMissing {
+        /// Its file name.
+        name: String,
+    },
     /// The directory belongs to another program.
     Foreign {
         /// A file name that only the other program uses.
@@ -203,6 +208,11 @@ impl std::fmt::Display for OpenError {
             OpenError::NoLog => {
                 write!(f, "the directory has no log; use the right directory, or create a log")
             }
+            OpenError::SegmentMissing { name } => write!(
+                f,
+                "the newest file of the log, {name}, is missing, and with it acknowledged writes \
+                 and votes; put it back, or replace this member, or restore a backup"
+            ),
             OpenError::Foreign { name } => write!(
                 f,
                 "the directory belongs to another program, which uses {name:?}; use another directory"

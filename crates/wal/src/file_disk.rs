@@ -1,13 +1,13 @@
 //! The real disk: a directory that only its owner can access, locked with `flock` while a handle
-//! exists.
+//! exists. Names refer to the open directory, so nothing is written into another one at its path.
 
 use std::fs;
 use std::io::{self, IoSlice, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::FlockOperation;
+use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags};
 
 use crate::disk::{Disk, File};
 use crate::error::OpenError;
@@ -65,21 +65,33 @@ impl FileDisk {
         Ok(FileDisk { inner: Arc::new(inner) })
     }
 
+    /// Whether the path leads to another directory than the open one by now, or to none.
+    #[must_use]
+    pub fn is_displaced(&self) -> bool {
+        match (fs::metadata(&self.inner.path), self.inner.directory.metadata()) {
+            (Ok(found), Ok(open)) => (found.dev(), found.ino()) != (open.dev(), open.ino()),
+            (found, _) => found.is_err_and(|error| error.kind() == io::ErrorKind::NotFound),
+        }
+    }
+
     /// The path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.inner.path
     }
 
-    fn at(&self, name: &str) -> PathBuf {
-        self.inner.path.join(name)
+    fn open_with(&self, name: &str, flags: OFlags) -> io::Result<FileDiskFile> {
+        let (flags, mode) = (flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
+        let file =
+            self.naming(name, rustix::fs::openat(&self.inner.directory, name, flags, mode))?;
+        Ok(FileDiskFile { file: file.into() })
     }
 
     /// Adds the path to the error for a file that was deleted while the log was open.
-    fn naming<T>(&self, name: &str, result: io::Result<T>) -> io::Result<T> {
-        result.map_err(|error| match error.kind() {
+    fn naming<T>(&self, name: &str, result: rustix::io::Result<T>) -> io::Result<T> {
+        result.map_err(io::Error::from).map_err(|error| match error.kind() {
             kind @ io::ErrorKind::NotFound => {
-                io::Error::new(kind, format!("{}: {error}", self.at(name).display()))
+                io::Error::new(kind, format!("{}: {error}", self.inner.path.join(name).display()))
             }
             _ => error,
         })
@@ -138,36 +150,35 @@ impl Disk for FileDisk {
 
     fn create(&self, name: &str) -> io::Result<FileDiskFile> {
         self.writable()?;
-        let file = fs::OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(self.at(name));
-        Ok(FileDiskFile { file: self.naming(name, file)? })
+        let created = self.open_with(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL);
+        // The directory was deleted. As on a full disk, the process continues with its open files,
+        // which may hold the last copy of the data.
+        created.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => io::Error::new(io::ErrorKind::StorageFull, error),
+            _ => error,
+        })
     }
 
     fn open(&self, name: &str) -> io::Result<FileDiskFile> {
-        let write = self.inner.lock.is_some();
-        let file = fs::OpenOptions::new().read(true).write(write).open(self.at(name));
-        Ok(FileDiskFile { file: self.naming(name, file)? })
+        self.open_with(name, if self.inner.lock.is_some() { OFlags::RDWR } else { OFlags::RDONLY })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.writable()?;
-        self.naming(from, fs::rename(self.at(from), self.at(to)))
+        let directory = &self.inner.directory;
+        self.naming(from, rustix::fs::renameat(directory, from, directory, to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.writable()?;
-        fs::remove_file(self.at(name))
+        self.naming(name, rustix::fs::unlinkat(&self.inner.directory, name, AtFlags::empty()))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.inner.path)? {
+        for entry in Dir::read_from(&self.inner.directory)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            if name != LOCK_NAME {
+            if ![LOCK_NAME, ".", ".."].contains(&&*name) {
                 names.push(name);
             }
         }

@@ -185,6 +185,7 @@ pub struct Totals {
 /// sector is corruption, and not an error.
 pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Totals, OpenError> {
     let names = disk.list()?;
+    crate::newest::check(&names)?;
     let numbers: Vec<u64> = segment_numbers(&names)?.into_iter().collect();
     if numbers.is_empty() {
         return Err(OpenError::NoLog);

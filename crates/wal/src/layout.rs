@@ -41,6 +41,15 @@ pub(crate) fn put_u32(bytes: &mut [u8], at: usize, value: u32) {
 
 const SEGMENT_PREFIX: &str = "segment-";
 const SPARE_PREFIX: &str = "spare-";
+const NEWEST_PREFIX: &str = "newest-";
+
+pub(crate) fn newest_name(number: u64) -> String {
+    format!("{NEWEST_PREFIX}{number:016x}")
+}
+
+pub(crate) fn newest_number(name: &str) -> Option<u64> {
+    number_after(NEWEST_PREFIX, name)
+}
 
 pub(crate) fn segment_name(number: u64) -> String {
     format!("{SEGMENT_PREFIX}{number:016x}")

@@ -28,6 +28,7 @@ pub mod inspect;
 mod last_applied;
 mod layout;
 mod memory_disk;
+mod newest;
 mod options;
 mod owner;
 mod preallocate;

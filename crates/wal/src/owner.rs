@@ -63,6 +63,7 @@ fn has_promised(hard_state: HardState) -> bool {
 /// If the log has been used.
 pub fn remove_unused<D: Disk>(disk: &D) -> Result<(), OpenError> {
     assert!(is_unused(disk)?, "a log that binds its member is never removed");
+    crate::newest::forget(disk)?;
     for number in segment_numbers(&disk.list()?)?.into_iter().rev() {
         disk.remove(&segment_name(number))?;
         disk.sync_directory()?;

@@ -217,6 +217,7 @@ impl<'a> Progress<'a> {
 
 pub(crate) fn survey<D: Disk>(disk: &D, progress: Progress<'_>) -> Result<Survey, OpenError> {
     let names = disk.list()?;
+    crate::newest::check(&names)?;
     let numbers = segment_numbers(&names)?;
     let mut leftovers: Vec<String> =
         names.iter().filter(|name| spare_number(name).is_some()).cloned().collect();

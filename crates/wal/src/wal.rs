@@ -86,6 +86,8 @@ pub struct Wal<D: Disk> {
     /// Counts down to the next attempt to make a spare after a lack of space; otherwise 0.
     batches_until_retry: u32,
     spare_number: u64,
+    /// The segment that [`Wal::record_newest`] has last recorded.
+    recorded: u64,
     /// Whether the last attempt to make a segment found no space.
     short: bool,
     /// Whether the last write that needed a segment got none. It may have needed a larger one than
@@ -138,6 +140,7 @@ impl<D: Disk> Wal<D> {
         if Wal::exists(&disk)? {
             return Err(OpenError::Exists);
         }
+        crate::newest::forget(&disk)?;
         let mut entropy = Entropy::new(options.seed);
         let mut identity = identity;
         if identity.incarnation == 0 {

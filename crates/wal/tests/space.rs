@@ -196,3 +196,30 @@ fn the_log_continues_after_its_spare_files_were_deleted() {
     let (wal, _) = Wal::open(disk, options, Index(180)).expect("no segment was deleted");
     assert_eq!(wal.last_log_id(), log_id(200, 1));
 }
+
+#[test]
+fn a_deleted_newest_segment_is_noticed_and_a_deleted_directory_counts_as_full() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let path = folder.path().join("log");
+    let disk = FileDisk::open(&path).expect("it is empty");
+    let options = Options { segment_bytes_max: 8192, ..options(1) };
+    let (mut wal, _) = Wal::create(disk.clone(), options.clone(), identity(), configuration())
+        .expect("a sound disk takes a log");
+    let mut append = |index| {
+        let (after, entries) = (Index(index - 1), [command(index, 1, 400)]);
+        wal.append(&Batch { hard_state: term(1), metadata: None, after, entries: &entries })?;
+        wal.record_newest();
+        Ok::<_, WalError>(())
+    };
+    (1..=40).try_for_each(&mut append).expect("there is space");
+    let names = disk.list().expect("it exists");
+    let newest = names.iter().rfind(|name| name.starts_with("segment-")).expect("it has some");
+    disk.remove(newest).expect("it was listed");
+    let error = Wal::open(disk, options, Index(0)).map(drop).expect_err("entries are gone");
+    assert!(error.to_string().contains(newest), "{error}");
+
+    std::fs::remove_dir_all(&path).expect("it exists");
+    std::fs::create_dir(&path).expect("its parent exists");
+    assert!(matches!((41..=80).try_for_each(append), Err(WalError::Full)));
+    assert_eq!(std::fs::read_dir(&path).expect("it exists").count(), 0, "it is another one");
+}

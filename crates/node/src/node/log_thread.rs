@@ -269,6 +269,7 @@ impl<M: StateMachine> LogThread<M> {
     /// Adopts preallocated segments, and requests the next ones.
     fn prepare(&mut self) {
         let OpenLog::Wal(wal) = &mut self.log else { return };
+        wal.record_newest();
         while let Ok(prepared) = self.background.prepared.try_recv() {
             self.preparing = false;
             if let Err(error) = wal.prepared(prepared) {

@@ -96,6 +96,7 @@ impl<D: Disk> Wal<D> {
             preparing: false,
             batches_until_retry: 0,
             spare_number,
+            recorded: 0,
             short: false,
             starved: false,
             repaired: BTreeMap::new(),

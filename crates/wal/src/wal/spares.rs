@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::{Space, Wal, Weight};
+use super::{Pending, Space, Wal, Weight};
 use crate::disk::Disk;
 use crate::error::{WalError, is_full};
 use crate::layout::{sectors, spare_name, spare_number};
@@ -40,6 +40,17 @@ impl<D: Disk> Wal<D> {
     #[must_use]
     pub fn spares_ready(&self) -> usize {
         self.spares.len()
+    }
+
+    /// Records the number of the newest segment, so that the next opening notices if that file was
+    /// deleted. Call it between writes. It does nothing unless a segment was begun.
+    pub fn record_newest(&mut self) {
+        let number = self.active().number;
+        let is_durable = !self.poisoned && self.pending == Pending::Nothing;
+        if is_durable && std::mem::replace(&mut self.recorded, number) != number {
+            // The log is whole without the record, and the next segment makes another attempt.
+            let _ = crate::newest::record(&self.disk, number);
+        }
     }
 
     /// A job for a background thread, if there is one: prepares segments, and removes files that
@@ -150,8 +161,11 @@ impl<D: Disk> Wal<D> {
     /// Removes a file from the log. Under its new name, it can become a spare or be removed.
     pub(super) fn release(&mut self, name: String) -> io::Result<()> {
         let spare = self.new_spare_name();
-        self.disk.rename(&name, &spare)?;
-        self.recycled.push(spare);
+        match self.disk.rename(&name, &spare) {
+            Ok(()) => self.recycled.push(spare),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
         Ok(())
     }
 }

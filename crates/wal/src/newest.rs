@@ -1,0 +1,37 @@
+//! Reveals that the newest segments were deleted, which the remaining ones cannot show.
+//!
+//! An empty file has the number of a durable segment in its name. The file may be missing or lag,
+//! so it needs no sync of its own.
+
+use std::io;
+
+use crate::disk::Disk;
+use crate::error::OpenError;
+use crate::layout::{newest_name, newest_number, segment_name, segment_number};
+
+/// Fails if the directory with these files once had a later segment.
+pub(crate) fn check(names: &[String]) -> Result<(), OpenError> {
+    let highest = |of: fn(&str) -> Option<u64>| names.iter().filter_map(|name| of(name)).max();
+    match (highest(segment_number), highest(newest_number)) {
+        (Some(found), Some(recorded)) if found < recorded => {
+            Err(OpenError::SegmentMissing { name: segment_name(recorded) })
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn record(disk: &impl Disk, number: u64) -> io::Result<()> {
+    match disk.list()?.iter().find(|name| newest_number(name).is_some()) {
+        Some(before) => disk.rename(before, &newest_name(number)),
+        None => disk.create(&newest_name(number)).map(drop),
+    }
+}
+
+/// Call this before segments are numbered from 1 again.
+pub(crate) fn forget(disk: &impl Disk) -> io::Result<()> {
+    for name in disk.list()?.iter().filter(|name| newest_number(name).is_some()) {
+        disk.remove(name)?;
+        disk.sync_directory()?;
+    }
+    Ok(())
+}
