@@ -346,3 +346,19 @@ fn a_durable_machine_without_snapshots_is_warned_of() {
     assert_eq!(concerned, StartupWarning::NewMembersCannotCatchUp { begins: Index(5) });
     assert!(concerned.to_string().contains("after entry 5"), "{concerned}");
 }
+
+/// The other two members have lost entries 2 and 3, and have elected a leader.
+#[test]
+fn a_leader_without_committed_entries_is_named_instead_of_breaking_an_invariant() {
+    for request in [(at(1, 1), 2), (at(3, 3), 3), (at(9, 1), 9)] {
+        let mut harness = Harness::follower();
+        harness.step([append(TWO, 1, at(0, 0), 1, 1), append(TWO, 2, at(1, 1), 3, 3)]);
+        harness.step([append(THREE, 3, request.0, request.1, 0)]);
+        let stop_reason = StopReason::EntriesLost { holder: SELF, leader: THREE };
+        assert_eq!(harness.observed, [Observed::Stopped(stop_reason)], "{request:?}");
+    }
+    let mut harness = Harness::leader();
+    harness.step([matched(TWO, harness.member.raft().term().0, 99)]);
+    let stop_reason = StopReason::EntriesLost { holder: TWO, leader: SELF };
+    assert_eq!(harness.observed, [Observed::Stopped(stop_reason)]);
+}

@@ -53,7 +53,7 @@ until 5 leader
 expect said leader completeness
 say Member 5 has won a correct election, without the committed entry. Leader Completeness is broken.
 until said state machine safety
-expect said 2 stops at an assertion
+expect said 2 stops: 2 holds committed entries
 expect 5 commit 2
 say Members 1 and 5 have committed different entries at index 2, so their state machines differ for
-  ever. Member 2 was asked to drop a committed entry, and has stopped at an assertion instead.
+  ever. Member 2 was asked to drop a committed entry, and has stopped instead.

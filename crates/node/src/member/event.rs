@@ -333,6 +333,14 @@ pub enum StopReason {
         /// The member that knows of these votes or entries.
         witness: NodeId,
     },
+    /// A leader lacks committed entries. Raft rules that out, unless a majority of the members has
+    /// lost data. This member is one of the two named.
+    EntriesLost {
+        /// The member that holds the entries.
+        holder: NodeId,
+        /// The leader that lacks them.
+        leader: NodeId,
+    },
     /// The cluster version has risen above what this program supports.
     Version {
         /// The cluster version.
@@ -366,6 +374,14 @@ impl std::fmt::Display for StopReason {
                  if the host was cloned, delete the clone; if its disk was restored, remove the \
                  member (jangada member remove {id}), add it again (jangada member add) and start \
                  it with an empty data directory and the initial cluster state \"existing\""
+            ),
+            StopReason::EntriesLost { holder, leader } => write!(
+                f,
+                "member {holder} holds committed entries that its leader {leader} lacks, so this \
+                 member has stopped: disks of the others were rolled back or restored without it; \
+                 to keep these entries and lose what the others have written since, stop all \
+                 members and force a new cluster on member {holder}; to give them up, stop member \
+                 {holder} and replace it"
             ),
             StopReason::Version { cluster, own } => write!(
                 f,

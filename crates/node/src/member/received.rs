@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jangada_net::{ForwardRefusal, PeerMessage};
-use jangada_raft::{Heartbeat, Input, Message, NodeId};
+use jangada_raft::{
+    AppendOutcome, AppendRequest, AppendResponse, Heartbeat, Input, Message, NodeId,
+};
 
 use super::admin::AdminCaller;
 use super::leader_calls::LeaderCaller;
@@ -80,7 +82,12 @@ impl<M: StateMachine> Member<M> {
         {
             self.end(StopReason::ClonedDirectory { id: self.id, witness: from });
         }
-        if let Some(StopReason::ClonedDirectory { .. }) = self.members.stop_reason {
+        if let Some(stop_reason) = self.entries_lost_by_leader(from, &message) {
+            self.end(stop_reason);
+        }
+        if let Some(StopReason::ClonedDirectory { .. } | StopReason::EntriesLost { .. }) =
+            self.members.stop_reason
+        {
             return;
         }
         if self.is_for_a_leader_to_be(&message) && !self.may_lead() {
@@ -154,6 +161,30 @@ impl<M: StateMachine> Member<M> {
             && self.raft.recovering().is_none()
             && self.raft.term() <= heartbeat.term
             && self.raft.durable_index() < heartbeat.commit
+    }
+
+    /// Finds violations of leader completeness, which the consensus module would only assert.
+    fn entries_lost_by_leader(&self, from: NodeId, message: &PeerMessage) -> Option<StopReason> {
+        let raft = &self.raft;
+        match message {
+            PeerMessage::Append { request: AppendRequest { term, range, .. }, .. }
+                if raft.term() <= *term && raft.recovering().is_none() && !self.is_repairing() =>
+            {
+                let index = raft.commit_index().min(range.last);
+                let own = raft.term_at(index)?;
+                // Terms never fall along a log.
+                let differs = range.term_at(index).map_or(range.prev.term < own, |it| it != own);
+                differs.then_some(StopReason::EntriesLost { holder: self.id, leader: from })
+            }
+            PeerMessage::Raft(Message::AppendResponse(AppendResponse {
+                term,
+                outcome: AppendOutcome::Match(index),
+                recovering: None,
+            })) if raft.last_index() < *index && *term == raft.term() && self.leads() => {
+                Some(StopReason::EntriesLost { holder: from, leader: self.id })
+            }
+            _ => None,
+        }
     }
 
     /// Whether only a member that may lead handles this message: a request to campaign and, while

@@ -284,6 +284,12 @@ impl Sandbox {
                 self.note(id, format!("{id} was removed from the cluster, and stops."));
                 self.exit(id);
             }
+            Effect::Stop(StopReason::EntriesLost { holder, leader }) => {
+                let cause =
+                    format!("{holder} holds committed entries that its leader {leader} lacks");
+                self.observe(Observation::Violation(format!("{id} stops: {cause}.")));
+                self.exit(id);
+            }
             // The steps of the module show these.
             Effect::SoftStateChanged(_)
             | Effect::ChangeAnswered { .. }
