@@ -636,7 +636,12 @@ fn a_member_whose_data_is_deleted_refuses_writes_and_still_saves_a_snapshot() {
     run(LIMIT, async {
         let cluster = &mut Plan::new(Program::Jangada, 1).start().await;
         cluster.client(0).put_key("kept", "yes").await.expect("a healthy member");
-        std::fs::remove_dir_all(&cluster.members[0].data).expect("a folder can be removed");
+        // A copy takes its place, as after a move to another file system and back.
+        let (data, copy) = (cluster.members[0].data.clone(), cluster.home().join("copy"));
+        let copied = std::process::Command::new("cp").arg("-a").args([&data, &copy]).status();
+        assert!(copied.expect("cp runs").success());
+        std::fs::remove_dir_all(&data).expect("a folder can be removed");
+        std::fs::rename(copy, data).expect("a folder can be renamed");
         cluster.process(0).logged("was deleted or moved while it runs").await;
         let refusal = until(async || cluster.client(0).put_key("lost", "").await.err()).await;
         assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
@@ -646,5 +651,28 @@ fn a_member_whose_data_is_deleted_refuses_writes_and_still_saves_a_snapshot() {
         assert!(save.arg(&file).status().expect("it runs").success());
         let saved = std::fs::read(file).expect("it was saved");
         assert!(saved.windows(4).any(|bytes| bytes == b"kept"));
+    });
+}
+
+#[test]
+fn status_fails_for_members_that_were_forced_one_after_the_other() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 2).start().await;
+        for member in 0..2 {
+            cluster.kill(member).await;
+        }
+        for member in 0..2 {
+            cluster.start_with(member, FORCE);
+            cluster.ready(member).await;
+            cluster.terminate(member).await;
+        }
+        cluster.start_all().await;
+        let mut status = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        status.args(["status", "--timeout=60s", "--endpoints", &cluster.endpoints()]);
+        let output = status.output().expect("it runs");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("separate clusters"),
+            "{output:?}"
+        );
     });
 }

@@ -184,6 +184,11 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         false
     }
 
+    /// Whether this member's data was deleted or moved while it runs. Its disk then counts as full.
+    fn are_files_missing(&self) -> bool {
+        false
+    }
+
     /// The IDs of members whose disk is full, as the leader knows them.
     fn full_disks(&self) -> impl Future<Output = Vec<u64>> + Send {
         async { Vec::new() }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use jangada_server::proto::etcdserverpb::cluster_client::ClusterClient;
 use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_server::proto::etcdserverpb::{StatusRequest, StatusResponse};
+use jangada_server::proto::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
 use serde_json::{Value, json};
 
 use super::{endpoint, member};
@@ -29,7 +30,33 @@ pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Fa
         return Err(Failure::Failed(format!("{silent} of {} members did not answer", rows.len())));
     }
     endpoint::of_one_cluster(&rows, |status| status.header)?;
+    Client::block_on(check_leaders(&client, &rows))?;
     Ok(printed?)
+}
+
+/// Fails if a leader does not list another one, as after `--force-new-cluster` on both. Two leaders
+/// that list each other were asked before and after an election.
+async fn check_leaders(client: &Client, rows: &[Answer]) -> Result<(), Failure> {
+    let leaders = rows.iter().filter_map(|(endpoint, answer)| {
+        let status = answer.as_ref().ok().filter(|status| status.leader == member_of(status))?;
+        Some((status.leader, endpoint))
+    });
+    let leaders: BTreeMap<u64, &String> = leaders.collect();
+    for endpoint in leaders.values().filter(|_| 1 < leaders.len()) {
+        let list = async |channel| {
+            let request = MemberListRequest { linearizable: false };
+            Ok(ClusterClient::new(channel).member_list(request).await?.into_inner().members)
+        };
+        let Ok(members) = client.ask(endpoint, list).await else { continue };
+        let is_listed = |id: u64| members.iter().any(|member| member.id == id);
+        if let Some((_, other)) = leaders.iter().find(|(id, _)| !is_listed(**id)) {
+            return Err(Failure::Failed(format!(
+                "{endpoint} and {other} lead separate clusters with one ID; stop one of them, and \
+                 give --force-new-cluster to one member only"
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {

@@ -34,6 +34,10 @@ pub(crate) fn status<B: MemberApi>(
         errors.push(ApiError::NoLeader.text().to_owned());
     }
     errors.extend(super::standby::refuse(context).err().map(|error| error.text().to_owned()));
+    if context.api.are_files_missing() {
+        errors
+            .push("jangada: its data was deleted or moved; read its log before you stop it".into());
+    }
     // The trailing space is etcd's, which prints a protobuf message here.
     errors.extend(alarms.into_iter().map(|alarm| {
         format!("memberID:{} alarm:{} ", alarm.member, alarm_type(alarm.kind).as_str_name())

@@ -129,12 +129,17 @@ impl Disks {
         self.is_cut_off
     }
 
+    /// Whether this member leads, and refuses writes because no quorum has space.
+    pub(super) fn is_quorum_full(&self) -> bool {
+        self.space.quorum_is_full
+    }
+
     pub(super) fn are_files_missing(&self) -> bool {
         self.are_files_missing
     }
 
-    pub(super) fn set_files_missing(&mut self, are_missing: bool) {
-        self.are_files_missing = are_missing;
+    pub(super) fn files_are_missing(&mut self) {
+        self.are_files_missing = true;
     }
 
     /// Whether [`Disks::step`] has nothing to do while this member's disk has space.

@@ -198,7 +198,9 @@ impl<T: Timer> LocalMember<T> {
     }
 
     pub(super) fn is_cut_off(&self) -> bool {
-        lock(&self.inner.disks).is_cut_off()
+        let follows = |status: &jangada::Status| status.soft_state.role != RoleKind::Leader;
+        let is_blocked = self.metrics().log_blocked.load(Ordering::Relaxed);
+        is_blocked && self.handle().with_status(follows) || lock(&self.inner.disks).is_cut_off()
     }
 
     pub(super) fn node_status(&self) -> jangada::Status {
@@ -222,9 +224,7 @@ impl<T: Timer> LocalMember<T> {
     async fn proposed(&self, buffer: BytesMut) -> Result<Reply, RequestError> {
         let Inner { member, timer, counts, .. } = &*self.inner;
         let LocalMemberOptions { handle, request_timeout, .. } = member;
-        let is_blocked = member.metrics.log_blocked.load(Ordering::Relaxed)
-            && handle.with_status(|status| status.soft_state.role != RoleKind::Leader);
-        if is_blocked || self.is_cut_off() {
+        if self.is_cut_off() {
             return Err(RequestError::DiskFull);
         }
         counts.pending.fetch_add(1, Ordering::Relaxed);
@@ -708,6 +708,10 @@ impl<T: Timer> MemberApi for LocalMember<T> {
 
     fn is_disk_full(&self) -> bool {
         lock(&self.inner.disks).is_full()
+    }
+
+    fn are_files_missing(&self) -> bool {
+        lock(&self.inner.disks).are_files_missing()
     }
 
     async fn full_disks(&self) -> Vec<u64> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use jangada::{NodeId, NodeMetrics};
 use jangada_kv::ReadHandle;
 
-use super::local_member::LocalMember;
+use super::local_member::{LocalMember, lock};
 use super::quorum::{Condition, QuorumWatch, Reach};
 use super::slow_disk::{DiskReports, SlowDiskObservation};
 use crate::member_api::{MemberApi, Status};
@@ -88,7 +88,10 @@ impl Reports {
         self.metrics.overview.board().silent = silent.map(|peer| peer.0).collect();
         let reach = Reach { own, leader, configuration, connected: &connected };
         let Some(report) = self.quorum.step(now, &reach) else { return };
-        let sentence = report.sentence(|id| names::name_of(id.0));
+        let mut sentence = report.sentence(|id| names::name_of(id.0));
+        if lock(api.disks()).is_quorum_full() {
+            sentence = sentence.replace("are accepted", "are accepted once a quorum has space");
+        }
         // The log adds the names to these IDs.
         let listed =
             |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");

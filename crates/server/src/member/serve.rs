@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jangada::net::Security as PeerSecurity;
+use jangada::wal::FileDisk;
 use jangada::{Handle, NodeError, StopReason};
 use jangada_kv::{Command, EngineThread};
 use jangada_tls::Handshakes;
@@ -100,8 +101,9 @@ pub(super) async fn serve(
         .auto_compaction
         .map(|settings| tokio::task::spawn_local(compaction::tick(settings, api.clone())));
     let logging = tokio::task::spawn_local(membership_log::follow(api.clone()));
-    let files = directories::watch(config.data_dir.clone(), config.wal_dir.clone(), api.clone());
-    let files = tokio::task::spawn_local(files);
+    let (data, log) =
+        (FileDisk::read_only(&config.data_dir)?, FileDisk::read_only(&config.wal_dir)?);
+    let files = tokio::task::spawn_local(directories::watch(data, log, api.clone()));
     let publishing = tokio::task::spawn_local(publish(api.clone(), config));
     let watching = tokio::task::spawn_local(checks::run(node_metrics, api, shutdown, reports));
     let mut signals = Signals::open()?;
