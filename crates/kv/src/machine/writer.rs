@@ -111,6 +111,7 @@ enum Part {
 struct Ready {
     first: Option<Arc<Batch>>,
     bytes: usize,
+    has_compaction: bool,
 }
 
 impl EngineWriter {
@@ -148,7 +149,7 @@ impl EngineWriter {
         if self.append_slice()? || self.stage_slice()? || self.defragment_first(now_ms)? {
             return Ok(StepResult::More);
         }
-        let Ready { first, bytes: ready_bytes } = self.ready();
+        let Ready { first, bytes: ready_bytes, has_compaction } = self.ready();
         if first.is_none() && self.transaction.is_none() && self.sweep.is_none() {
             self.since_ms = None;
             return Ok(match self.defragment_slice()? {
@@ -167,14 +168,17 @@ impl EngineWriter {
             }
             self.sweep_slices_owed = 0;
         }
+        // A compaction begins at once, and is committed as soon as it ends. Only then does its
+        // space count as free, and an operator at the quota waits for that.
         let due = full
+            || self.next.compact_finished != self.durable.compact_finished
             || self.options.commit_bytes <= open_bytes + ready_bytes
             || self.options.commit_after_ms <= waited_ms
             || self.durable.applied < self.reader.gauges().wanted.load(Ordering::Acquire)
             || self.defragment_awaits_commit(now_ms);
         if let Some(batch) = first
             && !full
-            && (due || SLICE_BYTES <= ready_bytes)
+            && (due || has_compaction || SLICE_BYTES <= ready_bytes)
         {
             self.take(batch)?;
             return Ok(StepResult::More);
@@ -319,9 +323,11 @@ impl EngineWriter {
         let taken = self.transaction.as_ref().map_or(0, |open| open.batches.len());
         let guard = self.reader.read();
         let waiting = guard.waiting_batches().skip(taken);
-        let mut ready = Ready { first: None, bytes: 0 };
+        let mut ready = Ready { first: None, bytes: 0, has_compaction: false };
         for batch in waiting.take_while(|batch| batch.applied <= log_durable) {
             ready.bytes += batch.bytes();
+            ready.has_compaction |=
+                batch.metadata_changes.iter().any(|it| matches!(it, MetadataChange::Compacted(_)));
             ready.first.get_or_insert_with(|| Arc::clone(batch));
         }
         ready
