@@ -108,6 +108,10 @@ fn issued_certificates_secure_both_ports_and_survive_a_renewal() {
         fs::write(home.join("certs/old.pem"), old.pem()).expect("there is space");
         fs::write(home.join("certs/old-key.pem"), key.serialize_pem()).expect("there is space");
         fails(home, &get("old"), 1, "your certificate certs/old.pem expired on 2020-02-29");
+        let [served, served_key] = ["certs/m1-server.pem", "certs/m1-server-key.pem"];
+        fs::copy(home.join("certs/old.pem"), home.join(served)).expect("it exists");
+        fs::copy(home.join("certs/old-key.pem"), home.join(served_key)).expect("it exists");
+        succeeds(home, &status("root-client"));
 
         let files = || ["certs/m1-server.pem", "certs/m1-server-key.pem"].map(|f| read(home, f));
         let [certificate, key] = files();

@@ -9,6 +9,7 @@ mod access;
 mod http_get;
 pub(crate) mod leader;
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -34,8 +35,8 @@ use crate::failure::Failure;
 
 /// etcdctl's dial timeout.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pings end a watch on a frozen member. Kubernetes pings as often, so servers allow it.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
+/// Pings end a watch on a frozen member. Servers allow one in five seconds by default.
+const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Errors after which nothing was proposed, although their gRPC code leaves that open.
 const REFUSALS: &[&str] = &[
     "etcdserver: no leader",
@@ -149,19 +150,24 @@ impl Client {
         Err(refusal.map_or_else(|| self.unreachable(&problems), |status| refused(&status)))
     }
 
-    /// Sends a write once: to the first member that is reachable and has responded to a status
-    /// request.
+    /// Sends a write once: to the first member that has responded to a status request. A member
+    /// without a leader may be cut off from the others, so it is tried last.
     pub(crate) async fn write<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Result<T, Failure> {
         let (mut problems, mut refusal) = (Vec::new(), None);
-        for (number, endpoint) in self.endpoints.iter().enumerate() {
-            let sent = async {
-                let channel = self.reach(endpoint, self.endpoints.len() - number).await?;
-                within(self.share(1), call(channel)).await
+        let mut left: VecDeque<_> = self.endpoints.iter().map(|it| (it, true)).collect();
+        while let Some((endpoint, may_defer)) = left.pop_front() {
+            let sent = match self.reach(endpoint, left.len() + 1).await {
+                Ok((_, false)) if may_defer && !left.is_empty() => {
+                    left.push_back((endpoint, false));
+                    continue;
+                }
+                Ok((channel, _)) => within(self.share(1), call(channel)).await,
+                Err(failed) => Err(failed),
             };
-            match sent.await {
+            match sent {
                 Ok(answer) => return Ok(answer),
                 Err(Attempt::Refused(status)) if concerns_member(&status) => refusal = Some(status),
                 Err(Attempt::Refused(status)) => return Err(refused(&status)),
@@ -180,9 +186,9 @@ impl Client {
     }
 
     /// Connects, logs in and waits for a response, since a frozen process accepts connections.
-    /// `members` are left to try, including this one.
-    async fn reach(&self, endpoint: &str, members: usize) -> Result<Channel, Attempt> {
-        let greeted = async |channel: Channel| greet(channel.clone()).await.map(|()| channel);
+    /// `members` are left to try, including this one. Also returns whether it may have a leader.
+    async fn reach(&self, endpoint: &str, members: usize) -> Result<(Channel, bool), Attempt> {
+        let greeted = async |channel: Channel| Ok((channel.clone(), greet(channel).await?));
         self.attempt(endpoint, self.share(members), &greeted).await.map_err(|failed| match failed {
             Attempt::Open(problem) => Attempt::NotSent(problem),
             other => other,
@@ -211,7 +217,7 @@ impl Client {
         let mut problems = Vec::new();
         for (number, endpoint) in self.endpoints.iter().enumerate() {
             match self.reach(endpoint, self.endpoints.len() - number).await {
-                Ok(channel) => return Ok((endpoint.clone(), channel)),
+                Ok((channel, _)) => return Ok((endpoint.clone(), channel)),
                 Err(Attempt::Refused(status)) => return Err(refused(&status)),
                 Err(other) => problems.push(format!("{endpoint}: {}", other.problem())),
             }
@@ -384,11 +390,12 @@ fn classify(status: Status) -> Attempt {
 }
 
 /// Detects a broken connection, such as one with the wrong TLS settings, before a write that must
-/// not be repeated. Every member answers a status request.
-async fn greet(channel: Channel) -> Result<(), Status> {
+/// not be repeated. Every member answers a status request. Returns false if it has no leader.
+async fn greet(channel: Channel) -> Result<bool, Status> {
     match MaintenanceClient::new(channel).status(StatusRequest {}).await {
         Err(status) if matches!(classify(status.clone()), Attempt::Open(_)) => Err(status),
-        _ => Ok(()),
+        Err(_) => Ok(true),
+        Ok(status) => Ok(status.get_ref().leader != 0),
     }
 }
 

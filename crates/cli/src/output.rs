@@ -107,10 +107,20 @@ pub(crate) fn key_value_json(kv: &KeyValue) -> Value {
 pub(crate) const KEY_HEADING: &[&str] =
     &["key", "value", "created", "modified", "version", "lease"];
 
+/// Wrapping a cell takes quadratic time, and a longer one cannot be read in a table anyway.
+const CELL_BYTES_MAX: usize = 1024;
+
+fn cell(bytes: &[u8]) -> String {
+    match bytes.split_at_checked(CELL_BYTES_MAX) {
+        Some((shown, [_, ..])) => format!("{}... ({} bytes)", shown.escape_ascii(), bytes.len()),
+        _ => bytes.escape_ascii().to_string(),
+    }
+}
+
 pub(crate) fn key_row(kv: &KeyValue) -> Vec<String> {
     vec![
-        kv.key.escape_ascii().to_string(),
-        kv.value.escape_ascii().to_string(),
+        cell(&kv.key),
+        cell(&kv.value),
         kv.create_revision.to_string(),
         kv.mod_revision.to_string(),
         kv.version.to_string(),

@@ -61,14 +61,14 @@ impl Acceptor {
     pub fn open(settings: AcceptorSettings) -> Result<Acceptor, TlsError> {
         let mut paths: Vec<PathBuf> = settings.own.paths().collect();
         paths.extend(settings.trusted.iter().chain(&settings.revoked).cloned());
-        let check_origin = settings.check_origin;
+        let (check_origin, own) = (settings.check_origin, settings.own.certificate.clone());
         let files = move || {
             let revoked = settings.revoked.as_deref().map(files::revoked).transpose()?;
             let revoked = Arc::new(revoked.unwrap_or_default().into_iter().collect());
             let config = Arc::new(config(&settings, &revoked)?);
             Ok(Files { config, revoked })
         };
-        Ok(Acceptor { files: Reload::new(paths, files)?, check_origin })
+        Ok(Acceptor { files: Reload::new(paths, files)?.presenting(Some(own)), check_origin })
     }
 
     pub(crate) fn revoked(&self) -> Revoked {

@@ -62,7 +62,9 @@ impl Dialer {
             paths.push(path.clone());
         }
         let server_name = settings.server_name.clone();
-        Ok(Dialer { config: Reload::new(paths, move || config(&settings))?, server_name })
+        let own = settings.own.as_ref().map(|own| own.certificate.clone());
+        let config = Reload::new(paths, move || config(&settings))?.presenting(own);
+        Ok(Dialer { config, server_name })
     }
 
     /// The initial state of a connection to `host`.

@@ -40,6 +40,20 @@ pub fn expiries(path: &Path) -> Result<Vec<Expiry>, TlsError> {
     Ok(certificates.iter().filter_map(|der| expiry(der.as_ref())).collect())
 }
 
+/// Checks the first certificate in a PEM file.
+///
+/// # Errors
+/// It has expired, or the file cannot be read.
+pub fn check_unexpired(path: &Path) -> Result<(), TlsError> {
+    let now = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs().cast_signed());
+    match expiries(path)?.first().filter(|own| own.not_after < now) {
+        Some(Expiry { last_day, .. }) => {
+            Err(TlsError::Refused(format!("certificate {} expired on {last_day}", path.display())))
+        }
+        None => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -32,7 +32,7 @@ pub use authority::{Authorities, Issued};
 pub use certificate::Certificate;
 pub use dial::{Dialer, DialerSettings, Trust};
 pub use error::TlsError;
-pub use expiry::{Expiry, expiries};
+pub use expiry::{Expiry, check_unexpired, expiries};
 pub use files::KeyPair;
 pub use handshakes::{Handshakes, Socket};
 pub use peers::PeerSecurity;

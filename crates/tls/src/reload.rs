@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use crate::error::TlsError;
+use crate::expiry::check_unexpired;
 
 /// Modification time, size, and inode, since a link may lead to another file.
 type Stamp = Option<(SystemTime, u64, u64)>;
@@ -16,6 +17,8 @@ type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
 
 pub(crate) struct Reload<T> {
     paths: Vec<PathBuf>,
+    /// The certificate that this side presents, if any.
+    own: Option<PathBuf>,
     make: Make<T>,
     state: Mutex<State<T>>,
 }
@@ -34,7 +37,12 @@ impl<T> Reload<T> {
         let stamps = paths.iter().map(stamp).collect();
         let value = if paths.is_empty() { None } else { Some(Arc::new(make()?)) };
         let state = Mutex::new(State { stamps, value });
-        Ok(Reload { paths, make: Box::new(make), state })
+        Ok(Reload { paths, own: None, make: Box::new(make), state })
+    }
+
+    /// From now on, changed files are unusable while this certificate has expired.
+    pub(crate) fn presenting(self, own: Option<PathBuf>) -> Reload<T> {
+        Reload { own, ..self }
     }
 
     /// Keeps the previous value if the files cannot be used (crate invariant 1).
@@ -47,7 +55,7 @@ impl<T> Reload<T> {
         {
             return Ok(Arc::clone(value));
         }
-        let made = (self.make)();
+        let made = self.own.as_deref().map_or(Ok(()), check_unexpired).and_then(|()| (self.make)());
         state.stamps = stamps;
         match (made, &state.value) {
             (Ok(made), former) => {

@@ -106,12 +106,12 @@ impl Tls {
     /// handshake, and their reason rarely arrives.
     pub(crate) fn certificate_problem(&self) -> Option<String> {
         let path = self.file("CERT")?;
-        let own = jangada_tls::expiries(&path).ok()?.into_iter().next()?;
-        let now = std::time::UNIX_EPOCH.elapsed().ok()?.as_secs();
-        let (path, day) = (path.display(), own.last_day);
-        Some(match u64::try_from(own.not_after).is_ok_and(|not_after| now <= not_after) {
-            true => format!("check that the members trust the issuer of your certificate {path}"),
-            false => format!("your certificate {path} expired on {day}; renew it"),
+        Some(match jangada_tls::check_unexpired(&path) {
+            Ok(()) => format!(
+                "check that the members trust the issuer of your certificate {}",
+                path.display()
+            ),
+            Err(expired) => format!("your {expired}; renew it"),
         })
     }
 

@@ -44,8 +44,8 @@ fn advice(error: ApiError) -> Option<&'static str> {
             "the chosen member did not take over; the old leader continues"
         }
         ApiError::NoSpace => {
-            "the quota is reached, or most members have a full disk; 'jangada status' shows the \
-             sizes, and names members without space"
+            "the quota is reached, or most members have a full disk; 'jangada status -o json' shows \
+             dbSizeInUse and dbSizeQuota, and the members without space"
         }
         ApiError::InvalidAuthManagement => {
             "while authentication is enabled, the user root must exist and keep the role root; \

@@ -29,8 +29,24 @@ async fn endpoints(client: &Client, cluster: bool) -> Result<Vec<String>, Failur
     if !cluster {
         return Ok(client.endpoints().to_vec());
     }
-    let members = member::list(client).await?.members;
-    Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+    client_urls(&member::list(client).await?.members)
+}
+
+/// Fails if two members advertise the same URL: one would answer for both.
+pub(super) fn client_urls(members: &[pb::Member]) -> Result<Vec<String>, Failure> {
+    let mut owners = BTreeMap::new();
+    for member in members {
+        for url in &member.client_ur_ls {
+            if let Some(other) = owners.insert(url, member).filter(|other| other.id != member.id) {
+                return Err(Failure::Failed(format!(
+                    "the members {} and {} both advertise {url}; correct --advertise-client-urls, \
+                     or name each member in --endpoints instead of --cluster",
+                    other.name, member.name
+                )));
+            }
+        }
+    }
+    Ok(members.iter().flat_map(|member| member.client_ur_ls.clone()).collect())
 }
 
 fn all_answered<T>(answers: &[(String, Result<T, String>)], what: &str) -> Result<(), Failure> {
@@ -272,6 +288,17 @@ pub(crate) fn defrag(options: &arguments::Client, defrag: &Defrag) -> Result<(),
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn members_that_advertise_the_same_url_are_an_error() {
+        let member =
+            |id, url: &str| pb::Member { id, client_ur_ls: vec![url.into()], ..Default::default() };
+        assert_eq!(
+            client_urls(&[member(1, "a"), member(2, "b")]).expect("they differ"),
+            ["a", "b"]
+        );
+        client_urls(&[member(1, "a"), member(2, "a")]).expect_err("one would answer for both");
+    }
 
     #[test]
     fn endpoints_of_different_clusters_are_named() {

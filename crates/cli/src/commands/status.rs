@@ -96,7 +96,7 @@ async fn gather(client: &Client, cluster: bool) -> Result<(Vec<Answer>, Names), 
     let mut endpoints = client.endpoints().to_vec();
     if cluster {
         let members = &listed.as_ref().map_err(|f| Failure::Failed(f.to_string()))?.members;
-        endpoints = members.iter().flat_map(|member| member.client_ur_ls.clone()).collect();
+        endpoints = endpoint::client_urls(members)?;
     }
     let mut answers = Vec::new();
     for endpoint in endpoints {
