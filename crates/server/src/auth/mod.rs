@@ -402,7 +402,11 @@ impl Guard {
         credentials: Credentials<'_>,
         access: Access<'_>,
     ) -> Result<Authorized, ApiError> {
-        self.authorize_caller(api, credentials, access).await.map(|(_, judged)| judged)
+        if !api.store().is_auth_enabled() {
+            return Ok(Authorized(0));
+        }
+        // Boxed, as in `caller`.
+        Box::pin(self.authorize_caller(api, credentials, access)).await.map(|(_, judged)| judged)
     }
 
     /// As [`Guard::authorize`]. Also returns the user, while authentication is enabled.

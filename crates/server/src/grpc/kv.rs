@@ -27,50 +27,57 @@ use crate::proto::etcdserverpb as pb;
 /// request ID of ten) and the request's tag. The request's length field is counted separately.
 const WRAPPING_BYTES: usize = 2 + 1 + 10 + 1;
 
-pub(crate) async fn range<B: MemberApi>(
+/// The request is converted before the future is made, which would otherwise hold it three times.
+/// Each call's future is copied once and then read from cold memory, so its size limits the rate.
+pub(crate) fn range<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     request: Received<pb::RangeRequest>,
-) -> Result<EncodedResponse, Status> {
+) -> Result<impl Future<Output = Result<EncodedResponse, Status>>, Status> {
     let serializable = request.message.serializable;
     if !serializable && context.api.status().is_learner {
         return Err(ApiError::NotSupportedForLearner.into());
     }
     let range = convert::range(request.message)?;
-    before_read(context, serializable).await?;
-    let access = Access::Read(&range.key, &range.range_end);
-    let authorized = context.guard.authorize(&context.api, credentials, access).await?;
-    if RangeSlices::fit(&range) {
-        return Box::pin(range_in_slices(context, range, authorized)).await;
-    }
-    let store = context.api.store();
-    let header = header(&context.api, 0);
-    let frame = match encoded_response::newest(store, &range, header) {
-        // Small responses ignore the backlog, and need not wait for the client to read.
-        Some(frame) => frame,
-        None => {
-            if !range.count_only {
-                context.backlog.room().await;
-            }
-            let is_small = |response: &RangeResponse| bytes_of(&response.kvs) <= INLINE_BYTES_MAX;
-            let read = if is_long(store, &range) { None } else { store.range_in_memory(&range) };
-            match read.filter(|(_, response)| response.as_ref().map_or(true, is_small)) {
-                Some(read) => encoded(read, header)?,
-                None if range.range_end.is_empty() => {
-                    let read = move |store: &ReadHandle| encoded(store.range(&range), header);
-                    Box::pin(context.read_from_disk(read)).await?
-                }
-                None => {
-                    let sorted =
-                        move |store: &ReadHandle| encoded(store.range_in_slices(&range), header);
-                    Box::pin(context.read_offloaded(sorted)).await?
-                }
-            }
+    Ok(async move {
+        before_read(context, serializable).await?;
+        let access = Access::Read(&range.key, &range.range_end);
+        let authorized = context.guard.authorize(&context.api, credentials, access).await?;
+        if RangeSlices::fit(&range) {
+            return Box::pin(range_in_slices(context, range, authorized)).await;
         }
-    };
-    authorized.still_holds(store)?;
-    context.metrics.ranges.increment();
-    Ok(EncodedResponse::Whole(frame))
+        let store = context.api.store();
+        let header = header(&context.api, 0);
+        let frame = match encoded_response::newest(store, &range, header) {
+            // Small responses ignore the backlog, and need not wait for the client to read.
+            Some(frame) => frame,
+            None => {
+                if !range.count_only {
+                    context.backlog.room().await;
+                }
+                let is_small =
+                    |response: &RangeResponse| bytes_of(&response.kvs) <= INLINE_BYTES_MAX;
+                let read =
+                    if is_long(store, &range) { None } else { store.range_in_memory(&range) };
+                match read.filter(|(_, response)| response.as_ref().map_or(true, is_small)) {
+                    Some(read) => encoded(read, header)?,
+                    None if range.range_end.is_empty() => {
+                        let read = move |store: &ReadHandle| encoded(store.range(&range), header);
+                        Box::pin(context.read_from_disk(read)).await?
+                    }
+                    None => {
+                        let sorted = move |store: &ReadHandle| {
+                            encoded(store.range_in_slices(&range), header)
+                        };
+                        Box::pin(context.read_offloaded(sorted)).await?
+                    }
+                }
+            }
+        };
+        authorized.still_holds(store)?;
+        context.metrics.ranges.increment();
+        Ok(EncodedResponse::Whole(frame))
+    })
 }
 
 /// The most keys to read inline: about a millisecond.
@@ -220,37 +227,39 @@ async fn prefetch<B: MemberApi>(
     }
 }
 
-pub(crate) async fn put<B: MemberApi>(
+pub(crate) fn put<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     request: Received<pb::PutRequest>,
-) -> Result<Bytes, Status> {
+) -> Result<impl Future<Output = Result<Bytes, Status>>, Status> {
     let put = convert::put(request.message)?;
     check_size(context, request.bytes)?;
-    let auth_info = context.guard.writer(&context.api, credentials).await?;
-    check_quota(context, jangada_kv::put_cost(&put.key, &put.value)).await?;
-    if (put.prev_kv || put.ignore_value) && context.api.store().read().is_evicted(&put.key) {
-        let access = Access::Read(&put.key, &[]);
-        Box::pin(prefetch(context, credentials, access, vec![put.key.clone()])).await;
-    }
-    let bytes = jangada_kv::put_bytes_max(&put.key, &put.value)
-        + auth_info.as_ref().map_or(0, RequestHeader::bytes_max);
-    let mut buffer = jangada_entry::EntryBuilder::buffer(bytes);
-    if let Some(auth_info) = &auth_info {
-        RequestHeader::encode(&mut buffer, auth_info);
-    }
-    let flags = jangada_kv::PutFlags::of(&put);
-    jangada_kv::encode_put(&mut buffer, &put.key, &put.value, put.lease, flags);
-    // Releases the receive buffer before the proposal waits.
-    drop(put);
-    let reply = context.api.propose_encoded(buffer).await.map_err(ApiError::from)?;
-    let (revision, answer) = answer(reply)?;
-    let CommandResponse::Put(response) = answer else { panic!("a put is answered as a put") };
-    context.metrics.puts.increment();
-    if response.prev_kv.is_some() {
-        Box::pin(room_for(context, bytes_of(response.prev_kv.as_slice()))).await;
-    }
-    framing::encode(&convert::put_response(response, header(&context.api, revision)))
+    Ok(async move {
+        let auth_info = context.guard.writer(&context.api, credentials).await?;
+        check_quota(context, jangada_kv::put_cost(&put.key, &put.value)).await?;
+        if (put.prev_kv || put.ignore_value) && context.api.store().read().is_evicted(&put.key) {
+            let access = Access::Read(&put.key, &[]);
+            Box::pin(prefetch(context, credentials, access, vec![put.key.clone()])).await;
+        }
+        let bytes = jangada_kv::put_bytes_max(&put.key, &put.value)
+            + auth_info.as_ref().map_or(0, RequestHeader::bytes_max);
+        let mut buffer = jangada_entry::EntryBuilder::buffer(bytes);
+        if let Some(auth_info) = &auth_info {
+            RequestHeader::encode(&mut buffer, auth_info);
+        }
+        let flags = jangada_kv::PutFlags::of(&put);
+        jangada_kv::encode_put(&mut buffer, &put.key, &put.value, put.lease, flags);
+        // Releases the receive buffer before the proposal waits.
+        drop(put);
+        let reply = context.api.propose_encoded(buffer).await.map_err(ApiError::from)?;
+        let (revision, answer) = answer(reply)?;
+        let CommandResponse::Put(response) = answer else { panic!("a put is answered as a put") };
+        context.metrics.puts.increment();
+        if response.prev_kv.is_some() {
+            Box::pin(room_for(context, bytes_of(response.prev_kv.as_slice()))).await;
+        }
+        framing::encode(&convert::put_response(response, header(&context.api, revision)))
+    })
 }
 
 pub(crate) async fn delete_range<B: MemberApi>(

@@ -268,10 +268,14 @@ async fn answer_unary<B: MemberApi>(
     message: Bytes,
 ) -> Result<EncodedResponse, Status> {
     match method {
-        Method::Range => kv::range(context, credentials, decode(context, message).await?).await,
-        Method::Put => kv::put(context, credentials, decode(context, message).await?)
-            .await
-            .map(EncodedResponse::Whole),
+        Method::Range => {
+            let reading = kv::range(context, credentials, decode(context, message).await?)?;
+            reading.await
+        }
+        Method::Put => {
+            let putting = kv::put(context, credentials, decode(context, message).await?)?;
+            putting.await.map(EncodedResponse::Whole)
+        }
         // Each branch enlarges the future of every call, so only the most frequent methods are
         // handled inline.
         Method::Txn => {
