@@ -138,7 +138,9 @@ pub(super) async fn open(shared: &Shared, address: &str) -> Result<Link, Failure
         (Some(security), true) => Some(security.dial(host_of(address)).map_err(insecure)?),
         (None, true) => return Err(insecure(not_secured(address))),
     };
-    let sockets = lookup_host(host_port(address)).await.map_err(|_| Failure::Unresolved)?;
+    // It ends just before the whole attempt would, so that the report names the cause.
+    let found = timeout(shared.limits.handshake_timeout * 9 / 10, lookup_host(host_port(address)));
+    let sockets = found.await.ok().and_then(Result::ok).ok_or(Failure::Unresolved)?;
     let connect = async |target| {
         let socket = socket_to(target, shared.security.as_deref())?;
         socket.set_nonblocking(true)?;

@@ -93,6 +93,10 @@ async fn read(link: &Link) -> Option<Vec<u8>> {
 }
 
 fn check_reply(shared: &Shared, address: &str, (reply, key): &(Reply, Option<PublicKey>)) {
+    // A clone stays for a moment to say that it stops. Its address must not replace the original's.
+    if RefusalCode::of(reply.code) == RefusalCode::Ending {
+        return;
+    }
     if reply.cluster == shared.identity.cluster {
         return shared.answered_at(address, reply.member, reply.incarnation, *key);
     }

@@ -363,7 +363,10 @@ pub(super) async fn correct_list<M: StateMachine>(handle: Handle<M>, moves: &Mov
             let addresses = change.addresses.clone();
             match handle.change_members_if_match(tag, change).await {
                 Ok(_) => {
-                    tracing::info!(?addresses, "corrected the member list: members have moved");
+                    let moved =
+                        addresses.iter().map(|(id, at)| format!("{id} at {}", at.join(",")));
+                    let addresses = moved.collect::<Vec<_>>().join("; ");
+                    tracing::info!(addresses, "corrected the member list: members have moved");
                     continue;
                 }
                 Err(error) => tracing::debug!(%error, "the member list is not corrected yet"),

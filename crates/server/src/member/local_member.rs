@@ -97,6 +97,8 @@ struct Inner<T> {
     timer: T,
     counts: Counts,
     disks: Arc<Mutex<Disks>>,
+    /// The peers whose connections are open, and that do not answer.
+    silent: Mutex<Vec<NodeId>>,
     clock: ClusterClock,
     /// Whether a leader has confirmed that this member has applied everything committed when it
     /// started.
@@ -177,6 +179,7 @@ impl<T: Timer> LocalMember<T> {
                 timer,
                 counts,
                 disks,
+                silent: Mutex::default(),
                 clock,
                 caught_up,
                 changing,
@@ -201,6 +204,10 @@ impl<T: Timer> LocalMember<T> {
         let follows = |status: &jangada::Status| status.soft_state.role != RoleKind::Leader;
         let is_blocked = self.metrics().log_blocked.load(Ordering::Relaxed);
         is_blocked && self.handle().with_status(follows) || lock(&self.inner.disks).is_cut_off()
+    }
+
+    pub(super) fn set_silent(&self, peers: Vec<NodeId>) {
+        *self.inner.silent.lock().expect("nothing panics under the lock") = peers;
     }
 
     pub(super) fn node_status(&self) -> jangada::Status {
@@ -881,7 +888,9 @@ impl<T: Timer> MemberApi for LocalMember<T> {
 impl<T: Timer> LocalMember<T> {
     fn expose_peers(&self, exposition: &mut Exposition) {
         let local = format!("{:x}", self.inner.member.member_id);
-        let peers: Vec<_> = self.inner.member.metrics.peers();
+        let mut peers: Vec<_> = self.inner.member.metrics.peers();
+        let silent = self.inner.silent.lock().expect("nothing panics under the lock").clone();
+        peers.iter_mut().for_each(|stats| stats.up &= !silent.contains(&stats.peer));
         let peers: Vec<_> = peers.iter().map(|stats| (format!("{}", stats.peer), stats)).collect();
         type Figure = fn(&jangada::net::PeerStats) -> u64;
         let by_pair: [(&str, &str, Kind, Figure); 3] = [

@@ -1,5 +1,7 @@
 //! Logs every applied membership change, with etcd's texts.
 
+use jangada::NodeId;
+
 use super::local_member::LocalMember;
 use crate::config::MemberId;
 use crate::member_api::MemberApi;
@@ -15,12 +17,14 @@ enum Change<'a> {
 
 pub(super) async fn follow(api: LocalMember) {
     let mut watch = api.handle().watch_membership();
-    let mut before = api.members();
+    let voters = || api.handle().membership().configuration().voters.clone();
+    let (mut before, mut voted) = (api.members(), voters());
     while watch.changed().await.is_some() {
         take_names(&mut before, &api);
-        let now = api.members();
-        changes(&before, &now).into_iter().for_each(log);
-        before = now;
+        let (now, votes) = (api.members(), voters());
+        let is_promoted = |id| votes.contains(&NodeId(id)) && !voted.contains(&NodeId(id));
+        changes(&before, &now, is_promoted).into_iter().for_each(log);
+        (before, voted) = (now, votes);
     }
 }
 
@@ -34,15 +38,19 @@ fn take_names(members: &mut [Member], api: &LocalMember) {
     }
 }
 
-fn changes<'a>(before: &'a [Member], now: &'a [Member]) -> Vec<Change<'a>> {
+/// The API lists a member as a voter while it still catches up, so the list cannot show a promotion.
+fn changes<'a>(
+    before: &'a [Member],
+    now: &'a [Member],
+    is_promoted: impl Fn(u64) -> bool,
+) -> Vec<Change<'a>> {
     let of = |members: &'a [Member], id| members.iter().find(|member| member.id == id);
     let removed = before.iter().filter(|member| of(now, member.id).is_none()).map(Change::Removed);
     let present = now.iter().flat_map(|member| match of(before, member.id) {
         None => vec![Change::Added(member)],
         Some(old) => {
-            let promoted = old.is_learner && !member.is_learner;
             let moved = old.peer_urls != member.peer_urls;
-            let promoted = promoted.then_some(Change::Promoted(member));
+            let promoted = is_promoted(member.id).then_some(Change::Promoted(member));
             promoted.into_iter().chain(moved.then_some(Change::Moved(member))).collect()
         }
     });
@@ -88,7 +96,7 @@ mod tests {
             Change::Promoted(&now[1]),
             Change::Added(&now[2]),
         ];
-        assert_eq!(changes(&before, &now), expected);
-        assert_eq!(changes(&now, &now), []);
+        assert_eq!(changes(&before, &now, |id| id == 3), expected);
+        assert_eq!(changes(&now, &now, |_| false), []);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jangada::{NodeId, NodeMetrics};
-use jangada_kv::ReadHandle;
+use jangada_kv::{AlarmKind, ReadHandle};
 
 use super::local_member::{LocalMember, lock};
 use super::quorum::{Condition, QuorumWatch, Reach};
@@ -79,18 +79,29 @@ impl Reports {
         metrics: &NodeMetrics,
         (own, leader): (NodeId, Option<NodeId>),
     ) {
-        let membership = api.handle().membership();
-        let configuration = membership.configuration();
+        // Elections need a quorum of the configuration in force, even if it is not committed.
+        let jangada::Status { configuration, applied_state, .. } = &api.node_status();
         // Followers send one another nothing, but leaders and candidates get responses.
         let expects_messages = leader.map_or(configuration.voters.contains(&own), |id| id == own);
-        let connected = self.responsive(now, metrics, expects_messages);
+        let mut connected = self.responsive(now, metrics, expects_messages);
+        // A candidate asks no learner.
+        let is_unasked = |peer: &&NodeId| leader.is_none() && configuration.learners.contains(peer);
+        connected.extend(self.received.keys().filter(is_unasked));
         let silent = self.received.keys().filter(|peer| !connected.contains(peer));
-        self.metrics.overview.board().silent = silent.map(|peer| peer.0).collect();
+        self.metrics.overview.board().silent = silent.clone().map(|peer| peer.0).collect();
+        api.set_silent(silent.copied().collect());
         let reach = Reach { own, leader, configuration, connected: &connected };
         let Some(report) = self.quorum.step(now, &reach) else { return };
         let mut sentence = report.sentence(|id| names::name_of(id.0));
-        if lock(api.disks()).is_quorum_full() {
-            sentence = sentence.replace("are accepted", "are accepted once a quorum has space");
+        let is_full = lock(api.disks()).is_quorum_full();
+        if is_full || api.store().read().is_raised(AlarmKind::NoSpace) {
+            sentence = sentence.replace("are accepted", "are accepted once there is space");
+        }
+        if report.condition == Some(Condition::QuorumLost)
+            && **configuration != *applied_state.membership.configuration()
+            && !applied_state.membership.configuration().voters.is_empty()
+        {
+            sentence.push_str("; these members count since a membership change that has begun");
         }
         // The log adds the names to these IDs.
         let listed =
