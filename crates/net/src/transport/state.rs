@@ -344,8 +344,8 @@ impl Shared {
         up.filter_map(|peer| peer.seen_at.clone()).take(PROBES_MAX).collect()
     }
 
-    /// Unknown members in a peer's member list become guests, even if strangers have taken all places
-    /// for guests that only claim an address.
+    /// Unknown members in a peer's member list become guests, even if strangers have taken all
+    /// places for guests that only claim an address.
     pub(super) fn introduced(self: &Rc<Self>, member_list: MemberList) {
         if member_list.cluster != self.identity.cluster {
             return;

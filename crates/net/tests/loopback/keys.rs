@@ -134,18 +134,19 @@ fn an_unknown_member_is_introduced_by_a_peer() {
 fn a_guest_is_welcome_only_if_it_responds_at_the_address_that_it_claims() {
     run(async {
         let [(one, one_at), (two, two_at), (stranger, _)] = [listener(), listener(), listener()];
-        let seeds = vec![two_at.to_string()];
+        let (_silent, silent_at) = listener();
+        let seeds = vec![two_at.to_string(), silent_at.to_string()];
         let of_one = TransportConfig { seeds, proof: proof(&key(), &[]), ..config(1, vec![]) };
         let one = Member::start(of_one, one);
-        let guest = |id, listener| {
+        let guest = |id, listener, claimed: std::net::SocketAddr| {
             let mut config = config(id, vec![peer(1, one_at)]);
-            config.advertised.addresses = vec![format!("http://{two_at}")];
+            config.advertised.addresses = vec![format!("http://{claimed}")];
             Member::start(TransportConfig { proof: proof(&key(), &[]), ..config }, listener)
         };
-        let two = guest(2, two);
+        let two = guest(2, two, two_at);
         two.until_open(1, 1).await;
         one.until_open(2, 1).await;
-        let stranger = guest(9, stranger);
+        let stranger = guest(9, stranger, silent_at);
         stranger.until_refused("cannot connect to member 1").await;
         let is_up = |event: &TransportEvent| matches!(event, TransportEvent::Up { .. });
         assert!(!stranger.events().iter().any(is_up), "{:?}", stranger.events());

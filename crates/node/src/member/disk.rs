@@ -20,8 +20,8 @@
 //!   application may know better which voters have space, and transfer leadership again.
 //! - As a follower it lets [`ELECTIONS_SKIPPED_MAX`] election timeouts pass before it campaigns. If
 //!   only full members are left, one of them leads, so that space can be freed.
-//! - As a follower it may never apply what it forwards. Such commands are in doubt after an election
-//!   timeout, so that their clients turn to another member.
+//! - As a follower it may never apply what it forwards. Such commands are in doubt after an
+//!   election timeout, so that their clients turn to another member.
 //!
 //! Until another member leads, a leader continues to accept proposals: the followers can commit
 //! them without its disk. It rejects commands that are not essential

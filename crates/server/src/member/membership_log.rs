@@ -38,7 +38,8 @@ fn take_names(members: &mut [Member], api: &LocalMember) {
     }
 }
 
-/// The API lists a member as a voter while it still catches up, so the list cannot show a promotion.
+/// The API lists a member as a voter while it still catches up, so the list cannot show a
+/// promotion.
 fn changes<'a>(
     before: &'a [Member],
     now: &'a [Member],
