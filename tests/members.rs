@@ -646,12 +646,52 @@ fn a_member_whose_data_is_deleted_refuses_writes_and_still_saves_a_snapshot() {
         let refusal = until(async || cluster.client(0).put_key("lost", "").await.err()).await;
         assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
         let file = cluster.home().join("saved.db");
-        let mut save = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
-        save.args(["snapshot", "save", "--timeout=60s", "--endpoints", &cluster.endpoints()]);
-        assert!(save.arg(&file).status().expect("it runs").success());
+        assert!(jangada(cluster, 0, &format!("snapshot save {}", file.display())).status.success());
         let saved = std::fs::read(file).expect("it was saved");
         assert!(saved.windows(4).any(|bytes| bytes == b"kept"));
     });
+}
+
+#[test]
+fn followers_whose_deleted_logs_take_nothing_more_still_save_a_snapshot() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        cluster.client(0).put_key("kept", "yes").await.expect("a healthy cluster");
+        assert_eq!(count(&mut cluster.client(1), "kept").await, 1);
+        let leader = cluster.id(0).await;
+        until(async || {
+            jangada(
+                &cluster,
+                0,
+                &format!("move-leader {leader:x} --endpoints {}", cluster.endpoints()),
+            )
+            .status
+            .success()
+            .then_some(())
+        })
+        .await;
+        std::fs::remove_dir_all(&cluster.members[1].data).expect("a folder can be removed");
+        cluster.process(1).logged("was deleted or moved").await;
+        until(async || {
+            cluster.client(0).put_key("large", &"x".repeat(512 << 10)).await.ok()?;
+            cluster
+                .client(1)
+                .put_key("small", "")
+                .await
+                .err()
+                .filter(|it| it.message().contains("disk"))
+        })
+        .await;
+        let file = cluster.home().join("saved.db");
+        let saved = jangada(&cluster, 1, &format!("snapshot save {}", file.display()));
+        assert!(saved.status.success(), "{saved:?}");
+    });
+}
+
+fn jangada(cluster: &Cluster, member: usize, line: &str) -> std::process::Output {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+    command.args(line.split(' ')).arg("--timeout=60s");
+    command.args(["--endpoints", &cluster.members[member].client_url]).output().expect("it runs")
 }
 
 #[test]

@@ -49,7 +49,7 @@ use crate::member_api::{self, MemberApi, Startup};
 use crate::methods::{Flow, Method};
 use crate::metrics::Metrics;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
-use crate::shutdown::Ended;
+use crate::shutdown::{Ended, ShutdownSignal};
 pub(crate) use encoded_response::EncodedResponse;
 use gzip::Encoding;
 pub(crate) use kv::{LONG_KEYS, barrier, before_read, wait_to_scan};
@@ -145,6 +145,10 @@ async fn answer_with_many<B: MemberApi>(
                 Err(status) => Err(status),
             };
             match begun {
+                // However unhealthy this member is, it may hold the last copy.
+                Ok(messages) if context.api.are_files_missing() => {
+                    Ok(call.outgoing(messages, ShutdownSignal::default().watch()))
+                }
                 Ok(messages) => Ok(call.outgoing(messages, context.shutdown.watch())),
                 Err(status) => Err((call, status)),
             }

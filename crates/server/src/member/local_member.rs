@@ -636,7 +636,12 @@ impl<T: Timer> MemberApi for LocalMember<T> {
             }
             Ok(())
         };
-        timer.within(member.request_timeout, durable).await.ok_or(ApiError::Timeout)??;
+        if self.are_files_missing() {
+            // Its log may never take the last entries, and the rest may be the last copy.
+            timer.within(member.election_timeout, durable).await;
+        } else {
+            timer.within(member.request_timeout, durable).await.ok_or(ApiError::Timeout)??;
+        }
         let state = self.offload(ReadHandle::export).await?;
         // An empty store has no applied state yet, and is at index 0.
         let applied_state = jangada::AppliedState::decode(state.record()).unwrap_or_default();
