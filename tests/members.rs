@@ -645,6 +645,10 @@ fn a_member_whose_data_is_deleted_refuses_writes_and_still_saves_a_snapshot() {
         cluster.process(0).logged("was deleted or moved while it runs").await;
         let refusal = until(async || cluster.client(0).put_key("lost", "").await.err()).await;
         assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
+        assert!(
+            !jangada(cluster, 0, "defrag").status.success(),
+            "it would replace the copy's store"
+        );
         let file = cluster.home().join("saved.db");
         assert!(jangada(cluster, 0, &format!("snapshot save {}", file.display())).status.success());
         let saved = std::fs::read(file).expect("it was saved");
@@ -714,5 +718,27 @@ fn status_fails_for_members_that_were_forced_one_after_the_other() {
             String::from_utf8_lossy(&output.stderr).contains("separate clusters"),
             "{output:?}"
         );
+    });
+}
+
+#[test]
+fn a_member_that_is_forced_at_another_address_ignores_its_own_port() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 2).start().await;
+        for member in 0..2 {
+            cluster.kill(member).await;
+        }
+        let (own, port) = (&cluster.members[0], free_port());
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        command.args(["server", "--force-new-cluster", "--data-dir"]).arg(&own.data);
+        command.args([
+            "--listen-client-urls",
+            &own.client_url,
+            "--advertise-client-urls",
+            &own.client_url,
+        ]);
+        command.arg(format!("--listen-peer-urls=http://127.0.0.1:{port}"));
+        command.arg(format!("--initial-cluster=default=http://127.0.0.1:{port}"));
+        Process::start("forced", command, &cluster.home().join("forced.log")).logged(FORCED).await;
     });
 }

@@ -1,13 +1,15 @@
 //! Notices that the member's files were deleted, moved or replaced while it runs.
 //!
 //! Writes to a deleted file succeed, and are gone after a restart. So the member counts its disk as
-//! full ([`super::disks`]). It does not stop: its open files may hold the last copy of the data,
-//! which a snapshot can still save.
+//! full ([`super::disks`]). It stops only if it has to read a deleted file: its open files may hold
+//! the last copy of the data, which a snapshot can still save.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jangada::wal::{FileDisk, Wal};
+use jangada_kv::{Replacement, ReplacementFile, StorageBackend};
 
 use super::STORE_FILE;
 use super::local_member::{LocalMember, lock};
@@ -50,4 +52,43 @@ fn missing(data: &FileDisk, log: &FileDisk) -> Option<PathBuf> {
     }
     let is_empty = Wal::exists(log).is_ok_and(|exists| !exists);
     (is_empty || log.is_displaced()).then(|| log.path().to_owned())
+}
+
+/// Keeps a defragmentation from replacing the store of another directory at the member's path.
+pub(super) struct GuardedReplacement {
+    directory: FileDisk,
+    file: ReplacementFile,
+}
+
+impl GuardedReplacement {
+    pub(super) fn of(directory: &Path) -> io::Result<GuardedReplacement> {
+        let file = ReplacementFile::of(&directory.join(STORE_FILE));
+        Ok(GuardedReplacement { directory: FileDisk::read_only(directory)?, file })
+    }
+
+    /// After this kind of error, the store continues with its open file.
+    fn check(&self) -> io::Result<()> {
+        match self.directory.is_displaced() {
+            true => {
+                Err(io::Error::new(io::ErrorKind::StorageFull, "the data was deleted or moved"))
+            }
+            false => Ok(()),
+        }
+    }
+}
+
+impl Replacement for GuardedReplacement {
+    fn create(&mut self, bytes: u64) -> io::Result<Box<dyn StorageBackend>> {
+        self.check().and_then(|()| self.file.create(bytes))
+    }
+
+    fn install(&mut self) -> io::Result<()> {
+        self.check().and_then(|()| self.file.install())
+    }
+
+    fn remove(&mut self) {
+        if self.check().is_ok() {
+            self.file.remove();
+        }
+    }
 }

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use jangada_kv::{EngineError, EngineThread, Options, ReplacementFile, WriteHandle};
+use jangada_kv::{EngineError, EngineThread, Options, WriteHandle};
 
+use super::directories::GuardedReplacement;
 pub(super) use crate::machine::KvMachine;
 use crate::prometheus::Histogram;
 
@@ -33,7 +34,7 @@ pub(super) fn open(
         }
         opened => opened?,
     };
-    machine.set_replacement(Box::new(ReplacementFile::of(&path)));
+    machine.set_replacement(Box::new(GuardedReplacement::of(directory).map_err(io)?));
     let reopen = Box::new(move || jangada_kv::open_file(&path));
     let committed = move |took| commits.observe(took);
     let failed = |error: &EngineError| super::broken(error);

@@ -176,7 +176,9 @@ impl Start {
         // The URLs in `--initial-cluster`, from which the first member list was made.
         let own = config.own().map_or(&config.advertise_peer_urls, |own| &own.peer_urls);
         let advertised = if config.advertise_peer_urls_set { texts(own) } else { Vec::new() };
-        let named = config.initial.members.iter();
+        // The member would take its own port, which does not answer yet, for that of another.
+        let is_own = |member: &&Member| config.force_new_cluster && member.name == config.name;
+        let named = config.initial.members.iter().filter(|member| !is_own(member));
         let seeds = named.flat_map(|member| texts(&member.peer_urls)).collect();
         let (members, initial_cluster_state) = match differ {
             false => (addresses(&config.initial.members), InitialClusterState::Bootstrap),
