@@ -357,6 +357,8 @@ async fn change_a_key(browser: &Browser, cluster: &Cluster) {
     browser.wait_for_text(".value", "another's").await;
     browser.click(".detail button.danger").await;
     until(async || client.get_key("café").await.ok().filter(Option::is_none)).await;
+    // The page returns to the list once it has the response, which may come after the next visit.
+    browser.wait_for_text("main", "Choose a key to see its value").await;
 }
 
 async fn see_an_alarm_and_the_samples(browser: &Browser, api: &Api) {
