@@ -159,8 +159,8 @@ impl Sandbox {
         }
     }
 
-    /// Carries out an action. One that does not apply, such as a kill of a member that is down,
-    /// has no effect.
+    /// Carries out an action. It has no effect if it does not apply, such as a kill of a member
+    /// that is down.
     ///
     /// # Errors
     /// If the action names a member that does not exist.

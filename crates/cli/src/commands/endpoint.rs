@@ -74,8 +74,8 @@ pub(super) fn of_one_cluster<T>(
     let each = clusters.iter().map(|(id, endpoints)| format!("{id:x} at {}", endpoints.join(", ")));
     Err(Failure::Failed(format!(
         "the endpoints belong to different clusters ({}); a server that was started without the \
-         flags from 'member add' forms a cluster of its own, and so does one that was restored from \
-         another file, or not at all",
+         flags from 'member add' forms a cluster of its own, and so does a member that was \
+         restored from another file, or not at all",
         each.collect::<Vec<_>>().join("; ")
     )))
 }

@@ -166,6 +166,7 @@ fn a_stranger_at_the_address_of_a_stopped_or_former_member_is_no_guest() {
             of_one.limits.handshake_timeout = Duration::from_secs(1);
             let one = Member::start(of_one, one);
             one.transport.set_member_list(list_of(voters));
+            // Before this time has passed, the member rejects every guest, and no event marks it.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let mut config = config(9, vec![peer(1, one_at)]);
             config.advertised.addresses = vec![stale.to_string()];
