@@ -1,21 +1,26 @@
 //! The real disk: a directory that only its owner can access, locked with `flock` while a handle
 //! exists. Names refer to the open directory, so nothing is written into another one at its path.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, IoSlice, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use rustix::fs::{AtFlags, Dir, FlockOperation, Mode, OFlags};
 
 use crate::disk::{Disk, File};
 use crate::error::OpenError;
+use crate::layout::segment_number;
 
 const LOCK_NAME: &str = "lock";
 
 /// `IOV_MAX` of Linux.
 const SLICES_MAX: usize = 1024;
+
+/// How many of the newest segments stay open: more than a server keeps by default.
+const KEPT_MAX: usize = 32;
 
 /// A directory on a real disk. Clones share its lock, so that a background thread can have a
 /// handle.
@@ -30,6 +35,8 @@ struct Inner {
     directory: fs::File,
     /// Closing it releases the lock. `None` for a read-only handle.
     lock: Option<fs::File>,
+    /// Open segments by number. If their files are deleted, peers that lag still get the entries.
+    kept: Mutex<BTreeMap<u64, fs::File>>,
 }
 
 /// An open file on a real disk.
@@ -49,7 +56,8 @@ impl FileDisk {
         let lock = lock(path)?;
         let directory = fs::File::open(path)?;
         directory.sync_all()?;
-        let inner = Inner { path: path.to_path_buf(), directory, lock: Some(lock) };
+        let inner =
+            Inner { path: path.into(), directory, lock: Some(lock), kept: Mutex::default() };
         Ok(FileDisk { inner: Arc::new(inner) })
     }
 
@@ -61,7 +69,7 @@ impl FileDisk {
     pub fn read_only(path: impl AsRef<Path>) -> io::Result<FileDisk> {
         let path = path.as_ref();
         let directory = fs::File::open(path)?;
-        let inner = Inner { path: path.to_path_buf(), directory, lock: None };
+        let inner = Inner { path: path.into(), directory, lock: None, kept: Mutex::default() };
         Ok(FileDisk { inner: Arc::new(inner) })
     }
 
@@ -85,6 +93,23 @@ impl FileDisk {
         let file =
             self.naming(name, rustix::fs::openat(&self.inner.directory, name, flags, mode))?;
         Ok(FileDiskFile { file: file.into() })
+    }
+
+    fn kept(&self) -> MutexGuard<'_, BTreeMap<u64, fs::File>> {
+        self.inner.kept.lock().expect("nothing panics under the lock")
+    }
+
+    fn keep(&self, number: u64, open: &FileDiskFile) {
+        let mut kept = self.kept();
+        // Without a spare descriptor, the segment is read by its name alone.
+        kept.extend(open.file.try_clone().map(|file| (number, file)));
+        if KEPT_MAX < kept.len() {
+            kept.pop_first();
+        }
+    }
+
+    fn release(&self, name: &str) {
+        segment_number(name).and_then(|number| self.kept().remove(&number));
     }
 
     /// Adds the path to the error for a file that was deleted while the log was open.
@@ -160,17 +185,36 @@ impl Disk for FileDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<FileDiskFile> {
-        self.open_with(name, if self.inner.lock.is_some() { OFlags::RDWR } else { OFlags::RDONLY })
+        if self.inner.lock.is_none() {
+            return self.open_with(name, OFlags::RDONLY);
+        }
+        match (self.open_with(name, OFlags::RDWR), segment_number(name)) {
+            (Ok(open), Some(number)) => {
+                self.keep(number, &open);
+                Ok(open)
+            }
+            (Err(error), Some(number)) if error.kind() == io::ErrorKind::NotFound => {
+                Ok(FileDiskFile { file: self.kept().get(&number).ok_or(error)?.try_clone()? })
+            }
+            (opened, _) => opened,
+        }
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.writable()?;
         let directory = &self.inner.directory;
-        self.naming(from, rustix::fs::renameat(directory, from, directory, to))
+        [from, to].into_iter().for_each(|name| self.release(name));
+        self.naming(from, rustix::fs::renameat(directory, from, directory, to))?;
+        if segment_number(to).is_some() {
+            // This keeps it open. The rename has succeeded in any case.
+            drop(self.open(to));
+        }
+        Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.writable()?;
+        self.release(name);
         self.naming(name, rustix::fs::unlinkat(&self.inner.directory, name, AtFlags::empty()))
     }
 

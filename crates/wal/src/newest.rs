@@ -27,7 +27,7 @@ pub(crate) fn record(disk: &impl Disk, number: u64) -> io::Result<()> {
     }
 }
 
-/// Call this before segments are numbered from 1 again.
+/// Call this before the newest segment gets a lower number.
 pub(crate) fn forget(disk: &impl Disk) -> io::Result<()> {
     for name in disk.list()?.iter().filter(|name| newest_number(name).is_some()) {
         disk.remove(name)?;

@@ -273,6 +273,10 @@ impl<D: Disk> Wal<D> {
             }
             (None, None, _) => behind(state.last_log_id()),
         };
+        if leftovers.contains(&segment_name(beginning.number + 1)) {
+            // The log now ends with a lower number, and the dropped segment is not missing.
+            crate::newest::forget(&disk)?;
+        }
         report.faulty = state.faulty().len() as u64;
         state.truncate(beginning.start.index);
         let entropy = Entropy::new(options.seed);

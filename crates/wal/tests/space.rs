@@ -223,3 +223,45 @@ fn a_deleted_newest_segment_is_noticed_and_a_deleted_directory_counts_as_full() 
     assert!(matches!((41..=80).try_for_each(append), Err(WalError::Full)));
     assert_eq!(std::fs::read_dir(&path).expect("it exists").count(), 0, "it is another one");
 }
+
+/// A log of small segments in real files, with 40 entries.
+fn of_several_segments(disk: &FileDisk) -> (Wal<FileDisk>, Options) {
+    let options = Options { segment_bytes_max: 8192, ..options(1) };
+    let (mut wal, _) = Wal::create(disk.clone(), options.clone(), identity(), configuration())
+        .expect("a sound disk takes a log");
+    for index in 1..=40 {
+        let (after, entries) = (Index(index - 1), [command(index, 1, 400)]);
+        let batch = Batch { hard_state: term(1), metadata: None, after, entries: &entries };
+        wal.append(&batch).expect("there is space");
+    }
+    (wal, options)
+}
+
+#[test]
+fn the_entries_of_a_deleted_directory_can_still_be_read() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let (wal, _) = of_several_segments(&FileDisk::open(folder.path()).expect("it is empty"));
+    folder.close().expect("it exists");
+    assert_eq!(wal.read(Index(1), Index(40), u64::MAX).expect("its files are open").len(), 40);
+}
+
+#[test]
+fn a_newest_segment_that_an_opening_has_dropped_is_not_missing() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let disk = FileDisk::open(folder.path()).expect("it is empty");
+    let (_, options) = of_several_segments(&disk);
+    let open = || Wal::open(disk.clone(), options.clone(), Index(0)).expect("it is whole").0;
+    // The newest segment now holds one batch, and so does the one that this large batch begins.
+    let (mut wal, entries) = (open(), [command(41, 1, 100_000)]);
+    let batch = Batch { hard_state: term(1), metadata: None, after: Index(40), entries: &entries };
+    wal.append(&batch).expect("there is space");
+    wal.record_newest();
+    let names = disk.list().expect("it exists");
+    let newest = names.iter().rfind(|name| name.starts_with("segment-")).expect("it has some");
+    let path = folder.path().join(newest);
+    let length = std::fs::read(&path).expect("it was listed").len();
+    std::fs::write(path, vec![0; length]).expect("it was listed");
+    for _ in 0..2 {
+        assert_eq!(open().last_log_id(), log_id(40, 1));
+    }
+}
