@@ -7,10 +7,12 @@ use std::cell::RefCell;
 use std::fmt::{self, Write as _};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
+use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Metadata, Subscriber};
@@ -102,36 +104,61 @@ pub fn install_log(config: &LogConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
-enum Output {
-    Stderr,
-    Stdout,
-    File(File),
+/// How long a line waits for a pipe, socket or terminal that is full. Half a default heartbeat.
+const PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
+
+/// `PIPE_BUF` of Linux: a pipe that is ready takes this much without blocking.
+const PIECE_BYTES: usize = 4096;
+
+/// Drops lines while its reader is stuck, since a member that waited would serve no client.
+struct Output {
+    file: File,
+    /// The lines that were dropped since the last one that was written.
+    dropped: u64,
+    /// Whether only the beginning of a line was written.
+    is_within_line: bool,
 }
 
 impl Output {
     fn open(output: &str) -> Result<Output, ConfigError> {
-        match output {
-            "default" | "stderr" | "systemd/journal" => Ok(Output::Stderr),
-            "stdout" => Ok(Output::Stdout),
-            path => OpenOptions::new()
-                .append(true)
-                .create(true)
-                .mode(0o600)
-                .open(path)
-                .map(Output::File)
-                .map_err(|error| ConfigError::LogOutput {
-                    output: output.to_owned(),
-                    problem: format!("{error}; name a file that can be written, or stderr"),
-                }),
+        let file = match output {
+            "default" | "stderr" | "systemd/journal" => {
+                io::stderr().as_fd().try_clone_to_owned().map(File::from)
+            }
+            "stdout" => io::stdout().as_fd().try_clone_to_owned().map(File::from),
+            path => OpenOptions::new().append(true).create(true).mode(0o600).open(path),
+        };
+        let file = file.map_err(|error| ConfigError::LogOutput {
+            output: output.to_owned(),
+            problem: format!("{error}; name a file that can be written, or stderr"),
+        })?;
+        Ok(Output { file, dropped: 0, is_within_line: false })
+    }
+
+    fn log(&mut self, format: LogFormat, line: &str) {
+        let mut text = String::from(if self.is_within_line { "\n" } else { "" });
+        if 0 < self.dropped {
+            let message = "dropped log lines that the output did not take".to_owned();
+            let fields = Fields { message, rest: format!(",\"lines\":{}", self.dropped) };
+            format_line(format, "warn", "config/log.rs", &fields, &mut text);
+        }
+        let patience = if self.dropped == 0 { PATIENCE } else { Timespec::default() };
+        match self.write(&text, patience).and_then(|()| self.write(line, patience)) {
+            Ok(()) => self.dropped = 0,
+            Err(_) => self.dropped += 1,
         }
     }
 
-    fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        match self {
-            Output::Stderr => io::stderr().lock().write_all(line),
-            Output::Stdout => io::stdout().lock().write_all(line),
-            Output::File(file) => file.write_all(line),
+    fn write(&mut self, text: &str, patience: Timespec) -> io::Result<()> {
+        for piece in text.as_bytes().chunks(PIECE_BYTES) {
+            let mut ready = [PollFd::new(&self.file, PollFlags::OUT)];
+            if rustix::io::retry_on_intr(|| poll(&mut ready, Some(&patience)))? == 0 {
+                return Err(io::ErrorKind::WouldBlock.into());
+            }
+            self.file.write_all(piece)?;
+            self.is_within_line = !piece.ends_with(b"\n");
         }
+        Ok(())
     }
 }
 
@@ -151,21 +178,17 @@ impl<S: Subscriber> Layer<S> for Lines {
             // Formatting a field may itself log an event. That inner event is dropped.
             let Ok(mut line) = line.try_borrow_mut() else { return };
             line.clear();
-            format_event(self.format, event, SystemTime::now(), &mut line);
+            let (mut fields, metadata) = (Fields::default(), event.metadata());
+            event.record(&mut fields);
+            format_line(self.format, level_name(metadata), &caller(metadata), &fields, &mut line);
             let mut outputs = self.outputs.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-            for output in outputs.iter_mut() {
-                // A failed write must not stop a member, and there is nowhere to report it.
-                let _ = output.write(line.as_bytes());
-            }
+            outputs.iter_mut().for_each(|output| output.log(self.format, &line));
         });
     }
 }
 
-fn format_event(format: LogFormat, event: &Event<'_>, now: SystemTime, line: &mut String) {
-    let mut fields = Fields::default();
-    event.record(&mut fields);
-    let metadata = event.metadata();
-    let level = level_name(metadata);
+fn format_line(format: LogFormat, level: &str, caller: &str, fields: &Fields, line: &mut String) {
+    let now = SystemTime::now();
     match format {
         LogFormat::Json => {
             line.push_str("{\"level\":\"");
@@ -173,7 +196,7 @@ fn format_event(format: LogFormat, event: &Event<'_>, now: SystemTime, line: &mu
             line.push_str("\",\"ts\":\"");
             timestamp::append(line, now);
             line.push_str("\",\"caller\":");
-            append_json(line, &caller(metadata));
+            append_json(line, caller);
             line.push_str(",\"msg\":");
             append_json(line, &fields.message);
             line.push_str(&fields.rest);
@@ -181,7 +204,7 @@ fn format_event(format: LogFormat, event: &Event<'_>, now: SystemTime, line: &mu
         }
         LogFormat::Console => {
             timestamp::append(line, now);
-            write!(line, "\t{level}\t{}\t{}", caller(metadata), fields.message)
+            write!(line, "\t{level}\t{caller}\t{}", fields.message)
                 .expect("writing to a string cannot fail");
             if let Some(rest) = fields.rest.strip_prefix(',') {
                 line.push_str("\t{");
@@ -324,6 +347,27 @@ mod tests {
         let columns: Vec<&str> = lines[0].split('\t').collect();
         assert_eq!(columns[1], "error");
         assert_eq!(&columns[3..], ["bad", "{\"code\":1}"]);
+    }
+
+    #[test]
+    fn lines_for_a_pipe_that_is_not_read_are_dropped_and_counted() {
+        use std::io::{BufRead, BufReader};
+        let (reader, writer) = io::pipe().expect("there are pipes");
+        let file = File::from(std::os::fd::OwnedFd::from(writer));
+        let mut output = Output { file, dropped: 0, is_within_line: false };
+        let line = "x".repeat(3 * PIECE_BYTES - 1) + "\n";
+        let mut written = 0;
+        while output.dropped < 3 {
+            output.log(LogFormat::Json, &line);
+            written += usize::from(output.dropped == 0);
+        }
+        let mut lines = BufReader::new(reader).lines().map(|line| line.expect("it is text"));
+        assert!(lines.by_ref().take(written).all(|whole| whole == line.trim_end()));
+        output.log(LogFormat::Json, "last\n");
+        drop(output);
+        let rest: Vec<String> = lines.filter(|line| !line.starts_with('x')).collect();
+        assert!(rest[0].starts_with('{') && rest[0].ends_with("\"lines\":3}"), "{rest:?}");
+        assert_eq!(rest[1..], ["last"]);
     }
 
     #[test]
