@@ -33,9 +33,9 @@ fn advice(error: ApiError) -> Option<&'static str> {
              as unstarted, or remove them before you add another; the last voter cannot be removed"
         }
         ApiError::Unhealthy => {
-            "the change would leave too few connected members; start those that are down, or wait \
-             for five seconds, and try again; to replace a member that is gone, remove it before \
-             you add the new one, even as a learner"
+            "the change would leave too few connected members; start those that 'jangada status \
+             --cluster' shows as down, or wait for five seconds, and try again; to replace a member \
+             that is gone, remove it before you add the new one, even as a learner"
         }
         ApiError::BadLeaderTransferee => {
             "only a voter can lead; 'member list' shows who is a learner"

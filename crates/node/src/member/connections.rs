@@ -12,6 +12,9 @@ use jangada_raft::{Input, NodeId};
 use super::Member;
 use crate::machine::StateMachine;
 
+/// Each new time for the status costs an allocation, which most messages must not.
+const HEARD_PRECISION_US: u64 = 20_000;
+
 #[derive(Clone, Copy, Debug)]
 struct Connection {
     since_us: u64,
@@ -26,6 +29,8 @@ pub(super) struct Connections {
     open: BTreeMap<NodeId, Connection>,
     /// Those that answer, and since when they are connected. Copied into each status, hence shared.
     connected: Arc<BTreeMap<NodeId, u64>>,
+    /// See [`Status::heard_us`](super::Status::heard_us).
+    pub(super) heard_us: Arc<BTreeMap<NodeId, u64>>,
     leads: bool,
     /// See [`Status::leader_contact_us`](super::Status::leader_contact_us).
     pub(super) leader_contact_us: Option<u64>,
@@ -44,12 +49,17 @@ impl Connections {
 
     pub(super) fn down(&mut self, peer: NodeId) {
         if self.open.remove(&peer).is_some() {
+            Arc::make_mut(&mut self.heard_us).remove(&peer);
             self.publish();
         }
     }
 
     pub(super) fn heard(&mut self, peer: NodeId, now_us: u64) {
         let Some(connection) = self.open.get_mut(&peer) else { return };
+        let is_news = connection.heard_us / HEARD_PRECISION_US != now_us / HEARD_PRECISION_US;
+        if is_news && self.leads {
+            Arc::make_mut(&mut self.heard_us).insert(peer, now_us);
+        }
         connection.heard_us = now_us;
         if !std::mem::replace(&mut connection.answers, true) {
             self.publish();

@@ -62,6 +62,9 @@ pub struct Status {
     /// The connected peers, and since when on that clock. A leader counts only peers that have
     /// answered it within the last election timeout.
     pub connected: Arc<BTreeMap<NodeId, u64>>,
+    /// On a leader: when it last received a message from each peer, on that clock. The time may be
+    /// up to 20 ms too early.
+    pub heard_us: Arc<BTreeMap<NodeId, u64>>,
     /// When this member last received a heartbeat or entries from its leader, on that clock. On a
     /// leader: when a quorum last responded, as of its last heartbeat. `None` before the first
     /// leader is known.
@@ -118,6 +121,7 @@ impl<M: StateMachine> Member<M> {
             configuration: self.members.configuration.clone(),
             now_us: self.now.monotonic_us,
             connected: self.connections.connected(),
+            heard_us: Arc::clone(&self.connections.heard_us),
             leader_contact_us: self.connections.leader_contact_us,
             last: self.raft.last_index(),
             last_purged: self.log.last_purged,

@@ -32,6 +32,9 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Soon enough, because the log still has a reserve when it first reports a full disk.
 const DISK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often a request for connectivity checks whether all members have responded.
+const RESPONSE_POLL: Duration = Duration::from_millis(10);
+
 /// A future that runs concurrently with the lessor, on the same thread.
 pub type BackgroundTask = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -42,6 +45,7 @@ pub struct LessorDriver<T> {
     store: ReadHandle,
     metrics: Arc<Metrics>,
     timer: T,
+    election_timeout: Duration,
     /// The cluster's time, as this member knows it.
     time_ms: Box<dyn Fn() -> u64>,
     spawn: Box<dyn Fn(BackgroundTask)>,
@@ -75,6 +79,7 @@ impl<T: Timer> LessorDriver<T> {
             store: api.store().clone(),
             metrics,
             timer,
+            election_timeout: api.election_timeout(),
             time_ms: Box::new({
                 let api = api.clone();
                 move || api.time_ms()
@@ -287,13 +292,7 @@ impl<T: Timer> LessorDriver<T> {
     /// `None` if this member does not lead.
     async fn answer(self: &Rc<Self>, bytes: &[u8]) -> Option<Bytes> {
         if bytes == Connectivity::QUESTION {
-            self.handle.read_barrier().await.ok()?;
-            // Members with a full disk cannot acknowledge writes, so they count towards no quorum.
-            let full = lock(&self.disks).full();
-            return self.handle.with_status(|status| {
-                let leads = status.soft_state.role == RoleKind::Leader;
-                leads.then(|| Connectivity::of(self.member_id, status).without(&full).encode())
-            });
+            return Some(self.connectivity().await?.encode());
         }
         let request = LeaseInternalRequest::decode(bytes).ok()?;
         self.handle.read_barrier().await.ok()?;
@@ -311,6 +310,30 @@ impl<T: Timer> LessorDriver<T> {
             }
         };
         Some(LeaseInternalResponse(seconds).encode())
+    }
+
+    /// The members that have responded since the request arrived. A member that has just frozen
+    /// still counts as connected, and a change that relied on it would cost the quorum.
+    async fn connectivity(&self) -> Option<Connectivity> {
+        let asked_us = self.handle.with_status(|status| status.now_us);
+        // The caller waits for an election timeout.
+        let deadline = self.timer.now() + self.election_timeout / 2;
+        self.handle.read_barrier().await.ok()?;
+        loop {
+            let status = self.handle.status();
+            if status.soft_state.role != RoleKind::Leader {
+                return None;
+            }
+            let is_silent = |peer: &&NodeId| status.heard_us.get(peer) < Some(&asked_us);
+            let silent = status.connected.keys().filter(is_silent);
+            let mut absent: Vec<u64> = silent.map(|peer| peer.0).collect();
+            if absent.is_empty() || deadline <= self.timer.now() {
+                // Members with a full disk cannot acknowledge writes.
+                absent.extend(lock(&self.disks).full());
+                return Some(Connectivity::of(self.member_id, &status).without(&absent));
+            }
+            self.timer.within(RESPONSE_POLL, std::future::pending::<()>()).await;
+        }
     }
 
     /// Renews leases. Waits for commands in flight where necessary.

@@ -192,6 +192,10 @@ impl<T: Timer> LocalMember<T> {
         &self.inner.member.handle
     }
 
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.inner.member.election_timeout
+    }
+
     pub(super) fn disks(&self) -> &Arc<Mutex<Disks>> {
         &self.inner.disks
     }
@@ -412,7 +416,9 @@ impl<T: Timer> LocalMember<T> {
     async fn change_once(&self, change: &Change, rules: Rules) -> Result<(), Step> {
         let Inner { member, .. } = &*self.inner;
         let check = |connectivity: &Connectivity| {
-            membership::check(change, member.member_id, &self.members_by(connectivity), rules)
+            let members = self.members_by(connectivity);
+            membership::check(change, member.member_id, &members, rules)
+                .inspect_err(|error| log_refusal(*error, &members))
         };
         check(&self.connectivity().await)?;
         self.read_barrier().await.map_err(ApiError::from)?;
@@ -425,6 +431,7 @@ impl<T: Timer> LocalMember<T> {
         let before = member.handle.membership().configuration().clone();
         let steps = membership::steps(&before, change)?;
         if rules.strict && !membership::keeps_quorum(&before, &steps, &connectivity) {
+            log_refusal(ApiError::Unhealthy, &self.members_by(&connectivity));
             return Err(ApiError::Unhealthy.into());
         }
         if let Change::Promote { id } = change {
@@ -523,6 +530,22 @@ impl<T: Timer> LocalMember<T> {
             }
         }
         if votes() { Ok(()) } else { Err(ApiError::LearnerNotReady.into()) }
+    }
+}
+
+/// etcd's error names no member, and clients compare its text.
+fn log_refusal(error: ApiError, members: &[Member]) {
+    let with = |connection: Connection| {
+        let found = members.iter().filter(|member| member.connection == connection);
+        found.map(|member| format!("{:x}", member.id)).collect::<Vec<_>>().join(", ")
+    };
+    if error == ApiError::Unhealthy {
+        let (unreachable, just_connected) = (with(Connection::None), with(Connection::Fresh));
+        tracing::warn!(
+            unreachable,
+            just_connected,
+            "refused a membership change: unhealthy cluster"
+        );
     }
 }
 
