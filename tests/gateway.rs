@@ -62,6 +62,8 @@ fn calls_over_websockets_end_with_a_sentence_and_a_goodbye() {
         assert_eq!(socket.next().await, Some(json!({"header": {"revision": "2"}})));
         assert_eq!(socket.next().await, None);
 
+        websocket::large_responses_arrive_whole(url).await;
+
         // Events arrive while the client's side is open, and requests are read while events arrive.
         let mut watch = open("/v3/watch").await;
         watch.send(r#"{"create_request":{"key":"YQ==","start_revision":2}}"#).await;

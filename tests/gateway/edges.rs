@@ -14,7 +14,7 @@ const CORS: [&str; 3] =
     ["access-control-allow-origin", "access-control-allow-methods", "access-control-allow-headers"];
 
 /// Each path with each method, host and origin: the status and the headers for browsers must be
-/// equal.
+/// equal, except that calls from other origins are refused.
 pub(crate) async fn compare(version: &str, theirs: &Cluster, ours: &Cluster) {
     let urls = [&theirs.members[0].client_url, &ours.members[0].client_url];
     let [mut theirs, mut ours] = [Http::connect(urls[0]).await, Http::connect(urls[1]).await];
@@ -41,7 +41,11 @@ pub(crate) async fn compare(version: &str, theirs: &Cluster, ours: &Cluster) {
                 let etcd = theirs.ask(method, path, &headers, body).await;
                 let found = ours.ask(method, path, &headers, body).await;
                 let what = format!("{method} {path} {headers:?} compared with etcd {version}");
-                assert_eq!(found.status, etcd.status, "{what}");
+                // etcd carries out such a call, and only keeps the page from reading the response.
+                let is_blind =
+                    method == "POST" && ["https://b.example:443", "null"].contains(&origin);
+                let status = if is_blind && etcd.status == 200 { 403 } else { etcd.status };
+                assert_eq!(found.status, status, "{what}");
                 for name in CORS {
                     assert_eq!(found.headers.get(name), etcd.headers.get(name), "{name}: {what}");
                 }
@@ -59,6 +63,7 @@ pub(crate) async fn pages_open_no_websocket_from_elsewhere(ours: &Cluster) {
         opened.err().map(|(status, _)| status)
     };
     assert_eq!(open("https://a.example:443").await, None);
+    assert_eq!(open(url).await, None, "the member's own page");
     assert_eq!(open("https://b.example:443").await, Some(403));
     let evil = [("host", "evil.example")];
     let opened = websocket::open(url, "/v3/watch", &evil).await;

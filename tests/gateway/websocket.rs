@@ -109,3 +109,19 @@ pub(crate) async fn compare(version: &str, etcd: &str, ours: &str) {
         assert_eq!(socket.protocol.as_deref(), Some("Bearer"));
     }
 }
+
+/// Each takes several fragments.
+pub(crate) async fn large_responses_arrive_whole(url: &str) {
+    let (key, value) = ("bGFyZ2U=", "AAAA".repeat(30_000));
+    let mut watch = open(url, "/v3/watch", &[]).await.expect("it is served");
+    watch.send(&format!(r#"{{"create_request":{{"key":"{key}"}}}}"#)).await;
+    watch.take(1).await;
+    for _ in 0..2 {
+        let mut put = open(url, "/v3/kv/put", &[]).await.expect("it is served");
+        put.send(&format!(r#"{{"key":"{key}","value":"{value}"}}"#)).await;
+        assert!(watch.take(1).await[0]["result"]["events"][0]["kv"]["value"] == value);
+    }
+    let mut range = open(url, "/v3/kv/range", &[]).await.expect("it is served");
+    range.send(&format!(r#"{{"key":"{key}"}}"#)).await;
+    assert!(range.take(1).await[0]["kvs"][0]["value"] == value);
+}

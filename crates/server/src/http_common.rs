@@ -14,10 +14,17 @@ pub(crate) fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option
     list.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes()).then(|| origin.clone())
 }
 
-/// Whether the client may open a connection for which the browser does not enforce the origin.
-/// Programs may, and web pages whose origin is on the list.
-pub(crate) fn origin_may_connect<T>(request: &Request<T>, list: &[String]) -> bool {
-    !request.headers().contains_key(header::ORIGIN) || allowed_origin(request, list).is_some()
+/// Whether the client may make a call. Programs may, and web pages of the server's own origin or of
+/// one on the list. A browser lets any page send a POST or open a WebSocket.
+pub(crate) fn origin_may_call<T>(request: &Request<T>, list: &[String]) -> bool {
+    let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
+    let host = request.uri().authority().map(|host| host.as_str()).or(text("host"));
+    let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, of)| Some(of) == host);
+    !request.headers().contains_key(header::ORIGIN)
+        || allowed_origin(request, list).is_some()
+        || text("origin").is_some_and(is_own)
+        // Behind a proxy that changes the host.
+        || text("sec-fetch-site") == Some("same-origin")
 }
 
 pub(crate) fn with_type(content_type: &'static str, body: impl Into<Body>) -> HttpResponse {

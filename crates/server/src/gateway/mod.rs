@@ -21,7 +21,7 @@ use crate::auth::Credentials;
 use crate::context::{Context, Remote};
 use crate::grpc;
 use crate::grpc::body::RequestBody;
-use crate::http_common::HttpResponse;
+use crate::http_common::{self, HttpResponse};
 use crate::member_api::MemberApi;
 use crate::methods::{Flow, Method};
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
@@ -45,8 +45,12 @@ pub(crate) async fn answer<B: MemberApi>(
     let Some(method) = method_of(request.uri().path()) else {
         return errors.not_found();
     };
+    if !http_common::origin_may_call(&request, &context.settings.cors) {
+        let sentence = "the page is of an origin that --cors does not name; add the origin to it";
+        return http_common::text(StatusCode::FORBIDDEN, sentence);
+    }
     if websocket::is_asked_for(request.headers()) {
-        return websocket::open(context, method, request).await;
+        return websocket::open(context, method, request);
     }
     if request.method() != HttpMethod::POST {
         return errors.wrong_method();

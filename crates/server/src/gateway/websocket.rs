@@ -3,22 +3,23 @@
 //!
 //! The client's messages form the body of a POST to the same path. Each line of the response is a
 //! message, and its end closes the WebSocket.
-//!
-//! A browser lets any page open a WebSocket to any host, so here the server must check the origin.
 
 use std::pin::Pin;
 use std::task::{Context as Task, Poll};
 
-use axum::extract::FromRequestParts;
-use axum::extract::ws::{Message, Utf8Bytes, WebSocket, WebSocketUpgrade};
-use axum::response::IntoResponse;
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use futures_util::stream::SplitSink;
 use futures_util::{SinkExt, StreamExt};
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header};
-use http_body::Frame;
+use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
+use hyper_util::rt::TokioIo;
 use tokio::sync::{Mutex, mpsc};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::server::create_response_with_body;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig, frame};
+use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::request::Rest;
 use super::{HttpResponse, Sender, answer_post, message_bytes_max, metadata};
@@ -35,6 +36,11 @@ const BEARER: &str = "Bearer";
 /// Most messages are smaller.
 const READ_BYTES: usize = 16 << 10;
 
+/// Larger messages are fragmented (RFC 6455 §5.4), since the library's send buffer never shrinks.
+const FRAGMENT_BYTES: usize = 32 << 10;
+
+type WebSocket = WebSocketStream<TokioIo<hyper::upgrade::Upgraded>>;
+
 type ToClient = Mutex<SplitSink<WebSocket, Message>>;
 
 pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
@@ -42,23 +48,22 @@ pub(crate) fn is_asked_for(headers: &HeaderMap) -> bool {
     upgrade.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-pub(super) async fn open<B: MemberApi>(
+pub(super) fn open<B: MemberApi>(
     context: &Context<B>,
     method: Method,
-    request: Request<axum::body::Body>,
+    mut request: Request<axum::body::Body>,
 ) -> HttpResponse {
-    if !http_common::origin_may_connect(&request, &context.settings.cors) {
-        let sentence = "the page is of an origin that --cors does not name; add the origin to it";
-        return http_common::text(StatusCode::FORBIDDEN, sentence);
-    }
-    let (mut head, _) = request.into_parts();
-    let upgrade = match WebSocketUpgrade::from_request_parts(&mut head, &()).await {
-        Ok(upgrade) => upgrade,
-        Err(refusal) => return refusal.into_response(),
+    let mut response = match create_response_with_body(&request, axum::body::Body::empty) {
+        Ok(response) => response,
+        Err(error) => return http_common::text(StatusCode::BAD_REQUEST, &error.to_string()),
     };
+    let upgrade = hyper::upgrade::on(&mut request);
+    let (mut head, _) = request.into_parts();
     let mut metadata = metadata(&head.headers);
     if let Some(token) = token(&head.headers) {
         metadata.insert("token", token);
+        let protocol = HeaderValue::from_static(BEARER);
+        response.headers_mut().insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
     }
     let sender = Sender { metadata, remote: head.extensions.get().copied() };
     let slot = head.extensions.remove::<ConnectionSlot>();
@@ -68,23 +73,24 @@ pub(super) async fn open<B: MemberApi>(
     if let Some(meter) = &meter {
         meter.begin(limit);
     }
-    upgrade
-        .protocols([BEARER])
+    let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
-        .max_message_size(limit)
-        .max_frame_size(limit)
-        .on_upgrade(async move |socket| {
-            let budget = context.share.budget();
-            let conversation = converse(&context, method, sender, socket, meter.as_ref());
-            let conversation = jangada_http2::take_turns(budget, conversation);
-            match &slot {
-                Some(slot) => {
-                    slot.hold(conversation).await;
-                }
-                // The transport has no connection slots.
-                None => conversation.await,
+        .max_message_size(Some(limit))
+        .max_frame_size(Some(limit));
+    tokio::spawn(async move {
+        let Ok(stream) = upgrade.await else { return };
+        let socket = WebSocket::from_raw_socket(TokioIo::new(stream), Role::Server, Some(config));
+        let conversation = converse(&context, method, sender, socket.await, meter.as_ref());
+        let conversation = jangada_http2::take_turns(context.share.budget(), conversation);
+        match &slot {
+            Some(slot) => {
+                slot.hold(conversation).await;
             }
-        })
+            // The transport has no connection slots.
+            None => conversation.await,
+        }
+    });
+    response
 }
 
 /// The token in `Sec-WebSocket-Protocol: Bearer, <token>`.
@@ -128,7 +134,7 @@ async fn converse<B: MemberApi>(
                     tokio::task::yield_now().await;
                     continue;
                 }
-                Message::Close(_) => break,
+                Message::Close(_) | Message::Frame(_) => break,
             };
             // A call with a single request reads no more, but its client may still close the
             // WebSocket.
@@ -139,7 +145,8 @@ async fn converse<B: MemberApi>(
         let body = axum::body::Body::new(Pieces { pieces, ends: false });
         let call = answer_post(context, method, sender, None, body, Rest::Leave);
         let answer = Box::pin(call).await;
-        send_lines(answer.into_body(), &to_client).await;
+        // An error means that the client has disconnected.
+        let _ = send_lines(answer.into_body(), &to_client).await;
     };
     tokio::select! {
         () = reading => {}
@@ -149,31 +156,29 @@ async fn converse<B: MemberApi>(
     let _ = to_client.into_inner().send(Message::Close(None)).await;
 }
 
-/// Sends each line of a response until the client disconnects.
-async fn send_lines(mut body: axum::body::Body, to_client: &ToClient) {
-    let mut gathered = BytesMut::new();
+/// Sends each line of a response as a message. Fails if the client disconnects.
+async fn send_lines(mut body: axum::body::Body, to_client: &ToClient) -> Result<(), Error> {
+    let mut kind = Data::Text;
+    let mut send = async |fragment: Bytes, is_final: bool| {
+        let next = if is_final { Data::Text } else { Data::Continue };
+        let opcode = OpCode::Data(std::mem::replace(&mut kind, next));
+        let frame = frame::Frame::message(fragment, opcode, is_final);
+        to_client.lock().await.send(Message::Frame(frame)).await
+    };
+    let mut is_within_line = false;
     while let Some(Ok(response)) = body.frame().await {
-        let Ok(data) = response.into_data() else { continue };
-        let mut from = gathered.len();
-        gathered.extend_from_slice(&data);
-        while let Some(at) = gathered[from..].iter().position(|byte| *byte == b'\n') {
-            let line = gathered.split_to(from + at + 1).freeze();
-            from = 0;
-            if send_line(line.slice(..line.len() - 1), to_client).await.is_err() {
-                return;
-            }
+        let Ok(mut data) = response.into_data() else { continue };
+        while !data.is_empty() {
+            let length = data.len().min(FRAGMENT_BYTES);
+            let newline = memchr::memchr(b'\n', &data[..length]);
+            let fragment = data.split_to(newline.unwrap_or(length));
+            data.advance(usize::from(newline.is_some()));
+            // The response of a unary call does not end with a newline.
+            is_within_line = newline.is_none() && !(data.is_empty() && body.is_end_stream());
+            send(fragment, !is_within_line).await?;
         }
     }
-    if !gathered.is_empty() {
-        // The response of a unary call does not end with a newline. An error means that the client
-        // has disconnected.
-        let _ = send_line(gathered.freeze(), to_client).await;
-    }
-}
-
-async fn send_line(line: Bytes, to_client: &ToClient) -> Result<(), axum::Error> {
-    let text = Utf8Bytes::try_from(line).expect("answers are JSON or sentences");
-    to_client.lock().await.send(Message::Text(text)).await
+    if is_within_line { send(Bytes::new(), true).await } else { Ok(()) }
 }
 
 /// The client's messages as a body, with one message per line as in etcd.
