@@ -199,6 +199,13 @@ impl Transport {
         self.handle.shared.changed_keys()
     }
 
+    /// Sets the seeds that this member already had when it last followed a leader that it knew.
+    /// While proofs are demanded, no unknown member is accepted at them: one that was there then is
+    /// in the member list, and the address may be free by now.
+    pub fn set_spent_seeds(&self, seeds: Vec<String>) {
+        self.handle.shared.set_spent_seeds(seeds);
+    }
+
     /// Replaces the list of peers, and rejects the members in `removed` from now on. New addresses
     /// apply from the next dial on, and a peer without addresses keeps its old ones. An entry for
     /// this member itself is ignored.

@@ -48,25 +48,30 @@ fn a_program_that_poses_as_a_member_is_not_heard() {
         Pose { member: NodeId(9), proof: proof(), refusal: "does not know member 9" },
     ];
     for Pose { member, proof, refusal } in poses {
-        let config = TransportConfig {
-            cluster: member_list.cluster,
-            group: 0,
-            member,
-            incarnation: 7,
-            advertised: Advertised::default(),
-            seeds: Vec::new(),
-            level: FEATURE_LEVEL,
-            boots: 0,
-            peers: vec![Peer { id: NodeId(1), addresses: vec![places[0].1.clone()] }],
-            limits: TransportLimits::default(),
-            security: None,
-            proof,
-        };
+        let config = TransportConfig { proof, ..dialer(member_list.cluster, member, &places[0].1) };
         attack(config, refusal);
     }
     propose(&nodes[0], b"after");
     assert_eq!(journal(&nodes[2]), [b"before".to_vec(), b"after".to_vec()]);
     assert!(nodes[0].handle().status().soft_state.term < Term(term.0 + 1000));
+}
+
+/// A program without a key that dials the first member at `address`.
+fn dialer(cluster: u64, member: NodeId, address: &str) -> TransportConfig {
+    TransportConfig {
+        cluster,
+        group: 0,
+        member,
+        incarnation: 7,
+        advertised: Advertised::default(),
+        seeds: Vec::new(),
+        level: FEATURE_LEVEL,
+        boots: 0,
+        peers: vec![Peer { id: NodeId(1), addresses: vec![address.to_owned()] }],
+        limits: TransportLimits::default(),
+        security: None,
+        proof: None,
+    }
 }
 
 /// Dials the first member and claims a high term, until it is rejected for this reason.
@@ -98,6 +103,33 @@ fn attack(config: TransportConfig, refusal: &str) {
     let refused = async { tokio::time::timeout(HANG, refused).await };
     let outcome = tokio::task::LocalSet::new().block_on(&runtime, refused);
     outcome.expect("it is refused");
+}
+
+/// The flags still name an address at which no member runs, and the member has lost its quorum.
+#[test]
+fn a_program_at_an_outdated_seed_is_no_guest_of_a_member_without_a_quorum() {
+    let directory = tempfile::tempdir().expect("a folder");
+    let (places, outdated) = (places(2), "127.0.0.1:1".to_owned());
+    let start = |id| {
+        let mut config = config(NodeId(id), &places, directory.path());
+        config.seeds = vec![outdated.clone()];
+        // A member without a quorum accepts guests after this time.
+        config.transport_limits.handshake_timeout = Duration::from_secs(2);
+        Node::start(config, Journal::default()).expect("the member starts")
+    };
+    let nodes = [start(1), start(2)];
+    while !directory.path().join("member-1/spent-seeds").exists() {
+        propose(&nodes[0], b"with a quorum");
+    }
+    let cluster = config(NodeId(1), &places, directory.path()).cluster;
+    nodes.into_iter().for_each(|node| node.stop().expect("it stops"));
+    let alone = start(1);
+    alone.handle().propose(b"alone").wait().expect_err("it waits for a leader in vain");
+    let stranger = TransportConfig {
+        advertised: Advertised { addresses: vec![outdated.clone()], replaces: 0 },
+        ..dialer(cluster, NodeId(9), &places[0].1)
+    };
+    attack(stranger, "does not know member 9");
 }
 
 /// Members run without proof during a downgrade. A member that has lost its key shows whether the

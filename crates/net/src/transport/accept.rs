@@ -160,10 +160,7 @@ async fn shake_hands(
                 return None;
             }
             shared.greet(peer_identity.member, &advertised);
-            // The welcome tells this member's incarnation, and any program can claim to be a guest.
-            if shared.is_guest(peer_identity.member) {
-                shared.until_met(&peer_identity).await.ok()?;
-            }
+            shared.until_found(&peer_identity).await.ok()?;
             send(stream, &reply).await.ok()?;
             Some((peer_identity, advertised))
         }

@@ -196,6 +196,9 @@ async fn shake_hands(
         };
         let received = session.receive(&bytes[..count]);
         write_all(&link, session.queue_mut()).await?;
+        if let Some(key) = session.proven_key() {
+            shared.found_key(peer, key);
+        }
         match received {
             Ok(None) => {}
             Ok(Some(peer_identity)) => {

@@ -174,4 +174,7 @@ pub struct PeerStats {
     pub dial_failures: u64,
     /// Rejected handshakes, on either side.
     pub refusals: u64,
+    /// The report about the last copy of the peer that this member has recognised: a clone, or an
+    /// older image. It names both addresses.
+    pub copy_seen: Option<String>,
 }

@@ -24,6 +24,7 @@ use super::{
 };
 use crate::handshake::{
     Advertised, Hello, Identity, Known, KnownPeer, PeerIdentity, PeerKey, PublicKey, Refusal,
+    RefusalCode,
 };
 use crate::session::{Outgoing, PushError};
 use crate::{
@@ -67,6 +68,8 @@ const PROBES_MAX: usize = 64;
 struct State {
     own: Advertised,
     seeds: Vec<String>,
+    /// See [`Transport::set_spent_seeds`](super::Transport::set_spent_seeds).
+    spent_seeds: Vec<String>,
     peers: BTreeMap<NodeId, PeerState>,
     removed: BTreeSet<NodeId>,
     /// The incarnations in this member's own log, including those of future peers.
@@ -107,6 +110,8 @@ struct PeerState {
     sites: [Option<IpAddr>; 2],
     standing: PeerStanding,
     met: KnownPeer,
+    /// The key that was last proven at one of the peer's addresses.
+    key_found: Option<PublicKey>,
     /// The boot ID of the last process on the control connection.
     boot_id: Option<u64>,
     /// Whether the control and entries connections have been open at the same time.
@@ -173,6 +178,7 @@ impl Shared {
         let state = State {
             own: config.advertised.clone(),
             seeds: config.seeds.clone(),
+            spent_seeds: Vec::new(),
             peers: BTreeMap::new(),
             removed: BTreeSet::new(),
             expected: BTreeMap::new(),
@@ -314,6 +320,46 @@ impl Shared {
         Ok(())
     }
 
+    /// Waits until the dialer may learn this member's incarnation from a welcome.
+    ///
+    /// A listed member that was never met must have the key that is found at its address. The proof
+    /// of that key precedes the welcome, so two such members do not wait for each other.
+    ///
+    /// # Errors
+    /// As for [`Shared::until_met`].
+    pub(super) async fn until_found(&self, peer_identity: &PeerIdentity) -> Result<(), Refusal> {
+        let id = peer_identity.member;
+        let Some(poke) = self.poke_of(id) else { return Ok(()) };
+        if self.is_guest(id) {
+            return self.until_met(peer_identity).await;
+        }
+        let is_found = || {
+            let state = self.state.borrow();
+            let Some(peer) = state.peers.get(&id) else { return true };
+            let keys = [peer.key_found, state.keys.get(&id).copied()];
+            self.key.is_none()
+                || peer.met.incarnation().is_some()
+                || peer_identity.key.is_some() && keys.contains(&peer_identity.key)
+        };
+        if !is_found() {
+            poke.notify_waiters();
+        }
+        while !is_found() {
+            poke.notified().await;
+        }
+        self.is_met(peer_identity).map(drop)
+    }
+
+    /// The acceptor at one of the peer's addresses has proven this key.
+    pub(super) fn found_key(&self, id: NodeId, key: PublicKey) {
+        if let Some(peer) = self.state.borrow_mut().peers.get_mut(&id)
+            && peer.key_found.replace(key) != Some(key)
+            && peer.met.incarnation().is_none()
+        {
+            peer.poke.notify_waiters();
+        }
+    }
+
     fn is_met(&self, peer_identity: &PeerIdentity) -> Result<bool, Refusal> {
         let state = self.state.borrow();
         let peer = state.peers.get(&peer_identity.member);
@@ -374,6 +420,10 @@ impl Shared {
     /// All peers were asked. If an unknown member dials again, they are asked again.
     pub(super) fn forget_strangers(&self) {
         self.state.borrow_mut().has_strangers = false;
+    }
+
+    pub(super) fn set_spent_seeds(&self, seeds: Vec<String>) {
+        self.state.borrow_mut().spent_seeds = seeds;
     }
 
     pub(super) fn changed_keys(&self) -> Option<BTreeMap<NodeId, PublicKey>> {
@@ -498,6 +548,7 @@ impl Shared {
             sites: [None; 2],
             standing,
             met: KnownPeer::expected(self.state.borrow().expected.get(&peer.id).copied()),
+            key_found: None,
             boot_id: None,
             is_answerable: false,
             up: false,
@@ -803,6 +854,9 @@ impl Shared {
             let mut state = self.state.borrow_mut();
             if let Some(known) = peer.and_then(|id| state.peers.get_mut(&id)) {
                 known.stats.refusals += 1;
+                if refusal.code == RefusalCode::ClonedDirectory && by == By::Us {
+                    known.stats.copy_seen = Some(refusal.sentence.clone());
+                }
             }
             state.refusals.tell(Occasion { peer, by, code: refusal.code }, Instant::now())
         };
@@ -841,7 +895,7 @@ impl Shared {
         *next = Some(Instant::now() + HELLO_INTERVAL);
     }
 
-    pub(super) fn is_guest(&self, id: NodeId) -> bool {
+    fn is_guest(&self, id: NodeId) -> bool {
         self.state.borrow().peers.get(&id).is_some_and(|peer| peer.standing == PeerStanding::Guest)
     }
 
@@ -884,6 +938,7 @@ impl Shared {
             let is_cut_off = state.is_cut_off(self.identity.member, self.limits.handshake_timeout);
             let keyed = state.peers.iter().filter(|(id, _)| state.keys.contains_key(id));
             let taken = keyed.flat_map(|(_, peer)| peer.addresses.iter().chain(&peer.seen_at));
+            let taken = taken.chain(&state.spent_seeds);
             named.retain(|address| is_cut_off && !taken.clone().any(|it| is_same(it, address)));
         }
         named

@@ -75,7 +75,7 @@ fn an_earlier_version_is_welcome_while_its_member_has_shown_no_key() {
 }
 
 #[test]
-fn a_member_that_was_never_met_is_heard_only_once_it_was_found_where_it_is_listed() {
+fn a_member_that_was_never_met_is_welcome_only_once_it_was_found_where_it_is_listed() {
     run(async {
         let (one, one_address) = listener();
         let (two, two_address) = listener();
@@ -87,8 +87,10 @@ fn a_member_that_was_never_met_is_heard_only_once_it_was_found_where_it_is_liste
         let mut pretended = of_two(proof(&key(), &[]));
         pretended.advertised.addresses = vec![false_address.to_string()];
         let pretender = Member::start(pretended, elsewhere);
-        pretender.until_open(1, 1).await;
-        pretender.send(1, &heartbeat(66)).expect("its connections are open");
+        // A welcome would tell the incarnation.
+        pretender.until_refused("cannot connect to member 1").await;
+        let is_up = |event: &TransportEvent| matches!(event, TransportEvent::Up { .. });
+        assert!(!pretender.events().iter().any(is_up), "{:?}", pretender.events());
 
         let two = Member::start(of_two(proof(&key(), &[])), two);
         two.until_open(1, 1).await;

@@ -21,6 +21,7 @@ use jangada_raft::{Index, NodeId, SoftState};
 use super::abort::stuck;
 use super::addresses::{Move, Moves, correct_list};
 use super::error::NodeError;
+use super::keys;
 use super::log_thread::{self, Job};
 use super::metrics::NodeMetrics;
 use super::open::Opened;
@@ -32,7 +33,7 @@ use crate::driver::{Driver, Io};
 use crate::handle::{Inbox, Shared};
 use crate::machine::StateMachine;
 use crate::member::{
-    Event, LogBatch, LogPurge, LogRead, PeerRejection, Peers, RepairCommand, SnapshotWork,
+    Event, LogBatch, LogPurge, LogRead, PeerRejection, Peers, RepairCommand, SnapshotWork, Status,
     StopReason,
 };
 use crate::metadata::Quarantine;
@@ -63,8 +64,11 @@ impl<M: StateMachine> Opened<M> {
             Rc::new(move |event| transport_event(&shared, &moves, event))
         };
         let (options, met) = (driver.member().options(), &self.peer_incarnations);
+        let spent_seeds = keys::load_spent_seeds(&boots_disk);
+        let fresh_seeds = Some(self.transport.seeds.clone()).filter(|seeds| *seeds != spent_seeds);
         let transport = Transport::start(self.transport, self.carrier, options, met, sink)
             .map_err(NodeError::System)?;
+        transport.set_spent_seeds(spent_seeds);
         let corrector = {
             let (handle, moves) = (handle.clone(), moves.clone());
             tokio::task::spawn_local(async move { correct_list(handle, &moves).await })
@@ -76,6 +80,7 @@ impl<M: StateMachine> Opened<M> {
             events,
             directory: self.directory,
             moves,
+            fresh_seeds,
             metrics: metrics.clone(),
         };
         io.peers(driver.member().peers());
@@ -150,6 +155,10 @@ async fn run_loop<M: StateMachine>(
         if let Some(keys) = io.transport.changed_keys() {
             io.snapshots.send(SnapshotJob::SaveKeys(keys)).expect(SNAPSHOT_THREAD_LIVES);
         }
+        if let Some(seeds) = io.fresh_seeds.take_if(|_| knows_members(&driver.member().status())) {
+            io.transport.set_spent_seeds(seeds.clone());
+            io.snapshots.send(SnapshotJob::SaveSpentSeeds(seeds)).expect(SNAPSHOT_THREAD_LIVES);
+        }
         if let Some(stop_reason) = driver.ended() {
             tracing::error!("{stop_reason}");
             if let StopReason::ClonedDirectory { .. } = stop_reason {
@@ -166,6 +175,13 @@ async fn run_loop<M: StateMachine>(
             metrics.set_peers(io.transport.stats());
         }
     }
+}
+
+/// Whether the member has applied all entries of earlier terms, and its leader is a known member.
+fn knows_members(Status { soft_state, applied_state, .. }: &Status) -> bool {
+    let configuration = applied_state.membership.configuration();
+    applied_state.applied.term == soft_state.term
+        && soft_state.leader.is_some_and(|leader| configuration.is_member(leader))
 }
 
 /// Lets the other tasks that are ready run. Unlike `tokio::task::yield_now`, this does not look for
@@ -243,6 +259,8 @@ struct Network {
     events: Rc<RefCell<Vec<Event>>>,
     directory: Directory,
     moves: Rc<Moves>,
+    /// The seeds, until they are saved as spent (`docs/adr/008-peer-keys.md`).
+    fresh_seeds: Option<Vec<String>>,
     metrics: Arc<NodeMetrics>,
 }
 

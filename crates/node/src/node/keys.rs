@@ -8,8 +8,9 @@
 //! |---|---|
 //! | `peer-key` | this member's key pair as PKCS#8, readable by its owner alone |
 //! | `known-peers` | a line for each known peer: its ID and its public key, in hexadecimal |
+//! | `spent-seeds` | a line for each seed at which no unknown member is accepted any more |
 //!
-//! The first start of a version with keys creates both, and earlier versions ignore them. The keys
+//! The first start of a version with keys creates them, and earlier versions ignore them. The keys
 //! are not part of the metadata in the log, with the peers' incarnations, because earlier versions
 //! reject metadata of another form.
 
@@ -30,6 +31,10 @@ const OWN_BYTES_MAX: u64 = 1 << 10;
 const PEERS: &str = "known-peers";
 
 const HEADER: &str = "jangada known peers 1";
+
+const SEEDS: &str = "spent-seeds";
+
+const SEEDS_HEADER: &str = "jangada spent seeds 1";
 
 pub(super) fn own<D: Disk>(disk: &D) -> io::Result<PeerKey> {
     let file = match disk.open(OWN) {
@@ -67,6 +72,14 @@ pub(super) fn load<D: Disk>(disk: &D) -> BTreeMap<NodeId, PublicKey> {
 pub(crate) fn save<D: Disk>(disk: &D, keys: &BTreeMap<NodeId, PublicKey>) -> io::Result<()> {
     let lines: Vec<String> = keys.iter().map(|(id, key)| format!("{id} {key}")).collect();
     lines::save(disk, PEERS, HEADER, &lines)
+}
+
+pub(super) fn load_spent_seeds<D: Disk>(disk: &D) -> Vec<String> {
+    lines::load(disk, SEEDS, SEEDS_HEADER)
+}
+
+pub(super) fn save_spent_seeds<D: Disk>(disk: &D, seeds: &[String]) -> io::Result<()> {
+    lines::save(disk, SEEDS, SEEDS_HEADER, seeds)
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ pub(super) enum SnapshotJob {
     /// The next start needs to know these addresses of this member.
     SaveAddresses(OwnAddresses),
     SaveKeys(BTreeMap<NodeId, PublicKey>),
+    SaveSpentSeeds(Vec<String>),
 }
 
 const FULL_RETRY: Duration = Duration::from_secs(1);
@@ -82,6 +83,11 @@ impl<M: StateMachine, D: Disk> SnapshotThread<M, D> {
                 Ok(SnapshotJob::SaveKeys(keys)) => {
                     if let Err(error) = keys::save(&self.disk, &keys) {
                         tracing::warn!(%error, "cannot save the keys of the other members");
+                    }
+                }
+                Ok(SnapshotJob::SaveSpentSeeds(seeds)) => {
+                    if let Err(error) = keys::save_spent_seeds(&self.disk, &seeds) {
+                        tracing::warn!(%error, "cannot save the addresses of the flags");
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}

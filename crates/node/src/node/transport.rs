@@ -90,6 +90,12 @@ impl Transport {
         }
     }
 
+    pub(super) fn set_spent_seeds(&self, seeds: Vec<String>) {
+        if let Transport::Tcp(tcp) = self {
+            tcp.set_spent_seeds(seeds);
+        }
+    }
+
     pub(super) fn stats(&self) -> Vec<PeerStats> {
         match self {
             Transport::Tcp(tcp) => tcp.stats(),
