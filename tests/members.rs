@@ -289,6 +289,29 @@ fn a_removal_that_would_cost_the_quorum_is_refused_by_a_member_that_has_just_sta
 }
 
 #[test]
+fn a_removal_that_relies_on_a_member_that_has_just_frozen_is_refused() {
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 3).flag("election-timeout", ELECTION_TIMEOUT_MS);
+        let mut cluster = plan.start().await;
+        // An addition succeeds once the connections have lasted.
+        remove(&cluster, 0, added(&cluster, 0).await).await;
+        let leader = cluster.leader().await;
+        let (healthy, frozen) = (cluster.id((leader + 1) % 3).await, (leader + 2) % 3);
+        let named = format!(r#""unreachable":"{} ("#, cluster.members[frozen].name);
+        cluster.process(frozen).signal(Signal::STOP);
+        let refusal = cluster.client(leader).member_remove(healthy).await;
+        assert_eq!(
+            refusal.expect_err("one would be left").message(),
+            "etcdserver: unhealthy cluster"
+        );
+        cluster.client(leader).put_key("still", "served").await.expect("two of three are a quorum");
+        let log = cluster.process(leader).log();
+        let mut refusals = log.lines().filter(|line| line.contains("refused a membership change"));
+        assert!(refusals.any(|line| line.contains(&named)), "{log}");
+    });
+}
+
+#[test]
 fn a_start_with_corrected_flags_succeeds_after_a_failed_first_start() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 1).prepare();
@@ -571,6 +594,26 @@ fn the_copy_of_a_single_member_does_not_start_as_its_second() {
         cluster.join(copy, 0, false).await;
         cluster.process(copy).logged("it holds the data of member m1, not of m2").await;
         assert!(!cluster.process(copy).ended().await.success());
+    });
+}
+
+#[test]
+fn a_clone_is_reported_in_the_logs_of_all_members() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        cluster.terminate(2).await;
+        let copy = cluster.lay_out();
+        cluster.claim(copy, &format!("m4={}", cluster.members[copy].peer_url));
+        let folders = [2, copy].map(|member| &cluster.members[member].data);
+        let copied = std::process::Command::new("cp").arg("-a").args(folders).status();
+        assert!(copied.expect("cp runs").success());
+        cluster.start(2);
+        cluster.ready(2).await;
+        cluster.start(copy);
+        assert!(!cluster.process(copy).ended().await.success());
+        for member in 0..3 {
+            cluster.process(member).logged("met another process of it at 127.0.0.1:").await;
+        }
     });
 }
 

@@ -1,7 +1,7 @@
 //! Measures this member for the web page, exchanges its report with the leader, and takes the
 //! samples (`crate::overview`).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -28,12 +28,14 @@ pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
     let own = api.status().member_id;
     let mut readings = VecDeque::from([Reading::of(&metrics)]);
     let mut sample_at_ms = overview.now_ms() + SAMPLE_INTERVAL_MS;
+    let mut copies = Copies::default();
     loop {
         let reading = Reading::of(&metrics);
         while readings.get(1).is_some_and(|next| next.at_ms + WINDOW_MS <= reading.at_ms) {
             readings.pop_front();
         }
-        let report = report(&api, &metrics, reading.since(&readings[0]));
+        let mut report = report(&api, &metrics, reading.since(&readings[0]));
+        report.copies_seen = copies.recent(&api, reading.at_ms);
         readings.push_back(reading);
         let request = overview.board().report(overview.now_ms(), own, report);
         if api.status().leader.is_some() {
@@ -51,6 +53,7 @@ pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
             let mut board = overview.board();
             board.retain(|member| member == own || configuration.is_member(NodeId(member)));
             board.voters = configuration.voters.iter().map(|voter| voter.0).collect();
+            copies.log(board.copies_seen_by_others(own));
             if sample_at_ms <= now_ms {
                 board.sample(now_ms);
                 sample_at_ms = now_ms + SAMPLE_INTERVAL_MS;
@@ -60,6 +63,33 @@ pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
         let pause = Duration::from_millis(pause_ms.unsigned_abs());
         // Either the pause or the notification ends the wait.
         let _ = tokio::time::timeout(pause, overview.hurry.notified()).await;
+    }
+}
+
+/// Long enough for a report to reach all members, also across an election.
+const COPY_REPORTED_MS: i64 = 6 * SAMPLE_INTERVAL_MS;
+
+/// Spreads the log line about a cloned or rolled-back member. Such a copy stops at its first
+/// rejection, so most members never meet it.
+#[derive(Default)]
+struct Copies {
+    /// The lines of this member, and since when it reports each.
+    own: BTreeMap<String, i64>,
+    logged: BTreeSet<String>,
+}
+
+impl Copies {
+    fn recent(&mut self, api: &LocalMember, now_ms: i64) -> Vec<String> {
+        let lines = api.metrics().peers().into_iter().filter_map(|peer| peer.copy_seen);
+        let since_ms = |line: &String| self.own.get(line).copied().unwrap_or(now_ms);
+        self.own = lines.map(|line| (line.clone(), since_ms(&line))).collect();
+        let recent = self.own.iter().filter(|(_, since_ms)| now_ms < *since_ms + COPY_REPORTED_MS);
+        recent.map(|(line, _)| line.clone()).collect()
+    }
+
+    fn log(&mut self, of_others: BTreeSet<String>) {
+        of_others.difference(&self.logged).for_each(|line| tracing::warn!("{line}"));
+        self.logged = of_others;
     }
 }
 
@@ -82,6 +112,7 @@ fn report(api: &LocalMember, metrics: &Metrics, load: Load) -> Report {
         slow_watchers: watches.slow_watchers,
         certificate_left_s: expiry_s.map(|expiry_s| expiry_s.saturating_sub_unsigned(now_s)),
         load: Load { store_bytes: sizes.in_use, memory_bytes: metrics::resident_bytes(), ..load },
+        copies_seen: Vec::new(),
     }
 }
 

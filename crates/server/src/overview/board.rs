@@ -1,7 +1,7 @@
 //! The reports, terms and samples that a member keeps, as a sans-I/O component. Times are
 //! milliseconds since the member started; a report can be older than that.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::Serialize;
 
@@ -132,6 +132,11 @@ impl Board {
         let Kept { at_ms, behind, report } = self.reports.get(&member)?.clone();
         let age_ms = u32::try_from((now_ms - at_ms).max(0)).unwrap_or(u32::MAX);
         Some(Row { member, age_ms, behind, report })
+    }
+
+    pub(crate) fn copies_seen_by_others(&self, own: u64) -> BTreeSet<String> {
+        let others = self.reports.iter().filter(|(member, _)| **member != own);
+        others.flat_map(|(_, kept)| kept.report.copies_seen.clone()).collect()
     }
 
     /// The members that the leader of `term` reaches, if it has said so recently.

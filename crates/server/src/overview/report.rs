@@ -31,6 +31,9 @@ pub(crate) struct Report {
     /// Seconds until the first of its certificates expires; negative if it has expired.
     pub(crate) certificate_left_s: Option<i64>,
     pub(crate) load: Load,
+    /// The clones and older images of other members that it has recognised, as it has logged them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) copies_seen: Vec<String>,
 }
 
 /// The work of a member or a cluster in the last ten seconds, and its present size. A duration is
