@@ -5,8 +5,9 @@ mod support;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use support::cluster::{Cluster, Plan, Program};
-use support::run;
+use rustix::process::Signal;
+use support::cluster::{Cluster, Plan, Program, get_http};
+use support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -34,6 +35,45 @@ fn a_lost_quorum_is_reported_with_the_names_of_members() {
         cluster.process(leader).logged("2 needed: writes are accepted again").await;
         let known = format!("{} (", names[first]);
         assert!(cluster.process(leader).log().contains(&known), "fields have names and IDs");
+    });
+}
+
+#[test]
+fn a_frozen_member_is_named_by_the_status_and_is_not_active_in_the_metrics() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let leader = cluster.leader().await;
+        let frozen = (leader + 1) % 3;
+        cluster.process(frozen).logged("ready to serve client requests").await;
+        let inactive = format!("Remote=\"{:x}\"}} 0", cluster.id(frozen).await);
+        cluster.process(frozen).signal(Signal::STOP);
+        let url = &cluster.members[leader].client_url;
+        until(async || {
+            let metrics = get_http(url.trim_start_matches("http://"), "/metrics").await?;
+            let mut peers =
+                metrics.lines().filter(|it| it.starts_with("etcd_network_active_peers"));
+            peers.any(|line| line.ends_with(&inactive)).then_some(())
+        })
+        .await;
+        let output = jangada(&["status", "--cluster", "--timeout=3s", "--endpoints", url]).output();
+        let table =
+            String::from_utf8(output.expect("the program runs").stdout).expect("it is text");
+        let name = format!(" {} ", cluster.members[frozen].name);
+        assert!(
+            table.lines().any(|row| row.contains(&name) && row.contains("no answer")),
+            "{table}"
+        );
+    });
+}
+
+#[test]
+fn a_peer_whose_host_name_has_no_address_is_reported() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 2).prepare();
+        // RFC 6761 §6.4: no resolver has an address for it.
+        cluster.members[1].peer_url = "http://peer.invalid:2380".to_owned();
+        cluster.start(0);
+        cluster.process(0).logged("peer.invalid:2380: DNS lookup of the host name failed").await;
     });
 }
 

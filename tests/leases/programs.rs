@@ -7,6 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::LIMIT;
 use super::support::cluster::Cluster;
+use super::support::process::Process;
 use super::support::run;
 use super::support::third_party::{self, Etcd};
 
@@ -216,6 +217,21 @@ fn locks_and_elections_go_on_while_members_start_again() {
         assert_eq!(next.line(), listener.line());
         next.interrupt();
         listener.interrupt();
+    });
+}
+
+/// The command would wait for the frozen member longer than the test lasts.
+#[test]
+fn a_lease_is_renewed_while_the_first_endpoint_is_frozen() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let id = ran(jangada(&cluster, &["lease", "grant", "600"]));
+        cluster.process(0).signal(Signal::STOP);
+        let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        command.args(["lease", "keep-alive", "--once", &id, "--timeout=1h"]);
+        command.args(["--endpoints", &cluster.endpoints()]);
+        let mut renewal = Process::start("renewal", command, &cluster.home().join("renewal.log"));
+        renewal.logged("renewed for 600 s").await;
     });
 }
 

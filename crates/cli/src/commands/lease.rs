@@ -164,7 +164,7 @@ async fn keep_alive(
 ) -> Result<(), Failure> {
     loop {
         // Each renewal has the command's whole time limit, whichever member responds.
-        let renewed = renew(&Client::new(options), id).await?;
+        let renewed = renew(options, id).await?;
         if renewed.ttl <= 0 {
             let sentence = "the lease has expired or was revoked";
             return Err(Failure::Failed(sentence.to_owned()));
@@ -191,8 +191,26 @@ pub(crate) fn pause(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }
 
-/// Renews a lease once. Retries are safe.
-pub(crate) async fn renew(client: &Client, id: i64) -> Result<LeaseKeepAliveResponse, Failure> {
+/// How long a renewal waits for one member before it asks the next one, too. A frozen member must
+/// not use up a short TTL.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+/// Renews a lease. Several members may receive the request, which is idempotent.
+pub(crate) async fn renew(
+    options: &arguments::Client,
+    id: i64,
+) -> Result<LeaseKeepAliveResponse, Failure> {
+    let clients = (0..options.endpoints().len().max(1)).map(|at| Client::new(options).rotated(at));
+    let attempts = clients.zip(0..).map(|(client, place)| {
+        Box::pin(async move {
+            tokio::time::sleep(HEDGE_DELAY * place).await;
+            renew_through(&client, id).await
+        })
+    });
+    futures_util::future::select_ok(attempts).await.map(|(renewed, _)| renewed)
+}
+
+async fn renew_through(client: &Client, id: i64) -> Result<LeaseKeepAliveResponse, Failure> {
     client
         .read(async |channel| {
             let requests = tokio_stream::iter([LeaseKeepAliveRequest { id }]);

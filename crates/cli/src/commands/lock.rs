@@ -276,12 +276,12 @@ struct Held<'a> {
 
 impl<'a> Held<'a> {
     async fn grant(options: &'a arguments::Client, ttl: i64) -> Result<Held<'a>, Failure> {
-        let (client, sent_at) = (Client::new(options), Instant::now());
+        let client = Client::new(options);
         let granted = client.write(async |channel| {
-            let request = LeaseGrantRequest { ttl, id: 0 };
-            Ok(LeaseClient::new(channel).lease_grant(request).await?.into_inner())
+            let (request, sent_at) = (LeaseGrantRequest { ttl, id: 0 }, Instant::now());
+            Ok((LeaseClient::new(channel).lease_grant(request).await?.into_inner(), sent_at))
         });
-        let granted = granted.await?;
+        let (granted, sent_at) = granted.await?;
         Ok(Held { options, id: granted.id, ttl: granted.ttl, sent_at })
     }
 
@@ -294,8 +294,7 @@ impl<'a> Held<'a> {
         loop {
             tokio::time::sleep(wait).await;
             let sent_at = Instant::now();
-            let client = Client::new(self.options);
-            match tokio::time::timeout_at(ends, renew(&client, self.id)).await {
+            match tokio::time::timeout_at(ends, renew(self.options, self.id)).await {
                 Ok(Ok(renewed)) if 0 < renewed.ttl => {
                     (ends, wait) = (sent_at + ttl, pause(self.ttl));
                 }

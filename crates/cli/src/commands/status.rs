@@ -5,12 +5,14 @@ use std::io::{self, Write};
 
 use jangada_server::proto::etcdserverpb::cluster_client::ClusterClient;
 use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_server::proto::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse};
+use jangada_server::proto::etcdserverpb::{
+    Member, MemberListRequest, StatusRequest, StatusResponse,
+};
 use serde_json::{Value, json};
 
 use super::{endpoint, member};
 use crate::arguments::{self, Format, Status};
-use crate::client::Client;
+use crate::client::{Client, authority_of};
 use crate::failure::Failure;
 use crate::output;
 
@@ -67,7 +69,7 @@ fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
             let mut out = io::stdout().lock();
             for (endpoint, answer) in rows {
                 let errors = match answer {
-                    Ok(status) => errors(status),
+                    Ok(status) => errors(status, names),
                     Err(problem) => vec![problem.clone()],
                 };
                 errors.iter().try_for_each(|error| writeln!(out, "{endpoint}: {error}"))?;
@@ -88,9 +90,29 @@ fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
 }
 
 type Answer = (String, Result<StatusResponse, String>);
-type Names = BTreeMap<u64, String>;
 
-/// The responses in the order of the endpoints, and the members' names by ID.
+/// The members' names.
+#[derive(Default)]
+pub(super) struct Names {
+    by_id: BTreeMap<u64, String>,
+    /// For members that do not answer.
+    by_authority: BTreeMap<String, String>,
+}
+
+impl Names {
+    pub(super) fn of(members: &[Member]) -> Names {
+        let mut names = Names::default();
+        for Member { id, name, client_ur_ls: urls, .. } in members {
+            names.by_id.insert(*id, name.clone());
+            names
+                .by_authority
+                .extend(urls.iter().map(|url| (authority_of(url).into(), name.clone())));
+        }
+        names
+    }
+}
+
+/// The responses in the order of the endpoints, and the members' names.
 async fn gather(client: &Client, cluster: bool) -> Result<(Vec<Answer>, Names), Failure> {
     let listed = member::known_to_one(client).await;
     let mut endpoints = client.endpoints().to_vec();
@@ -98,19 +120,17 @@ async fn gather(client: &Client, cluster: bool) -> Result<(Vec<Answer>, Names), 
         let members = &listed.as_ref().map_err(|f| Failure::Failed(f.to_string()))?.members;
         endpoints = endpoint::client_urls(members)?;
     }
-    let mut answers = Vec::new();
-    for endpoint in endpoints {
+    let answers = endpoints.into_iter().map(async |endpoint| {
         let answer = client
             .ask(&endpoint, async |channel| {
                 Ok(MaintenanceClient::new(channel).status(StatusRequest {}).await?.into_inner())
             })
             .await;
-        answers.push((endpoint, answer));
-    }
+        (endpoint, answer)
+    });
+    let answers = futures_util::future::join_all(answers).await;
     // Without names, the status is still worth printing.
-    let members = listed.map(|listed| listed.members).unwrap_or_default();
-    let names = members.into_iter().map(|member| (member.id, member.name)).collect();
-    Ok((answers, names))
+    Ok((answers, Names::of(&listed.map(|listed| listed.members).unwrap_or_default())))
 }
 
 fn member_of(status: &StatusResponse) -> u64 {
@@ -134,13 +154,14 @@ fn table_row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
         Ok(status) => status,
         Err(problem) => {
             let state = if problem.starts_with("etcdserver:") { "refused" } else { "no answer" };
-            return vec![endpoint.clone(), String::new(), state.to_owned()];
+            let name = names.by_authority.get(authority_of(endpoint)).cloned();
+            return vec![endpoint.clone(), name.unwrap_or_default(), state.to_owned()];
         }
     };
     let member = member_of(status);
     vec![
         endpoint.clone(),
-        names.get(&member).cloned().unwrap_or_else(|| format!("{member:x}")),
+        names.by_id.get(&member).cloned().unwrap_or_else(|| format!("{member:x}")),
         role(status).to_owned(),
         status.version.clone(),
         output::bytes_text(status.db_size.unsigned_abs()),
@@ -158,7 +179,7 @@ fn row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
             return row;
         }
     };
-    let name = |id: u64| match names.get(&id) {
+    let name = |id: u64| match names.by_id.get(&id) {
         Some(name) => name.clone(),
         None if id == 0 => "none".to_owned(),
         None => format!("{id:x}"),
@@ -167,7 +188,7 @@ fn row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
     vec![
         endpoint.clone(),
         format!("{member:x}"),
-        names.get(&member).cloned().unwrap_or_default(),
+        names.by_id.get(&member).cloned().unwrap_or_default(),
         status.version.clone(),
         output::bytes_text(status.db_size.unsigned_abs()),
         role(status).to_owned(),
@@ -175,7 +196,7 @@ fn row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
         status.raft_index.to_string(),
         status.raft_applied_index.to_string(),
         name(status.leader),
-        errors(status).join(", "),
+        errors(status, names).join(", "),
     ]
 }
 
@@ -186,7 +207,7 @@ pub(super) fn row_json((endpoint, answer): &Answer, names: &Names) -> Value {
     };
     json!({
         "Endpoint": endpoint,
-        "Name": names.get(&member_of(status)),
+        "Name": names.by_id.get(&member_of(status)),
         "Role": role(status),
         "Status": {
             "header": output::header_json(status.header),
@@ -205,11 +226,13 @@ pub(super) fn row_json((endpoint, answer): &Answer, names: &Names) -> Value {
     })
 }
 
-/// The member's errors, with member IDs in hexadecimal like everywhere else.
-fn errors(status: &StatusResponse) -> Vec<String> {
+/// The member's errors, with names, and IDs in hexadecimal like everywhere else.
+fn errors(status: &StatusResponse, names: &Names) -> Vec<String> {
     let readable = |error: &str| {
         let (id, rest) = error.strip_prefix("memberID:")?.split_once(' ')?;
-        Some(format!("memberID:{:x} {rest}", id.parse::<u64>().ok()?))
+        let id = id.parse::<u64>().ok()?;
+        let name = names.by_id.get(&id).map(|name| format!(" ({name})")).unwrap_or_default();
+        Some(format!("memberID:{id:x}{name} {rest}"))
     };
     status.errors.iter().map(|error| readable(error).unwrap_or_else(|| error.clone())).collect()
 }

@@ -94,7 +94,7 @@ async fn cluster(options: &arguments::Client, support: &Support, missing: &mut M
     let client = Client::new(options);
     let members = member::known_to_one(&client).await.map(|listed| listed.members);
     let known = members.as_deref().unwrap_or_default();
-    let names = known.iter().map(|member| (member.id, member.name.clone())).collect();
+    let names = status::Names::of(known);
     let mut endpoints = client.endpoints().to_vec();
     if support.cluster {
         endpoints.extend(known.iter().flat_map(|member| member.client_ur_ls.clone()));
