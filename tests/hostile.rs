@@ -15,7 +15,7 @@ use support::raw::{
     PREFACE, RST_STREAM, Raw, SETTINGS, frame, head, head_of_get, message,
 };
 use support::run;
-use support::target::Target;
+use support::target::{GROWTH_BYTES_MAX, Target};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -308,6 +308,39 @@ fn requests_that_never_end_keep_within_the_budget_of_their_client() {
                 }
             };
             target.keeps_within_budget(what, attack).await;
+        }
+    });
+}
+
+/// A request whose path of 3,900 bytes enters the header table, and the block of further ones.
+fn long_path() -> [Vec<u8>; 2] {
+    // RFC 7541: POST, http, and `:path` with incremental indexing; then the table's first entry.
+    let first = [&b"\x83\x86\x44\x7f\xbd\x1d/"[..], &[b'a'; 3899]].concat();
+    [first, b"\x83\x86\xbe\x01\x01a".to_vec()]
+}
+
+#[test]
+fn compressed_headers_keep_within_the_budget_of_their_client() {
+    run(LIMIT, async {
+        let (mut target, [first, further]) = (Target::start().await, long_path());
+        let (before, mut open) = (target.resident_bytes(), Vec::new());
+        for _ in 0..30 {
+            let mut raw = Raw::open(&target.address).await;
+            // No response body can leave, and unknown frames make the member's reads large.
+            let mut said = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
+            said.extend(frame(0xfa, 0, 0, &[0; 16_000]).repeat(7));
+            said.extend(
+                [frame(HEADERS, END_HEADERS, 1, &first), frame(PING, 0, 0, &[0; 8])].concat(),
+            );
+            assert!(raw.send(&said).await);
+            raw.until(|frame| frame.kind == PING).await.expect("it answers");
+            open.push(raw);
+        }
+        let request = |call: u32| frame(HEADERS, END_HEADERS, 2 * call + 1, &further);
+        let requests: Vec<u8> = (1..4300).flat_map(request).collect();
+        for raw in &mut open {
+            send_until_stuck(&mut raw.stream, &requests).await;
+            target.assert_well(before, GROWTH_BYTES_MAX, "compressed headers").await;
         }
     });
 }

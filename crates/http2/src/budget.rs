@@ -39,6 +39,12 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Short compared with the time that a large message takes to arrive.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
+/// How many connections of one client may have a large send buffer, and how many of all clients. A
+/// connection has one only until its socket has taken the content.
+const SEND_BUFFERS_MAX: [usize; 2] = [32, 128];
+
+pub(crate) type SendBuffer = [OwnedSemaphorePermit; 2];
+
 const UNIT_BYTES: usize = 1 << 10;
 
 /// One client's part of the memory budget, shared by clones. Connections with the same budget also
@@ -52,6 +58,8 @@ pub struct Budget {
     is_trusted: Arc<AtomicBool>,
     /// Only the first of a client's waiting messages polls for memory.
     polling: Arc<tokio::sync::Mutex<()>>,
+    /// See [`SEND_BUFFERS_MAX`].
+    send_buffers: [Arc<Semaphore>; 2],
     pub(crate) fairness: Fairness,
 }
 
@@ -77,6 +85,7 @@ impl Budget {
             strangers: semaphore(client_bytes),
             is_trusted: Arc::default(),
             polling: Arc::default(),
+            send_buffers: SEND_BUFFERS_MAX.map(|count| Arc::new(Semaphore::new(count))),
             fairness: Fairness::new(),
         }
     }
@@ -84,7 +93,9 @@ impl Budget {
     /// The budget of another client, within the same total. The client is not trusted yet.
     #[must_use]
     pub fn for_client(&self) -> Budget {
+        let send_buffers = Arc::new(Semaphore::new(SEND_BUFFERS_MAX[0]));
         Budget {
+            send_buffers: [send_buffers, Arc::clone(&self.send_buffers[1])],
             client: Arc::new(Semaphore::new(self.client_bytes / UNIT_BYTES)),
             is_trusted: Arc::default(),
             polling: Arc::default(),
@@ -208,6 +219,18 @@ impl Room {
         }
     }
 
+    /// Whether there is room for `bytes` without waiting.
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+        self.has(bytes)
+            || self.budget.try_take(self.missing(bytes)).map(|it| self.add(it)).is_some()
+    }
+
+    /// Permission for a large send buffer; `None` if the client, or all clients, have too many.
+    pub(crate) fn try_send_buffer(&self) -> Option<SendBuffer> {
+        let [of_client, of_all] = self.budget.send_buffers.clone();
+        Some([of_client.try_acquire_owned().ok()?, of_all.try_acquire_owned().ok()?])
+    }
+
     /// Ready once there is room for `bytes`, without which the connection cannot continue.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<()> {
         while !self.has(bytes) {
@@ -225,11 +248,7 @@ impl Room {
     }
 
     pub(crate) fn poll_large(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<()> {
-        while !self.has(bytes) {
-            if let Some(taken) = self.budget.try_take(self.missing(bytes)) {
-                self.add(taken);
-                break;
-            }
+        while !self.try_grow(bytes) {
             let retry = self.retry.get_or_insert_with(|| Box::pin(tokio::time::sleep(RETRY_PAUSE)));
             ready!(retry.as_mut().poll(context));
             self.retry = None;
@@ -292,6 +311,15 @@ mod tests {
         assert!(is_ready(pin!(other.take_in_turn(2 << 20))));
         room.shrink(0);
         assert!(more.poll(&mut context, OWN_BYTES + (1 << 20)).is_ready());
+    }
+
+    #[test]
+    fn a_client_with_many_full_send_buffers_leaves_some_to_others() {
+        let first = Budget::new(4 << 20, 1 << 20);
+        let (other, first) = (Room::new(first.for_client()), Room::new(first));
+        let held: Vec<_> = std::iter::from_fn(|| first.try_send_buffer()).collect();
+        assert_eq!(held.len(), SEND_BUFFERS_MAX[0]);
+        assert!(other.try_send_buffer().is_some());
     }
 
     /// Invariant 3.

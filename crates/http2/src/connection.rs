@@ -87,8 +87,10 @@ pub(crate) struct Connection {
     ready: Arc<ReadyQueue>,
     decoder: RequestDecoder,
     encoder: ResponseEncoder,
-    /// A frame that has not arrived completely.
+    /// A frame that has not arrived completely, or the frames that wait for memory.
     input: Vec<u8>,
+    /// Whether frames wait for memory.
+    pub(crate) is_stalled: bool,
     /// The header of a `HEADERS` frame that continues in `CONTINUATION` frames, and the block so
     /// far.
     fragments: Option<(FrameHeader, Vec<u8>)>,
@@ -204,6 +206,7 @@ impl Connection {
             decoder: RequestDecoder::new(limits.head_bytes_max as usize),
             encoder: ResponseEncoder::default(),
             input: Vec::new(),
+            is_stalled: false,
             fragments: None,
             out,
             streams: HashMap::default(),
@@ -249,8 +252,14 @@ impl Connection {
         self.costs + self.unread + self.promised + self.input.len() + fragments
     }
 
-    pub(crate) fn receive(&mut self, bytes: &[u8]) -> Taken {
-        self.resizes = 0;
+    /// Stops at a request unless there is room for the memory in use: compressed headers can take a
+    /// thousand times their size.
+    pub(crate) fn receive(
+        &mut self,
+        bytes: &[u8],
+        mut has_room: impl FnMut(usize) -> bool,
+    ) -> Taken {
+        (self.resizes, self.is_stalled) = (0, false);
         let mut joined = std::mem::take(&mut self.input);
         let mut rest = if joined.is_empty() {
             bytes
@@ -263,6 +272,10 @@ impl Connection {
                 return fault(ErrorCode::FrameSizeError, "a frame exceeds the maximum size");
             }
             let Some(payload) = rest.get(HEADER_BYTES..HEADER_BYTES + header.length) else { break };
+            if header.kind == kind::HEADERS && !has_room(self.used()) {
+                self.is_stalled = true;
+                break;
+            }
             rest = &rest[HEADER_BYTES + header.length..];
             self.take(header, payload)?;
         }

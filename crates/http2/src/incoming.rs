@@ -60,6 +60,11 @@ struct State {
     has_asked: bool,
     /// Bytes read and not yet reported for the stream's window.
     read: u32,
+    /// Bytes that were split off the allocation of `gathered`, which the rest keeps alive.
+    spent: usize,
+    /// Bytes read after the body had ended. They count until the stream ends, as a body that
+    /// arrived whole does, since the call may keep them.
+    kept: usize,
     abandoned: bool,
 }
 
@@ -148,11 +153,11 @@ impl BodyChannel {
         state.wanted.saturating_sub(state.gathered.len())
     }
 
-    /// Returns how many bytes were not read. Later reads are no longer reported.
+    /// Returns how many bytes still count. Later reads are no longer reported.
     pub(crate) fn settle(&self) -> usize {
         let mut state = self.lock();
         let was_abandoned = std::mem::replace(&mut state.abandoned, true);
-        if was_abandoned { 0 } else { state.gathered.len() }
+        std::mem::take(&mut state.kept) + if was_abandoned { 0 } else { state.gathered.len() }
     }
 }
 
@@ -193,12 +198,14 @@ impl Reader {
         }
         let bytes = most.min(state.gathered.len());
         let taken = state.gathered.split_to(bytes).freeze();
-        if state.gathered.is_empty() {
-            // An empty buffer would keep the memory of the taken part.
-            state.gathered = BytesMut::new();
+        state.spent += bytes;
+        if state.gathered.len() <= state.spent {
+            (state.gathered, state.spent) = (BytesMut::from(&state.gathered[..]), 0);
         }
         (state.wanted, state.has_asked) = (0, false);
-        if !state.abandoned && 0 < bytes {
+        if !state.abandoned && state.end.is_some() {
+            state.kept += bytes;
+        } else if !state.abandoned && 0 < bytes {
             state.read += bytes as u32;
             let is_due = window_bytes / 2 <= state.read;
             let due = is_due.then(|| std::mem::take(&mut state.read));
@@ -258,5 +265,35 @@ impl Body for Incoming {
             Parts::Whole(body) => SizeHint::with_exact(body.len() as u64),
             Parts::Coming(_) => SizeHint::default(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn take(body: &mut Incoming, bytes: usize) -> Bytes {
+        match body.poll_take(&mut Context::from_waker(Waker::noop()), bytes) {
+            Poll::Ready(Ok(taken)) => taken,
+            other => panic!("the bytes have arrived: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_short_rest_does_not_keep_the_memory_of_what_was_taken() {
+        let (mut body, _flow) =
+            Incoming::coming(1, &[0; 1001], 4000, &Arc::new(ReadyQueue::new(1)));
+        assert!(take(&mut body, 1000).is_unique());
+    }
+
+    #[test]
+    fn a_body_that_was_taken_after_its_end_counts_until_its_stream_ends() {
+        let ready = Arc::new(ReadyQueue::new(1));
+        let (mut body, flow) = Incoming::coming(1, &[0; 1005], 4000, &ready);
+        take(&mut body, 5);
+        flow.end(Ok(()));
+        take(&mut body, 1001);
+        drop(body);
+        assert_eq!((ready.take_read(&mut Vec::new()), flow.settle()), (5, 1000));
     }
 }

@@ -28,7 +28,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, Sleep};
 
-use crate::budget::{Budget, Room};
+use crate::budget::{Budget, Room, SendBuffer};
 use crate::connection::{Connection, ConnectionError};
 use crate::frames::ErrorCode;
 use crate::incoming::Incoming;
@@ -58,6 +58,9 @@ const READ_BYTES_NOTED: u32 = 64 << 10;
 const IDLE_FRAMES_MAX: u32 = 20_000;
 
 const IDLE_FRAMES_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What a connection's send buffer holds without a [`SendBuffer`], in bytes.
+const OWN_UNSENT_BYTES: usize = 32 << 10;
 
 /// The largest send buffer that an idle thread keeps, in bytes.
 const KEPT_BYTES: usize = 256 << 10;
@@ -147,7 +150,9 @@ struct Server<'a, IO, S, F, B> {
     room: Room,
     pace: Pace,
     notices: Arc<ReadyQueue>,
+    /// Applies while the connection has a `send_buffer`.
     unsent_bytes_max: usize,
+    send_buffer: Option<SendBuffer>,
     slots: Vec<CallSlot<F, B>>,
     free: Vec<usize>,
     spares: Vec<Pin<Box<Option<F>>>>,
@@ -297,6 +302,7 @@ where
             room: Room::new(budget),
             notices: ready,
             unsent_bytes_max: limits.unsent_bytes_max,
+            send_buffer: None,
             slots: Vec::new(),
             free: Vec::new(),
             spares: Vec::new(),
@@ -402,7 +408,8 @@ where
     }
 
     /// Reads once if there is room in the send buffer and the memory budget (invariants 1 and 3).
-    /// Returns the number of bytes; 0 at the end of the stream.
+    /// Frames that have waited for memory come first. Returns 0 at the end of the stream, or else
+    /// about the number of bytes.
     fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.end == End::Broken || self.is_full() || self.is_behind {
             return Poll::Pending;
@@ -414,6 +421,10 @@ where
             let problem = "too many incomplete requests";
             self.break_off(ConnectionError { code: ErrorCode::EnhanceYourCalm, problem });
             return Poll::Pending;
+        }
+        if self.connection.is_stalled {
+            self.receive(&[]);
+            return Poll::Ready(Ok(1));
         }
         let (idle_frames, calls) = (self.connection.idle_frames, self.connection.streams_open());
         let bytes = ready!(self.pace.poll_read(context, idle_frames, calls));
@@ -428,7 +439,7 @@ where
     }
 
     fn receive(&mut self, bytes: &[u8]) {
-        let mut received = self.connection.receive(bytes);
+        let mut received = self.connection.receive(bytes, |used| self.room.try_grow(used));
         let pings = std::mem::take(&mut self.connection.pings);
         if 0 < pings && self.enforcement.is_lost(pings) {
             received = Err(ConnectionError {
@@ -477,7 +488,7 @@ where
 
     /// Whether the client must read some of its responses before more are produced.
     fn is_full(&self) -> bool {
-        self.unsent_bytes_max <= self.unsent()
+        unsent_max(self.unsent_bytes_max, &self.send_buffer) <= self.unsent()
     }
 
     /// Starts calls for received requests while there is room for their responses (invariant 1) and
@@ -638,7 +649,11 @@ where
             };
             if !rest.is_empty() {
                 let unsent = self.connection.out.len() - self.written;
-                let room = self.unsent_bytes_max.saturating_sub(unsent);
+                if OWN_UNSENT_BYTES < unsent + rest.len() && self.send_buffer.is_none() {
+                    self.send_buffer = self.room.try_send_buffer();
+                }
+                let room =
+                    unsent_max(self.unsent_bytes_max, &self.send_buffer).saturating_sub(unsent);
                 let waits = self.connection.send_data(slot.stream, rest, room);
                 let held = if waits { rest.len().min(HELD_BYTES_COUNTED) } else { 0 };
                 self.held += held;
@@ -728,11 +743,15 @@ where
                         out.drain(..self.written);
                         self.written = 0;
                     }
+                    if self.send_buffer.is_none() {
+                        // It may be the thread's buffer.
+                        out.shrink_to(2 * OWN_UNSENT_BYTES);
+                    }
                     return Poll::Pending;
                 }
             }
         }
-        self.written = 0;
+        (self.written, self.send_buffer) = (0, None);
         let mut memory = std::mem::take(out);
         memory.clear();
         let kept = KEPT.take();
@@ -740,6 +759,10 @@ where
         KEPT.set(if fits { memory } else { kept });
         Pin::new(&mut *self.socket).poll_flush(context)
     }
+}
+
+fn unsent_max(limit: usize, send_buffer: &Option<SendBuffer>) -> usize {
+    if send_buffer.is_some() { limit } else { limit.min(OWN_UNSENT_BYTES) }
 }
 
 impl<IO, S, F, B> Drop for Server<'_, IO, S, F, B> {
