@@ -23,6 +23,15 @@ impl Watched {
         }
     }
 
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Watched::One(own) => own == key,
+            Watched::Span(start, end) => {
+                **start <= *key && end.as_ref().is_none_or(|end| *key < **end)
+            }
+        }
+    }
+
     pub(super) fn bytes(&self) -> usize {
         match self {
             Watched::One(key) => key.len(),

@@ -75,6 +75,10 @@ pub enum WatchRefusal {
 /// events of one revision stay together.
 const HITS_MAX: usize = 1 << 14;
 
+/// At this many matches, a step gives up within a revision, and a [`FanOut`] begins. It is above
+/// what one event can have.
+const REVISION_HITS_MAX: usize = 4 * WATCHERS_MAX;
+
 /// The most bytes that all keys and range ends of a stream's watchers may have.
 const NAMED_BYTES_MAX: usize = 16 << 20;
 
@@ -138,6 +142,7 @@ pub struct WatchStream {
     /// The bytes of all keys and range ends of the watchers.
     named_bytes: usize,
     outbox: VecDeque<WatchOutput>,
+    fan_out: Option<FanOut>,
     /// Watchers that have events in the present step.
     touched: Vec<usize>,
     progress_asked: bool,
@@ -165,6 +170,44 @@ struct Watcher {
     progress: Option<Quiet>,
     /// The positions of its events in the present step.
     positions: Vec<Range<usize>>,
+}
+
+impl Watcher {
+    /// Adds the event at this position, unless the watcher leaves out its kind.
+    fn add(&mut self, kind: EventKind, at: usize) {
+        let is_left_out = match kind {
+            EventKind::Put => self.no_put,
+            EventKind::Delete => self.no_delete,
+        };
+        match self.positions.last_mut() {
+            _ if is_left_out => {}
+            Some(last) if last.end == at => last.end = at + 1,
+            _ => self.positions.push(at..at + 1),
+        }
+    }
+
+    /// Takes the events that were added.
+    fn output(&mut self, events: &Arc<Events>, through: i64) -> WatchOutput {
+        if let Some(quiet) = &mut self.progress {
+            *quiet = Quiet::Events;
+        }
+        let full_from = self.full_from.map_or(usize::MAX, |from| events.position_of(from));
+        let (events, positions) = (Arc::clone(events), std::mem::take(&mut self.positions));
+        let Watcher { id, fragments, .. } = *self;
+        WatchOutput::Events(WatchResponses::new(
+            id, events, through, fragments, full_from, positions,
+        ))
+    }
+}
+
+/// A large revision for many watchers. Their matches would take too much time and memory at once,
+/// so each step finds those of one watcher.
+struct FanOut {
+    events: Arc<Events>,
+    positions: Range<usize>,
+    through: i64,
+    /// The watchers that still wait for these events.
+    ids: BTreeSet<i64>,
 }
 
 /// What a watcher has received since progress was last due.
@@ -195,6 +238,7 @@ impl WatchStream {
             loaded: None,
             named_bytes: 0,
             outbox: VecDeque::new(),
+            fan_out: None,
             touched: Vec::new(),
             progress_asked: false,
             progress_due: VecDeque::new(),
@@ -324,6 +368,9 @@ impl WatchStream {
             self.groups.remove(&next);
             self.standing.remove(&watcher.group);
         }
+        if let Some(fan_out) = &mut self.fan_out {
+            fan_out.ids.remove(&id);
+        }
         self.outbox.retain(|output| match output {
             WatchOutput::Events(responses) => responses.watcher() != id,
             WatchOutput::Progress { id: about, .. } => *about != Some(id),
@@ -389,7 +436,7 @@ impl WatchStream {
     /// The stream cannot continue; see [`WatchError`].
     pub fn step(&mut self) -> Result<WatchStep, WatchError> {
         self.awake();
-        if let Some(step) = self.pop() {
+        if let Some(step) = self.pop().or_else(|| self.continue_fan_out()) {
             return Ok(step);
         }
         if let Some(step) = self.read()? {
@@ -513,65 +560,72 @@ impl WatchStream {
         let (start, end) = (events.position_of(from), events.position_of(*through + 1));
         let WatchStream { watchers, touched, .. } = self;
         group.prepare();
-        let (mut full_wanted, mut hits) = (false, 0);
+        let (mut hits, mut fans_out) = (0, false);
         for at in start..end {
             if HITS_MAX <= hits && events.revision(at - 1) < events.revision(at) {
                 *through = events.revision(at) - 1;
+                break;
+            }
+            if REVISION_HITS_MAX <= hits {
+                (*through, fans_out) = (events.revision(at), true);
                 break;
             }
             let kind = events.kind(at);
             group.find(events.key(at), &mut |slot| {
                 hits += 1;
                 let watcher = watchers[slot].as_mut().expect("watch: a group holds watchers");
-                let left_out = match kind {
-                    EventKind::Put => watcher.no_put,
-                    EventKind::Delete => watcher.no_delete,
-                };
-                if left_out {
-                    return;
-                }
-                full_wanted |= watcher.full_from.is_some();
-                match watcher.positions.last_mut() {
-                    Some(last) if last.end == at => last.end = at + 1,
-                    last => {
-                        if last.is_none() {
-                            touched.push(slot);
-                        }
-                        watcher.positions.push(at..at + 1);
-                    }
+                let was_empty = watcher.positions.is_empty();
+                watcher.add(kind, at);
+                if was_empty && !watcher.positions.is_empty() {
+                    touched.push(slot);
                 }
             });
         }
-        let prepared = match full_wanted {
+        let at = |slot: usize| watchers[slot].as_ref().expect("watch: a group holds watchers");
+        let waiting: Vec<usize> = if fans_out { group.watchers().collect() } else { Vec::new() };
+        let wants_full = |slot: &usize| at(*slot).full_from.is_some();
+        let prepared = match touched.iter().chain(&waiting).any(wants_full) {
             true => events.prepare_full(&self.watchable, EngineAccess::None),
             false => Ok(true),
         };
+        if fans_out && prepared == Ok(true) {
+            self.fan_out = Some(FanOut {
+                events: Arc::clone(events),
+                positions: start..events.position_of(*through + 1),
+                through: *through,
+                ids: waiting.into_iter().map(|slot| at(slot).id).collect(),
+            });
+        }
         for slot in self.touched.drain(..) {
             let watcher = self.watchers[slot].as_mut().expect("watch: it was just found");
-            let positions = std::mem::take(&mut watcher.positions);
-            if prepared != Ok(true) {
-                continue;
+            match prepared {
+                Ok(true) if !fans_out => self.outbox.push_back(watcher.output(events, *through)),
+                _ => watcher.positions = Vec::new(),
             }
-            if let Some(quiet) = &mut watcher.progress {
-                *quiet = Quiet::Events;
-            }
-            let full_from = watcher.full_from.map_or(usize::MAX, |from| events.position_of(from));
-            let (id, fragments) = (watcher.id, watcher.fragments);
-            let responses = WatchResponses::new(
-                id,
-                Arc::clone(events),
-                *through,
-                fragments,
-                full_from,
-                positions,
-            );
-            self.outbox.push_back(WatchOutput::Events(responses));
         }
         match prepared {
             Ok(true) => Ok(()),
             Ok(false) => Err(Absent::InEngine),
             Err(error) => Err(Absent::Error(error)),
         }
+    }
+
+    fn continue_fan_out(&mut self) -> Option<WatchStep> {
+        let FanOut { events, positions, through, ids } = self.fan_out.as_mut()?;
+        let Some(id) = ids.pop_first() else {
+            self.fan_out = None;
+            return None;
+        };
+        let watcher = self.watchers[self.ids[&id]].as_mut().expect("watch: an id names a watcher");
+        for at in positions.clone() {
+            if watcher.watched.contains(events.key(at)) {
+                watcher.add(events.kind(at), at);
+            }
+        }
+        Some(match watcher.positions.is_empty() {
+            true => WatchStep::More,
+            false => WatchStep::Send(watcher.output(events, *through)),
+        })
     }
 
     /// Ends the watchers of a group whose revision is compacted.

@@ -501,3 +501,31 @@ fn each_of_many_watchers_gets_every_event_once() {
     stream.create(long.clone()).expect("there is room");
     assert_eq!(stream.create(long), Err(WatchRefusal::TooMany), "what they name is bounded");
 }
+
+#[test]
+fn a_large_revision_is_matched_for_one_of_many_watchers_at_a_time() {
+    const KEYS: usize = 600;
+    let mut subject = Subject::open(None);
+    let put = |at: usize| {
+        RequestOp::Put(PutRequest { key: format!("{at:03}").into(), ..PutRequest::default() })
+    };
+    let success = (0..KEYS).map(put).collect();
+    subject.apply(&Command::Txn(TxnRequest { success, ..TxnRequest::default() }));
+    subject.put("later", b"");
+    let mut stream = WatchStream::new(&subject.machine.reader());
+    let span = WatchRequest { key: "100".into(), range_end: "200".into(), ..all(2) };
+    let one = WatchRequest { key: "599".into(), range_end: Bytes::new(), ..all(2) };
+    let requests = [span, one, WatchRequest { no_put: true, ..all(2) }].into_iter();
+    for request in requests.chain(std::iter::repeat_n(all(2), 500)) {
+        stream.create(request).expect("it is valid");
+    }
+    assert!(matches!(stream.step(), Ok(WatchStep::More)), "no events wait yet");
+    assert!(stream.cancel(3));
+    let mut seen = vec![Vec::new(); 503];
+    for sent in sent(&mut stream) {
+        let Sent::Events(id, _) = sent else { panic!("{sent:?}") };
+        seen[usize::try_from(id).expect("IDs count from 0")].extend(revisions(&[sent]));
+    }
+    assert_eq!(seen[..4], [vec![2; 100], vec![2], vec![], vec![]]);
+    assert!(seen[4..].iter().all(|seen| *seen == [vec![2; KEYS], vec![3]].concat()));
+}
