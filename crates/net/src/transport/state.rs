@@ -482,11 +482,14 @@ impl Shared {
     ) {
         let mut state = self.state.borrow_mut();
         let is_proven = !self.is_proof_demanded || state.is_proven(id, key);
+        let is_spent = state.spent_seeds.iter().any(|seed| is_same(seed, address));
+        let is_vouched = !self.is_proof_demanded || !is_spent || state.keys.contains_key(&id);
         let Some(peer) = state.peers.get_mut(&id) else { return };
-        if peer.standing != PeerStanding::Named {
+        if peer.standing != PeerStanding::Named || !peer.may_be_at(address) {
             return;
         }
-        if !peer.up {
+        // Any program at an outdated address could claim to be a member that was never met.
+        if !peer.up && (is_vouched || peer.met.incarnation() == Some(incarnation)) {
             peer.seen_at = Some(address.to_owned());
             peer.poke.notify_waiters();
         }
@@ -1077,10 +1080,14 @@ impl PeerState {
             || listed().any(|listed: SocketAddr| site(listed.ip()) == address)
     }
 
-    /// The addresses that the peer advertises. If it is listed with TLS, it is not dialled without.
+    /// A peer that is listed with TLS is not dialled without.
+    fn may_be_at(&self, address: &str) -> bool {
+        is_secured(address) || !self.addresses.iter().any(|address| is_secured(address))
+    }
+
+    /// The addresses that the peer advertises.
     fn advertised(&self) -> impl Iterator<Item = &String> {
-        let needs_tls = self.addresses.iter().any(|address| is_secured(address));
-        self.shown.addresses.iter().filter(move |address| !needs_tls || is_secured(address))
+        self.shown.addresses.iter().filter(|address| self.may_be_at(address))
     }
 
     /// Whether the peer's advertised addresses replace those in the member list.

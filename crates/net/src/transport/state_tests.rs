@@ -96,3 +96,18 @@ fn a_new_peer_is_heard_once_it_can_be_answered() {
         assert_eq!(heard, [false, false, true]);
     });
 }
+
+#[test]
+fn a_peer_is_dialled_neither_at_an_outdated_seed_nor_without_its_tls() {
+    run(async {
+        let key = Arc::new(PeerKey::generate());
+        let shared = shared(Some(Proof { key, peers: BTreeMap::new(), is_demanded: true }));
+        shared.add_peer(Peer { id: TWO, addresses: vec!["https://listed:1".to_owned()] });
+        shared.set_spent_seeds(vec!["https://outdated:1".to_owned()]);
+        let dialled = ["https://outdated:1", "http://new:1", "https://new:1"].map(|seed| {
+            shared.answered_at(seed, TWO, 7, None);
+            shared.dialling(TWO, ConnectionClass::Control).expect("it is a peer").0.remove(0)
+        });
+        assert_eq!(dialled, ["https://listed:1", "https://listed:1", "https://new:1"]);
+    });
+}
