@@ -9,8 +9,8 @@ use jangada_server::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use support::cluster::{Plan, Program, get_http};
 use support::raw::{
-    DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, RST_STREAM, Raw, SETTINGS, frame, head,
-    message,
+    DATA, END_HEADERS, END_STREAM, Frame, HEADERS, PING, PREFACE, RST_STREAM, Raw, SETTINGS, frame,
+    head, head_of_json, message,
 };
 use support::target::{GROWTH_BYTES_MAX, Target};
 use support::{run, until};
@@ -130,6 +130,91 @@ fn unread_previous_values_cost_bounded_memory() {
         let sent = metrics.lines().find_map(|line| line.strip_prefix(SENT_BYTES));
         let sent: f64 = sent.and_then(|sent| sent.trim().parse().ok()).expect("it is counted");
         assert!(sent < f64::from(64 << 20), "{sent} bytes of responses wait for the client");
+    });
+}
+
+/// SETTINGS_INITIAL_WINDOW_SIZE: a stream takes only the first bytes of its responses.
+async fn with_small_windows(address: &str) -> Raw {
+    let mut raw = Raw::open(address).await;
+    assert!(raw.send(&frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 4, 0])).await);
+    raw
+}
+
+/// Reads frames until the member has nothing more to send.
+async fn until_quiet(raw: &mut Raw) {
+    while let Ok(Some(_)) = tokio::time::timeout(Duration::from_secs(1), raw.next()).await {}
+}
+
+fn framed(request: &impl prost::Message) -> Vec<u8> {
+    message(u32::try_from(request.encoded_len()).expect("it is small"), &request.encode_to_vec())
+}
+
+/// Each of 400 calls would take a copy of one large value.
+#[test]
+fn unread_responses_of_any_method_keep_within_the_backlog_of_their_connection() {
+    const STREAMS: std::ops::Range<u32> = 0..400;
+    run(LIMIT, async {
+        let mut server = Target::start().await;
+        let (mut http, large) = (server.http().await, "v".repeat(1_400_000));
+        http.post("/v3/lease/grant", r#"{"ID":7,"TTL":3600}"#.to_owned()).await;
+        server.client.put_key("e/1", &large).await.expect("it serves");
+        let put = pb::PutRequest { key: large.clone().into(), lease: 7, ..Default::default() };
+        server.client.put(put).await.expect("it serves");
+        let range = framed(&pb::RangeRequest { key: "e/1".into(), ..Default::default() });
+        let election = message(3, b"\x0a\x01e");
+        let keys = framed(&pb::LeaseTimeToLiveRequest { id: 7, keys: true });
+        let watch = br#"{"create_request":{"key":"ZS8x"}}"#.to_vec();
+        for (path, request) in [
+            (RANGE, &range),
+            ("/v3electionpb.Election/Leader", &election),
+            ("/v3electionpb.Election/Observe", &election),
+            ("/etcdserverpb.Lease/LeaseTimeToLive", &keys),
+            ("/v3/watch", &watch),
+        ] {
+            let (before, mut raw) =
+                (server.resident_bytes(), with_small_windows(&server.address).await);
+            let block = if request == &watch { head_of_json(path) } else { head(path, &[]) };
+            let calls = STREAMS.flat_map(|call| {
+                let stream = 2 * call + 1;
+                [
+                    frame(HEADERS, END_HEADERS, stream, &block),
+                    frame(DATA, END_STREAM, stream, request),
+                ]
+            });
+            assert!(raw.send(&calls.collect::<Vec<_>>().concat()).await);
+            until_quiet(&mut raw).await;
+            if request == &watch {
+                server.client.put_key("e/1", &large).await.expect("it serves");
+                until_quiet(&mut raw).await;
+            }
+            server.assert_well(before, GROWTH_BYTES_MAX, path).await;
+        }
+    });
+}
+
+#[test]
+fn puts_that_keep_their_value_count_for_the_quota() {
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 1).flag("quota-backend-bytes", 16 << 20);
+        let mut server = Target::of(plan).await;
+        server.client.put_key("a", &"v".repeat(1 << 20)).await.expect("it serves");
+        let put =
+            framed(&pb::PutRequest { key: "a".into(), ignore_value: true, ..Default::default() });
+        let calls = (0..300).flat_map(|call| {
+            let stream = 2 * call + 1;
+            [
+                frame(HEADERS, END_HEADERS, stream, &head(PUT, &[])),
+                frame(DATA, END_STREAM, stream, &put),
+            ]
+        });
+        let mut raw = Raw::open(&server.address).await;
+        assert!(raw.send(&calls.collect::<Vec<_>>().concat()).await);
+        for _ in 0..300 {
+            let is_end = |frame: &Frame| frame.kind == HEADERS && frame.flags & END_STREAM != 0;
+            raw.until(is_end).await.expect("each call is answered");
+        }
+        let in_use = server.client.status().await.expect("it serves").db_size_in_use;
+        assert!(in_use < (16 + 64 + 16) << 20, "{in_use} bytes");
     });
 }
 

@@ -91,6 +91,14 @@ pub(crate) fn head_of_get(path: &str) -> Vec<u8> {
     block
 }
 
+/// The header block of a call through the JSON gateway.
+pub(crate) fn head_of_json(path: &str) -> Vec<u8> {
+    let mut block = Vec::new();
+    let pseudo = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "a")];
+    pseudo.iter().for_each(|(name, value)| header(&mut block, name, value.as_bytes()));
+    block
+}
+
 /// A gRPC message that claims to have this length.
 pub(crate) fn message(claimed: u32, bytes: &[u8]) -> Vec<u8> {
     let mut message = vec![0];

@@ -53,7 +53,8 @@ pub use data::reply::{ApplyResult, CommandResponse, Reply};
 pub use data::row::{Revision, RowView};
 pub use data::standby::{KeyChange, StandbyCommand};
 pub use data::validate::{
-    TXN_DEPTH_MAX, check_delete, check_put, check_range, check_txn, cost, is_read_only, put_cost,
+    TXN_DEPTH_MAX, TXN_OPS_FACTOR, check_delete, check_put, check_range, check_txn, cost,
+    is_read_only, put_cost,
 };
 pub use data::versions::{CLUSTER_VERSION, COMMAND_VERSIONS, command_version_max};
 pub use engine::EngineError;

@@ -53,6 +53,10 @@ const WATCHER_BYTES_MAX: usize = 256 << 20;
 /// it. One client has this many at a time.
 const COMPRESSED_MESSAGES_MAX: usize = 16;
 
+/// One client's puts with `ignore_value` in flight. With the largest values, they write as much as
+/// its other requests can.
+const KEPT_VALUES_MAX: usize = 64;
+
 /// Each takes a thread, and memory for its response.
 const LONG_READS_MAX: usize = 4;
 
@@ -133,6 +137,7 @@ struct Client {
     unread: Arc<Unread>,
     watcher_bytes: AtomicUsize,
     compressed_messages: Arc<Semaphore>,
+    kept_values: Arc<Semaphore>,
     /// When the client may next run work that blocks others.
     may_block: tokio::sync::Mutex<Option<Instant>>,
     /// Until when the client has spent its CPU time (invariant 2).
@@ -245,6 +250,7 @@ impl Member {
             unread: Arc::default(),
             watcher_bytes: AtomicUsize::new(0),
             compressed_messages: Arc::new(Semaphore::new(COMPRESSED_MESSAGES_MAX)),
+            kept_values: Arc::new(Semaphore::new(KEPT_VALUES_MAX)),
             may_block: tokio::sync::Mutex::default(),
             cpu_spent_until: Mutex::new(Instant::now()),
         }
@@ -356,6 +362,13 @@ impl Share {
 
     pub(crate) async fn compressed_message(&self) -> OwnedSemaphorePermit {
         acquire(&self.client.compressed_messages).await
+    }
+
+    /// Permission for `count` puts with `ignore_value`. A transaction with more runs alone.
+    pub(crate) async fn kept_values(&self, count: usize) -> OwnedSemaphorePermit {
+        let count = u32::try_from(count.min(KEPT_VALUES_MAX)).expect("the limit is small");
+        let permit = Arc::clone(&self.client.kept_values).acquire_many_owned(count).await;
+        permit.expect("the semaphore is never closed")
     }
 
     pub(crate) fn watcher_memory(&self) -> WatcherMemory {

@@ -179,8 +179,21 @@ impl Backlog {
         if text.len() < COUNTED_BYTES { text } else { self.counted(text) }
     }
 
+    /// Waits for room before a large response is copied that the backlog does not count yet. The
+    /// copy counts until the result is dropped.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Option<Bytes> {
+        if bytes < COUNTED_BYTES {
+            return None;
+        }
+        self.room().await;
+        Some(self.counted_as(bytes, Bytes::new()))
+    }
+
     pub(crate) fn counted(&self, part: Bytes) -> Bytes {
-        let bytes = part.len();
+        self.counted_as(part.len(), part)
+    }
+
+    fn counted_as(&self, bytes: usize, part: Bytes) -> Bytes {
         for level in self.own.levels() {
             level.complete.fetch_add(bytes, Ordering::SeqCst);
         }

@@ -67,12 +67,35 @@ impl<B: MemberApi> Context<B> {
         }
     }
 
-    /// Runs a long read on another thread, so that it does not block the event loop.
+    /// Runs a long read for a response on another thread, so that it does not block the event loop.
     pub(crate) async fn read_offloaded<R: Send + 'static>(
         &self,
         read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
     ) -> R {
-        self.read_with(self.share.long_read().await, read).await
+        self.read_with(self.with_room(|| self.share.long_read()).await, read).await
+    }
+
+    /// As [`Context::read_from_disk`], for a read that begins a response.
+    pub(crate) async fn read_response_from_disk<R: Send + 'static>(
+        &self,
+        read: impl FnOnce(&ReadHandle) -> R + Send + 'static,
+    ) -> R {
+        self.read_with(self.with_room(|| self.share.disk_read()).await, read).await
+    }
+
+    /// A permit at a moment when the backlog has room. Earlier reads may fill it during the wait,
+    /// and a client that does not read must hold no permit.
+    async fn with_room<F>(&self, permit: impl Fn() -> F) -> LargeResponsePermit
+    where
+        F: Future<Output = LargeResponsePermit>,
+    {
+        loop {
+            self.backlog.room().await;
+            let permit = permit().await;
+            if !self.backlog.is_full() {
+                return permit;
+            }
+        }
     }
 
     /// Runs a short read that waits for the disk on another thread. It does not queue behind long

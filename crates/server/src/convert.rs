@@ -73,23 +73,27 @@ pub(crate) fn delete(request: pb::DeleteRangeRequest) -> Result<kv::DeleteRangeR
 /// operation a hundredfold.
 const TXN_UNSEEN_BYTES_MAX: usize = 64 << 10;
 
-/// Rejects more than `max_ops` operations on one level. The decoder finds all other errors.
+/// Rejects more than `max_ops` operations on one level, or too many in all. The decoder finds all
+/// other errors.
 pub(crate) fn check_encoded_txn(message: &[u8], max_ops: usize) -> Result<(), ApiError> {
-    if TXN_UNSEEN_BYTES_MAX < message.len() && has_more_ops(message, max_ops, TXN_DEPTH_MAX) {
+    let left = &mut max_ops.saturating_mul(kv::TXN_OPS_FACTOR);
+    if TXN_UNSEEN_BYTES_MAX < message.len() && has_more_ops(message, max_ops, TXN_DEPTH_MAX, left) {
         return Err(ApiError::TooManyOps);
     }
     Ok(())
 }
 
-fn has_more_ops(message: &[u8], max_ops: usize, depth_max: usize) -> bool {
+fn has_more_ops(message: &[u8], max_ops: usize, depth_max: usize, left: &mut usize) -> bool {
     let Some(depth_max) = depth_max.checked_sub(1) else { return false };
     let mut counts = [0; 3];
     for (field, content) in parts(message) {
         // The fields `compare`, `success` and `failure`.
         let Some(count) = counts.get_mut(field.wrapping_sub(1) as usize) else { continue };
         *count += 1;
+        let Some(rest) = left.checked_sub(1) else { return true };
+        *left = rest;
         let nested =
-            |(field, txn)| field == NESTED_TXN && has_more_ops(txn, max_ops - 1, depth_max);
+            |(field, txn)| field == NESTED_TXN && has_more_ops(txn, max_ops - 1, depth_max, left);
         if max_ops < *count || (field != 1 && parts(content).any(nested)) {
             return true;
         }
@@ -344,7 +348,7 @@ mod tests {
             (pb::TxnRequest { compare, ..Default::default() }, true),
         ] {
             let message = request.encode_to_vec();
-            assert_eq!(has_more_ops(&message, 3, TXN_DEPTH_MAX), has_too_many);
+            assert_eq!(has_more_ops(&message, 3, TXN_DEPTH_MAX, &mut 100), has_too_many);
             if has_too_many {
                 assert_eq!(txn_level(request, 3).err(), Some(ApiError::TooManyOps));
                 let refused = check_encoded_txn(&message, 3).is_err();
@@ -354,6 +358,19 @@ mod tests {
         let put = pb::PutRequest { value: vec![0x12; 100_000].into(), ..Default::default() };
         let message = txn(vec![op(Some(Request::RequestPut(put)))]).encode_to_vec();
         assert_eq!(check_encoded_txn(&message, 3), Ok(()), "a value is no operation");
-        assert!(!has_more_ops(&[0xff; 30], 0, TXN_DEPTH_MAX), "the decoder says what is wrong");
+        let malformed = has_more_ops(&[0xff; 30], 0, TXN_DEPTH_MAX, &mut 0);
+        assert!(!malformed, "the decoder says what is wrong");
+    }
+
+    #[test]
+    fn nested_transactions_have_a_limit_for_all_levels_together() {
+        let level =
+            |op: pb::RequestOp| pb::TxnRequest { success: vec![op; 40], ..Default::default() };
+        let nested = |txn| pb::RequestOp { request: Some(Request::RequestTxn(txn)) };
+        let two = level(nested(level(nested(pb::TxnRequest::default()))));
+        let three = level(nested(two.clone()));
+        assert!(txn(two, 128).is_ok());
+        assert_eq!(check_encoded_txn(&three.encode_to_vec(), 128), Err(ApiError::TooManyOps));
+        assert_eq!(txn(three, 128).err(), Some(ApiError::TooManyOps));
     }
 }

@@ -20,6 +20,11 @@ use super::standby::{KeyChange, StandbyCommand};
 /// clients, protobuf's own limit is lower.
 pub const TXN_DEPTH_MAX: usize = 128;
 
+/// How many times the limit of one level a transaction may have at all levels together. Under
+/// etcd's rule alone, nesting allows any number. With 128 a level, two levels have at most half as
+/// many.
+pub const TXN_OPS_FACTOR: usize = 64;
+
 /// What a put costs in addition to its key and value, compared with the quota; etcd's number.
 const PUT_COST_BYTES: u64 = 256;
 
@@ -61,6 +66,9 @@ pub fn check_delete(delete: &DeleteRangeRequest) -> Result<(), KvError> {
 /// [`KvError::TooManyOps`], the errors of the operations, [`KvError::DuplicateKey`].
 pub fn check_txn(txn: &TxnRequest, max_ops: usize) -> Result<(), KvError> {
     check_ops(txn, max_ops, 1)?;
+    if max_ops.saturating_mul(TXN_OPS_FACTOR) < count_ops(txn) {
+        return Err(KvError::TooManyOps);
+    }
     for branch in [&txn.success, &txn.failure] {
         Written::of(branch)?;
     }
@@ -149,6 +157,14 @@ fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), KvErr
         }
     }
     Ok(())
+}
+
+fn count_ops(txn: &TxnRequest) -> usize {
+    let each = txn.success.iter().chain(&txn.failure).map(|op| match op {
+        RequestOp::Txn(txn) => 1 + count_ops(txn),
+        _ => 1,
+    });
+    txn.compare.len() + each.sum::<usize>()
 }
 
 /// What a branch writes: the keys it may put and the intervals it may delete.

@@ -5,9 +5,12 @@
 //! Meanwhile no other command is applied, and every member holds the result in memory.
 
 use super::read_handle::ReadGuard;
-use crate::data::api::{Compare, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::data::api::{
+    Compare, CompareTarget, DeleteRangeRequest, RangeRequest, RequestOp, SortTarget, TxnRequest,
+};
 use crate::data::interval::Interval;
-use crate::store::range::{has_filter, needs_sort};
+use crate::index::key_index::KeyIndex;
+use crate::store::range::{Direction, direction, has_filter, needs_sort, needs_values};
 
 /// A transaction may always examine this many keys: some hundred milliseconds of work.
 const KEYS_EXAMINED_MIN: u64 = 1 << 20;
@@ -15,9 +18,11 @@ const KEYS_EXAMINED_MIN: u64 = 1 << 20;
 /// Keys per chunk, roughly. At the newest revision, whole chunks are counted at once.
 const COUNTED_AT_ONCE: u64 = 128;
 
-/// This many bytes of an older version count as much as a key, because the version is copied and
-/// held until the transaction is complete.
+/// This many bytes count as much as a key, because they are copied, compared or hashed.
 const COPIED_BYTES: u64 = 2 << 10;
+
+/// Outside a transaction, a range of more keys counts as long whatever their sizes are.
+const WEIGHED_KEYS_MAX: u64 = 4096;
 
 /// How much larger than the average the copied versions may be.
 const SKEW: u64 = 64;
@@ -26,25 +31,28 @@ const SKEW: u64 = 64;
 const VERSION_BYTES_MAX: u64 = 2 << 20;
 
 impl ReadGuard<'_> {
-    /// How many keys a transaction examines, whichever branches it takes. Older versions that it
-    /// reads count more. `None` if this is more than the store's number of keys, and more than a
-    /// million.
+    /// How many keys a transaction examines, whichever branches it takes. Large keys and values,
+    /// and older versions, count more. `None` if this is more than the whole store counts, and more
+    /// than a million.
     #[must_use]
     pub fn keys_examined(&self, txn: &TxnRequest) -> Option<u64> {
         let within = |most: u64| self.left_after(txn, most).map(|left| most - left);
-        within(KEYS_EXAMINED_MIN)
-            .or_else(|| within(KEYS_EXAMINED_MIN.max(self.store().keys().len())))
+        let whole = || self.store().keys().len() + self.size_in_use() / COPIED_BYTES;
+        within(KEYS_EXAMINED_MIN).or_else(|| within(KEYS_EXAMINED_MIN.max(whole())))
     }
 
     fn left_after(&self, txn: &TxnRequest, left: u64) -> Option<u64> {
         let compared = txn.compare.iter().try_fold(left, |left, compare| {
-            let Compare { key, range_end, .. } = compare;
-            left.checked_sub(self.keys_in(key, range_end))
+            let Compare { key, range_end, target, .. } = compare;
+            let left = left.checked_sub(self.keys_in(key, range_end))?;
+            let CompareTarget::Value(_) = target else { return Some(left) };
+            let Some(bounds) = Interval::new(key, range_end).bounds() else { return Some(left) };
+            left.checked_sub(weigh(self.store().keys().range(bounds), true))
         })?;
         let after = |branch: &[RequestOp]| {
             branch.iter().try_fold(compared, |left, op| match op {
                 RequestOp::Put(_) => Some(left),
-                RequestOp::Range(range) => left.checked_sub(self.keys_examined_by(range)),
+                RequestOp::Range(range) => left.checked_sub(self.examined(range, left)),
                 RequestOp::DeleteRange(DeleteRangeRequest { key, range_end, .. }) => {
                     left.checked_sub(self.keys_in(key, range_end))
                 }
@@ -54,23 +62,66 @@ impl ReadGuard<'_> {
         Some(after(&txn.success)?.min(after(&txn.failure)?))
     }
 
-    /// How many keys a range examines, to return or to count them.
+    /// How many keys a range examines, to return or to count them. Large ones count more.
     #[must_use]
     pub fn keys_examined_by(&self, range: &RangeRequest) -> u64 {
+        self.examined(range, WEIGHED_KEYS_MAX)
+    }
+
+    /// Ignores sizes above `weighed_max` keys, since each must be visited to learn its size.
+    fn examined(&self, range: &RangeRequest, weighed_max: u64) -> u64 {
         let keys = self.keys_in(&range.key, &range.range_end);
         let answered = match u64::try_from(range.limit) {
             _ if range.count_only => 0,
             Ok(limit) if 0 < limit && !has_filter(range) && !needs_sort(range) => keys.min(limit),
             _ => keys,
         };
+        let is_by_value = range.sort_target == SortTarget::Value;
+        // A sort compares each value about this often.
+        let passes = if is_by_value { 1 + u64::from(keys.max(1).ilog2()) } else { 1 };
         if range.revision <= 0 || self.revision() <= range.revision {
-            return keys.min(answered + keys / COUNTED_AT_ONCE);
+            let weight = if answered <= weighed_max { self.weight(range, answered) } else { 0 };
+            return keys.min(answered + keys / COUNTED_AT_ONCE) + passes * weight;
         }
         let in_use = self.size_in_use();
         let average = in_use / self.store().keys().len().max(1);
-        let each = average.saturating_mul(SKEW).min(VERSION_BYTES_MAX);
-        let copied = answered.saturating_mul(each).min(in_use);
-        keys + answered.max(copied / COPIED_BYTES)
+        let each = if is_by_value { u64::MAX } else { average.saturating_mul(SKEW) };
+        let copied = answered.saturating_mul(each.min(VERSION_BYTES_MAX)).min(in_use);
+        keys + answered.max(passes * copied / COPIED_BYTES)
+    }
+
+    /// What the sizes of a range's first `count` keys add.
+    fn weight(&self, range: &RangeRequest, count: u64) -> u64 {
+        let (keys, with_values) = (self.store().keys(), needs_values(range));
+        let bounds = match Interval::new(&range.key, &range.range_end) {
+            Interval::One(key) => return weigh(keys.get(key).into_iter(), with_values),
+            interval => interval.bounds(),
+        };
+        let Some(bounds) = bounds else { return 0 };
+        let live = keys.range(bounds).filter(|record| record.is_live());
+        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        match direction(range) {
+            Direction::Forward => weigh(live.take(count), with_values),
+            Direction::Backward => weigh(live.rev().take(count), with_values),
+        }
+    }
+
+    /// The number and the bytes of the stored values that a transaction's puts write again, because
+    /// they have `ignore_value`. Counts both branches.
+    #[must_use]
+    pub fn values_kept(&self, txn: &TxnRequest) -> (usize, u64) {
+        let each = txn.success.iter().chain(&txn.failure).map(|op| match op {
+            RequestOp::Put(put) if put.ignore_value => (1, self.value_bytes(&put.key)),
+            RequestOp::Txn(txn) => self.values_kept(txn),
+            _ => (0, 0),
+        });
+        each.fold((0, 0), |sum, (count, bytes)| (sum.0 + count, sum.1 + bytes))
+    }
+
+    /// The length of a key's newest value; 0 if there is none.
+    #[must_use]
+    pub fn value_bytes(&self, key: &[u8]) -> u64 {
+        self.store().keys().get(key).map_or(0, |record| record.value_bytes() as u64)
     }
 
     /// Includes deleted keys that are not compacted.
@@ -80,4 +131,9 @@ impl ReadGuard<'_> {
             interval => interval.bounds().map_or(0, |bounds| self.store().keys().records(bounds)),
         }
     }
+}
+
+fn weigh<'a>(records: impl Iterator<Item = &'a KeyIndex>, with_values: bool) -> u64 {
+    let bytes = |it: &KeyIndex| it.key().len() + if with_values { it.value_bytes() } else { 0 };
+    records.map(|record| bytes(record) as u64 / COPIED_BYTES).sum()
 }

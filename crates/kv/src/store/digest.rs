@@ -1,6 +1,8 @@
 //! The digest of a command's effects, which the node chains into the running hash. It covers the
 //! response and the checksums of the rows written and removed.
 
+use std::collections::BTreeMap;
+
 use crate::data::api::{KeyValue, KvError, RangeResponse, ResponseOp, TxnResponse};
 use crate::data::lease::LeaseResponse;
 use crate::data::reply::CommandResponse;
@@ -11,6 +13,24 @@ pub(crate) struct Digest(u64);
 
 /// The fractional part of the golden ratio, odd: multiplying by it spreads every bit upwards.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// The checksums of a response's large keys and values, by their place in memory. A transaction can
+/// return the same one thousands of times.
+#[derive(Default)]
+struct Checksums(BTreeMap<(*const u8, usize), u32>);
+
+impl Checksums {
+    /// A checksum of less takes no longer than looking it up.
+    const BYTES_MIN: usize = 8 << 10;
+
+    fn of(&mut self, bytes: &[u8]) -> u64 {
+        if bytes.len() < Checksums::BYTES_MIN {
+            return crc32c::crc32c(bytes).into();
+        }
+        let known = self.0.entry((bytes.as_ptr(), bytes.len()));
+        (*known.or_insert_with(|| crc32c::crc32c(bytes))).into()
+    }
+}
 
 impl Digest {
     pub(crate) fn new() -> Digest {
@@ -35,7 +55,7 @@ impl Digest {
                 self.mix(delete.deleted as u64);
                 self.mix_all(&delete.prev_kvs);
             }
-            Ok(CommandResponse::Txn(txn)) => self.mix_txn(txn),
+            Ok(CommandResponse::Txn(txn)) => self.mix_txn(txn, &mut Checksums::default()),
             Ok(CommandResponse::Compact) => self.mix(1),
             Ok(CommandResponse::Alarm(alarms)) => {
                 for alarm in alarms {
@@ -65,25 +85,28 @@ impl Digest {
         }
     }
 
-    fn mix_txn(&mut self, txn: &TxnResponse) {
+    fn mix_txn(&mut self, txn: &TxnResponse, checksums: &mut Checksums) {
         self.mix(u64::from(txn.succeeded));
         for response in &txn.responses {
             match response {
-                ResponseOp::Range(range) => self.mix_range(range),
+                ResponseOp::Range(range) => self.mix_range(range, checksums),
                 ResponseOp::Put(put) => self.mix_optional(put.prev_kv.as_ref()),
                 ResponseOp::DeleteRange(delete) => {
                     self.mix(delete.deleted as u64);
                     self.mix_all(&delete.prev_kvs);
                 }
-                ResponseOp::Txn(txn) => self.mix_txn(txn),
+                ResponseOp::Txn(txn) => self.mix_txn(txn, checksums),
             }
         }
     }
 
-    fn mix_range(&mut self, range: &RangeResponse) {
+    fn mix_range(&mut self, range: &RangeResponse, checksums: &mut Checksums) {
         self.mix(range.count as u64);
         self.mix(u64::from(range.more));
-        self.mix_all(&range.kvs);
+        self.mix(range.kvs.len() as u64);
+        for kv in &range.kvs {
+            self.mix_checked(kv, checksums.of(&kv.key) << 32 | checksums.of(&kv.value));
+        }
     }
 
     fn mix_all(&mut self, kvs: &[KeyValue]) {
@@ -101,7 +124,12 @@ impl Digest {
     }
 
     fn mix_kv(&mut self, kv: &KeyValue) {
-        self.mix(u64::from(crc32c::crc32c(&kv.key)) << 32 | u64::from(crc32c::crc32c(&kv.value)));
+        let [key, value] = [&kv.key, &kv.value].map(|bytes| u64::from(crc32c::crc32c(bytes)));
+        self.mix_checked(kv, key << 32 | value);
+    }
+
+    fn mix_checked(&mut self, kv: &KeyValue, checksums: u64) {
+        self.mix(checksums);
         for number in [kv.create_revision, kv.mod_revision, kv.version, kv.lease] {
             self.mix(number as u64);
         }

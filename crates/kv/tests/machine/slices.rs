@@ -200,6 +200,23 @@ fn the_reach_of_a_transaction_is_what_it_looks_at() {
 }
 
 #[test]
+fn large_values_count_for_the_reach_of_a_transaction_and_more_if_they_are_sorted() {
+    let mut subject = Subject::new(None);
+    (1..=4).for_each(|at| subject.put(at, 1 << 20));
+    let reader = subject.machine.reader();
+    let reach = |range: &RangeRequest, times: usize| {
+        let success = vec![RequestOp::Range(range.clone()); times];
+        reader.read().keys_examined(&TxnRequest { success, ..TxnRequest::default() })
+    };
+    let large = RangeRequest { key: key(1), range_end: key(5), ..RangeRequest::default() };
+    let keys_only = RangeRequest { keys_only: true, ..large.clone() };
+    let sorted = RangeRequest { sort_target: SortTarget::Value, limit: 1, ..keys_only.clone() };
+    let found = [&keys_only, &large, &sorted].map(|range| reach(range, 1));
+    assert_eq!(found, [Some(4), Some(4 + 4 * 512), Some(4 + 3 * 4 * 512)]);
+    assert_eq!(reach(&sorted, 200), None);
+}
+
+#[test]
 fn a_compaction_between_slices_ends_the_read() {
     let mut subject = Subject::new(None);
     let reader = subject.machine.reader();

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::BodyExt;
@@ -17,7 +17,7 @@ use super::translate::{Pending, Translator};
 use super::{Described, ErrorFormat, too_late};
 use crate::backlog::Backlog;
 use crate::grpc::body::{Body, BodyError};
-use crate::grpc::framing::PREFIX_BYTES;
+use crate::grpc::framing::{PREFIX_BYTES, message_bytes};
 
 pub(super) async fn only(
     translator: &Translator,
@@ -38,14 +38,55 @@ pub(super) async fn only(
     translator.write(&described.output(), message, [""; 2]).await
 }
 
-fn split_message(gathered: &mut BytesMut) -> Option<Bytes> {
-    let prefix: &[u8; PREFIX_BYTES] = gathered.first_chunk()?;
-    let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
-    if gathered.len() - PREFIX_BYTES < length {
-        return None;
+/// Finds the messages in the pieces of a body, without copying them.
+#[derive(Default)]
+struct Splitter {
+    /// The rest of the last piece.
+    rest: Bytes,
+    prefix: Vec<u8>,
+    parts: Vec<Bytes>,
+    /// The length of the parts together.
+    bytes: usize,
+}
+
+impl Splitter {
+    /// The parts of the next message. `None` once `rest` is used up.
+    fn next(&mut self) -> Option<Vec<Bytes>> {
+        let missing = PREFIX_BYTES - self.prefix.len();
+        self.prefix.extend_from_slice(&self.rest.split_to(missing.min(self.rest.len())));
+        let length = message_bytes(&self.prefix)?;
+        let part = self.rest.split_to((length - self.bytes).min(self.rest.len()));
+        self.bytes += part.len();
+        self.parts.extend(Some(part).filter(|part| !part.is_empty()));
+        if self.rest.is_empty() {
+            // An empty slice may keep the piece alive.
+            self.rest = Bytes::new();
+        }
+        (self.bytes == length).then(|| {
+            self.prefix.clear();
+            self.bytes = 0;
+            std::mem::take(&mut self.parts)
+        })
     }
-    gathered.advance(PREFIX_BYTES);
-    Some(gathered.split_to(length).freeze())
+}
+
+/// Converts the messages of a stream, within the backlog of its connection.
+#[derive(Clone)]
+pub(super) struct LineWriter {
+    pub(super) translator: Translator,
+    pub(super) backlog: Backlog,
+    pub(super) kind: MessageDescriptor,
+    /// Whether the backlog does not count the messages, since watches share their events.
+    pub(super) are_shared: bool,
+}
+
+impl LineWriter {
+    async fn write(self, parts: Vec<Bytes>) -> Result<Bytes, Status> {
+        let bytes = parts.iter().map(Bytes::len).sum();
+        let _copy = if self.are_shared { self.backlog.reserve(bytes).await } else { None };
+        let line = self.translator.write(&self.kind, parts.concat().into(), LINE).await?;
+        Ok(self.backlog.count_text(line))
+    }
 }
 
 fn failure_of(trailers: &HeaderMap) -> Option<Status> {
@@ -58,9 +99,8 @@ const LINE: [&str; 2] = ["{\"result\":", "}\n"];
 /// A stream of messages, each as a line `{"result":...}`. An error is the last line.
 pub(super) struct Lines {
     body: Body,
-    kind: MessageDescriptor,
-    gathered: BytesMut,
-    translator: Translator,
+    splitter: Splitter,
+    writer: LineWriter,
     /// The line that is being converted.
     pending: Pending,
     /// The first line, read before the response began.
@@ -75,17 +115,15 @@ impl Lines {
     /// Waits for the first response, so that a call that fails at once gets an HTTP error status.
     pub(super) async fn begin(
         body: Body,
-        described: &Described,
-        translator: Translator,
+        writer: LineWriter,
         deadline: Option<Pin<Box<Sleep>>>,
         refusal: Refusal,
         errors: ErrorFormat,
     ) -> Result<Lines, Status> {
         let mut lines = Lines {
             body,
-            kind: described.output(),
-            gathered: BytesMut::new(),
-            translator,
+            splitter: Splitter::default(),
+            writer,
             pending: Pending::default(),
             ahead: None,
             deadline,
@@ -106,8 +144,8 @@ impl Lines {
                 self.is_over = line.is_err();
                 return Poll::Ready(Some(line));
             }
-            if let Some(message) = split_message(&mut self.gathered) {
-                self.pending.begin(self.translator.write(&self.kind, message, LINE));
+            if let Some(parts) = self.splitter.next() {
+                self.pending.begin(Box::pin(self.writer.clone().write(parts)));
                 continue;
             }
             if let Some(deadline) = &mut self.deadline
@@ -120,7 +158,7 @@ impl Lines {
                 match ready!(http_body::Body::poll_frame(Pin::new(&mut self.body), context)) {
                     Some(Ok(response)) => match response.into_data() {
                         Ok(data) => {
-                            self.gathered.extend_from_slice(&data);
+                            self.splitter.rest = data;
                             continue;
                         }
                         Err(response) => response.trailers_ref().and_then(failure_of),
@@ -159,12 +197,13 @@ mod tests {
     #[test]
     fn messages_are_split_across_any_fragments() {
         let bytes = [0, 0, 0, 0, 2, b'a', b'b', 0, 0, 0, 0, 0, 0];
-        let mut gathered = BytesMut::new();
-        let mut found = Vec::new();
-        for byte in bytes {
-            gathered.extend_from_slice(&[byte]);
-            found.extend(split_message(&mut gathered));
+        for length in 1..=bytes.len() {
+            let (mut splitter, mut found) = (Splitter::default(), Vec::new());
+            for piece in bytes.chunks(length) {
+                splitter.rest = Bytes::copy_from_slice(piece);
+                found.extend(std::iter::from_fn(|| splitter.next()).map(|parts| parts.concat()));
+            }
+            assert_eq!(found, [&b"ab"[..], b""]);
         }
-        assert_eq!(found, [Bytes::from_static(b"ab"), Bytes::new()]);
     }
 }

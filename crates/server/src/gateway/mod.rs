@@ -101,15 +101,18 @@ async fn answer_post<B: MemberApi>(
         grpc::check_sender(context, method, credentials, is_small).await?;
         match flow {
             Flow::Unary | Flow::ServerStream => messages.only(rest).await,
-            Flow::Bidirectional => messages.first().await,
+            Flow::Bidirectional => messages.first().await.map(|()| None),
         }
     };
-    if let Err(status) = begun.await {
-        if rest == Rest::Read {
-            messages.discard().await;
+    let _memory = match begun.await {
+        Ok(memory) => memory,
+        Err(status) => {
+            if rest == Rest::Read {
+                messages.discard().await;
+            }
+            return errors.response(&status);
         }
-        return errors.response(&status);
-    }
+    };
     if flow == Flow::Bidirectional {
         messages.set_limit(context.stream_limit(credentials, limit));
     }
@@ -136,7 +139,10 @@ async fn answer_post<B: MemberApi>(
     }
     let begun = match answering.await {
         Ok(body) => {
-            answer::Lines::begin(body, &described, translator, deadline, refusal, errors).await
+            let (backlog, kind) = (context.backlog.clone(), described.output());
+            let are_shared = method == Method::Watch;
+            let writer = answer::LineWriter { translator, backlog, kind, are_shared };
+            answer::Lines::begin(body, writer, deadline, refusal, errors).await
         }
         Err(status) => Err(status),
     };

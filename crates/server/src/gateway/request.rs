@@ -146,21 +146,23 @@ impl JsonMessages {
         Ok(bytes <= INLINE_BYTES_MAX)
     }
 
-    /// Reads the message of a call with a single request (invariant 2).
-    pub(super) async fn only(&mut self, rest: Rest) -> Result<(), Status> {
+    /// Reads the message of a call with a single request (invariant 2). Returns its part of the
+    /// budget, which the call keeps for as long as it keeps the message.
+    pub(super) async fn only(&mut self, rest: Rest) -> Result<Option<Taken>, Status> {
         let first = self.first_value().await?;
         self.is_over = true;
         let message = match first {
             Some(value) => self.translator.read(&self.kind, value).await?,
             None => Bytes::new(),
         };
+        let taken = self.taken.take();
         self.push(&message)?;
         if rest == Rest::Read {
             self.gathered = BytesMut::new();
             let skipped = tokio::time::timeout(MESSAGE_TIMEOUT, self.skip_rest()).await;
             skipped.map_err(|_| not_in_time())??;
         }
-        Ok(())
+        Ok(taken)
     }
 
     /// Keeps nothing, because these bytes have no part of the budget.
@@ -270,8 +272,9 @@ impl JsonMessages {
         let end = self.extent.find_end(&self.gathered, more)?;
         self.extent = Extent::default();
         let value = self.gathered.split_to(end).freeze();
-        if self.gathered.is_empty() {
-            self.gathered = BytesMut::new();
+        if self.gathered.len() <= end {
+            // The rest would keep the value's memory alive.
+            self.gathered = BytesMut::from(&self.gathered[..]);
         }
         Some(value)
     }

@@ -82,6 +82,7 @@ pub(crate) async fn leader<B: MemberApi>(
     kv::barrier(context).await?;
     let prefix = lock_queue::prefix_of(&request.message.name);
     let mut user = lock_queue::begin(context, credentials, &prefix).await?;
+    context.backlog.room().await;
     let (revision, first) = lock_queue::first(context, &prefix).await?;
     lock_queue::check(context, &mut user, &prefix)?;
     let leader = first.ok_or_else(|| Status::unknown(NO_LEADER))?;
@@ -102,12 +103,14 @@ pub(crate) async fn observe<B: MemberApi>(
     let changes = Changes::under(&context, &prefix);
     let mut last = None;
     loop {
+        context.backlog.room().await;
         let (revision, first) = lock_queue::first(&context, &prefix).await?;
         lock_queue::check(&context, &mut user, &prefix)?;
         if let Some(leader) = first {
             let place = (leader.key.clone(), leader.mod_revision);
             if last.as_ref() != Some(&place) {
-                outbound.send(&leader_response(&context, revision, leader)).await?;
+                let response = framing::encode(&leader_response(&context, revision, leader))?;
+                outbound.send_encoded(context.backlog.count_text(response)).await?;
                 last = Some(place);
             }
         }

@@ -162,6 +162,7 @@ fn inflate(mut compressed: &[u8], length: usize) -> Result<Vec<u8>, Status> {
 /// Compresses each message of a response.
 pub(super) fn response<B: MemberApi>(
     context: &Context<B>,
+    method: Method,
     mut response: Response<Body>,
 ) -> Response<Body> {
     if matches!(response.body(), Body::Empty) {
@@ -169,10 +170,10 @@ pub(super) fn response<B: MemberApi>(
     }
     response.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
     response.map(|body| {
-        let frames = try_unfold((context.clone(), body), |(context, mut body)| async move {
+        let frames = try_unfold((context.clone(), body), move |(context, mut body)| async move {
             let frame = match body.frame().await.transpose()?.map(Frame::into_data) {
                 None => return Ok::<_, BodyError>(None),
-                Some(Ok(first)) => Frame::data(compress(&context, first, &mut body).await?),
+                Some(Ok(first)) => Frame::data(compress(&context, method, first, &mut body).await?),
                 Some(Err(trailers)) => trailers,
             };
             Ok(Some((frame, (context, body))))
@@ -184,11 +185,14 @@ pub(super) fn response<B: MemberApi>(
 /// Compresses the message that begins with `piece` and continues in `body`.
 async fn compress<B: MemberApi>(
     context: &Context<B>,
+    method: Method,
     mut piece: Bytes,
     body: &mut Body,
 ) -> Result<Bytes, BodyError> {
     let prefix = piece.split_to(PREFIX_BYTES);
     let mut left = framing::message_bytes(&prefix).expect("the prefix is complete");
+    // Watches share their events. Other responses count already, and must not wait for themselves.
+    let _copy = if method == Method::Watch { context.backlog.reserve(left).await } else { None };
     // Created with the first step, so that a response that waits does not hold its tables.
     let mut encoder = None;
     while 0 < left {

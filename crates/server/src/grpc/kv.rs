@@ -10,6 +10,7 @@ use jangada_kv::{
     AlarmAction, AlarmKind, Command, CommandResponse, KeyValue, KvError, RangeRequest,
     RangeResponse, RangeSlices, ReadHandle, Reply, ResponseOp, TxnRequest, TxnResponse,
 };
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::encoded_response::{self, EncodedResponse, RangeEncoder};
@@ -63,7 +64,7 @@ pub(crate) fn range<B: MemberApi>(
                     Some(read) => encoded(read, header)?,
                     None if range.range_end.is_empty() => {
                         let read = move |store: &ReadHandle| encoded(store.range(&range), header);
-                        Box::pin(context.read_from_disk(read)).await?
+                        Box::pin(context.read_response_from_disk(read)).await?
                     }
                     None => {
                         let sorted = move |store: &ReadHandle| {
@@ -128,9 +129,9 @@ async fn encode<B: MemberApi, M: prost::Message>(
     .await
 }
 
-/// Waits before a large result of a write is copied into its response. Until then the result shares
-/// its values with the store.
-async fn room_for<B: MemberApi>(context: &Context<B>, bytes: usize) {
+/// Waits before a large result is copied into its response. Until then the result shares its keys
+/// and values with the store.
+pub(super) async fn room_for<B: MemberApi>(context: &Context<B>, bytes: usize) {
     if COUNTED_BYTES <= bytes {
         context.backlog.room().await;
     }
@@ -185,14 +186,14 @@ async fn range_in_slices_once<B: MemberApi>(
 ) -> Result<EncodedResponse, Status> {
     let store = context.api.store();
     context.backlog.room().await;
-    let (mut slices, first) = next_slice(context, RangeSlices::new(range)).await?;
+    let (mut slices, first) = next_slice(context, RangeSlices::new(range), Slice::First).await?;
     let mut encoder = RangeEncoder::new(header(&context.api, slices.revision()));
     encoder.add(first)?;
     let _waiter =
         if slices.is_done() { None } else { Some(context.backlog.permit(encoder.bytes()).await) };
     while !slices.is_done() {
         tokio::task::yield_now().await;
-        let (rest, kvs) = next_slice(context, slices).await?;
+        let (rest, kvs) = next_slice(context, slices, Slice::Further).await?;
         slices = rest;
         encoder.add(kvs)?;
     }
@@ -201,16 +202,28 @@ async fn range_in_slices_once<B: MemberApi>(
     encoder.finish(slices.more(), slices.count())
 }
 
+/// The place of a slice in its response.
+#[derive(Clone, Copy)]
+pub(super) enum Slice {
+    First,
+    /// The response has permission to be built.
+    Further,
+}
+
 /// Reads a slice: inline if its values are in memory, and otherwise on another thread.
 pub(super) async fn next_slice<B: MemberApi>(
     context: &Context<B>,
     mut slices: RangeSlices,
+    slice: Slice,
 ) -> Result<(RangeSlices, Vec<KeyValue>), ApiError> {
     if let Some(kvs) = slices.next_in_memory(context.api.store()) {
         return Ok((slices, kvs?));
     }
     let read = move |store: &ReadHandle| slices.next(store).map(|kvs| (slices, kvs));
-    Ok(Box::pin(context.read_from_disk(read)).await?)
+    Ok(match slice {
+        Slice::First => Box::pin(context.read_response_from_disk(read)).await?,
+        Slice::Further => Box::pin(context.read_from_disk(read)).await?,
+    })
 }
 
 /// Reads evicted values that a request needs. So only its own client waits for the disk, and not
@@ -237,6 +250,13 @@ pub(crate) fn put<B: MemberApi>(
     Ok(async move {
         let auth_info = context.guard.writer(&context.api, credentials).await?;
         check_quota(context, jangada_kv::put_cost(&put.key, &put.value)).await?;
+        let _permit = match put.ignore_value {
+            true => {
+                let bytes = || context.api.store().read().value_bytes(&put.key);
+                Some(Box::pin(admit_kept_values(context, 1, bytes)).await?)
+            }
+            false => None,
+        };
         if (put.prev_kv || put.ignore_value) && context.api.store().read().is_evicted(&put.key) {
             let access = Access::Read(&put.key, &[]);
             Box::pin(prefetch(context, credentials, access, vec![put.key.clone()])).await;
@@ -260,6 +280,18 @@ pub(crate) fn put<B: MemberApi>(
         }
         framing::encode(&convert::put_response(response, header(&context.api, revision)))
     })
+}
+
+/// A put with `ignore_value` is small, and writes the stored value again. So only some are in
+/// flight at a time, and the `bytes` of these `count` count for the quota.
+async fn admit_kept_values<B: MemberApi>(
+    context: &Context<B>,
+    count: usize,
+    bytes: impl FnOnce() -> u64,
+) -> Result<OwnedSemaphorePermit, ApiError> {
+    let permit = context.share.kept_values(count).await;
+    check_quota(context, bytes()).await?;
+    Ok(permit)
 }
 
 pub(crate) async fn delete_range<B: MemberApi>(
@@ -309,8 +341,17 @@ pub(crate) async fn txn<B: MemberApi>(
         barrier(context).await?;
     }
     context.guard.authorize_without_barrier(&context.api, credentials, Access::Txn(&txn)).await?;
+    let kept = || context.api.store().read().values_kept(&txn);
+    let _permit = match kept() {
+        (0, _) => None,
+        (count, _) => Some(Box::pin(admit_kept_values(context, count, || kept().1)).await?),
+    };
     let reach = prepare(context, &txn).await?;
-    wait_to_scan(context, reach).await;
+    if LONG_KEYS < reach {
+        wait_to_scan(context, reach).await;
+        // The store may have grown meanwhile.
+        prepare(context, &txn).await?;
+    }
     let (revision, answer) = propose_for(context, credentials, Command::Txn(txn)).await?;
     let CommandResponse::Txn(response) = answer else {
         panic!("a transaction is answered as a transaction")

@@ -129,6 +129,7 @@ pub(crate) async fn time_to_live<B: MemberApi>(
             None => response.keys.clear(),
         }
     }
+    kv::room_for(context, response.keys.iter().map(Bytes::len).sum()).await;
     framing::encode(&response)
 }
 

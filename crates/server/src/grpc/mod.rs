@@ -107,7 +107,7 @@ pub(crate) async fn answer<B: MemberApi>(
         }
         Encoding::Identity => response,
         Encoding::Gzip => {
-            ServerResponse::Http(gzip::response(context, framing::response(response)))
+            ServerResponse::Http(gzip::response(context, method, framing::response(response)))
         }
     }
 }

@@ -132,7 +132,7 @@ impl<B: MemberApi> RangeStream<B> {
 /// Reads nothing until it is polled.
 fn read_slice<B: MemberApi>(context: &Context<B>, slices: RangeSlices) -> NextSlice {
     let context = context.clone();
-    Box::pin(async move { kv::next_slice(&context, slices).await })
+    Box::pin(async move { kv::next_slice(&context, slices, kv::Slice::First).await })
 }
 
 struct RangeBody<B> {

@@ -79,7 +79,11 @@ pub(crate) struct Outbound {
 impl Outbound {
     /// Waits until the client has read enough of the earlier responses.
     pub(crate) async fn send(&self, message: &impl Message) -> Result<(), Status> {
-        let sent = self.answers.send(framing::encode(message)?).await;
+        self.send_encoded(framing::encode(message)?).await
+    }
+
+    pub(crate) async fn send_encoded(&self, message: Bytes) -> Result<(), Status> {
+        let sent = self.answers.send(message).await;
         sent.map_err(|_| Status::cancelled("the call has ended"))
     }
 }
