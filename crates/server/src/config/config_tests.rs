@@ -227,6 +227,26 @@ fn the_settings_of_tls_must_go_together() {
 }
 
 #[test]
+fn settings_that_check_no_certificate_get_a_warning() {
+    let https = "--listen-client-urls https://127.0.0.1:1 --advertise-client-urls https://a:1";
+    let clients = "--client-cert-auth --trusted-ca-file ca";
+    let peers = "--peer-auto-tls --peer-trusted-ca-file ca --peer-cert-allowed-cn a";
+    for (line, named) in [
+        (format!("{https} --auto-tls {clients}"), "of --client-cert-auth, --trusted-ca-file;"),
+        (clients.to_owned(), "of --client-cert-auth, --trusted-ca-file;"),
+        (peers.to_owned(), "of --peer-trusted-ca-file, --peer-cert-allowed-cn;"),
+    ] {
+        let shown = warnings(&config(&line).expect("etcd accepts it"));
+        assert_eq!(shown.len(), 1, "{shown:?}");
+        assert!(
+            shown[0].starts_with("NO CERTIFICATE CHECK") && shown[0].contains(named),
+            "{shown:?}"
+        );
+    }
+    assert_eq!(config(&format!("{https} --auto-tls")).expect("a good line").warnings, []);
+}
+
+#[test]
 fn reachable_plain_text_urls_get_one_warning() {
     let line = "--listen-client-urls http://0.0.0.0:1,http://127.0.0.1:2 \
                 --advertise-client-urls http://a:1 --listen-peer-urls http://10.1.1.1:2";

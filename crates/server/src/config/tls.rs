@@ -172,6 +172,15 @@ fn side(
             names.trusted
         )));
     }
+    // etcd ignores these settings then, also with a self-signed certificate. To refuse or enforce
+    // them would stop a cluster that works under etcd.
+    if found.own.is_none() && asks {
+        let asking =
+            [(found.client_cert_auth, names.auth), (found.trusted.is_some(), names.trusted)];
+        let set = asking.into_iter().chain(filters).filter(|(is_set, _)| *is_set);
+        let (names, files) = (set.map(|(_, name)| name).collect(), names.certificate);
+        warnings.push(Warning::CertificatesUnchecked { names, files });
+    }
     check_urls(settings, names, &found, warnings)?;
     Ok(found)
 }

@@ -49,6 +49,13 @@ pub enum Warning {
         /// The setting with the TLS files.
         files: &'static str,
     },
+    /// Settings demand certificates on a port that has no certificate file of its own.
+    CertificatesUnchecked {
+        /// The settings.
+        names: Vec<&'static str>,
+        /// The missing setting with the TLS files.
+        files: &'static str,
+    },
     /// Cipher suites that were configured and are not used.
     WeakCipherSuites(Vec<String>),
     /// Plain-text addresses that other hosts can reach.
@@ -94,11 +101,17 @@ impl fmt::Display for Warning {
             Warning::TlsIgnored { name, url, files } => write!(
                 f,
                 "the scheme of {url} in --{name} is http while --{files} is set: it carries plain \
-                 text all the same; write https:// to secure it"
+                 text all the same, and needs no certificate; write https:// to secure it"
             ),
             Warning::AutoTlsIgnored { name, files } => {
                 write!(f, "--{name} is ignored since --{files} is set")
             }
+            Warning::CertificatesUnchecked { names, files } => write!(
+                f,
+                "NO CERTIFICATE CHECK: the port accepts connections without a certificate in spite \
+                 of --{}; to check certificates, set --{files} and its key, and use https://",
+                names.join(", --")
+            ),
             Warning::WeakCipherSuites(names) => write!(
                 f,
                 "weak cipher suites are not used; remove them from --cipher-suites: {}",

@@ -70,7 +70,7 @@ impl<'a> Files<'a> {
     ) -> Result<Option<Arc<Handshakes>>, TlsError> {
         let Some(own) = self.own.clone() else { return Ok(None) };
         let side = self.side;
-        // No authority has signed certificates that members create themselves.
+        // As in etcd, a port with a self-signed certificate asks for none. A warning says so.
         let is_self_signed = side.own.is_none();
         let settings = AcceptorSettings {
             own,
