@@ -18,7 +18,7 @@ use crate::protocol::Protocol;
 use crate::reload::Reload;
 use crate::san_check::check_san;
 use crate::trust_anchors::TrustAnchors;
-use crate::verify::{Clients, Revoked};
+use crate::verify::{AllowedNames, Clients, Revoked};
 
 /// Settings of an [`Acceptor`].
 #[derive(Clone, Debug)]
@@ -39,6 +39,15 @@ pub struct AcceptorSettings {
     pub protocol: Protocol,
     /// The supported application protocols (ALPN); empty for any.
     pub spoken: Vec<Vec<u8>>,
+}
+
+impl AcceptorSettings {
+    fn names(&self) -> AllowedNames {
+        AllowedNames {
+            common_names: self.common_names.clone(),
+            host_names: self.host_names.clone(),
+        }
+    }
 }
 
 /// Accepts TLS connections.
@@ -117,8 +126,7 @@ fn config(settings: &AcceptorSettings, revoked: &Revoked) -> Result<ServerConfig
                 trusted,
                 by_authority,
                 revoked: Arc::clone(revoked),
-                common_names: settings.common_names.clone(),
-                host_names: settings.host_names.clone(),
+                names: settings.names(),
             }))
         }
     };

@@ -8,7 +8,9 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
+};
 
 use crate::certificate::{Certificate, serial};
 use crate::trust_anchors::{Purpose, TrustAnchors};
@@ -21,41 +23,55 @@ pub(crate) struct Clients {
     pub(crate) trusted: TrustAnchors,
     pub(crate) by_authority: Arc<dyn ClientCertVerifier>,
     pub(crate) revoked: Revoked,
-    /// Empty allows any name.
+    pub(crate) names: AllowedNames,
+}
+
+/// An empty list allows any name.
+#[derive(Clone, Debug)]
+pub(crate) struct AllowedNames {
     pub(crate) common_names: Vec<String>,
-    /// Empty allows any name.
     pub(crate) host_names: Vec<String>,
 }
 
-impl Clients {
-    fn check_certificate(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
-        let refuse = || Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure);
-        if !self.common_names.is_empty() {
-            let certificate = Certificate::read(shown).map_err(Error::General)?;
-            if !self.common_names.contains(&certificate.common_name) {
-                tracing::warn!(
-                    common_name = certificate.common_name,
-                    allowed = ?self.common_names,
-                    "the certificate's common name is not allowed"
-                );
-                return Err(refuse());
+impl AllowedNames {
+    /// Logs nothing, since a stranger can repeat a handshake with a copy of any certificate. The
+    /// listeners log the error at a limited rate.
+    pub(crate) fn check(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
+        let AllowedNames { common_names, host_names } = self;
+        let refuse = |sentence: String| {
+            let error: Box<dyn std::error::Error + Send + Sync> = sentence.into();
+            Err(CertificateError::Other(OtherError(error.into())).into())
+        };
+        if !common_names.is_empty() {
+            let name = Certificate::read(shown).map_err(Error::General)?.common_name;
+            if !common_names.contains(&name) {
+                let allowed = common_names.join(", ");
+                return refuse(format!("common name {name} is not allowed; allowed: {allowed}"));
             }
         }
-        if !self.host_names.is_empty() {
+        if !host_names.is_empty() {
             let parsed = ParsedCertificate::try_from(shown)?;
             let is_for = |name: &String| {
                 ServerName::try_from(name.as_str())
                     .is_ok_and(|name| rustls::client::verify_server_name(&parsed, &name).is_ok())
             };
-            if !self.host_names.iter().any(is_for) {
-                tracing::warn!(
-                    allowed = ?self.host_names,
-                    "the certificate is not for an allowed host name"
-                );
-                return Err(refuse());
+            if !host_names.iter().any(is_for) {
+                let allowed = host_names.join(", ");
+                return refuse(format!("not for an allowed host name; allowed: {allowed}"));
             }
         }
         Ok(())
+    }
+}
+
+pub(crate) fn check_unrevoked<'a>(
+    revoked: &Revoked,
+    chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
+) -> Result<(), Error> {
+    let is_revoked = |shown| serial(shown).is_none_or(|serial| revoked.contains(&serial));
+    match !revoked.is_empty() && chain.into_iter().any(is_revoked) {
+        true => Err(CertificateError::Revoked.into()),
+        false => Ok(()),
     }
 }
 
@@ -75,15 +91,8 @@ impl ClientCertVerifier for Clients {
         } else {
             self.by_authority.verify_client_cert(end_entity, intermediates, now)?
         };
-        if !self.revoked.is_empty() {
-            let is_revoked = |certificate: &CertificateDer<'_>| {
-                serial(certificate).is_none_or(|serial| self.revoked.contains(&serial))
-            };
-            if is_revoked(end_entity) || intermediates.iter().any(is_revoked) {
-                return Err(Error::InvalidCertificate(CertificateError::Revoked));
-            }
-        }
-        self.check_certificate(end_entity)?;
+        check_unrevoked(&self.revoked, std::iter::once(end_entity).chain(intermediates))?;
+        self.names.check(end_entity)?;
         Ok(verified)
     }
 
