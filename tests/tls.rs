@@ -327,6 +327,34 @@ fn members_trust_one_another_by_their_certificates() {
 }
 
 #[test]
+fn members_with_two_certificates_form_a_cluster_and_exclude_a_revoked_member() {
+    run(LIMIT, async {
+        let mut members = Members::new(3, "http", "https");
+        let ours = Authority::new(members.folder(), "ours");
+        let revoked = members.folder().join("revoked.crl");
+        ours.revoke(&[], &revoked);
+        let issue = |_| ["server", "member"].map(|name| ours.issue(name, &["127.0.0.1"]));
+        let issued = [0, 1, 2].map(issue);
+        for (member, [server, client]) in issued.iter().enumerate() {
+            members.pair(member, "peer-", server);
+            members.pair(member, "peer-client-", client);
+            members.flag(member, "peer-trusted-ca-file", &ours.file);
+            members.flag(member, "peer-cert-allowed-cn", "member");
+            members.flag(member, "peer-crl-file", &revoked);
+            members.start(member);
+        }
+        let access = Access { trusted: ours.file.clone(), own: None };
+        for member in &members.members {
+            access.put(&member.client, "a", "1").await;
+        }
+
+        ours.revoke(&issued[0].each_ref(), &revoked);
+        access.refused(&members.members[0].client).await;
+        access.put(&members.members[1].client, "a", "2").await;
+    });
+}
+
+#[test]
 fn a_member_joins_with_generated_certificates() {
     run(LIMIT, async {
         let mut members = Members::new(3, "https", "https");

@@ -55,6 +55,7 @@ impl AcceptorSettings {
 pub struct Acceptor {
     files: Reload<Files>,
     check_origin: bool,
+    pub(crate) names: AllowedNames,
 }
 
 struct Files {
@@ -71,13 +72,18 @@ impl Acceptor {
         let mut paths: Vec<PathBuf> = settings.own.paths().collect();
         paths.extend(settings.trusted.iter().chain(&settings.revoked).cloned());
         let (check_origin, own) = (settings.check_origin, settings.own.certificate.clone());
+        let names = settings.names();
         let files = move || {
             let revoked = settings.revoked.as_deref().map(files::revoked).transpose()?;
             let revoked = Arc::new(revoked.unwrap_or_default().into_iter().collect());
             let config = Arc::new(config(&settings, &revoked)?);
             Ok(Files { config, revoked })
         };
-        Ok(Acceptor { files: Reload::new(paths, files)?.presenting(Some(own)), check_origin })
+        Ok(Acceptor {
+            files: Reload::new(paths, files)?.presenting(Some(own)),
+            check_origin,
+            names,
+        })
     }
 
     pub(crate) fn revoked(&self) -> Revoked {

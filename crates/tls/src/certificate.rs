@@ -58,6 +58,13 @@ pub(crate) fn serial(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
     Some(parsed.raw_serial().to_vec())
 }
 
+/// Whether the certificate's extended key usage forbids to dial with it.
+pub(crate) fn is_only_for_servers(der: &CertificateDer<'_>) -> bool {
+    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(der) else { return false };
+    let usage = parsed.extended_key_usage().ok().flatten();
+    usage.is_some_and(|usage| !usage.value.any && !usage.value.client_auth)
+}
+
 #[cfg(test)]
 mod tests {
     use rcgen::{CertificateParams, DnType, DnValue, KeyPair};

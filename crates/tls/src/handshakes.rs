@@ -32,12 +32,12 @@ const REVOKED_INTERVAL: Duration = Duration::from_secs(5);
 /// Accepts TLS connections on threads that stop when this is dropped.
 #[derive(Debug)]
 pub struct Handshakes {
-    acceptor: Arc<Acceptor>,
+    pub(crate) acceptor: Arc<Acceptor>,
     threads: Vec<Thread>,
     next: AtomicUsize,
     per_address_max: usize,
     in_progress: Arc<Mutex<VecDeque<InProgress>>>,
-    revoked: watch::Receiver<Revoked>,
+    pub(crate) revoked: watch::Receiver<Revoked>,
 }
 
 #[derive(Debug)]

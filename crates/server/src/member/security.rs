@@ -156,7 +156,13 @@ pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError
             acceptor: files.acceptor(&[], 1, PeerSecurity::HANDSHAKES_MAX)?,
             dialer: files.dialer()?,
             source: config.peer_source_address,
+            has_one_certificate: has_one_certificate(&config.tls.peer),
         })
     };
     open().map(|peers| Arc::new(peers) as Arc<dyn Security>).map_err(ConfigError::Tls)
+}
+
+/// A self-signed certificate does not count, because it has no allowed name.
+fn has_one_certificate(side: &TlsSide) -> bool {
+    side.own.is_some() && (side.dialling.is_none() || side.dialling == side.own)
 }
