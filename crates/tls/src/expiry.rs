@@ -15,6 +15,8 @@ pub struct Expiry {
     /// Its serial number in hexadecimal. Distinguishes a renewed certificate from the old one,
     /// which has the same subject.
     pub serial: String,
+    /// The first second of its validity, in seconds since the Unix epoch.
+    pub not_before: i64,
     /// The last second of its validity, in seconds since the Unix epoch.
     pub not_after: i64,
     /// The day of that second, as `YYYY-MM-DD` in UTC.
@@ -33,6 +35,7 @@ pub fn expiries(path: &Path) -> Result<Vec<Expiry>, TlsError> {
         Some(Expiry {
             subject: parsed.subject().to_string(),
             serial: format!("{:x}", parsed.serial),
+            not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
             last_day: parsed.validity().not_after.to_datetime().date().to_string(),
         })

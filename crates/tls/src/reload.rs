@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use crate::error::TlsError;
-use crate::expiry::check_unexpired;
+use crate::expiry::{check_unexpired, expiries};
 
 /// Modification time, size, and inode, since a link may lead to another file.
 type Stamp = Option<(SystemTime, u64, u64)>;
@@ -26,6 +26,8 @@ pub(crate) struct Reload<T> {
 struct State<T> {
     stamps: Vec<Stamp>,
     value: Option<Arc<T>>,
+    /// When the changed certificate becomes valid, in seconds since the Unix epoch.
+    retry_at: Option<i64>,
 }
 
 impl<T> Reload<T> {
@@ -36,31 +38,48 @@ impl<T> Reload<T> {
     ) -> Result<Reload<T>, TlsError> {
         let stamps = paths.iter().map(stamp).collect();
         let value = if paths.is_empty() { None } else { Some(Arc::new(make()?)) };
-        let state = Mutex::new(State { stamps, value });
+        let state = Mutex::new(State { stamps, value, retry_at: None });
         Ok(Reload { paths, own: None, make: Box::new(make), state })
     }
 
-    /// From now on, changed files are unusable while this certificate has expired.
+    /// From now on, changed files are unusable while this certificate is not valid.
     pub(crate) fn presenting(self, own: Option<PathBuf>) -> Reload<T> {
         Reload { own, ..self }
     }
 
     /// Keeps the previous value if the files cannot be used (crate invariant 1).
     pub(crate) fn current(&self) -> Result<Arc<T>, TlsError> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        self.current_at(now.as_secs().cast_signed())
+    }
+
+    fn current_at(&self, now: i64) -> Result<Arc<T>, TlsError> {
         let mut state = self.state.lock().expect("nothing panics under the lock");
         // Taken before the files are read, so that the next call detects a concurrent change.
         let stamps: Vec<Stamp> = self.paths.iter().map(stamp).collect();
         if let Some(value) = &state.value
             && stamps == state.stamps
+            && state.retry_at.is_none_or(|at| now < at)
         {
             return Ok(Arc::clone(value));
         }
-        let made = self.own.as_deref().map_or(Ok(()), check_unexpired).and_then(|()| (self.make)());
+        let not_before = |own| Some(expiries(own).ok()?.first()?.not_before);
+        state.retry_at = self.own.as_deref().and_then(not_before).filter(|at| now < *at);
+        let usable = match (&self.own, state.retry_at) {
+            (Some(own), Some(at)) => Err(TlsError::Refused(format!(
+                "certificate {} is not valid yet, and takes effect in {} s",
+                own.display(),
+                at - now
+            ))),
+            (Some(own), None) => check_unexpired(own),
+            (None, _) => Ok(()),
+        };
+        let made = usable.and_then(|()| (self.make)());
         state.stamps = stamps;
         match (made, &state.value) {
             (Ok(made), former) => {
                 if former.is_some() {
-                    tracing::info!("reloaded changed certificates and keys");
+                    tracing::info!(files = ?self.paths, "reloaded changed certificates and keys");
                 }
                 let made = Arc::new(made);
                 state.value = Some(Arc::clone(&made));
@@ -117,5 +136,29 @@ mod tests {
         assert_eq!(*reload.current().expect("the former stays"), 22);
         write("3");
         assert_eq!(*reload.current().expect("it was read"), 3);
+    }
+
+    #[test]
+    fn a_changed_certificate_takes_effect_when_it_becomes_valid() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let path = folder.path().join("own.pem");
+        let write = |year| {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_before = rcgen::date_time_ymd(year, 1, 1);
+            let key = rcgen::KeyPair::generate().expect("there is randomness");
+            let other = folder.path().join("other");
+            std::fs::write(&other, params.self_signed(&key).expect("it is whole").pem())
+                .expect("a file can be written");
+            std::fs::rename(&other, &path).expect("a file can be moved");
+            params.not_before.unix_timestamp()
+        };
+        let old = write(2000);
+        let of = path.clone();
+        let reload = Reload::new(vec![path.clone()], move || Ok(expiries(&of)?[0].not_before));
+        let reload = reload.expect("it is a certificate").presenting(Some(path.clone()));
+        let new = write(3000);
+        assert_eq!(*reload.current().expect("the former stays"), old);
+        assert_eq!(*reload.current_at(new - 1).expect("the former stays"), old);
+        assert_eq!(*reload.current_at(new).expect("it was read"), new);
     }
 }

@@ -61,11 +61,18 @@ pub(super) async fn watch(files: Vec<PathBuf>, metrics: Arc<Metrics>) {
 }
 
 fn warn(now: i64, file: &std::path::Path, expiry: &Expiry) {
+    let (file, subject) = (file.display(), &expiry.subject);
+    if now < expiry.not_before {
+        let seconds_left = expiry.not_before - now;
+        tracing::warn!(
+            %file, subject, seconds_left,
+            "certificate is not valid yet; check the clocks"
+        );
+    }
     let Some(days_left) = days_left(now, expiry.not_after) else { return };
     let mut not_after = String::new();
     let seconds = u64::try_from(expiry.not_after).unwrap_or_default();
     timestamp::append_ms(&mut not_after, seconds.saturating_mul(1000));
-    let (file, subject) = (file.display(), &expiry.subject);
     if days_left < 0 {
         tracing::error!(%file, subject, not_after, "certificate has expired; replace the file");
     } else {
