@@ -109,7 +109,11 @@ fn every_rejection_names_the_member_and_the_remedy() {
     let fork = Known::ClonedDirectory { here: address(1), other: address(2) };
     let cases: [(Hello, Known, &[&str]); 8] = [
         (hello(|_| {}), fork, &["member a at 10.0.0.1:2380", "10.0.0.2:2380", "clone", "remove"]),
-        (hello(|_| {}), Known::Removed, &["member a", "removed", "empty its data directory"]),
+        (
+            hello(|_| {}),
+            Known::Removed,
+            &["member a", "removed", "forced", "empty its data directory"],
+        ),
         (hello(|hello| hello.cluster = 0xEE), member, &["cluster ee", "cluster c1", "check"]),
         (hello(|hello| hello.to = NodeId(0xC)), member, &["member a", "member c", "correct"]),
         (hello(|_| {}), Known::Stranger, &["does not know member a", "add"]),

@@ -144,6 +144,8 @@ fn a_forced_member_refuses_the_members_it_gave_up() {
     for other in others {
         let ended = other.wait();
         assert!(matches!(ended, Err(NodeError::Ended(StopReason::Removed(_)))), "{ended:?}");
+        let advice = ended.expect_err("it was given up").to_string();
+        assert!(advice.contains("KEEP this data directory"), "{advice}");
     }
     propose(&alone, b"after");
     assert_eq!(journal(&alone), [&b"before"[..], b"alone", b"after"].map(<[u8]>::to_vec));

@@ -355,9 +355,11 @@ impl std::fmt::Display for StopReason {
         match self {
             StopReason::Removed(id) => write!(
                 f,
-                "member {id} was removed from the cluster and has stopped; to bring this host \
-                 back, empty its data directory, add it as a new member (jangada member add) and \
-                 start it with the initial cluster state \"existing\""
+                "member {id} was removed from the cluster and has stopped; if another member was \
+                 forced into a new cluster, KEEP this data directory until you have chosen one \
+                 history, since it may hold writes that the forced member lacks; otherwise, to \
+                 bring this host back, empty its data directory, add it as a new member (jangada \
+                 member add) and start it with the initial cluster state \"existing\""
             ),
             StopReason::Wiped { id, witness } => write!(
                 f,
