@@ -22,6 +22,8 @@ pub enum JoinError {
         cluster: usize,
         /// The number of members in the flags.
         named: usize,
+        /// The peer URLs in the flags that no member of the cluster has.
+        surplus: Vec<String>,
     },
     /// The flags name a member that the cluster does not have.
     Unmatched {
@@ -31,6 +33,9 @@ pub enum JoinError {
         unnamed: Vec<String>,
     },
 }
+
+/// The cluster knows this member, but others may have left since `member add` printed the flags.
+const CURRENT: &str = "write the members that 'jangada member list' shows into --initial-cluster";
 
 impl std::fmt::Display for JoinError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -45,17 +50,18 @@ impl std::fmt::Display for JoinError {
                 f,
                 "error validating peerURLs: unmatched member while checking PeerURLs: {error}"
             ),
-            JoinError::Count { cluster, named } => write!(
+            JoinError::Count { cluster, named, surplus } => write!(
                 f,
                 "error validating peerURLs: member count is unequal: the cluster has {cluster} \
-                 members, and --initial-cluster names {named}; add this member first (jangada \
-                 member add), and write what that prints"
+                 members, and --initial-cluster names {named}; the cluster has no member at {}; \
+                 {CURRENT}",
+                surplus.join(",")
             ),
             JoinError::Unmatched { named, unnamed } => write!(
                 f,
                 "error validating peerURLs: unmatched member while checking PeerURLs: \
-                 --initial-cluster names {}, where the cluster has no member; it has members at {}; write \
-                 what 'jangada member add' printed, or look with 'jangada member list'",
+                 --initial-cluster names {}, where the cluster has no member; it has members at {}; \
+                 {CURRENT}",
                 named.join(","),
                 unnamed.join(",")
             ),
@@ -106,11 +112,6 @@ pub(super) fn join(config: &Config, security: &dyn Security) -> Result<Start, Ru
 /// not name all members, because others may have been added since. The URLs come from the flags.
 fn matched(config: &Config, member_list: MemberList) -> Result<Start, RunError> {
     let named = &config.initial.members;
-    if member_list.members.len() < named.len() {
-        return Err(
-            JoinError::Count { cluster: member_list.members.len(), named: named.len() }.into()
-        );
-    }
     let own_urls = config.own_urls()?;
     let mut own = None;
     let mut left: Vec<&Url> = named.iter().flat_map(|member| &member.peer_urls).collect();
@@ -126,8 +127,12 @@ fn matched(config: &Config, member_list: MemberList) -> Result<Start, RunError> 
         }
     }
     let Some(member) = own.filter(|_| left.is_empty()) else {
-        let named = left.into_iter().map(Url::to_string).collect();
-        return Err(JoinError::Unmatched { named, unnamed }.into());
+        let surplus = left.into_iter().map(Url::to_string).collect();
+        let (cluster, named) = (member_list.members.len(), named.len());
+        return Err(match cluster < named {
+            true => JoinError::Count { cluster, named, surplus }.into(),
+            false => JoinError::Unmatched { named: surplus, unnamed }.into(),
+        });
     };
     let members = member_list.members.into_iter();
     let members =
@@ -234,6 +239,8 @@ mod tests {
         };
         let two = [(1, "http://10.0.0.1:1"), (4, "http://10.0.0.2:1")];
         check(&two, "member count is unequal: the cluster has 2 members");
+        let one_left = [two[0], (7, "http://10.0.0.3:1")];
+        check(&one_left, "no member at http://10.0.0.2:1; write the members that");
         let other = [two[0], two[1], (7, "http://10.0.0.9:1")];
         check(&other, "unmatched member while checking PeerURLs: --initial-cluster names");
         check(&other, "names http://10.0.0.3:1, where the cluster has no member");
