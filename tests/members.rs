@@ -462,6 +462,16 @@ fn members_that_all_get_new_peer_urls_find_one_another() {
 }
 
 #[test]
+fn a_running_member_warns_when_the_list_gives_it_another_address() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        let (id, urls) = (cluster.id(0).await, [format!("http://127.0.0.1:{}", free_port())]);
+        until(async || cluster.client(0).member_update(id, &urls).await.ok()).await;
+        cluster.process(0).logged("such as those of a clone").await;
+    });
+}
+
+#[test]
 fn a_member_joins_a_cluster_that_was_restored_without_urls() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 1).start().await;

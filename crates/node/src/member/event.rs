@@ -373,8 +373,9 @@ impl std::fmt::Display for StopReason {
                 f,
                 "member {id} runs on a cloned or an older copy of its data directory and has \
                  stopped: member {witness} knows of votes or entries that this copy does not hold; \
-                 if the host was cloned, delete the clone; if its disk was restored, remove the \
-                 member (jangada member remove {id}), add it again (jangada member add) and start \
+                 if the host was cloned, delete the clone and check that the member list has the \
+                 original's addresses; if its disk was restored, remove the member (jangada member \
+                 remove {id}), add it again (jangada member add) and start \
                  it with an empty data directory and the initial cluster state \"existing\""
             ),
             StopReason::EntriesLost { holder, leader } => write!(

@@ -167,23 +167,28 @@ impl OwnAddresses {
                 saved => saved?,
             }
         }
-        let (advertised, listed) = (own.advertised.join(","), own.listed.join(","));
         if own.replaces() != 0 {
             tracing::info!(
-                advertised,
-                listed,
+                advertised = own.advertised.join(","),
+                listed = own.listed.join(","),
                 "this member has moved: the addresses that it advertises replace those in the member \
                  list"
             );
         } else if !own.overruled.is_empty() && !own.advertised.is_empty() {
-            tracing::warn!(
-                advertised,
-                listed,
-                "the member list has other addresses for this member and takes precedence over its \
-                 flags; start it with the listed addresses, or change the list"
-            );
+            own.warn_overruled();
         }
         Ok(own)
+    }
+
+    /// A member cannot tell an operator's change from the move of its own clone.
+    fn warn_overruled(&self) {
+        tracing::warn!(
+            advertised = self.advertised.join(","),
+            listed = self.listed.join(","),
+            "the member list has other addresses for this member and takes precedence over its \
+             flags; if they are wrong, such as those of a clone, correct them (jangada member \
+             update); otherwise start it with the listed addresses"
+        );
     }
 
     /// The checksum of the listed addresses that the advertised ones replace; 0 if the list counts.
@@ -218,6 +223,9 @@ impl OwnAddresses {
         let is_listed = is_same(&self.listed, &self.advertised);
         if !is_listed && self.unconfirmed.contains(&self.listed.join(",")) {
             return false; // The late correction of an earlier move.
+        }
+        if !is_listed {
+            self.warn_overruled();
         }
         // The entry may not be durable in this member's log. After a crash it would arrive again,
         // and must not pass for an operator's change if the member has moved meanwhile.
