@@ -255,6 +255,34 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
     });
 }
 
+#[test]
+fn the_store_of_another_cluster_is_refused_and_the_log_is_kept() {
+    run(LIMIT, async {
+        // The foreign store ends within the log, or after it.
+        for (own_puts, foreign_puts) in [(20, 1), (1, 20)] {
+            let mut clusters = Vec::new();
+            for puts in [own_puts, foreign_puts] {
+                let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+                let mut acknowledged = Acknowledged::default();
+                acknowledged.fill(&mut cluster.client(0), puts, 100).await;
+                cluster.terminate(0).await;
+                clusters.push((cluster, acknowledged));
+            }
+            let [store, foreign] = [0, 1].map(|at| clusters[at].0.members[0].data.join("db"));
+            let (cluster, acknowledged) = &mut clusters[0];
+            let aside = cluster.home().join("db");
+            fs::rename(&store, &aside).expect("a file can be moved");
+            copy(&foreign, &store);
+            cluster.start(0);
+            cluster.process(0).logged("belongs to another cluster than the log").await;
+            assert!(!cluster.process(0).ended().await.success());
+            fs::rename(&aside, &store).expect("a file can be moved");
+            cluster.start(0);
+            acknowledged.verify(&mut cluster.client(0)).await;
+        }
+    });
+}
+
 /// An empty log in its place would look as if it was reset to a snapshot.
 #[test]
 fn a_missing_log_is_reported_at_every_start() {

@@ -49,7 +49,7 @@ pub use last_applied::LastApplied;
 pub use layout::Lsn;
 pub use memory_disk::{MemoryDisk, MemoryFile};
 pub use options::{Identity, Options};
-pub use owner::{is_unused, owner, remove_unused};
+pub use owner::{configuration_at, is_unused, owner, remove_unused};
 pub use preallocate::{Preallocation, Prepared};
 pub use recover::{Lost, PurgedCorruption, Recovered, Report};
 pub use segment::METADATA_BYTES_MAX;

@@ -1,9 +1,10 @@
 //! Reads the identity of a log without opening it, and removes an unused log.
 
-use jangada_raft::{HardState, Index, LogId};
+use jangada_raft::{Configuration, HardState, Index, LogId};
 
 use crate::disk::Disk;
 use crate::error::OpenError;
+use crate::last_applied::LastApplied;
 use crate::layout::segment_name;
 use crate::options::Identity;
 use crate::recover::{Progress, segment_numbers, survey};
@@ -26,6 +27,19 @@ pub fn owner<D: Disk>(disk: &D) -> Result<Option<Identity>, OpenError> {
         }
     }
     Ok(None)
+}
+
+/// The configuration in force at the state machine's last entry, or at the log's end if that is
+/// earlier. Unlike opening the log, this never resets it to a state machine that is ahead.
+///
+/// # Errors
+/// If the log could not be opened with this state machine.
+pub fn configuration_at<D: Disk>(
+    disk: &D,
+    last_applied: &LastApplied,
+) -> Result<Configuration, OpenError> {
+    let found = survey(disk, Progress::LastApplied(last_applied))?;
+    Ok(found.state.configuration_at(last_applied.applied.index).clone())
 }
 
 /// Whether the log was created and never used: it has no entry, no term and no vote. Its member has

@@ -32,6 +32,11 @@ pub enum NodeError {
         /// Whose log it should be.
         wanted: Identity,
     },
+    /// The state machine holds the state of another cluster than the log's.
+    ForeignState {
+        /// The log's directory.
+        directory: PathBuf,
+    },
     /// Reading the log's last entry failed.
     Read(WalError),
     /// The state that was saved for the state machine cannot be read.
@@ -75,6 +80,13 @@ impl std::fmt::Display for NodeError {
                 wanted.member,
                 wanted.cluster,
                 wanted.group
+            ),
+            NodeError::ForeignState { directory } => write!(
+                f,
+                "the state machine belongs to another cluster than the log in {}: the two have no \
+                 member in common; check both directories, and put this member's own state back, \
+                 or move the foreign state away if other members have the right one",
+                directory.display()
             ),
             NodeError::LogStore(error) => write!(f, "the log store cannot be opened: {error}"),
             NodeError::Read(error) => error.fmt(f),

@@ -24,7 +24,7 @@ use super::log_thread::OpenLog;
 use super::metrics::NodeMetrics;
 use super::peers::Directory;
 use super::transport::Carrier;
-use crate::applied_state::{AppliedState, PeerIncarnations};
+use crate::applied_state::{AppliedState, PeerIncarnations, members_of};
 use crate::clock::Clock;
 use crate::driver::Driver;
 use crate::handle::Handle;
@@ -318,6 +318,9 @@ fn open_log(
         return Wal::create(disk, options, identity, first).map_err(failed);
     }
     let last_applied = last_applied(config, applied_state);
+    if is_foreign_state(config.id, &disk, applied_state, &last_applied).map_err(&failed)? {
+        return Err(NodeError::ForeignState { directory });
+    }
     let options = config.log_options.clone();
     let (wal, recovered) =
         Wal::open_with_progress(disk, options, &last_applied).map_err(&failed)?;
@@ -327,6 +330,25 @@ fn open_log(
         return Err(NodeError::Foreign { directory, found, wanted: identity });
     }
     Ok((wal, recovered))
+}
+
+/// Whether log and state machine have no member in common. The applied state has no cluster ID.
+fn is_foreign_state(
+    own: NodeId,
+    disk: &FileDisk,
+    applied_state: &AppliedState,
+    last_applied: &LastApplied,
+) -> Result<bool, OpenError> {
+    let (present, removed) =
+        (applied_state.membership.configuration(), applied_state.membership.removed());
+    let knows = |id: NodeId| members_of(present).any(|it| it == id) || removed.contains(&id);
+    // Spares most starts a second scan of the log.
+    if present.voters.is_empty() || knows(own) {
+        return Ok(false);
+    }
+    // A new member may hold a state from before its addition.
+    let logged = jangada_wal::configuration_at(disk, last_applied)?;
+    Ok(!logged.voters.is_empty() && !members_of(&logged).any(knows))
 }
 
 /// Whether the directory holds the log of another member that never took part in a cluster. A start
