@@ -237,6 +237,7 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
         cluster.start(CORRUPTED);
         cluster.ready(CORRUPTED).await;
         acknowledged.verify(&mut cluster.client(CORRUPTED)).await;
+        cluster.process(CORRUPTED).logged("delete the moved file").await;
         let aside = store.with_extension("damaged");
         fs::remove_file(&aside).expect("it was set aside");
         for member in [0, 1] {
@@ -252,6 +253,28 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
             "no other member has its state"
         );
         assert!(store.exists() && !aside.exists(), "its only copy stays where it is");
+    });
+}
+
+#[test]
+fn a_truncated_log_and_a_missing_store_are_logged_as_errors() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let mut acknowledged = Acknowledged::default();
+        acknowledged.fill(&mut cluster.client(0), 150, 2000).await;
+        acknowledged.verify(&mut cluster.client(CORRUPTED)).await;
+        cluster.terminate(CORRUPTED).await;
+        let data = cluster.members[CORRUPTED].data.clone();
+        Corruption::Truncate { file: Which::Newest, percent: 50 }.strike(&data);
+        fs::remove_file(data.join("db")).expect("there is a store");
+        cluster.start(CORRUPTED);
+        cluster.process(CORRUPTED).logged("recovered from corruption in the log").await;
+        let log = cluster.process(CORRUPTED).log();
+        for text in ["found corruption in the log", "the store's file is missing"] {
+            let is_error = |line: &str| line.contains(text) && line.contains(r#""level":"error""#);
+            assert!(log.lines().any(is_error), "{text}:\n{log}");
+        }
+        acknowledged.verify(&mut cluster.client(CORRUPTED)).await;
     });
 }
 

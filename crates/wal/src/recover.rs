@@ -62,6 +62,14 @@ pub struct Report {
     pub repaired: u64,
 }
 
+impl Report {
+    /// Whether entries were corrupt, which no crash explains.
+    #[must_use]
+    pub fn has_corrupt_entries(&self) -> bool {
+        self.purged.is_some() || self.lost.is_some() || 0 < self.faulty
+    }
+}
+
 /// Corruption in purged entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PurgedCorruption {

@@ -182,6 +182,10 @@ impl EngineError {
     }
 }
 
+/// Never a copy of another member's directory, which would make this member its clone.
+const REMEDY: &str =
+    "a member with peers repairs this when it starts, and a single member needs a backup";
+
 impl std::fmt::Display for EngineError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -194,26 +198,18 @@ impl std::fmt::Display for EngineError {
             EngineError::Unavailable => {
                 write!(f, "the store's file failed before and is not open; see the first failure")
             }
-            EngineError::Corrupted(error) => write!(
-                f,
-                "the store's file is corrupt ({error}); replace this member's data by a copy from \
-                 the others"
-            ),
-            EngineError::CorruptedRow { revision: Revision { main, sub }, reason } => write!(
-                f,
-                "the store's row {main}.{sub} is corrupt ({reason}); replace this member's data by \
-                 a copy from the others"
-            ),
-            EngineError::Missing(Revision { main, sub }) => write!(
-                f,
-                "the store's row {main}.{sub} is missing; replace this member's data by a copy \
-                 from the others"
-            ),
-            EngineError::Meta(what) => write!(
-                f,
-                "the store's metadata contradict its rows ({what}); replace this member's data by a \
-                 copy from the others"
-            ),
+            EngineError::Corrupted(error) => {
+                write!(f, "the store's file is corrupt ({error}); {REMEDY}")
+            }
+            EngineError::CorruptedRow { revision: Revision { main, sub }, reason } => {
+                write!(f, "the store's row {main}.{sub} is corrupt ({reason}); {REMEDY}")
+            }
+            EngineError::Missing(Revision { main, sub }) => {
+                write!(f, "the store's row {main}.{sub} is missing; {REMEDY}")
+            }
+            EngineError::Meta(what) => {
+                write!(f, "the store's metadata contradict its rows ({what}); {REMEDY}")
+            }
             EngineError::Format(version) => write!(
                 f,
                 "the store's file has format {version}, this build knows {}; run a build that \

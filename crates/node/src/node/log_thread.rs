@@ -20,7 +20,7 @@ use crate::handle::Shared;
 use crate::log::Log;
 use crate::log_store::StoredLog;
 use crate::machine::StateMachine;
-use crate::member::{Event, LogBatch, LogPurge, LogRead, LogWritten, RepairCommand};
+use crate::member::{Event, LogBatch, LogPurge, LogRead, LogWritten, RepairCommand, RepairResult};
 
 pub(super) enum Job {
     Write(LogBatch),
@@ -163,6 +163,9 @@ impl<M: StateMachine> LogThread<M> {
                 }
                 Some(Job::Repair(command)) => {
                     if let Some(result) = self.until_there_is_space(|log| log.repair(&command)) {
+                        if matches!(result, RepairResult::Missing(0) | RepairResult::Recovered) {
+                            tracing::info!("recovered from corruption in the log");
+                        }
                         self.shared.push(Event::Repaired(result));
                     }
                 }

@@ -103,6 +103,11 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         Some(store) => recover_store(&config, store, &disk, &applied_state)?,
         None => recover_wal(&config, &disk, &applied_state)?,
     };
+    if recovered.report.has_corrupt_entries() {
+        tracing::error!(found = %recovered.report, "found corruption in the log");
+    } else if recovered.recovering {
+        tracing::warn!("still recovering from corruption in the log; this member does not vote");
+    }
     let boot_id = random()?;
     let MemberMetadata { peer_incarnations, quarantine } =
         MemberMetadata::decode(&recovered.metadata)?;

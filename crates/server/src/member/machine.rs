@@ -11,6 +11,19 @@ use crate::prometheus::Histogram;
 
 pub(crate) const STORE_FILE: &str = "db";
 
+/// For a member with a log. Its first start created the store before the log.
+pub(super) fn report_if_lost(directory: &Path) {
+    let path = directory.join(STORE_FILE);
+    let is_missing = |error: std::io::Error| error.kind() == std::io::ErrorKind::NotFound;
+    if path.metadata().map_or_else(is_missing, |file| file.len() == 0) {
+        tracing::error!(
+            path = %path.display(),
+            "the store's file is missing or empty; this member needs its whole log, or a snapshot \
+             of another member, to rebuild it"
+        );
+    }
+}
+
 /// Opens the store, and starts the thread that persists it.
 ///
 /// A corrupted file is moved aside if `others` reports that other members have the state. The
@@ -28,7 +41,8 @@ pub(super) fn open(
             let aside = jangada_kv::rename_corrupt_file(&path).map_err(io)?;
             tracing::error!(
                 aside = %aside.display(),
-                "{error}; moved it aside; the other members will send their state"
+                "{error}; moved it aside; the other members will send their state; delete the \
+                 moved file once they have, or earlier if the disk lacks space for both"
             );
             open_machine(&path, options)?
         }

@@ -205,6 +205,9 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     });
     let commits = metrics.backend_commit.clone();
     let others = || !config.force_new_cluster && start::others_hold_the_state(&disk, start.member);
+    if has_log {
+        machine::report_if_lost(&config.data_dir);
+    }
     let (machine, engine) = machine::open(&config.data_dir, engine_options, commits, others)?;
     let machine = machine.reporting(Arc::clone(&metrics));
     let store = machine.reader().clone();
@@ -228,8 +231,8 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let startup = clean_shutdown.startup(applied, has_log)?;
     if startup == Startup::Crashed {
         tracing::warn!(
-            "restarted after a crash, or a stop with a full disk; local reads are refused until a \
-             leader confirms the state"
+            "restarted after a crash, a stop with a full disk, or the loss of the store; local \
+             reads are refused until a leader confirms the state"
         );
     }
     let member = LocalMemberOptions {
