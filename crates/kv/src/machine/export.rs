@@ -23,6 +23,8 @@ use crate::store::memory::MemoryRow;
 pub struct Export {
     meta: Meta,
     rows: Rows,
+    /// Learns of corrupt rows, so that the member stops as after any other read of them.
+    reader: ReadHandle,
 }
 
 impl std::fmt::Debug for Export {
@@ -59,7 +61,7 @@ impl ReadHandle {
                 let snapshot = engine.snapshot()?;
                 let mut meta = snapshot.meta()?.unwrap_or_default();
                 meta.alarms.retain(Alarm::is_listed);
-                Ok(Export { meta, rows: Rows::Engine(snapshot) })
+                Ok(Export { meta, rows: Rows::Engine(snapshot), reader: self.clone() })
             }
             History::Memory(contents) => {
                 let compacted = Some(store.compact_revision()).filter(|revision| 0 < *revision);
@@ -78,7 +80,7 @@ impl ReadHandle {
                     content.row(&key, version_id).encode(&mut message);
                     (RowKey::new(version_id.revision, version_id.tombstone), message)
                 });
-                Ok(Export { meta, rows: Rows::Memory(rows.collect()) })
+                Ok(Export { meta, rows: Rows::Memory(rows.collect()), reader: self.clone() })
             }
         }
     }
@@ -152,7 +154,7 @@ impl Export {
             return Ok(());
         }
         let mut refused = None;
-        snapshot.rows_after(Table::Rows, None, &mut |row_key, sealed| {
+        let read = snapshot.rows_after(Table::Rows, None, &mut |row_key, sealed| {
             let (revision, _) = RowKey::decode(row_key)
                 .map_err(|error| EngineError::corrupted(Revision::default(), error))?;
             let message = unseal(row_key, sealed);
@@ -164,7 +166,13 @@ impl Export {
                     Ok(Next::Stop)
                 }
             }
-        })?;
+        });
+        if let Err(error) = &read
+            && error.is_corruption()
+        {
+            self.reader.fail(error.clone());
+        }
+        read?;
         refused.map_or(Ok(()), Err)
     }
 }

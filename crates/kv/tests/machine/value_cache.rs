@@ -156,6 +156,18 @@ fn a_slow_read_does_not_cache_a_value_that_was_replaced_meanwhile() {
 }
 
 #[test]
+fn corruption_that_an_export_finds_is_a_fault_of_the_store() {
+    let disk = Disk::default();
+    let (_subject, reader) = filled(&disk);
+    // The scan leaves only the last rows in the engine's cache.
+    reader.range_in_slices(&all()).1.expect("the disk is well");
+    disk.corruption(&value(evicted(&reader)[0]));
+    let export = reader.export().expect("the metadata are intact");
+    let error = export.rows::<EngineError>(&mut |_, _| Ok(())).expect_err("a row is corrupt");
+    assert_eq!(reader.fault(), Some(error));
+}
+
+#[test]
 fn a_corrupted_value_is_not_served() {
     let disk = Disk::default();
     let (_subject, reader) = filled(&disk);
