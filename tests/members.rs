@@ -745,6 +745,26 @@ fn followers_whose_deleted_logs_take_nothing_more_still_save_a_snapshot() {
     });
 }
 
+#[test]
+fn leadership_is_not_transferred_to_a_member_whose_disk_counts_as_full() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let full = (cluster.leader().await + 1) % 3;
+        let id = cluster.id(full).await;
+        std::fs::remove_dir_all(&cluster.members[full].data).expect("a folder can be removed");
+        cluster.process(full).logged("was deleted or moved").await;
+        let label = format!("jangada_disk_full{{server_id=\"{id:x}\"}} 1");
+        until(async || {
+            let leader = cluster.leader().await;
+            let address = cluster.members[leader].client_url.trim_start_matches("http://");
+            get_http(address, "/metrics").await.filter(|metrics| metrics.contains(&label))?;
+            let refusal = cluster.client(leader).move_leader(id).await.err()?;
+            refusal.message().contains("bad leader transferee").then_some(())
+        })
+        .await;
+    });
+}
+
 fn jangada(cluster: &Cluster, member: usize, line: &str) -> std::process::Output {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
     command.args(line.split(' ')).arg("--timeout=60s");

@@ -810,7 +810,13 @@ impl<T: Timer> MemberApi for LocalMember<T> {
     }
 
     async fn transfer_leadership(&self, to: u64) -> Result<(), ApiError> {
-        let Inner { member, timer, .. } = &*self.inner;
+        let Inner { member, timer, disks, .. } = &*self.inner;
+        // Writes would pause for an election timeout, and the member would not lead for long.
+        if lock(disks).full().contains(&to) {
+            let to = NodeId(to);
+            tracing::warn!(%to, "refused to transfer leadership to a member with a full disk");
+            return Err(ApiError::BadLeaderTransferee);
+        }
         let transferred = member.handle.transfer_leadership(Some(NodeId(to)));
         match timer.within(member.request_timeout, transferred).await {
             Some(Ok(_)) => Ok(()),
@@ -863,7 +869,11 @@ impl<T: Timer> MemberApi for LocalMember<T> {
             )
             .sample(&[], cache.evictions);
         exposition
-            .family("jangada_wal_disk_full", Kind::Gauge, "1 while the log waits for disk space.")
+            .family(
+                "jangada_wal_disk_full",
+                Kind::Gauge,
+                "1 while the log uses its reserve, or waits for disk space.",
+            )
             .sample(&[], u8::from(metrics.log_full.load(Ordering::Relaxed)));
         exposition
             .family(
