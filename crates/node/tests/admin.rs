@@ -165,3 +165,19 @@ fn a_rejected_member_stops_once_the_reason_is_certain() {
         [Observed::Stopped(StopReason::Wiped { id: SELF, witness: THREE })]
     );
 }
+
+#[test]
+fn a_peer_that_was_never_met_and_has_no_vote_stops_no_member_that_has_a_leader() {
+    let witness = NodeId(9);
+    let cloned = || Event::Rejected { by: witness, reason: PeerRejection::ClonedDirectory };
+    for mut harness in [Harness::leader(), Harness::follower()] {
+        harness.step([cloned()]);
+        assert_eq!(harness.observed, []);
+    }
+
+    // No leader has accepted this process, so it may be a copy.
+    let mut harness = Harness::start(MemoryLog::default(), Default::default());
+    harness.step([cloned()]);
+    let stopped = Observed::Stopped(StopReason::ClonedDirectory { id: SELF, witness });
+    assert_eq!(harness.observed, [stopped]);
+}

@@ -249,6 +249,8 @@ impl<M: StateMachine> Member<M> {
                 }
                 StopReason::Wiped { id: self.id, witness: by }
             }
+            // Any program may listen at the address of a member that has not started yet.
+            PeerRejection::ClonedDirectory if is_stranger && self.may_doubt(by) => return,
             // One witness is enough. If this copy continued with peers that have not noticed it
             // yet, two copies could vote in one term.
             PeerRejection::ClonedDirectory => {
@@ -256,6 +258,14 @@ impl<M: StateMachine> Member<M> {
             }
         };
         self.end(stop_reason);
+    }
+
+    /// Whether the witness has no vote, and a voter other than this member has accepted this
+    /// process. A real witness repeats its rejection, so a copy stops once either has changed.
+    fn may_doubt(&self, witness: NodeId) -> bool {
+        let configuration = self.raft.configuration();
+        let is_accepted = self.leader().is_some() && configuration.voters != [self.id];
+        is_accepted && !configuration.is_voter(witness)
     }
 
     /// A leader transfers leadership first, and a caller that requested the removal here gets its
