@@ -154,9 +154,9 @@ impl Refusal {
             code: RefusalCode::Removed,
             sentence: format!(
                 "member {dialer}, which dialled member {member}, was removed from the cluster; stop \
-                 it; if this cluster was forced, that member may hold writes which the cluster lacks, \
-                 so keep its data until you have chosen one history; otherwise empty its data \
-                 directory and add it as a new member"
+                 it; if this cluster was forced, that member may hold writes which the cluster \
+                 lacks, so keep its data until you have chosen one history; otherwise empty its \
+                 data directory and add it as a new member"
             ),
         }
     }

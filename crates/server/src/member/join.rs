@@ -60,8 +60,8 @@ impl std::fmt::Display for JoinError {
             JoinError::Unmatched { named, unnamed } => write!(
                 f,
                 "error validating peerURLs: unmatched member while checking PeerURLs: \
-                 --initial-cluster names {}, where the cluster has no member; it has members at {}; \
-                 {CURRENT}",
+                 --initial-cluster names {}, where the cluster has no member; it has members at \
+                 {}; {CURRENT}",
                 named.join(","),
                 unnamed.join(",")
             ),
