@@ -104,10 +104,11 @@ impl StateMachine for KvMachine {
                 payload,
             }
         });
+        let had_auth = self.reader.is_auth_enabled();
         let applied = self.machine.apply(entries).unwrap_or_else(|error| panic!("{error}"));
         if let Some(timing) = timing {
             timing.report(commands, &applied);
-            reports::report_auth_changes(commands, &applied);
+            reports::report_auth_changes(commands, &applied, had_auth);
         }
         let result = |o: jangada_kv::ApplyResult| ApplyResult { reply: o.reply, digest: o.digest };
         results.extend(applied.into_iter().map(result));

@@ -61,14 +61,21 @@ impl<'a> Timing<'a> {
     }
 }
 
-/// The texts are etcd's.
-pub(super) fn report_auth_changes(commands: &[Entry], outcomes: &[ApplyResult]) {
+/// The texts are etcd's. `is_enabled` is the state of authentication before these commands.
+pub(super) fn report_auth_changes(
+    commands: &[Entry],
+    outcomes: &[ApplyResult],
+    mut is_enabled: bool,
+) {
     for (command, outcome) in commands.iter().zip(outcomes) {
         let header = command.header();
         let found = AuthCommand::find(command.payload(), header.version);
         let Some((auth_info, change)) = found.filter(|_| outcome.reply.result.is_ok()) else {
             continue;
         };
+        if !is_news(&change, &mut is_enabled) {
+            continue;
+        }
         let mut proposed_at = String::new();
         timestamp::append_ms(&mut proposed_at, header.time_ms);
         let by = auth_info.as_ref().filter(|auth_info| !auth_info.is_anonymous());
@@ -81,6 +88,15 @@ pub(super) fn report_auth_changes(commands: &[Entry], outcomes: &[ApplyResult]) 
             "proposed-at" = proposed_at,
             "{what}"
         );
+    }
+}
+
+/// The first login after a restore enables authentication again, only to set the key for tokens.
+fn is_news(change: &AuthCommand, is_enabled: &mut bool) -> bool {
+    match change {
+        AuthCommand::Enable { .. } => !std::mem::replace(is_enabled, true),
+        AuthCommand::Disable => std::mem::replace(is_enabled, false),
+        _ => true,
     }
 }
 
@@ -115,9 +131,18 @@ fn logged(change: &AuthCommand) -> LoggedChange<'_> {
 
 #[cfg(test)]
 mod tests {
-    use jangada_kv::auth::PasswordHash;
+    use jangada_kv::auth::{PasswordHash, TOKEN_KEY_BYTES, TokenKey};
 
     use super::*;
+
+    #[test]
+    fn enabling_is_logged_only_if_authentication_was_disabled() {
+        let enable = AuthCommand::Enable { key: TokenKey([1; TOKEN_KEY_BYTES]) };
+        let mut is_enabled = true;
+        let changes = [&enable, &AuthCommand::Disable, &enable, &enable];
+        let news = changes.map(|change| is_news(change, &mut is_enabled));
+        assert_eq!(news, [false, true, true, false]);
+    }
 
     #[test]
     fn logged_auth_changes_contain_names_but_no_secrets() {
