@@ -33,7 +33,7 @@ pub(super) struct Reach<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
     QuorumLost,
-    /// A quorum is reachable but has elected no leader.
+    /// A quorum is reachable, but has no leader that this member reaches.
     NoLeader,
     /// The leader has a quorum, but other members are unreachable.
     MembersMissing,
@@ -175,7 +175,10 @@ impl Report {
         match self.condition {
             Some(Condition::QuorumLost) => format!("{counted}: writes are refused"),
             Some(Condition::NoLeader) => {
-                format!("{counted}, but they have elected no leader: writes are refused")
+                format!(
+                    "{counted}, but this member knows no leader and refuses writes; if the others \
+                     have one, check the connections to it"
+                )
             }
             // Only learners are unreachable.
             Some(Condition::MembersMissing) if count == *voters => {
@@ -307,8 +310,9 @@ mod tests {
 
     #[test]
     fn a_quorum_without_a_leader_is_reported_after_some_elections() {
-        let sentence = "3 of 3 members reachable (m1, m2, m3), 2 needed, but they have elected no \
-                        leader: writes are refused";
+        let sentence = "3 of 3 members reachable (m1, m2, m3), 2 needed, but this member knows no \
+                        leader and refuses writes; if the others have one, check the connections \
+                        to it";
         assert_eq!(Looks::new(3).look(20, 0, &[2, 3]), [line(6, sentence)]);
     }
 

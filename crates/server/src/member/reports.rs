@@ -1,4 +1,4 @@
-//! Writes the log lines that `quorum.rs` and `slow_disk.rs` decide on.
+//! Writes the log lines that `quorum.rs` and `slow_disk.rs` decide on, and those about stalls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,32 @@ pub(super) fn learn_names(store: &ReadHandle) {
     names::learn(members.iter().map(|member| (member.id, &*member.name)));
 }
 
+/// Much longer than a commit of the store, or the first contact of a leader, takes.
+const STALL_PATIENCE: Duration = Duration::from_secs(10);
+
+const STALL_REPEAT: Duration = Duration::from_secs(60);
+
+/// Decides when to log a wait that makes no progress.
+#[derive(Default)]
+struct Stall {
+    /// The position at which it waits, and when the next line is due.
+    waiting: Option<(u64, Duration)>,
+}
+
+impl Stall {
+    /// `position` is `None` while there is nothing to wait for.
+    fn is_due(&mut self, now: Duration, position: Option<u64>) -> bool {
+        let unchanged = self.waiting.filter(|(before, _)| Some(*before) == position);
+        let due = unchanged.map_or(now + STALL_PATIENCE, |(_, due)| due);
+        let next = if due <= now { now + STALL_REPEAT } else { due };
+        self.waiting = position.map(|position| (position, next));
+        due <= now
+    }
+}
+
 pub(super) struct Reports {
+    joining: Stall,
+    store: Stall,
     quorum: QuorumWatch,
     disk: DiskReports,
     /// The number of messages from each connected peer, and since when it has not changed.
@@ -33,6 +58,8 @@ pub(super) struct Reports {
 impl Reports {
     pub(super) fn new(election_timeout: Duration, metrics: Arc<Metrics>) -> Reports {
         Reports {
+            joining: Stall::default(),
+            store: Stall::default(),
             quorum: QuorumWatch::new(election_timeout),
             disk: DiskReports::default(),
             received: BTreeMap::new(),
@@ -52,6 +79,31 @@ impl Reports {
             SlowDiskObservation { own, leader, writing: metrics.log_write_lasts(), slow, slowest };
         if let Some(line) = self.disk.step(now, &observed) {
             tracing::warn!(took = ?line.took, "{}", line.sentence(names::name_of));
+        }
+        self.look_at_stalls(now, api, leader.is_some());
+    }
+
+    fn look_at_stalls(&mut self, now: Duration, api: &LocalMember, has_leader: bool) {
+        let (status, store) = (api.node_status(), api.store());
+        // `QuorumWatch` reports nothing before this member knows the voters.
+        let is_unreached = !has_leader && status.configuration.voters.is_empty();
+        if self.joining.is_due(now, is_unreached.then_some(0)) {
+            tracing::warn!(
+                "no leader has reached this new member; check that the others have a leader, and \
+                 that they can connect to this member's peer URLs"
+            );
+        }
+        // The store also waits for the log and for space, which have their own lines.
+        let is_log_slow = self.silence_max < Duration::from_micros(status.log_stalled_us);
+        let is_held_up = is_log_slow || status.log_full || store.is_short_of_space();
+        let (lag_bytes, durable_index) = (store.engine_lag_bytes(), store.durable_index());
+        if self.store.is_due(now, (0 < lag_bytes && !is_held_up).then_some(durable_index)) {
+            tracing::warn!(
+                lag_bytes,
+                durable_index,
+                "the store's writes make no progress; check the disk of the data directory, and \
+                 stop this member if it hangs"
+            );
         }
     }
 
@@ -114,5 +166,24 @@ impl Reports {
             Some(Condition::MembersMissing) => tracing::warn!(reachable, unreachable, "{sentence}"),
             None => tracing::info!(reachable, unreachable, "{sentence}"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The seconds at which a line is due.
+    fn lines(position: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
+        let mut stall = Stall::default();
+        (0..100).filter(|at| stall.is_due(Duration::from_secs(*at), position(*at))).collect()
+    }
+
+    #[test]
+    fn only_a_wait_without_progress_is_reported() {
+        assert_eq!(lines(|_| Some(7)), [10, 70]);
+        assert_eq!(lines(|at| Some(at.min(50))), [60]);
+        assert_eq!(lines(|at| (at % 9 != 0).then_some(7)), [0; 0]);
+        assert_eq!(lines(|_| None), [0; 0]);
     }
 }
