@@ -48,7 +48,7 @@ impl Config {
         if !self.data_dir.join(RESTORING).exists() {
             return Ok(());
         }
-        let problem = "a restore into it was interrupted; restore it once more";
+        let problem = "a restore into it failed or was interrupted; restore it once more";
         Err(unusable(DATA, &self.data_dir, problem.to_owned()))
     }
 }

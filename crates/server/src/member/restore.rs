@@ -89,10 +89,11 @@ pub fn restore(config: &Config, what: &Restoration) -> Result<Restored, Snapshot
     let begun = Begun::begin(config)?;
     let restored = fill(config, what, &start, &file, &directories);
     // Empties the directories again, so that the user can free space and repeat the command.
-    if restored.is_err() && clear(config).is_err() {
-        return restored;
+    // The marker stays, or a server would start an empty cluster there.
+    match restored {
+        Ok(_) => begun.end()?,
+        Err(_) => drop(clear(config)),
     }
-    begun.end()?;
     restored
 }
 

@@ -194,6 +194,23 @@ async fn corrupted_snapshots_and_existing_data_directories_are_rejected() {
 }
 
 #[tokio::test]
+async fn a_failed_restore_leaves_the_marker_that_prevents_a_start() {
+    let server = Server::start().await;
+    let folder = TempDir::new().expect("a temporary folder can be made");
+    let path = snapshot(&server, &folder).await;
+    // The log next to etcd's database is read only after the restore has begun.
+    let [database, log, data] = ["snap/db", "wal", "data"].map(|name| folder.path().join(name));
+    std::fs::create_dir(folder.path().join("snap")).expect("there is space");
+    std::fs::copy(&path, &database).expect("there is space");
+    std::fs::write(log, "no directory").expect("there is space");
+    let error = restored(&database, &data, 0).expect_err("it cannot read the log").to_string();
+    assert!(error.contains("its log is unreadable"), "{error}");
+    assert!(data.join("restoring").exists() && !data.join("db").exists());
+    restored(&path, &data, 0).expect("the next restore replaces it");
+    assert!(!data.join("restoring").exists());
+}
+
+#[tokio::test]
 async fn a_client_gets_one_snapshot_after_the_other() {
     let server = Server::start().await;
     for n in 0..8 {
