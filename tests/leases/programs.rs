@@ -6,10 +6,10 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Output, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::LIMIT;
-use super::support::cluster::Cluster;
+use super::support::cluster::{Cluster, Plan, Program};
 use super::support::process::Process;
-use super::support::run;
 use super::support::third_party::{self, Etcd};
+use super::support::{run, until, users};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim().to_owned()
@@ -258,6 +258,114 @@ fn a_lock_is_held_until_its_command_ends() {
         first.tell(Signal::TERM);
         assert_eq!(first.line(), "ends");
         assert_eq!(first.ended().code(), Some(7));
+        assert_eq!(second.line(), "then");
+    });
+}
+
+#[test]
+fn renewals_and_listeners_outlast_an_outage_of_all_members() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        let id = ran(jangada(&cluster, &["lease", "grant", "30"]));
+        ran(jangada(&cluster, &["put", "e/1", "first"]));
+        let start = |words: &[&str]| {
+            Process::start(words[0], jangada(&cluster, words), &cluster.home().join(words[0]))
+        };
+        let mut renewal = start(&["lease", "keep-alive", &id]);
+        let mut listener = start(&["elect", "e", "--listen"]);
+        renewal.logged("renewed").await;
+        listener.logged("first").await;
+        cluster.kill(0).await;
+        renewal.logged("; retrying").await;
+        listener.logged("; retrying").await;
+        cluster.start_all().await;
+        ran(jangada(&cluster, &["put", "e/1", "second"]));
+        listener.logged("second").await;
+    });
+}
+
+#[test]
+fn holders_notice_that_their_key_is_deleted() {
+    run(LIMIT, async {
+        let cluster = Plan::new(Program::Jangada, 1).start().await;
+        let script = "echo held; exec cat";
+        let lines: [&[&str]; 3] =
+            [&["lock", "a"], &["lock", "a", "--", "sh", "-c", script], &["elect", "a", "me"]];
+        for words in lines {
+            let mut command = jangada(&cluster, words);
+            command.stdin(Stdio::piped());
+            let mut holder = Running::start(command);
+            // `wait` would close it, which ends `cat`.
+            let _input = holder.child.stdin.take();
+            holder.line();
+            ran(jangada(&cluster, &["del", "a/", "--prefix"]));
+            let status =
+                until(|| std::future::ready(holder.child.try_wait().expect("it ran"))).await;
+            assert_eq!(status.code(), Some(1), "{words:?}");
+        }
+    });
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_hangup_goes_to_the_command_unless_it_is_ignored() {
+    run(LIMIT, async {
+        let cluster = Plan::new(Program::Jangada, 1).start().await;
+        let script = "trap 'exit 5' HUP; trap 'exit 7' TERM; echo held; \
+                      while kill -0 $PPID; do sleep 0.01; done";
+        let lock = jangada(&cluster, &["lock", "a", "--", "sh", "-c", script]);
+        for (disposition, status) in [("--default-signal=HUP", 5), ("--ignore-signal=HUP", 7)] {
+            let mut command = Command::new("env");
+            command.arg(disposition).arg(lock.get_program()).args(lock.get_args());
+            let mut holder = Running::start(command);
+            holder.line();
+            holder.tell(Signal::HUP);
+            if status == 7 {
+                holder.tell(Signal::TERM);
+            }
+            assert_eq!(holder.ended().code(), Some(status));
+        }
+    });
+}
+
+#[test]
+fn locks_and_elections_do_not_retry_without_permission() {
+    run(LIMIT, async {
+        let cluster = Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4).start().await;
+        ran(jangada(&cluster, &["user", "add", "ada:x"]));
+        users::enable(&mut users::users(&cluster, 0)).await;
+        for line in ["lock a", "elect a me"] {
+            let words: Vec<&str> = line.split(' ').chain(["--user=ada:x"]).collect();
+            let log = cluster.home().join(format!("{}.log", words[0]));
+            let mut client = Process::start(line, jangada(&cluster, &words), &log);
+            client.logged("permission denied").await;
+            assert_eq!(client.ended().await.code(), Some(1));
+        }
+    });
+}
+
+#[test]
+fn a_waiter_logs_in_again_after_its_token_has_expired() {
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4);
+        let cluster = plan.flag("auth-token", "jwt,sign-method=HS256,priv-key=key,ttl=3s");
+        let mut cluster = cluster.prepare();
+        std::fs::write(cluster.home().join("key"), [7; 32]).expect("there is space");
+        cluster.start_all().await;
+        users::enable(&mut users::users(&cluster, 0)).await;
+        let as_root = |words: &[&str]| jangada(&cluster, &[&["--user=root:x"], words].concat());
+        let mut first = Running::start(as_root(&["lock", "a"]));
+        first.line();
+        let mut second = Running::start(as_root(&["lock", "a", "--", "echo", "then"]));
+        until(async || {
+            let keys = as_root(&["get", "a/", "--prefix", "--keys-only"]).output().ok()?;
+            (text(&keys.stdout).matches("a/").count() == 2).then_some(())
+        })
+        .await;
+        // The waiter's token is older than this one.
+        let token = users::login(&cluster, 0).await;
+        until(async || users::read_with(&cluster, 0, &token).await.err()).await;
+        first.interrupt();
         assert_eq!(second.line(), "then");
     });
 }

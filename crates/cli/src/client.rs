@@ -141,6 +141,11 @@ impl Client {
             match self.attempt(endpoint, share, &call).await {
                 Ok(answer) => return Ok(answer),
                 Err(Attempt::Refused(status)) if concerns_member(&status) => refusal = Some(status),
+                // For a write, this error is about a change of members.
+                Err(Attempt::Refused(status)) if status.message() == ApiError::Unhealthy.text() => {
+                    let cause = "the member has a full disk, or is quarantined; see 'alarm list'";
+                    refusal = Some(Status::unavailable(format!("{}: {cause}", status.message())));
+                }
                 Err(Attempt::Refused(status)) => return Err(refused(&status)),
                 Err(Attempt::NotSent(problem) | Attempt::Open(problem)) => {
                     problems.push(format!("{endpoint}: {problem}"));
@@ -352,12 +357,27 @@ pub(crate) fn is_refusal(status: &Status) -> bool {
         )
 }
 
+/// Whether another member, a new token or a later attempt may succeed.
+pub(crate) fn is_transient(status: &Status) -> bool {
+    use ApiError::{AuthOldRevision, InvalidAuthToken, NotSupportedForLearner};
+    let error = ApiError::of_text(status.message());
+    matches!(error, Some(AuthOldRevision | InvalidAuthToken | NotSupportedForLearner))
+        || is_in_doubt(code_of(status))
+        || status.code() == Code::Internal
+        || is_refusal(status)
+}
+
+/// Refused calls of locks and elections have the code `Unknown`, so the text decides.
+fn code_of(status: &Status) -> Code {
+    ApiError::of_text(status.message()).map_or(status.code(), ApiError::code)
+}
+
 fn is_in_doubt(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown)
 }
 
 /// Whether the rejection concerns only this member, so that another one may accept the request.
-fn concerns_member(status: &Status) -> bool {
+pub(crate) fn concerns_member(status: &Status) -> bool {
     let own = [ApiError::NotSupportedForLearner, ApiError::Corrupt, ApiError::DiskFull];
     own.iter().any(|error| error.text() == status.message())
 }
@@ -375,9 +395,7 @@ fn late(time: Duration) -> String {
 }
 
 fn classify(status: Status) -> Attempt {
-    // Refused calls of locks and elections have the code `Unknown`, so the text decides.
-    let code = ApiError::of_text(status.message()).map_or(status.code(), ApiError::code);
-    if is_refusal(&status) || !is_in_doubt(code) {
+    if is_refusal(&status) || !is_in_doubt(code_of(&status)) {
         return Attempt::Refused(status);
     }
     // The underlying error says more than the status.
@@ -457,12 +475,28 @@ fn root_cause(error: &dyn std::error::Error) -> String {
     while let Some(next) = cause.source() {
         cause = next;
     }
-    cause.to_string()
+    without_unix_times(cause.to_string())
+}
+
+/// Keeps "certificate expired (5 seconds ago)" of a TLS error, and drops the two Unix times.
+fn without_unix_times(text: String) -> String {
+    match (text.split_once(": verification time "), text.rsplit_once(" (")) {
+        (Some((problem, _)), Some((_, age))) => format!("{problem} ({age} by this host's clock"),
+        _ => text,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn certificate_errors_have_no_unix_times() {
+        let text = "certificate expired: verification time 9 (UNIX), but certificate is not valid \
+                    after 5 (4 seconds ago)";
+        let expect = "certificate expired (4 seconds ago) by this host's clock";
+        assert_eq!(without_unix_times(text.to_owned()), expect);
+    }
 
     #[test]
     fn write_errors_in_doubt_differ_from_rejections() {

@@ -10,6 +10,7 @@ pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
     child: Signal,
+    hangup: Option<Signal>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,6 +19,8 @@ pub(crate) enum Wake {
     Interrupt,
     /// SIGTERM, from `kill` or a service manager.
     Terminate,
+    /// SIGHUP; only after [`Signals::with_hangup`].
+    Hangup,
     Child,
 }
 
@@ -36,13 +39,27 @@ impl Signals {
             interrupt: open(SignalKind::interrupt())?,
             terminate: open(SignalKind::terminate())?,
             child: open(SignalKind::child())?,
+            hangup: None,
         })
+    }
+
+    /// Also receives SIGHUP, unless it may be ignored: a handler would undo `nohup`, for child
+    /// processes too. Only Linux tells that without `unsafe`.
+    pub(crate) fn with_hangup(mut self) -> Signals {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        let ignored = ignored.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
+        if ignored.is_some_and(|mask| mask & 1 == 0) {
+            self.hangup = signal(SignalKind::hangup()).ok();
+        }
+        self
     }
 
     pub(crate) async fn next(&mut self) -> Wake {
         tokio::select! {
             _ = self.interrupt.recv() => Wake::Interrupt,
             _ = self.terminate.recv() => Wake::Terminate,
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => Wake::Hangup,
             _ = self.child.recv() => Wake::Child,
         }
     }

@@ -61,7 +61,8 @@ Examples:
   jangada lease keep-alive 694d8c0cf1e4a2b3
   jangada lease keep-alive 694d8c0cf1e4a2b3 --once
 
-The exit status is 1 if the lease has expired.")]
+The exit status is 1 if the lease has expired, or if no renewal has succeeded
+for its TTL.")]
     KeepAlive {
         #[command(flatten)]
         lease: LeaseId,

@@ -1,7 +1,7 @@
 //! `lease`: grants, renews, lists and revokes leases.
 
 use std::io::{self, Write};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jangada_server::proto::etcdserverpb as pb;
 use pb::lease_client::LeaseClient;
@@ -17,6 +17,8 @@ use crate::arguments::{self, Format, Lease, LeaseCommand};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
+
+pub(super) const RETRY: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(options: &arguments::Client, lease: &Lease) -> Result<(), Failure> {
     let format = options.output.unwrap_or(Format::Simple);
@@ -162,9 +164,23 @@ async fn keep_alive(
     id: i64,
     once: bool,
 ) -> Result<(), Failure> {
+    // The lease lives at least until then, so an outage is no reason to give up earlier.
+    let mut ends = Instant::now();
+    let mut is_reported = false;
     loop {
+        let sent_at = Instant::now();
         // Each renewal has the command's whole time limit, whichever member responds.
-        let renewed = renew(options, id).await?;
+        let renewed = match renew(options, id).await {
+            Err(failure) if Instant::now() < ends => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    tell!("{failure}; retrying");
+                }
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+            renewed => renewed?,
+        };
+        (ends, is_reported) = (sent_at + Duration::from_secs(renewed.ttl.unsigned_abs()), false);
         if renewed.ttl <= 0 {
             let sentence = "the lease has expired or was revoked";
             return Err(Failure::Failed(sentence.to_owned()));

@@ -13,7 +13,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jangada_server::proto::etcdserverpb::lease_client::LeaseClient;
-use jangada_server::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest};
+use jangada_server::proto::etcdserverpb::watch_create_request::FilterType;
+use jangada_server::proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, WatchCreateRequest,
+};
 use jangada_server::proto::v3electionpb::election_client::ElectionClient;
 use jangada_server::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
 use jangada_server::proto::v3lockpb::LockRequest;
@@ -24,10 +27,10 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::kv::kv_client;
-use super::lease::{pause, renew};
-use super::watch::is_loss;
+use super::lease::{RETRY, pause, renew};
+use super::watch;
 use crate::arguments::{self, Elect, Format, Lock};
-use crate::client::{Channel, Client};
+use crate::client::{Channel, Client, concerns_member, is_transient};
 use crate::failure::Failure;
 use crate::output;
 use crate::signals::{Signals, Wake};
@@ -35,11 +38,12 @@ use crate::signals::{Signals, Wake};
 const KEY_VARIABLE: &str = "JANGADA_LOCK_KEY";
 const REVISION_VARIABLE: &str = "JANGADA_LOCK_REV";
 
-const RETRY: Duration = Duration::from_millis(500);
+/// A holder reads its key this often, because a member that is cut off sends no events.
+const RECHECK: Duration = Duration::from_secs(10);
 
 pub(crate) fn lock(options: &arguments::Client, lock: &Lock) -> Result<(), Failure> {
     Client::block_on(async {
-        let mut signals = Signals::open()?;
+        let mut signals = Signals::open()?.with_hangup();
         let lease = Held::grant(options, lock.ttl).await?;
         let done = locked(options, lock, &lease, &mut signals).await;
         lease.end().await;
@@ -61,9 +65,16 @@ async fn locked(
         wake = signals.next() => return match (lock.command.is_empty(), wake) {
             (true, _) => Ok(()),
             (false, Wake::Terminate) => Err(Failure::Command(SIGNALLED + SIGTERM)),
+            (false, Wake::Hangup) => Err(Failure::Command(SIGNALLED + SIGHUP)),
             (false, _) => Err(Failure::Command(SIGNALLED + SIGINT)),
         },
     };
+    let mut gone = pin!(async {
+        tokio::select! {
+            gone = gone => gone,
+            gone = deleted(options, &key, created) => gone,
+        }
+    });
     let Some((program, words)) = lock.command.split_first() else {
         print_lock(options, &key, created)?;
         return tokio::select! {
@@ -88,24 +99,29 @@ async fn locked(
                 status => Err(Failure::Command(status)),
             };
         }
-        let is_stopping = tokio::select! {
-            // A terminal sends Ctrl-C to the command as well.
-            wake = signals.next() => wake == Wake::Terminate,
+        let signal = tokio::select! {
+            wake = signals.next() => match wake {
+                Wake::Terminate => Some(Signal::TERM),
+                Wake::Hangup => Some(Signal::HUP),
+                // A terminal sends Ctrl-C to the command as well.
+                Wake::Interrupt | Wake::Child => None,
+            },
             gone = &mut gone, if !is_lost => {
                 tell!("{gone}; another client may take the lock, so the command receives SIGTERM");
                 is_lost = true;
-                true
+                Some(Signal::TERM)
             }
         };
-        if is_stopping {
+        if let Some(signal) = signal {
             // An error means that the command has just exited.
-            let _ = kill_process(Pid::from_child(&child), Signal::TERM);
+            let _ = kill_process(Pid::from_child(&child), signal);
         }
     }
 }
 
 /// Shells add this to the number of the signal that killed a command.
 const SIGNALLED: u8 = 128;
+const SIGHUP: u8 = 1;
 const SIGINT: u8 = 2;
 const SIGTERM: u8 = 15;
 
@@ -123,7 +139,7 @@ async fn take(
     lock: &Lock,
     lease: i64,
 ) -> Result<(Bytes, i64), Failure> {
-    let taken = insist(options, async |channel| {
+    let taken = insist(options, false, async |channel| {
         let request = LockRequest { name: bytes_of(&lock.name), lease };
         let key = LockClient::new(channel.clone()).lock(request).await?.into_inner().key;
         let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
@@ -135,10 +151,49 @@ async fn take(
     Ok((key, created.ok_or_else(lost)?))
 }
 
-/// Repeats a long request on the next member whenever one disconnects. The request must be
-/// idempotent.
+/// Resolves once the holder's key is deleted, which can happen while its lease lives. Errors are
+/// ignored: without a connection, the lease's TTL decides.
+async fn deleted(options: &arguments::Client, key: &Bytes, created: i64) -> Failure {
+    let watch_if_held = async |channel: Channel| {
+        let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let found = kv_client(channel.clone()).range(request).await?.into_inner();
+        if found.kvs.first().is_none_or(|kv| kv.create_revision != created) {
+            return Ok(None);
+        }
+        let request = WatchCreateRequest {
+            key: key.clone(),
+            start_revision: found.header.map_or(created, |header| header.revision) + 1,
+            filters: vec![FilterType::Noput as i32],
+            ..WatchCreateRequest::default()
+        };
+        watch::open(channel, request).await.map(Some)
+    };
+    let is_deleted = async |round| {
+        let opened = Client::new(options).rotated(round).read(&watch_if_held).await;
+        let Ok(Some(mut stream)) = opened else { return opened.is_ok() };
+        let deletion = async {
+            while let Ok(Some(response)) = stream.message().await {
+                if response.canceled || !response.events.is_empty() {
+                    return !response.canceled;
+                }
+            }
+            false
+        };
+        tokio::time::timeout(RECHECK, deletion).await.unwrap_or(false)
+    };
+    let mut round = 0;
+    while !is_deleted(round).await {
+        round += 1;
+        tokio::time::sleep(RETRY).await;
+    }
+    Failure::Failed(format!("the key {} was deleted, and the lock is lost", key.escape_ascii()))
+}
+
+/// Repeats a long request on the next member, with a new login, whenever that may help. The request
+/// must be idempotent. If no member has ever answered, the endpoints may be wrong: then it fails.
 async fn insist<T>(
     options: &arguments::Client,
+    has_connected: bool,
     call: impl AsyncFn(Channel) -> Result<T, Status>,
 ) -> Result<T, Failure> {
     let mut lost: Option<String> = None;
@@ -151,7 +206,7 @@ async fn insist<T>(
         };
         let problem = match client.connect_any().await {
             Ok((endpoint, channel)) => match call(channel).await {
-                Err(status) if is_loss(&status) => {
+                Err(status) if is_transient(&status) || concerns_member(&status) => {
                     let problem = format!("{endpoint}: {}", status.message());
                     lost = Some(endpoint);
                     problem
@@ -159,7 +214,7 @@ async fn insist<T>(
                 answer => return answer.map_err(failed),
             },
             // All members may be restarting.
-            Err(Failure::Unanswered(problem)) if lost.is_some() => problem,
+            Err(Failure::Unanswered(problem)) if has_connected || lost.is_some() => problem,
             Err(failure) => return Err(failure),
         };
         if problem != reported {
@@ -189,7 +244,7 @@ pub(crate) fn elect(options: &arguments::Client, elect: &Elect) -> Result<(), Fa
         return Client::block_on(listen(options, name));
     };
     Client::block_on(async {
-        let mut signals = Signals::open()?;
+        let mut signals = Signals::open()?.with_hangup();
         let lease = Held::grant(options, elect.ttl).await?;
         let done = tokio::select! {
             done = led(options, name, lease.id, bytes_of(proposal)) => done,
@@ -207,29 +262,31 @@ async fn led(
     lease: i64,
     value: Bytes,
 ) -> Result<(), Failure> {
-    let answer = insist(options, async |channel| {
+    let answer = insist(options, false, async |channel| {
         let request = CampaignRequest { name: name.clone(), lease, value: value.clone() };
         Ok(ElectionClient::new(channel).campaign(request).await?.into_inner())
     });
     let leader = answer.await?.leader.unwrap_or_default();
     print_leader(options, &leader.key, &value, leader.rev)?;
-    std::future::pending().await
+    Err(deleted(options, &leader.key, leader.rev).await)
 }
 
 async fn listen(options: &arguments::Client, name: Bytes) -> Result<(), Failure> {
     let shown = async {
         let mut last = (Bytes::new(), 0);
+        let mut has_connected = false;
         loop {
-            let mut answers = insist(options, async |channel| {
+            let mut answers = insist(options, has_connected, async |channel| {
                 let request = LeaderRequest { name: name.clone() };
                 Ok(ElectionClient::new(channel).observe(request).await?.into_inner())
             })
             .await?;
+            has_connected = true;
             loop {
                 let kv = match answers.message().await {
                     Ok(Some(LeaderResponse { kv, .. })) => kv.unwrap_or_default(),
                     Ok(None) => break,
-                    Err(status) if is_loss(&status) => break,
+                    Err(status) if is_transient(&status) => break,
                     Err(status) => return Err(failed(status)),
                 };
                 // After a reconnect, the stream begins with the current leader again.

@@ -36,7 +36,7 @@ pub(crate) fn run(options: &arguments::Client, watch: &Watch) -> Result<(), Fail
         return Err(Failure::Usage(sentence.to_owned()));
     }
     Client::block_on(async {
-        let mut losses = 0;
+        let (mut losses, mut reported) = (0, 0);
         loop {
             let request =
                 pb::WatchCreateRequest { start_revision: watching.next, ..request.clone() };
@@ -44,7 +44,10 @@ pub(crate) fn run(options: &arguments::Client, watch: &Watch) -> Result<(), Fail
             let stream =
                 match client.read(async |channel| open(channel, request.clone()).await).await {
                     // All members may be restarting.
-                    Err(Failure::Unanswered(_)) if 0 < losses => {
+                    Err(Failure::Unanswered(problem)) if 0 < losses => {
+                        if std::mem::replace(&mut reported, losses) != losses {
+                            tell!("{problem}; retrying");
+                        }
                         tokio::time::sleep(PAUSE).await;
                         continue;
                     }

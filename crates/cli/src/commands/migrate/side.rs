@@ -13,9 +13,8 @@ use tokio::sync::Mutex;
 use tonic::{Code, Response, Status};
 
 use crate::arguments;
-use crate::client::{Channel, Client, is_refusal};
+use crate::client::{Channel, Client, is_transient};
 use crate::commands::kv::kv_client;
-use crate::commands::watch::is_loss;
 use crate::failure::Failure;
 
 /// How long a request is repeated: enough for an election, or for a restart of all members.
@@ -197,14 +196,4 @@ pub(super) fn if_supported<T>(result: Result<Response<T>, Status>) -> Result<Opt
         Err(status) if status.code() == Code::Unimplemented => Ok(None),
         result => Ok(Some(result?.into_inner())),
     }
-}
-
-/// Whether another member, a new token or a later attempt may succeed.
-fn is_transient(status: &Status) -> bool {
-    use ApiError::{AuthOldRevision, InvalidAuthToken, NotSupportedForLearner};
-    let error = ApiError::of_text(status.message());
-    matches!(error, Some(AuthOldRevision | InvalidAuthToken | NotSupportedForLearner))
-        || status.code() == Code::DeadlineExceeded
-        || is_loss(status)
-        || is_refusal(status)
 }
