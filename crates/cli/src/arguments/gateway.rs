@@ -1,5 +1,6 @@
 //! The options of `gateway`, as in etcd.
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,7 +13,10 @@ Example:
   jangada gateway start --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379
 
 Applications connect to one local address, whichever members there are. The
-gateway passes bytes on unchanged, so TLS ends at the members.";
+gateway passes bytes on unchanged, so TLS ends at the members.
+
+Each connection takes 16 KiB and two files. Set --max-connections below a
+member's limit, so that one client address cannot take all connections.";
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Gateway {
@@ -29,6 +33,9 @@ pub(crate) struct GatewayStart {
     /// Time to avoid a failed member
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = duration)]
     pub(crate) retry_delay: Duration,
+    /// Most connections
+    #[arg(long, value_name = "N", default_value = "16384")]
+    pub(crate) max_connections: NonZeroUsize,
     /// CA that verifies the members of --discovery-srv
     #[arg(long, value_name = "FILE")]
     pub(crate) trusted_ca_file: Option<PathBuf>,

@@ -1,9 +1,12 @@
 //! `jangada gateway start`: a TCP proxy that spreads connections over the members.
 
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use jangada_server::ConnectionSlots;
+use tokio::io::AsyncWriteExt;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::arguments::{self, GatewayStart, Tls};
@@ -11,8 +14,9 @@ use crate::client::{CONNECT_TIMEOUT, Client, authority_of};
 use crate::failure::Failure;
 use crate::signals::Signals;
 
-/// Each connection takes 16 KiB of buffers and two files.
-const CONNECTIONS_MAX: usize = 16 << 10;
+/// How long a connection stays open after the member has closed its side. Closing a socket with
+/// unread bytes resets it, and the client could lose the last response.
+const LINGER: Duration = Duration::from_secs(1);
 
 /// Files that are left for the listener, the runtime and name lookups.
 const OWN_FILES: u64 = 32;
@@ -42,6 +46,7 @@ pub(crate) fn run(client: &arguments::Client, options: &GatewayStart) -> Result<
             listener,
             addresses.into_iter().map(member).collect(),
             options.retry_delay,
+            options.max_connections.get(),
         ));
         while !signals.next().await.is_end() {}
         Ok(())
@@ -96,10 +101,10 @@ fn is_local(ip: std::net::IpAddr) -> bool {
     std::net::UdpSocket::bind((ip, 0)).is_ok()
 }
 
-async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Duration) {
+async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Duration, max: usize) {
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let pairs = files.map_or(usize::MAX, |files| files.saturating_sub(OWN_FILES) as usize / 2);
-    let slots = ConnectionSlots::new(pairs.clamp(1, CONNECTIONS_MAX));
+    let slots = ConnectionSlots::new(pairs.clamp(1, max));
     for first in (0..members.len()).cycle() {
         let Ok((mut client, remote)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -107,13 +112,35 @@ async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Dura
         };
         let Some(slot) = slots.take(remote.ip()).await else { continue };
         let members = Arc::clone(&members);
-        let relay = async move {
+        let work = async move {
             let mut member = connect(&members, first, retry_delay).await?;
             jangada_server::tune_socket(&client);
             jangada_server::tune_socket(&member);
-            tokio::io::copy_bidirectional(&mut client, &mut member).await.ok()
+            relay(&mut client, &mut member).await
         };
-        tokio::spawn(async move { slot.hold(relay).await });
+        tokio::spawn(async move { slot.hold(work).await });
+    }
+}
+
+/// Copies in both directions. A client that never closes must not keep its slot after the member
+/// has dismissed it.
+async fn relay(client: &mut TcpStream, member: &mut TcpStream) -> Option<()> {
+    async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> Option<()> {
+        tokio::io::copy(&mut from, &mut to).await.ok()?;
+        to.shutdown().await.ok()
+    }
+    let ((from_client, to_client), (from_member, to_member)) = (client.split(), member.split());
+    let mut requests = pin!(copy(from_client, to_member));
+    let mut responses = pin!(copy(from_member, to_client));
+    tokio::select! {
+        sent = &mut requests => {
+            sent?;
+            responses.await
+        }
+        sent = &mut responses => {
+            sent?;
+            tokio::time::timeout(LINGER, requests).await.ok()?
+        }
     }
 }
 
