@@ -13,6 +13,8 @@ use support::disk::SmallDisk;
 use support::ports::free_port;
 use support::process::Process;
 use support::{run, third_party, until, users};
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
 
 /// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
@@ -21,6 +23,123 @@ fn jangada(line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
     command.args(line.split(' '));
     command
+}
+
+/// What a command that must fail prints to standard error.
+#[track_caller]
+fn told(line: &str) -> String {
+    let output = jangada(&format!("{line} --timeout 60s")).output().expect("it runs");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+fn status_fails_for_an_unstarted_member_and_without_a_leader() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 2).start().await;
+        let url = cluster.members[0].client_url.clone();
+        let peers = [format!("http://127.0.0.1:{}", free_port())];
+        until(async || cluster.client(0).member_add(&peers, true).await.ok()).await;
+        let status = format!("status --endpoints {url}");
+        until(async || told(&format!("{status} --cluster")).contains("not started").then_some(()))
+            .await;
+        cluster.kill(1).await;
+        until(async || cluster.client(0).status().await.ok().filter(|it| it.leader == 0)).await;
+        let told = told(&format!("{status},{}", url.trim_start_matches("http://")));
+        assert!(told.contains("have no leader") && told.contains("are one member"), "{told}");
+    });
+}
+
+#[test]
+fn a_watch_reports_that_no_member_answers() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        cluster.client(0).put_key("a", "seen").await.expect("it serves");
+        let line = format!("watch a --rev 1 --timeout 60s --endpoints {}", cluster.endpoints());
+        let mut watch = Process::start("watch", jangada(&line), &cluster.home().join("watch.log"));
+        watch.logged("seen").await;
+        cluster.kill(0).await;
+        watch.logged("; retrying").await;
+    });
+}
+
+#[test]
+fn a_snapshot_is_not_saved_from_different_clusters_or_twice_at_once() {
+    run(LIMIT, async {
+        let one = Plan::new(Program::Jangada, 1).start().await;
+        let other = Plan::new(Program::Jangada, 1).start().await;
+        let file = one.home().join("backup");
+        let save = format!("snapshot save {} --endpoints {}", file.display(), one.endpoints());
+        assert!(told(&format!("{save},{}", other.endpoints())).contains("different clusters"));
+        let part = std::fs::File::create_new(one.home().join("backup.part")).expect("none is left");
+        part.lock().expect("it is free");
+        assert!(told(&save).contains("another 'snapshot save'"));
+        assert!(!file.exists() && one.home().join("backup.part").exists());
+    });
+}
+
+#[test]
+fn a_snapshot_that_breaks_off_is_taken_from_the_next_endpoint() {
+    run(LIMIT, async {
+        let cluster = Plan::new(Program::Jangada, 1).start().await;
+        cluster.client(0).put_key("large", &"x".repeat(1 << 20)).await.expect("it serves");
+        let member = cluster.endpoints().replace("http://", "");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let proxy = listener.local_addr().expect("it is bound");
+        let file = cluster.home().join("backup");
+        let line = format!("snapshot save {} --endpoints {proxy},{member}", file.display());
+        // Passes on only the first 256 KiB of each connection's responses.
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let mut member = TcpStream::connect(&member).await.expect("it runs");
+                tokio::spawn(async move {
+                    let ((mut requests, mut back), (responses, mut on)) =
+                        (client.split(), member.split());
+                    let mut responses = responses.take(256 << 10);
+                    tokio::select! {
+                        _ = tokio::io::copy(&mut requests, &mut on) => {}
+                        _ = tokio::io::copy(&mut responses, &mut back) => {}
+                    }
+                });
+            }
+        });
+        let command = jangada(&format!("{line} --timeout 60s"));
+        let mut save = Process::start("save", command, &cluster.home().join("save.log"));
+        save.logged("instead").await;
+        assert!(save.ended().await.success() && file.exists());
+    });
+}
+
+#[test]
+fn the_gateway_limits_connections_and_frees_those_that_the_member_has_closed() {
+    run(LIMIT, async {
+        let member = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let address = format!("127.0.0.1:{}", free_port());
+        let line = format!(
+            "gateway start --max-connections 4 --listen-addr {address} --endpoints {}",
+            member.local_addr().expect("it is bound")
+        );
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let mut gateway = Process::start("gateway", jangada(&line), &folder.path().join("log"));
+        gateway.logged("ready to proxy").await;
+        let connect = async || TcpStream::connect(&address).await.expect("it listens");
+        let is_passed_on = async |client: &mut TcpStream| {
+            tokio::select! {
+                accepted = member.accept() => accepted.ok(),
+                _ = client.read_u8() => None,
+            }
+        };
+        let (mut clients, mut accepted) = (Vec::new(), Vec::new());
+        for _ in 0..4 {
+            let mut client = connect().await;
+            accepted.push(is_passed_on(&mut client).await.expect("a slot is free"));
+            clients.push(client);
+        }
+        assert!(is_passed_on(&mut connect().await).await.is_none());
+        drop(accepted);
+        until(async || is_passed_on(&mut connect().await).await).await;
+        drop(clients);
+    });
 }
 
 #[test]
@@ -184,8 +303,9 @@ fn clients_move_away_from_a_member_with_a_full_disk() {
         };
         let plan = Plan::new(Program::Jangada, 3).folder(0, &folder.path().join("data"));
         let cluster = plan.start().await;
-        let client =
-            |line| jangada(&format!("{line} --timeout 60s --endpoints {}", cluster.endpoints()));
+        let client = |line: &str| {
+            jangada(&format!("{line} --timeout 60s --endpoints {}", cluster.endpoints()))
+        };
         let mut watch =
             Process::start("watch", client("watch a --rev 1"), &cluster.home().join("watch.log"));
         until(async || cluster.client(1).put_key("a", "before").await.ok()).await;
@@ -202,6 +322,25 @@ fn clients_move_away_from_a_member_with_a_full_disk() {
         until(async || client("put a afterwards").output().ok().filter(|put| put.status.success()))
             .await;
         watch.logged("afterwards").await;
+
+        let succeeds = |line: &str| client(line).output().ok().filter(|it| it.status.success());
+        let lease = until(async || succeeds("lease grant 600")).await;
+        let renew = format!("lease keep-alive --once {}", String::from_utf8_lossy(&lease.stdout));
+        let line = format!("{} --endpoints {}", renew.trim(), cluster.members[0].client_url);
+        let says = |line: &str, text: &str| {
+            let told = jangada(line).output().ok()?.stderr;
+            String::from_utf8_lossy(&told).contains(text).then_some(())
+        };
+        until(async || says(&line, "the member has a full disk")).await;
+        until(async || succeeds(renew.trim())).await;
+        let mut lock = Process::start("lock", client("lock l"), &cluster.home().join("lock.log"));
+        lock.logged("l/").await;
+        // The member still applies the entries that wait in memory for its log.
+        until(async || {
+            cluster.client(1).put_key("large", &"x".repeat(1 << 20)).await.ok()?;
+            says(&format!("status --endpoints {}", cluster.endpoints()), "stays at entry")
+        })
+        .await;
     });
 }
 

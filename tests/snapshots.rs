@@ -272,12 +272,31 @@ fn an_interrupted_restoration_does_not_keep_the_next_from_its_directory() {
 }
 
 #[test]
+fn the_store_of_a_member_is_not_taken_for_a_snapshot() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        cluster.terminate(0).await;
+        let store = cluster.members[0].data.join("db");
+        let mut restore = jangada();
+        restore.args(["snapshot", "restore", text(&store)]).current_dir(cluster.home());
+        let told = restore.output().expect("the program starts").stderr;
+        assert!(String::from_utf8_lossy(&told).contains("--force-new-cluster"));
+    });
+}
+
+#[test]
 fn invalid_snapshot_files_get_specific_errors() {
     let home = tempfile::tempdir().expect("a temporary folder can be made");
     let file = home.path().join("file");
     std::fs::write(&file, vec![7; 10_000]).expect("there is space");
     let data = format!("--data-dir={}", home.path().join("data").display());
-    let cases: [(&[&str], &str); 3] = [
+    let packed = home.path().join("file.gz");
+    std::fs::write(&packed, [0x1f, 0x8b, 8, 0]).expect("there is space");
+    let cases: [(&[&str], &str); 7] = [
+        (&["snapshot", "status", text(&packed)], "is compressed"),
+        (&["snapshot", "restore", text(home.path()), &data], "is a directory"),
+        (&["snapshot", "restore", text(&file), &data, "--bump-revision=2e9"], "no checksum"),
+        (&["snapshot", "restore", text(&file), &data, "--bump-revision=2e18"], "up to 1e18"),
         (&["snapshot", "status", text(&file)], "no database of etcd's"),
         (&["snapshot", "restore", text(&file), &data], "no checksum"),
         (

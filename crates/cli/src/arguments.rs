@@ -285,8 +285,9 @@ Examples:
   timeout 60 jangada lock migrations -- ./migrate.sh
 
 The command's exit status is passed on. The command receives SIGTERM if this
-program does, or if the lock is lost. That happens after --ttl without a
-connection.
+program does, or if the lock is lost: its key is deleted, or --ttl passes
+without a connection. On Linux, SIGHUP is passed on, too. After SIGKILL the
+command runs on, and the lock ends within --ttl.
 
 The command finds the lock's key in JANGADA_LOCK_KEY, and the create revision of
 this key in JANGADA_LOCK_REV. The revision is a fencing token: it is higher than
@@ -307,7 +308,8 @@ Examples:
   jangada status --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379
   jangada status --cluster           every member that the first endpoint knows
 
-The exit status is 1 if a member does not answer.")]
+The exit status is 1 if a member does not answer, has no leader, or lags and
+applies nothing for --timeout, or if the members belong to different clusters.")]
     Status(Status),
     /// List, add, remove, promote and update members.
     Member(Member),

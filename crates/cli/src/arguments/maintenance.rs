@@ -21,9 +21,10 @@ Examples:
   jangada snapshot save backup.db
   jangada snapshot save etcd.db --endpoints 10.0.0.1:2379
 
-The member can be Jangada or etcd. The first endpoint that answers sends the
-snapshot. --timeout limits how long it may pause. etcdctl and etcdutl can read
-the file, and etcd can restore it.")]
+The member can be Jangada or etcd. The endpoints must belong to one cluster.
+They are tried in turn until one has sent a complete snapshot. --timeout limits
+how long it may pause. etcdctl and etcdutl can read the file, and etcd can
+restore it.")]
     Save {
         /// The file to write
         file: PathBuf,
@@ -90,8 +91,8 @@ pub(crate) struct SnapshotRestore {
     /// Accept a file without a checksum
     #[arg(long)]
     pub(crate) skip_hash_check: bool,
-    /// Revision increase [default: 1e9]
-    #[arg(long, default_value_t = 1_000_000_000, value_name = "N", hide_default_value = true)]
+    /// Revision increase
+    #[arg(long, default_value = "1e9", value_name = "N", value_parser = revisions)]
     pub(crate) bump_revision: u64,
     /// Make a standby for 'migrate'
     #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
@@ -99,6 +100,15 @@ pub(crate) struct SnapshotRestore {
     /// Accepted for etcdutl
     #[arg(long)]
     pub(crate) mark_compacted: bool,
+}
+
+/// Reads `2000` or `2e3`. The limit leaves room for writes below the highest revision, 2^62 - 1.
+fn revisions(text: &str) -> Result<u64, String> {
+    let (digits, exponent) = text.split_once('e').unwrap_or((text, "0"));
+    let factor = exponent.parse().ok().and_then(|exponent| 10_u64.checked_pow(exponent));
+    let number = factor.and_then(|factor| digits.parse::<u64>().ok()?.checked_mul(factor));
+    let number = number.filter(|number| *number <= 10_u64.pow(18));
+    number.ok_or_else(|| "write a whole number up to 1e18, such as 2000 or 2e9".to_owned())
 }
 
 /// The commands of `endpoint`.

@@ -38,10 +38,11 @@ fn advice(error: ApiError) -> Option<&'static str> {
              that is gone, remove it before you add the new one, even as a learner"
         }
         ApiError::BadLeaderTransferee => {
-            "only a voter can lead; 'member list' shows who is a learner"
+            "only a voter that runs can lead; 'member list' shows learners and unstarted members"
         }
         ApiError::TimeoutLeaderTransfer => {
-            "the chosen member did not take over; the old leader continues"
+            "the chosen member did not take over; the old leader continues; 'jangada status \
+             --cluster' shows whether the member is down, lags, or has a full disk (NOSPACE)"
         }
         ApiError::NoSpace => {
             "the quota is reached, or most members have a full disk; 'jangada status -o json' shows \

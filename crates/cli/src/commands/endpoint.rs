@@ -49,7 +49,7 @@ pub(super) fn client_urls(members: &[pb::Member]) -> Result<Vec<String>, Failure
     Ok(members.iter().flat_map(|member| member.client_ur_ls.clone()).collect())
 }
 
-fn all_answered<T>(answers: &[(String, Result<T, String>)], what: &str) -> Result<(), Failure> {
+fn all_succeeded<T>(answers: &[(String, Result<T, String>)], what: &str) -> Result<(), Failure> {
     let failed = answers.iter().filter(|(_, answer)| answer.is_err()).count();
     if failed == 0 {
         return Ok(());
@@ -92,7 +92,7 @@ fn health(options: &arguments::Client, cluster: bool) -> Result<(), Failure> {
     })?;
     let printed = print_health(options.output.unwrap_or(Format::Simple), &answers);
     // The result counts even if the output is closed.
-    all_answered(&answers, "are unhealthy")?;
+    all_succeeded(&answers, "are unhealthy")?;
     Ok(printed?)
 }
 
@@ -215,7 +215,7 @@ fn hashkv(options: &arguments::Client, cluster: bool, rev: i64) -> Result<(), Fa
             output::print_json(&answers.iter().map(answer).collect::<Value>())?;
         }
     }
-    all_answered(&answers, "did not answer")?;
+    all_succeeded(&answers, "failed")?;
     // With a revision, a copy can be compared with its original.
     if rev == 0 {
         of_one_cluster(&answers, |answer| answer.header)?;
@@ -273,7 +273,7 @@ pub(crate) fn defrag(options: &arguments::Client, defrag: &Defrag) -> Result<(),
             Err(error) => json!({"endpoint": endpoint, "error": error}),
         });
         output::print_json(&rows.collect::<serde_json::Value>())?;
-        return all_answered(&answers, "did not answer");
+        return all_succeeded(&answers, "failed");
     }
     let mut out = io::stdout().lock();
     for (endpoint, answer) in &answers {
@@ -282,7 +282,7 @@ pub(crate) fn defrag(options: &arguments::Client, defrag: &Defrag) -> Result<(),
             Err(error) => tell!("{endpoint}: {error}"),
         }
     }
-    all_answered(&answers, "did not answer")
+    all_succeeded(&answers, "failed")
 }
 
 #[cfg(test)]

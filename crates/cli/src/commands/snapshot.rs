@@ -1,10 +1,10 @@
 //! `snapshot`: saves, checks and restores snapshot files.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{File, TryLockError};
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use serde_json::json;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
 
+use super::endpoint::of_one_cluster;
 use crate::arguments::{self, Format, SnapshotCommand, SnapshotFile, SnapshotRestore};
 use crate::client::Client;
 use crate::failure::Failure;
@@ -41,25 +42,25 @@ fn save(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
     let part = PathBuf::from(part);
-    let client = Client::new(options);
-    let saved = Client::block_on(receive(&client, options.timeout, &part));
+    let mut file = open_alone(&part)?;
+    let saved = Client::block_on(receive_from_any(options, &mut file, &part));
     let finished = saved.and_then(|saved| {
-        // The checksum at the end shows whether the file is complete.
-        etcd_file::status(&part)?;
         std::fs::rename(&part, path).map_err(|error| unwritable(path, &error))?;
         Ok(saved)
     });
-    let saved = finished.inspect_err(|_| drop(std::fs::remove_file(&part)))?;
+    let (saved, revision) = finished.inspect_err(|_| drop(std::fs::remove_file(&part)))?;
     match options.output.unwrap_or(Format::Simple) {
         Format::Json => output::print_json(&json!({
             "endpoint": saved.endpoint,
             "path": path.display().to_string(),
             "version": saved.version,
             "size": saved.bytes,
+            "revision": revision,
         }))?,
         Format::Simple | Format::Table => {
             let mut out = io::stdout().lock();
             writeln!(out, "Snapshot saved at {}", path.display())?;
+            writeln!(out, "Revision {revision} from {}", saved.endpoint)?;
             if !saved.version.is_empty() {
                 writeln!(out, "Server version {}", saved.version)?;
             }
@@ -72,40 +73,94 @@ fn unwritable(path: &Path, error: &io::Error) -> Failure {
     Failure::Failed(format!("{} cannot be written: {error}", path.display()))
 }
 
-/// Starts the snapshot at the first member that sends one. A member without a leader may be far
-/// behind, so it is the last resort.
-async fn begin(client: &Client) -> Result<(String, Streaming<SnapshotResponse>), Failure> {
-    let mut problems = BTreeMap::new();
-    for needs_leader in [true, false] {
-        for endpoint in client.endpoints() {
-            let begun = client.ask(endpoint, async |channel| {
-                let mut request = Request::new(SnapshotRequest {});
-                if needs_leader {
-                    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+/// Opens the temporary file, and locks it against another save to the same name.
+fn open_alone(part: &Path) -> Result<File, Failure> {
+    // Only the owner may read the file, because it contains password hashes.
+    let opened = File::options().write(true).create(true).truncate(false).mode(0o600).open(part);
+    let file = opened.map_err(|error| unwritable(part, &error))?;
+    // A file system without locks must not prevent backups.
+    let is_busy = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    // The other save may have given the file its final name before it released the lock.
+    let inode = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| found.ino());
+    if is_busy || inode(file.metadata()) != inode(part.metadata()) {
+        let part = part.display();
+        return Err(Failure::Failed(format!("another 'snapshot save' is writing {part}")));
+    }
+    Ok(file)
+}
+
+/// The endpoints, silent ones last. Fails if they belong to different clusters: a server that was
+/// reinstalled would supply an empty snapshot.
+async fn sources(options: &arguments::Client) -> Result<Vec<String>, Failure> {
+    let endpoints = options.endpoints();
+    if endpoints.len() < 2 {
+        return Ok(endpoints);
+    }
+    // Each has its own login, because another cluster has other tokens.
+    let ask = async |endpoint: &String| super::status::ask(&Client::new(options), endpoint).await;
+    let mut answers = futures_util::future::join_all(endpoints.iter().map(ask)).await;
+    of_one_cluster(&answers, |status| status.header)?;
+    answers.sort_by_key(|(_, answer)| answer.is_err());
+    Ok(answers.into_iter().map(|(endpoint, _)| endpoint).collect())
+}
+
+/// Takes the first complete snapshot, and returns its revision, too. A member without a leader may
+/// be far behind, so it is the last resort.
+async fn receive_from_any(
+    options: &arguments::Client,
+    file: &mut File,
+    path: &Path,
+) -> Result<(Saved, i64), Failure> {
+    let client = Client::new(options);
+    let mut left: VecDeque<_> = sources(options).await?.into_iter().map(|it| (it, true)).collect();
+    let mut problems = Vec::new();
+    while let Some((endpoint, needs_leader)) = left.pop_front() {
+        let begun = client.ask(&endpoint, async |channel| {
+            let mut request = Request::new(SnapshotRequest {});
+            if needs_leader {
+                request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+            }
+            Ok(MaintenanceClient::new(channel).snapshot(request).await?.into_inner())
+        });
+        let received = match begun.await {
+            Ok(stream) => receive(&endpoint, stream, options.timeout, file, path).await,
+            Err(_) if needs_leader => {
+                left.push_back((endpoint, false));
+                continue;
+            }
+            Err(problem) => Err(Failure::Unanswered(problem)),
+        };
+        // The checksum at the end shows whether the file is complete.
+        let verified = received.and_then(|saved| match etcd_file::status(path) {
+            Ok(status) => Ok((saved, status.revision)),
+            Err(error) => Err(Failure::Unanswered(error.to_string())),
+        });
+        match verified {
+            Ok(saved) => {
+                problems.iter().for_each(|problem| tell!("{problem}; used {endpoint} instead"));
+                if !needs_leader {
+                    tell!("{endpoint} had no leader; the snapshot may lack recent writes");
                 }
-                MaintenanceClient::new(channel).snapshot(request).await
-            });
-            match begun.await {
-                Ok(stream) => {
-                    if !needs_leader {
-                        tell!("{endpoint} had no leader; the snapshot may lack recent writes");
-                    }
-                    return Ok((endpoint.clone(), stream.into_inner()));
-                }
-                Err(problem) => problems.insert(endpoint, format!("{endpoint}: {problem}")),
-            };
+                return Ok(saved);
+            }
+            Err(Failure::Unanswered(problem)) => problems.push(format!("{endpoint}: {problem}")),
+            Err(failure) => return Err(failure),
         }
     }
-    let problems = Vec::from_iter(problems.into_values()).join("; ");
+    let problems = problems.join("; ");
     Err(Failure::Failed(format!("no member has answered with a snapshot ({problems})")))
 }
 
-async fn receive(client: &Client, silence: Duration, path: &Path) -> Result<Saved, Failure> {
-    let (endpoint, mut stream) = begin(client).await?;
-    let failed = |problem: &str| Failure::Failed(format!("{endpoint}: {problem}"));
-    // Only the owner may read the file, because it contains password hashes.
-    let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-    let mut file = created.map_err(|error| unwritable(path, &error))?;
+/// Fails with [`Failure::Unanswered`] if another member may succeed.
+async fn receive(
+    endpoint: &str,
+    mut stream: Streaming<SnapshotResponse>,
+    silence: Duration,
+    file: &mut File,
+    path: &Path,
+) -> Result<Saved, Failure> {
+    let failed = |problem: &str| Failure::Unanswered(problem.to_owned());
+    file.set_len(0).and_then(|()| file.rewind()).map_err(|error| unwritable(path, &error))?;
     let silent = || failed(&format!("silent for {:.1} s; see --timeout", silence.as_secs_f64()));
     let (mut version, mut bytes) = (String::new(), 0);
     loop {
@@ -120,10 +175,28 @@ async fn receive(client: &Client, silence: Duration, path: &Path) -> Result<Save
     if bytes % 512 != 32 {
         return Err(failed("the snapshot ended before its checksum came; try again"));
     }
-    Ok(Saved { endpoint, version, bytes })
+    Ok(Saved { endpoint: endpoint.to_owned(), version, bytes })
+}
+
+/// Names the files that operators mistake for snapshots. `--skip-hash-check` helps with none.
+fn check_kind(path: &Path) -> Result<(), Failure> {
+    let mut start = [0; 4];
+    // The caller opens the file again, and reports errors.
+    let _ = File::open(path).and_then(|mut file| file.read_exact(&mut start));
+    let problem = match &start {
+        _ if path.is_dir() => "is a directory; name a file that 'snapshot save' has written",
+        [0x1f, 0x8b, ..] => "is compressed; unpack it with gunzip first",
+        b"redb" => {
+            "is the store of a Jangada member, not a snapshot; to recover from its data directory, \
+             start the server there with --force-new-cluster"
+        }
+        _ => return Ok(()),
+    };
+    Err(Failure::Failed(format!("{} {problem}", path.display())))
 }
 
 fn status(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
+    check_kind(path)?;
     let figures = etcd_file::status(path)?;
     let SnapshotStatus { hash, revision, total_keys, total_bytes } = figures;
     let row = vec![
@@ -153,6 +226,7 @@ fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Fa
             "--mark-compacted goes with a --bump-revision above 0".to_owned(),
         ));
     }
+    check_kind(&what.file)?;
     // Passes the options to the server's own parser, so that they mean the same in both.
     let flag = |name: &str, value: &OsString| {
         let mut word = OsString::from(format!("--{name}="));

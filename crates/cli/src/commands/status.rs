@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::time::Duration;
 
+use jangada_server::errors::ApiError;
 use jangada_server::proto::etcdserverpb::cluster_client::ClusterClient;
 use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_server::proto::etcdserverpb::{
@@ -22,18 +24,77 @@ const HEADING: &[&str] = &["endpoint", "name", "role", "version", "size", "appli
 /// The number of fields per line in the simple format.
 const FIELDS: usize = 11;
 
+/// A healthy follower learns of a commit within a heartbeat, which is this long by default.
+const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
+
 pub(crate) fn run(options: &arguments::Client, status: &Status) -> Result<(), Failure> {
     let client = Client::new(options);
     let (rows, names) = Client::block_on(gather(&client, status.cluster))?;
     let printed = print(options.output.unwrap_or(Format::Table), &rows, &names);
     // The result counts even if the output is closed.
-    let silent = rows.iter().filter(|(_, answer)| answer.is_err()).count();
-    if 0 < silent {
-        return Err(Failure::Failed(format!("{silent} of {} members did not answer", rows.len())));
+    let problems: Vec<_> = rows.iter().filter_map(|(_, answer)| answer.as_ref().err()).collect();
+    if !problems.is_empty() {
+        let is_silent = problems.iter().all(|problem| state_of(problem) == NO_ANSWER);
+        let what = if is_silent { "did not answer" } else { "gave no status" };
+        let count = problems.len();
+        return Err(Failure::Failed(format!("{count} of {} members {what}", rows.len())));
     }
     endpoint::of_one_cluster(&rows, |status| status.header)?;
+    if !status.cluster {
+        report_repeated_members(&rows);
+    }
     Client::block_on(check_leaders(&client, &rows))?;
+    check_all_have_a_leader(&rows)?;
+    Client::block_on(check_progress(&client, &rows, options.timeout))?;
+    if let Some(id) = names.unstarted.first().filter(|_| status.cluster) {
+        return Err(Failure::Failed(format!("member {id:x} has not started; see 'member list'")));
+    }
     Ok(printed?)
+}
+
+/// This is no error, since one member may have several addresses.
+fn report_repeated_members(rows: &[Answer]) {
+    let mut first = BTreeMap::new();
+    for (endpoint, answer) in rows {
+        let Ok(status) = answer else { continue };
+        let other = *first.entry(member_of(status)).or_insert(endpoint);
+        if other != endpoint {
+            tell!("{other} and {endpoint} are one member, or run on copies of one data directory");
+        }
+    }
+}
+
+fn check_all_have_a_leader(rows: &[Answer]) -> Result<(), Failure> {
+    let has_none = |(_, answer): &&Answer| answer.as_ref().is_ok_and(|status| status.leader == 0);
+    match rows.iter().filter(has_none).count() {
+        0 => Ok(()),
+        count => Err(Failure::Failed(format!(
+            "{count} of {} members have no leader; if that outlasts an election, read their logs",
+            rows.len()
+        ))),
+    }
+}
+
+/// Fails if a member lags and applies nothing within `time`. A member that only receives
+/// heartbeats, or whose disk hangs, still names its leader.
+async fn check_progress(client: &Client, rows: &[Answer], time: Duration) -> Result<(), Failure> {
+    let statuses = rows.iter().filter_map(|(at, answer)| Some((at, answer.as_ref().ok()?)));
+    let committed = statuses.clone().map(|(_, status)| status.raft_index).max().unwrap_or(0);
+    for (endpoint, status) in statuses.filter(|(_, it)| it.raft_applied_index < committed) {
+        let applied = status.raft_applied_index;
+        let progress = async {
+            while !ask(client, endpoint).await.1.is_ok_and(|now| applied < now.raft_applied_index) {
+                tokio::time::sleep(PROGRESS_PAUSE).await;
+            }
+        };
+        if tokio::time::timeout(time, progress).await.is_err() {
+            return Err(Failure::Failed(format!(
+                "{endpoint} stays at entry {applied} of {committed}; unless it is receiving a \
+                 snapshot, check its log, its disk and its connections to the peers"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a leader does not list another one, as after `--force-new-cluster` on both. Two leaders
@@ -70,6 +131,11 @@ fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
             for (endpoint, answer) in rows {
                 let errors = match answer {
                     Ok(status) => errors(status, names),
+                    Err(problem) if problem == ApiError::Crashed.text() => vec![
+                        problem.trim_start_matches("jangada: ").to_owned(),
+                        "if the others have a leader, see 'alarm list' and this member's log"
+                            .into(),
+                    ],
                     Err(problem) => vec![problem.clone()],
                 };
                 errors.iter().try_for_each(|error| writeln!(out, "{endpoint}: {error}"))?;
@@ -97,6 +163,8 @@ pub(super) struct Names {
     by_id: BTreeMap<u64, String>,
     /// For members that do not answer.
     by_authority: BTreeMap<String, String>,
+    /// These have no client URL yet, so they have no row.
+    unstarted: Vec<u64>,
 }
 
 impl Names {
@@ -104,6 +172,7 @@ impl Names {
         let mut names = Names::default();
         for Member { id, name, client_ur_ls: urls, .. } in members {
             names.by_id.insert(*id, name.clone());
+            names.unstarted.extend(urls.is_empty().then_some(*id));
             names
                 .by_authority
                 .extend(urls.iter().map(|url| (authority_of(url).into(), name.clone())));
@@ -120,17 +189,30 @@ async fn gather(client: &Client, cluster: bool) -> Result<(Vec<Answer>, Names), 
         let members = &listed.as_ref().map_err(|f| Failure::Failed(f.to_string()))?.members;
         endpoints = endpoint::client_urls(members)?;
     }
-    let answers = endpoints.into_iter().map(async |endpoint| {
-        let answer = client
-            .ask(&endpoint, async |channel| {
-                Ok(MaintenanceClient::new(channel).status(StatusRequest {}).await?.into_inner())
-            })
-            .await;
-        (endpoint, answer)
-    });
+    let answers = endpoints.iter().map(|endpoint| ask(client, endpoint));
     let answers = futures_util::future::join_all(answers).await;
     // Without names, the status is still worth printing.
     Ok((answers, Names::of(&listed.map(|listed| listed.members).unwrap_or_default())))
+}
+
+pub(super) async fn ask(client: &Client, endpoint: &str) -> Answer {
+    let answer = client.ask(endpoint, async |channel| {
+        Ok(MaintenanceClient::new(channel).status(StatusRequest {}).await?.into_inner())
+    });
+    (endpoint.to_owned(), answer.await)
+}
+
+const NO_ANSWER: &str = "no answer";
+
+/// What stands in place of the role of a member that gave no status.
+fn state_of(problem: &str) -> &'static str {
+    if problem == ApiError::Crashed.text() {
+        "recovering"
+    } else if problem.starts_with("etcdserver:") {
+        "refused"
+    } else {
+        NO_ANSWER
+    }
 }
 
 fn member_of(status: &StatusResponse) -> u64 {
@@ -153,9 +235,8 @@ fn table_row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
     let status = match answer {
         Ok(status) => status,
         Err(problem) => {
-            let state = if problem.starts_with("etcdserver:") { "refused" } else { "no answer" };
             let name = names.by_authority.get(authority_of(endpoint)).cloned();
-            return vec![endpoint.clone(), name.unwrap_or_default(), state.to_owned()];
+            return vec![endpoint.clone(), name.unwrap_or_default(), state_of(problem).to_owned()];
         }
     };
     let member = member_of(status);
