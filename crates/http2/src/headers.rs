@@ -17,6 +17,9 @@ const REMEMBERED_MAX: usize = 32;
 /// Each byte of a cached block is one field, and clients send about ten.
 const REMEMBERED_BYTES: usize = 32;
 
+/// The cached header lists together, which an idle connection keeps: some methods with a long token.
+const REMEMBERED_FIELDS_BYTES: usize = 8 << 10;
+
 /// Connection-specific fields, which are malformed in HTTP/2 (section 8.2.2).
 const FOREIGN: [HeaderName; 5] = [
     header::CONNECTION,
@@ -72,10 +75,19 @@ impl RequestDecoder {
         let measured = self.bytes_max - room;
         let said = builder.finish(measured).unwrap_or(DecodedRequest::Malformed);
         let is_short = block.len() <= REMEMBERED_BYTES;
-        if indexed && is_short && self.remembered.len() < REMEMBERED_MAX {
+        if indexed && is_short && self.has_room_for(measured) {
             self.remembered.insert(block.into(), said.clone());
         }
         Ok(said)
+    }
+
+    fn has_room_for(&self, measured: usize) -> bool {
+        let sizes = self.remembered.values().map(|said| match said {
+            DecodedRequest::Request(_, _, measured) => *measured,
+            DecodedRequest::Malformed | DecodedRequest::TooLarge => 0,
+        });
+        self.remembered.len() < REMEMBERED_MAX
+            && measured + sizes.sum::<usize>() <= REMEMBERED_FIELDS_BYTES
     }
 
     /// Decodes a header block that is not needed, such as trailers, to keep the table up to date.
@@ -262,6 +274,20 @@ fn literal(bits: u8, name: &[u8], value: &[u8], out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn few_large_header_lists_are_cached() {
+        let mut decoder = RequestDecoder::new(16 << 10);
+        // A path of 3,900 bytes enters the table. Each further block adds `accept-encoding`.
+        let first = [&b"\x83\x86\x44\x7f\xbd\x1d/"[..], &[b'a'; 3899]].concat();
+        decoder.read(&first).expect("it is valid");
+        for count in 0..20 {
+            decoder
+                .read(&[&b"\x83\x86\xbe"[..], &vec![0x90; count]].concat())
+                .expect("it is valid");
+        }
+        assert_eq!(decoder.remembered.len(), 2);
+    }
 
     fn block(fields: &[(&str, &str)]) -> Vec<u8> {
         let mut block = Vec::new();
