@@ -1,6 +1,6 @@
 //! Watchers that wait for the same revision, indexed by key and by range.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -75,17 +75,22 @@ impl WatcherGroup {
         }
     }
 
-    pub(super) fn remove(&mut self, watched: &Watched, watcher: usize) {
-        self.len -= 1;
-        match watched {
-            Watched::One(key) => {
-                let watchers = self.ones.get_mut(key).expect("group: a watcher stands in its own");
-                watchers.retain(|other| *other != watcher);
-                if watchers.is_empty() {
-                    self.ones.remove(key);
-                }
+    /// Visits the group's other watchers once, however many are removed.
+    pub(super) fn remove(&mut self, removed: &BTreeMap<usize, Watched>) {
+        self.len -= removed.len();
+        let ones = removed.values().filter_map(|watched| match watched {
+            Watched::One(key) => Some(key),
+            Watched::Span(..) => None,
+        });
+        for key in ones.collect::<BTreeSet<_>>() {
+            let watchers = self.ones.get_mut(key).expect("group: a watcher stands in its own");
+            watchers.retain(|watcher| !removed.contains_key(watcher));
+            if watchers.is_empty() {
+                self.ones.remove(key);
             }
-            Watched::Span(..) => self.spans.remove(watcher),
+        }
+        if removed.values().any(|watched| matches!(watched, Watched::Span(..))) {
+            self.spans.remove(|watcher| removed.contains_key(&watcher));
         }
     }
 

@@ -35,8 +35,8 @@ impl IntervalTree {
         self.is_sorted = false;
     }
 
-    pub(super) fn remove(&mut self, watcher: usize) {
-        self.spans.retain(|span| span.watcher != watcher);
+    pub(super) fn remove(&mut self, is_removed: impl Fn(usize) -> bool) {
+        self.spans.retain(|span| !is_removed(span.watcher));
         self.is_sorted = false;
     }
 
@@ -129,7 +129,7 @@ mod tests {
                 index.add(key(*start), end.map(key), watcher);
             }
             index.sort();
-            removed.iter().for_each(|watcher| index.remove(*watcher));
+            index.remove(|watcher| removed.contains(&watcher));
             index.sort();
             for probe in 0..20u8 {
                 let mut found = Vec::new();

@@ -354,29 +354,42 @@ impl WatchStream {
 
     /// Ends a watcher and drops the events that wait for it. Returns whether the watcher existed.
     pub fn cancel(&mut self, id: i64) -> bool {
-        let Some(slot) = self.ids.remove(&id) else {
-            return false;
-        };
-        let watcher = self.watchers[slot].take().expect("watch: an id names a watcher");
-        self.registration.unwatch([&watcher.watched]);
-        self.named_bytes -= watcher.watched.bytes();
-        self.free.push(slot);
-        let next = self.standing[&watcher.group];
-        let group = self.groups.get_mut(&next).expect("watch: a watcher is in its group");
-        group.remove(&watcher.watched, slot);
-        if group.len() == 0 {
-            self.groups.remove(&next);
-            self.standing.remove(&watcher.group);
+        let exists = self.ids.contains_key(&id);
+        if exists {
+            self.cancel_all(&[id]);
         }
-        if let Some(fan_out) = &mut self.fan_out {
-            fan_out.ids.remove(&id);
+        exists
+    }
+
+    /// `ids` must be sorted, and name watchers.
+    fn cancel_all(&mut self, ids: &[i64]) {
+        let mut by_group: BTreeMap<u64, BTreeMap<usize, Watched>> = BTreeMap::new();
+        for id in ids {
+            let slot = self.ids.remove(id).expect("watch: the id was found");
+            let watcher = self.watchers[slot].take().expect("watch: an id names a watcher");
+            self.registration.unwatch([&watcher.watched]);
+            self.named_bytes -= watcher.watched.bytes();
+            self.free.push(slot);
+            if let Some(fan_out) = &mut self.fan_out {
+                fan_out.ids.remove(id);
+            }
+            by_group.entry(watcher.group).or_default().insert(slot, watcher.watched);
         }
+        for (group_id, removed) in by_group {
+            let next = self.standing[&group_id];
+            let group = self.groups.get_mut(&next).expect("watch: a watcher is in its group");
+            group.remove(&removed);
+            if group.len() == 0 {
+                self.groups.remove(&next);
+                self.standing.remove(&group_id);
+            }
+        }
+        let stays = |id: i64| ids.binary_search(&id).is_err();
         self.outbox.retain(|output| match output {
-            WatchOutput::Events(responses) => responses.watcher() != id,
-            WatchOutput::Progress { id: about, .. } => *about != Some(id),
+            WatchOutput::Events(responses) => stays(responses.watcher()),
+            WatchOutput::Progress { id, .. } => id.is_none_or(stays),
             WatchOutput::Compacted { .. } => true,
         });
-        true
     }
 
     /// Ends the watchers whose range may no longer be read. Checks up to `count` of them, by ID
@@ -397,9 +410,7 @@ impl WatchStream {
             }
         }
         let next = ids.next().map(|(id, _)| *id);
-        for id in &ended {
-            self.cancel(*id);
-        }
+        self.cancel_all(&ended);
         (ended, next)
     }
 
