@@ -103,6 +103,23 @@ fn a_stranger_learns_nothing_from_the_size_of_a_transaction() {
 }
 
 #[test]
+fn a_write_that_is_not_permitted_raises_no_alarm() {
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 1).flag("quota-backend-bytes", 1 << 20);
+        let target = Target::of(plan).await;
+        let mut http = target.http().await;
+        let user = json!({"name": "ada", "password": "secret"}).to_string();
+        http.post("/v3/auth/user/add", user.clone()).await;
+        enable_auth(&mut http).await;
+        let login = http.post("/v3/auth/authenticate", user).await.json();
+        let token = [("authorization", login["token"].as_str().expect("the password is right"))];
+        let put = json!({"key": "YQ==", "value": "AAAA".repeat(400_000)}).to_string();
+        let refusal = http.ask("POST", "/v3/kv/put", &token, &put).await.json();
+        assert_eq!(refusal["message"], "etcdserver: permission denied");
+    });
+}
+
+#[test]
 fn a_stream_takes_no_large_message_from_a_stranger() {
     run(LIMIT, async {
         let target = Target::of(Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)).await;

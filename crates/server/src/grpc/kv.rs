@@ -10,7 +10,6 @@ use jangada_kv::{
     AlarmAction, AlarmKind, Command, CommandResponse, KeyValue, KvError, RangeRequest,
     RangeResponse, RangeSlices, ReadHandle, Reply, ResponseOp, TxnRequest, TxnResponse,
 };
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::encoded_response::{self, EncodedResponse, RangeEncoder};
@@ -249,14 +248,18 @@ pub(crate) fn put<B: MemberApi>(
     check_size(context, request.bytes)?;
     Ok(async move {
         let auth_info = context.guard.writer(&context.api, credentials).await?;
-        check_quota(context, jangada_kv::put_cost(&put.key, &put.value)).await?;
-        let _permit = match put.ignore_value {
-            true => {
-                let bytes = || context.api.store().read().value_bytes(&put.key);
-                Some(Box::pin(admit_kept_values(context, 1, bytes)).await?)
-            }
-            false => None,
-        };
+        let mut cost = jangada_kv::put_cost(&put.key, &put.value);
+        let mut _permit = None;
+        // Such a put is small, and writes the stored value again.
+        if put.ignore_value {
+            _permit = Some(Box::pin(context.share.kept_values(1)).await);
+            cost += context.api.store().read().value_bytes(&put.key);
+        }
+        if exceeds_quota(context, cost) {
+            let success = vec![RequestOp::Put(put.clone())];
+            let txn = Box::new(TxnRequest { success, ..TxnRequest::default() });
+            Box::pin(enforce_quota(context, credentials, Access::Txn(&txn), cost)).await?;
+        }
         if (put.prev_kv || put.ignore_value) && context.api.store().read().is_evicted(&put.key) {
             let access = Access::Read(&put.key, &[]);
             Box::pin(prefetch(context, credentials, access, vec![put.key.clone()])).await;
@@ -280,18 +283,6 @@ pub(crate) fn put<B: MemberApi>(
         }
         framing::encode(&convert::put_response(response, header(&context.api, revision)))
     })
-}
-
-/// A put with `ignore_value` is small, and writes the stored value again. So only some are in
-/// flight at a time, and the `bytes` of these `count` count for the quota.
-async fn admit_kept_values<B: MemberApi>(
-    context: &Context<B>,
-    count: usize,
-    bytes: impl FnOnce() -> u64,
-) -> Result<OwnedSemaphorePermit, ApiError> {
-    let permit = context.share.kept_values(count).await;
-    check_quota(context, bytes()).await?;
-    Ok(permit)
 }
 
 pub(crate) async fn delete_range<B: MemberApi>(
@@ -342,10 +333,14 @@ pub(crate) async fn txn<B: MemberApi>(
     }
     context.guard.authorize_without_barrier(&context.api, credentials, Access::Txn(&txn)).await?;
     let kept = || context.api.store().read().values_kept(&txn);
-    let _permit = match kept() {
-        (0, _) => None,
-        (count, _) => Some(Box::pin(admit_kept_values(context, count, || kept().1)).await?),
-    };
+    let mut _permit = None;
+    if let (count @ 1.., _) = kept() {
+        _permit = Some(Box::pin(context.share.kept_values(count)).await);
+        let (_, cost) = kept();
+        if exceeds_quota(context, cost) {
+            Box::pin(enforce_quota(context, credentials, Access::Txn(&txn), cost)).await?;
+        }
+    }
     let reach = prepare(context, &txn).await?;
     if LONG_KEYS < reach {
         wait_to_scan(context, reach).await;
@@ -467,8 +462,13 @@ pub(super) async fn propose_for<B: MemberApi>(
     credentials: Credentials<'_>,
     command: Command,
 ) -> Result<(i64, CommandResponse), ApiError> {
+    let cost = jangada_kv::cost(&command);
+    if exceeds_quota(context, cost) {
+        let access =
+            if let Command::Txn(txn) = &command { Access::Txn(txn) } else { Access::Known };
+        Box::pin(enforce_quota(context, credentials, access, cost)).await?;
+    }
     let command = context.guard.add_auth_info(&context.api, credentials, command).await?;
-    check_quota(context, jangada_kv::cost(&command)).await?;
     propose(context, command).await
 }
 
@@ -494,29 +494,37 @@ fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), Ap
     Ok(())
 }
 
-/// Rejects a write that exceeds the quota, and raises the alarm. The state machine obeys only the
-/// replicated alarm, not this member's quota. A request that adds no data always fits.
-async fn check_quota<B: MemberApi>(context: &Context<B>, cost: u64) -> Result<(), ApiError> {
-    let Context { api, .. } = context;
-    let Some(quota) = api.quota().filter(|_| 0 < cost) else { return Ok(()) };
-    let in_use = || api.store().read().size_in_use();
-    let fits = || in_use().saturating_add(cost) < quota;
+/// A request that adds no data always fits.
+fn exceeds_quota<B: MemberApi>(Context { api, .. }: &Context<B>, cost: u64) -> bool {
+    let Some(quota) = api.quota().filter(|_| 0 < cost) else { return false };
     // The alarm stops the whole cluster, so only a member with an accurate count may raise it. With
     // a full disk, a member still counts the rows that a compaction has freed on the others.
-    if fits() || api.store().is_short_of_space() || api.is_disk_full() {
-        return Ok(());
-    }
+    let in_use = api.store().read().size_in_use();
+    quota <= in_use.saturating_add(cost) && !api.store().is_short_of_space() && !api.is_disk_full()
+}
+
+/// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted. The state
+/// machine obeys only the replicated alarm, not this member's quota.
+async fn enforce_quota<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    access: Access<'_>,
+    cost: u64,
+) -> Result<(), ApiError> {
+    let Context { api, guard, .. } = context;
+    guard.authorize_without_barrier(api, credentials, access).await?;
     if !api.store().read().is_raised(AlarmKind::NoSpace) {
         // It may also lag.
-        Box::pin(barrier(context)).await?;
-        if fits() {
+        barrier(context).await?;
+        if !exceeds_quota(context, cost) {
             return Ok(());
         }
+        let (in_use, quota) = (api.store().read().size_in_use(), api.quota());
         let member = api.status().member_id;
-        tracing::warn!(in_use = in_use(), cost, quota, "quota exceeded; raising the alarm NOSPACE");
+        tracing::warn!(in_use, cost, quota, "quota exceeded; raising the alarm NOSPACE");
         let kind = AlarmKind::NoSpace;
         let raise = Command::Alarm { action: AlarmAction::Activate, member, kind };
-        Box::pin(propose(context, raise)).await?;
+        propose(context, raise).await?;
     }
     Err(ApiError::NoSpace)
 }
