@@ -114,7 +114,7 @@ fn a_write_that_is_not_permitted_raises_no_alarm() {
         let login = http.post("/v3/auth/authenticate", user).await.json();
         let token = [("authorization", login["token"].as_str().expect("the password is right"))];
         let put = json!({"key": "YQ==", "value": "AAAA".repeat(400_000)}).to_string();
-        let refusal = http.ask("POST", "/v3/kv/put", &token, &put).await.json();
+        let refusal = http.ask("POST", "/v3/kv/put", &token, put).await.json();
         assert_eq!(refusal["message"], "etcdserver: permission denied");
     });
 }

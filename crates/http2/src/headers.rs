@@ -17,7 +17,8 @@ const REMEMBERED_MAX: usize = 32;
 /// Each byte of a cached block is one field, and clients send about ten.
 const REMEMBERED_BYTES: usize = 32;
 
-/// The cached header lists together, which an idle connection keeps: some methods with a long token.
+/// The cached header lists together, which an idle connection keeps: some methods with a long
+/// token.
 const REMEMBERED_FIELDS_BYTES: usize = 8 << 10;
 
 /// Connection-specific fields, which are malformed in HTTP/2 (section 8.2.2).

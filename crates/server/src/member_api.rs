@@ -58,6 +58,8 @@ pub struct Status {
     pub applied_index: u64,
     /// What this member may lack after its start.
     pub startup: Startup,
+    /// Whether this member has started a moment ago, and has not found a leader yet.
+    pub is_starting: bool,
     /// Whether this member is a learner.
     pub is_learner: bool,
     /// Whether this member has been removed from its cluster, and is about to stop.

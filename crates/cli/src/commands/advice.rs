@@ -38,7 +38,8 @@ fn advice(error: ApiError) -> Option<&'static str> {
              that is gone, remove it before you add the new one, even as a learner"
         }
         ApiError::BadLeaderTransferee => {
-            "only a voter that runs can lead; 'member list' shows learners and unstarted members"
+            "only a voter that runs and has disk space can lead; 'member list' shows learners and \
+             unstarted members, and 'alarm list' full disks"
         }
         ApiError::TimeoutLeaderTransfer => {
             "the chosen member did not take over; the old leader continues; 'jangada status \

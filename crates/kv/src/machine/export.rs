@@ -24,7 +24,7 @@ pub struct Export {
     meta: Meta,
     rows: Rows,
     /// Learns of corrupt rows, so that the member stops as after any other read of them.
-    reader: ReadHandle,
+    reader: Option<ReadHandle>,
 }
 
 impl std::fmt::Debug for Export {
@@ -61,7 +61,7 @@ impl ReadHandle {
                 let snapshot = engine.snapshot()?;
                 let mut meta = snapshot.meta()?.unwrap_or_default();
                 meta.alarms.retain(Alarm::is_listed);
-                Ok(Export { meta, rows: Rows::Engine(snapshot), reader: self.clone() })
+                Ok(Export { meta, rows: Rows::Engine(snapshot), reader: Some(self.clone()) })
             }
             History::Memory(contents) => {
                 let compacted = Some(store.compact_revision()).filter(|revision| 0 < *revision);
@@ -80,7 +80,7 @@ impl ReadHandle {
                     content.row(&key, version_id).encode(&mut message);
                     (RowKey::new(version_id.revision, version_id.tombstone), message)
                 });
-                Ok(Export { meta, rows: Rows::Memory(rows.collect()), reader: self.clone() })
+                Ok(Export { meta, rows: Rows::Memory(rows.collect()), reader: Some(self.clone()) })
             }
         }
     }
@@ -90,6 +90,12 @@ impl ReadHandle {
 type Visit<'a, E> = dyn FnMut(&[u8], &[u8]) -> Result<(), E> + 'a;
 
 impl Export {
+    /// Lets the store continue if the export finds a corrupt row. For a member without peers, which
+    /// could not start again, and can still serve its other rows.
+    pub fn tolerate_corruption(&mut self) {
+        self.reader = None;
+    }
+
     /// The log index of the state; 0 if the engine has no metadata.
     #[must_use]
     pub fn applied(&self) -> u64 {
@@ -168,9 +174,9 @@ impl Export {
             }
         });
         if let Err(error) = &read
-            && error.is_corruption()
+            && let Some(reader) = self.reader.as_ref().filter(|_| error.is_corruption())
         {
-            self.reader.fail(error.clone());
+            reader.fail(error.clone());
         }
         read?;
         refused.map_or(Ok(()), Err)

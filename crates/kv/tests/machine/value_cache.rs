@@ -162,6 +162,10 @@ fn corruption_that_an_export_finds_is_a_fault_of_the_store() {
     // The scan leaves only the last rows in the engine's cache.
     reader.range_in_slices(&all()).1.expect("the disk is well");
     disk.corruption(&value(evicted(&reader)[0]));
+    let mut tolerant = reader.export().expect("the metadata are intact");
+    tolerant.tolerate_corruption();
+    tolerant.rows::<EngineError>(&mut |_, _| Ok(())).expect_err("a row is corrupt");
+    assert_eq!(reader.fault(), None);
     let export = reader.export().expect("the metadata are intact");
     let error = export.rows::<EngineError>(&mut |_, _| Ok(())).expect_err("a row is corrupt");
     assert_eq!(reader.fault(), Some(error));

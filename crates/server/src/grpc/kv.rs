@@ -8,7 +8,7 @@ use bytes::Bytes;
 use jangada_kv::auth::{Access, RequestHeader};
 use jangada_kv::{
     AlarmAction, AlarmKind, Command, CommandResponse, KeyValue, KvError, RangeRequest,
-    RangeResponse, RangeSlices, ReadHandle, Reply, ResponseOp, TxnRequest, TxnResponse,
+    RangeResponse, RangeSlices, ReadHandle, Reply, RequestOp, ResponseOp, TxnRequest, TxnResponse,
 };
 use tonic::Status;
 
@@ -503,8 +503,8 @@ fn exceeds_quota<B: MemberApi>(Context { api, .. }: &Context<B>, cost: u64) -> b
     quota <= in_use.saturating_add(cost) && !api.store().is_short_of_space() && !api.is_disk_full()
 }
 
-/// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted. The state
-/// machine obeys only the replicated alarm, not this member's quota.
+/// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted. The
+/// state machine obeys only the replicated alarm, not this member's quota.
 async fn enforce_quota<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,

@@ -30,7 +30,7 @@ mod streams;
 pub(crate) mod watch;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, Response};
@@ -523,13 +523,21 @@ async fn decode_checked<B: MemberApi, M: Message + Default + 'static>(
     Ok(Received { message, bytes })
 }
 
+/// About as long as a member takes to find the leader of a healthy cluster.
+const LEADER_POLL: Duration = Duration::from_millis(20);
+
 /// Checks a call before its message: its metadata and its user.
 pub(crate) async fn check_call<B: MemberApi>(
     context: &Context<B>,
     method: Method,
     credentials: Credentials<'_>,
 ) -> Result<(), ApiError> {
-    let status = context.api.status();
+    let mut status = context.api.status();
+    // Clients reconnect as soon as a member listens, and `etcdctl watch` exits without a leader.
+    while status.is_starting && status.leader.is_none() && wants_leader(credentials.headers) {
+        context.api.pause(LEADER_POLL).await;
+        status = context.api.status();
+    }
     check_metadata(status, method, credentials.headers)?;
     if waits_for_leader(status, method)? {
         Box::pin(kv::barrier(context)).await?;

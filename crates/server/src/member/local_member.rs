@@ -95,10 +95,14 @@ impl<T> std::fmt::Debug for LocalMember<T> {
 struct Inner<T> {
     member: LocalMemberOptions,
     timer: T,
+    /// See [`Status::is_starting`].
+    starting_until: Duration,
     counts: Counts,
     disks: Arc<Mutex<Disks>>,
     /// The peers whose connections are open, and that do not answer.
     silent: Mutex<Vec<NodeId>>,
+    /// Whether this member applies nothing, because the disk of its store hangs.
+    is_store_hung: AtomicBool,
     clock: ClusterClock,
     /// Whether a leader has confirmed that this member has applied everything committed when it
     /// started.
@@ -175,6 +179,8 @@ impl<T: Timer> LocalMember<T> {
         let other = Arc::new(tokio::sync::Semaphore::new(OFFLOADED_MAX));
         LocalMember {
             inner: Arc::new(Inner {
+                starting_until: timer.now() + STARTING_TIMEOUTS * member.election_timeout,
+                is_store_hung: AtomicBool::new(false),
                 member,
                 timer,
                 counts,
@@ -207,7 +213,17 @@ impl<T: Timer> LocalMember<T> {
     pub(super) fn is_cut_off(&self) -> bool {
         let follows = |status: &jangada::Status| status.soft_state.role != RoleKind::Leader;
         let is_blocked = self.metrics().log_blocked.load(Ordering::Relaxed);
-        is_blocked && self.handle().with_status(follows) || lock(&self.inner.disks).is_cut_off()
+        is_blocked && self.handle().with_status(follows)
+            || self.is_store_hung()
+            || lock(&self.inner.disks).is_cut_off()
+    }
+
+    fn is_store_hung(&self) -> bool {
+        self.inner.is_store_hung.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_store_hung(&self, is_hung: bool) {
+        self.inner.is_store_hung.store(is_hung, Ordering::Relaxed);
     }
 
     pub(super) fn set_silent(&self, peers: Vec<NodeId>) {
@@ -236,7 +252,8 @@ impl<T: Timer> LocalMember<T> {
         let Inner { member, timer, counts, .. } = &*self.inner;
         let LocalMemberOptions { handle, request_timeout, .. } = member;
         if self.is_cut_off() {
-            return Err(RequestError::DiskFull);
+            let is_hung = self.is_store_hung();
+            return Err(if is_hung { RequestError::NotProposed } else { RequestError::DiskFull });
         }
         counts.pending.fetch_add(1, Ordering::Relaxed);
         let _pending = Pending(&counts.pending);
@@ -297,6 +314,9 @@ impl<T: Timer> LocalMember<T> {
 /// The node counts a proposal's time from the start of its iteration. So a write that fails this
 /// much before the request timeout has timed out.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(250);
+
+/// In election timeouts: long enough for members that are started together to elect a leader.
+const STARTING_TIMEOUTS: u32 = 5;
 
 /// Each scan of the whole store takes a processor and keeps the storage engine from reusing pages.
 const OFFLOADED_MAX: usize = 2;
@@ -665,7 +685,10 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         } else {
             timer.within(member.request_timeout, durable).await.ok_or(ApiError::Timeout)??;
         }
-        let state = self.offload(ReadHandle::export).await?;
+        let mut state = self.offload(ReadHandle::export).await?;
+        if self.are_files_missing() || self.handle().membership().configuration().voters.len() < 2 {
+            state.tolerate_corruption();
+        }
         // An empty store has no applied state yet, and is at index 0.
         let applied_state = jangada::AppliedState::decode(state.record()).unwrap_or_default();
         let configuration = applied_state.membership.configuration();
@@ -676,7 +699,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
     }
 
     fn status(&self) -> Status {
-        let Inner { member, counts, .. } = &*self.inner;
+        let Inner { member, counts, timer, starting_until, .. } = &*self.inner;
         member.handle.with_status(|status| Status {
             cluster_id: member.cluster_id,
             member_id: member.member_id,
@@ -685,6 +708,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
             commit_index: status.commit.0,
             applied_index: status.applied_state.applied.index.0,
             startup: self.startup(),
+            is_starting: status.leader_changes == 0 && timer.now() < *starting_until,
             is_learner: membership::is_learner(
                 status.applied_state.membership.configuration(),
                 member.member_id,

@@ -31,6 +31,8 @@ const STALL_REPEAT: Duration = Duration::from_secs(60);
 struct Stall {
     /// The position at which it waits, and when the next line is due.
     waiting: Option<(u64, Duration)>,
+    /// How many lines were due at that position.
+    lines: u32,
 }
 
 impl Stall {
@@ -40,12 +42,14 @@ impl Stall {
         let due = unchanged.map_or(now + STALL_PATIENCE, |(_, due)| due);
         let next = if due <= now { now + STALL_REPEAT } else { due };
         self.waiting = position.map(|position| (position, next));
+        self.lines = unchanged.map_or(0, |_| self.lines + u32::from(due <= now));
         due <= now
     }
 }
 
 pub(super) struct Reports {
     joining: Stall,
+    empty: Stall,
     store: Stall,
     quorum: QuorumWatch,
     disk: DiskReports,
@@ -59,6 +63,7 @@ impl Reports {
     pub(super) fn new(election_timeout: Duration, metrics: Arc<Metrics>) -> Reports {
         Reports {
             joining: Stall::default(),
+            empty: Stall::default(),
             store: Stall::default(),
             quorum: QuorumWatch::new(election_timeout),
             disk: DiskReports::default(),
@@ -93,6 +98,12 @@ impl Reports {
                  that they can connect to this member's peer URLs"
             );
         }
+        if self.empty.is_due(now, (!has_leader && status.needs_snapshot).then_some(0)) {
+            tracing::error!(
+                "this member has lost its store and cannot lead; it needs a leader with a whole \
+                 store and the newest log, or else a forced new cluster or a backup"
+            );
+        }
         // The store also waits for the log and for space, which have their own lines.
         let is_log_slow = self.silence_max < Duration::from_micros(status.log_stalled_us);
         let is_held_up = is_log_slow || status.log_full || store.is_short_of_space();
@@ -101,9 +112,13 @@ impl Reports {
             tracing::warn!(
                 lag_bytes,
                 durable_index,
-                "the store's writes make no progress; check the disk of the data directory, and \
-                 stop this member if it hangs"
+                "the store's writes make no progress; check the disk of the data directory"
             );
+        }
+        let is_behind = status.applied_state.applied.index < status.commit;
+        api.set_store_hung(is_behind && 0 < self.store.lines);
+        if is_behind && 1 < self.store.lines {
+            super::broken(&"the disk of the store has hung for a minute; check it, and restart")
         }
     }
 

@@ -56,6 +56,7 @@ struct Inner {
 pub(crate) struct Script {
     pub(crate) leader: Option<u64>,
     pub(crate) startup: Startup,
+    pub(crate) is_starting: bool,
     pub(crate) is_learner: bool,
     pub(crate) is_removed: bool,
     pub(crate) is_quarantined: bool,
@@ -82,6 +83,7 @@ impl Fake {
         let script = Script {
             leader: Some(MEMBER_ID),
             startup: Startup::CaughtUp,
+            is_starting: false,
             is_learner: false,
             is_removed: false,
             is_quarantined: false,
@@ -244,6 +246,7 @@ impl MemberApi for Fake {
             commit_index: applied + 1,
             applied_index: applied,
             startup: script.startup,
+            is_starting: script.is_starting,
             is_learner: script.is_learner,
             is_removed: script.is_removed,
             is_quarantined: script.is_quarantined,

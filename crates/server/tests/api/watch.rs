@@ -214,6 +214,23 @@ async fn large_responses_come_in_fragments_where_that_is_asked_for() {
 }
 
 #[tokio::test]
+async fn a_watch_that_requires_a_leader_waits_while_its_member_starts() {
+    let server = Server::start().await;
+    server.fake.script(|script| (script.leader, script.is_starting) = (None, true));
+    let wants = |request: &mut tonic::Request<()>| {
+        request.metadata_mut().insert("hasleader", "true".parse().expect("it is text"));
+    };
+    let started = async {
+        const BEGUN: &str = r#"grpc_server_started_total{grpc_method="Watch","#;
+        let has_begun = |line: &str| line.starts_with(BEGUN) && line.ends_with(" 1");
+        while !server.http("GET", "/metrics", "").await.body.lines().any(has_begun) {}
+        server.fake.script(|script| (script.leader, script.is_starting) = (Some(1), false));
+    };
+    let (watching, ()) = tokio::join!(Watching::with(&server, wants), started);
+    watching.expect("it has waited for the leader").create(on("a")).await;
+}
+
+#[tokio::test]
 async fn a_watch_that_requires_a_leader_is_cancelled_without_one() {
     let election_timeout = Duration::from_millis(20);
     let server = Server::with(Settings { election_timeout, ..Settings::default() }).await;
