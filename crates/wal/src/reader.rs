@@ -5,11 +5,14 @@
 //! table and the applied index prove. Otherwise the log is marked as recovering, or opening fails.
 //! (3) A term or vote that was found anywhere is never taken back.
 
+use std::ops::Range;
+
 use jangada_raft::{Configuration, HardState, Index, LogId, NodeId};
 
 use crate::batch::BatchHeader;
 use crate::disk::{Disk, File};
 use crate::error::OpenError;
+use crate::last_applied::LastApplied;
 use crate::layout::{Lsn, segment_name};
 use crate::options::Identity;
 use crate::recover::{
@@ -351,10 +354,46 @@ impl<'a> Reader<'a> {
                     return Ok((offset, Left::AtEnd));
                 }
                 (Decision::End, _) => return Ok((offset, Left::AtEnd)),
-                (decision, _) => return Ok((offset, self.pass(decision, step.target, lsn))),
+                (decision, _) => match self.skip_gap(decision, window, header, offset..limit) {
+                    Some(behind) => offset = behind,
+                    None => return Ok((offset, self.pass(decision, step.target, lsn))),
+                },
             }
         }
         Ok((offset, Left::AtEnd))
+    }
+
+    /// Continues with the next legible batch in `offsets`, if the state machine has all entries
+    /// before it. Returns its offset.
+    ///
+    /// Only a member without peers does this, which could not start otherwise. The lost batches may
+    /// hold metadata about peers.
+    fn skip_gap<F: File>(
+        &mut self,
+        decision: Decision,
+        window: &mut Window<'_, F>,
+        header: &SegmentHeader,
+        offsets: Range<u64>,
+    ) -> Option<u64> {
+        let LastApplied { applied, configuration } = self.progress.last_applied()?;
+        if decision != Decision::Lose || !self.is_alone(configuration) {
+            return None;
+        }
+        let mut next = None;
+        records(window, header.number, Some(header.salt), &mut |record| {
+            if next.is_none() && (offsets.start + 1..offsets.end).contains(&record.lsn.offset) {
+                next = Some(record.clone());
+            }
+        });
+        let next =
+            next.filter(|next| next.after.index < applied.index || next.after == *applied)?;
+        self.state.reset(next.after, configuration.clone());
+        self.state.hard_state = higher(self.state.hard_state, next.hard_state);
+        (self.sequence, self.crc) = (next.sequence, next.previous_crc);
+        (self.last_batch, self.last_is_faulty) = (None, false);
+        let lsn = Lsn { segment: header.number, offset: offsets.start };
+        self.report.purged = Some(PurgedCorruption { lsn, base: next.after });
+        Some(next.lsn.offset)
     }
 
     fn accept(

@@ -7,11 +7,11 @@ mod support;
 use corruption_points::{
     Outcome, each_flipped_bit, each_lost_sector, each_way_back, lost_votes, truth,
 };
-use jangada_raft::Index;
+use jangada_raft::{Configuration, Index, NodeId};
 use jangada_wal::inspect::inspect;
-use jangada_wal::{OpenError, Wal};
+use jangada_wal::{Batch, Disk, File, LastApplied, MemoryDisk, OpenError, Options, Wal};
 use support::fault::{FaultDisk, SECTOR};
-use support::{configuration, identity, options};
+use support::{command, configuration, identity, log_id, options, term};
 
 #[test]
 fn each_flipped_bit_is_repaired_purged_or_rejected() {
@@ -151,4 +151,31 @@ fn foreign_directories_and_newer_formats_get_specific_errors() {
     }
     let opened = Wal::open(FaultDisk::new(mixed), options(2), Index(0));
     assert!(matches!(opened, Err(OpenError::AnotherIdentity { .. })));
+}
+
+/// The block takes several batches with their headers and trailers.
+#[test]
+fn a_member_without_peers_passes_a_lost_block_of_applied_entries() {
+    let alone = Configuration::of_voters([NodeId(identity().member)]);
+    let (disk, options) = (MemoryDisk::new(), Options::default());
+    let (mut wal, _) = Wal::create(disk.clone(), options.clone(), identity(), alone.clone())
+        .expect("a sound disk takes a log");
+    for index in 1..=20 {
+        let (after, entries) = (Index(index - 1), [command(index, 1, 100)]);
+        let batch = Batch { hard_state: term(1), metadata: None, after, entries: &entries };
+        wal.append(&batch).expect("there is space");
+    }
+    let names = disk.list().expect("a sound disk");
+    let name = names.iter().find(|name| name.starts_with("segment-")).expect("it has one");
+    disk.open(name).expect("it is listed").write_at(4096, &[&[7; 4096]]).expect("a sound disk");
+    let open = |index| {
+        let progress = LastApplied { applied: log_id(index, 1), configuration: alone.clone() };
+        Wal::open_with_progress(disk.clone(), options.clone(), &progress)
+    };
+    assert!(matches!(open(2), Err(OpenError::Alone { .. })), "the lost entries are needed");
+    for _ in 0..2 {
+        let (wal, found) = open(18).expect("the state machine has the lost entries");
+        assert!(!found.recovering && found.report.purged.is_some(), "{}", found.report);
+        assert_eq!(wal.read(Index(19), Index(20), u64::MAX).expect("they are intact").len(), 2);
+    }
 }

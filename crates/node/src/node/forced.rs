@@ -85,7 +85,8 @@ impl std::fmt::Display for ForceError {
             ForceError::Corrupted { ends } => write!(
                 f,
                 "the log, which ends with entry {ends}, has lost or corrupted entries that the \
-                 state machine does not hold: {ELSE}"
+                 state machine may not hold: {ELSE}; after a clean stop, this member can still save a \
+                 new backup if it is started without forcing"
             ),
             ForceError::MachineBehind { applied, begins } => write!(
                 f,
