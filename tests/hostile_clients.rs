@@ -9,8 +9,8 @@ use jangada_server::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 use support::cluster::{Plan, Program, get_http};
 use support::raw::{
-    DATA, END_HEADERS, END_STREAM, Frame, HEADERS, PING, PREFACE, RST_STREAM, Raw, SETTINGS, frame,
-    head, head_of_json, message,
+    DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, RST_STREAM, Raw, SETTINGS, frame, head,
+    head_of_json, message,
 };
 use support::target::{GROWTH_BYTES_MAX, Target};
 use support::{run, until};
@@ -195,26 +195,12 @@ fn unread_responses_of_any_method_keep_within_the_backlog_of_their_connection() 
 #[test]
 fn puts_that_keep_their_value_count_for_the_quota() {
     run(LIMIT, async {
-        let plan = Plan::new(Program::Jangada, 1).flag("quota-backend-bytes", 16 << 20);
+        let plan = Plan::new(Program::Jangada, 1).flag("quota-backend-bytes", 2 << 20);
         let mut server = Target::of(plan).await;
-        server.client.put_key("a", &"v".repeat(1 << 20)).await.expect("it serves");
-        let put =
-            framed(&pb::PutRequest { key: "a".into(), ignore_value: true, ..Default::default() });
-        let calls = (0..300).flat_map(|call| {
-            let stream = 2 * call + 1;
-            [
-                frame(HEADERS, END_HEADERS, stream, &head(PUT, &[])),
-                frame(DATA, END_STREAM, stream, &put),
-            ]
-        });
-        let mut raw = Raw::open(&server.address).await;
-        assert!(raw.send(&calls.collect::<Vec<_>>().concat()).await);
-        for _ in 0..300 {
-            let is_end = |frame: &Frame| frame.kind == HEADERS && frame.flags & END_STREAM != 0;
-            raw.until(is_end).await.expect("each call is answered");
-        }
-        let in_use = server.client.status().await.expect("it serves").db_size_in_use;
-        assert!(in_use < (16 + 64 + 16) << 20, "{in_use} bytes");
+        server.client.put_key("a", &"v".repeat(1_400_000)).await.expect("it fits once");
+        let put = pb::PutRequest { key: "a".into(), ignore_value: true, ..Default::default() };
+        let refusal = server.client.put(put).await.expect_err("it would be stored twice");
+        assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
     });
 }
 

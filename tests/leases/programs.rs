@@ -220,18 +220,37 @@ fn locks_and_elections_go_on_while_members_start_again() {
     });
 }
 
-/// The command would wait for the frozen member longer than the test lasts.
+/// The lease would expire before pings reveal the frozen member.
 #[test]
 fn a_lease_is_renewed_while_the_first_endpoint_is_frozen() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
-        let id = ran(jangada(&cluster, &["lease", "grant", "600"]));
-        cluster.process(0).signal(Signal::STOP);
+        let leader = cluster.leader().await;
+        let frozen = (leader + 1) % 3;
+        let id = ran(jangada(&cluster, &["lease", "grant", "10"]));
+        cluster.process(frozen).signal(Signal::STOP);
+        let urls = [frozen, leader].map(|member| cluster.members[member].client_url.clone());
         let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
         command.args(["lease", "keep-alive", "--once", &id, "--timeout=1h"]);
-        command.args(["--endpoints", &cluster.endpoints()]);
+        command.args(["--endpoints", &urls.join(",")]);
         let mut renewal = Process::start("renewal", command, &cluster.home().join("renewal.log"));
-        renewal.logged("renewed for 600 s").await;
+        renewal.logged("renewed for 10 s").await;
+    });
+}
+
+#[test]
+fn a_listener_leaves_a_frozen_member() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let first = Running::start(jangada(&cluster, &["elect", "e", "a"]));
+        let log = cluster.home().join("listener.log");
+        let mut listener =
+            Process::start("listener", jangada(&cluster, &["elect", "e", "--listen"]), &log);
+        listener.logged(" a ").await;
+        first.interrupt();
+        cluster.process(0).signal(Signal::STOP);
+        until(async || cluster.client(1).put_key("e/next", "b").await.ok()).await;
+        listener.logged("e/next b ").await;
     });
 }
 

@@ -136,12 +136,12 @@ mutants:
   finders: [store watchers, request world]
   edits:
   - file: crates/kv/src/watch/stream.rs
-    before: if let Some(step) = self.pop() {
+    before: if let Some(step) = self.pop().or_else(|| self.continue_fan_out()) {
     after: |
       if let Some(output) = self.progress(self.revision()) {
           return Ok(WatchStep::Send(output));
       }
-      if let Some(step) = self.pop() {
+      if let Some(step) = self.pop().or_else(|| self.continue_fan_out()) {
 
 - name: watch_progress_before_its_start
   bug: A watcher that starts at a future revision gets a progress notification

@@ -41,6 +41,7 @@ pub fn self_signed(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPai
     names.sort();
     names.dedup();
     let mut params = CertificateParams::new(names).map_err(refused)?;
+    params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
     let now = SystemTime::now();
     params.not_before = now.into();

@@ -276,9 +276,11 @@ async fn listen(options: &arguments::Client, name: Bytes) -> Result<(), Failure>
         let mut last = (Bytes::new(), 0);
         let mut has_connected = false;
         loop {
-            let mut answers = insist(options, has_connected, async |channel| {
+            // Without its channel, the connection sends no pings and never notices a frozen member.
+            let (mut answers, _channel) = insist(options, has_connected, async |channel| {
                 let request = LeaderRequest { name: name.clone() };
-                Ok(ElectionClient::new(channel).observe(request).await?.into_inner())
+                let answers = ElectionClient::new(channel.clone()).observe(request).await?;
+                Ok((answers.into_inner(), channel))
             })
             .await?;
             has_connected = true;

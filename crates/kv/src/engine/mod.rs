@@ -193,7 +193,11 @@ impl std::fmt::Display for EngineError {
                 write!(f, "the store's disk is full ({error}); free some space")
             }
             EngineError::Io(error) => {
-                write!(f, "the store's file cannot be read or written ({error}); check the disk")
+                write!(
+                    f,
+                    "the store's file cannot be read or written ({error}); check the disk, and the \
+                     owner of the file db in the data directory"
+                )
             }
             EngineError::Unavailable => {
                 write!(f, "the store's file failed before and is not open; see the first failure")

@@ -86,6 +86,9 @@ pub struct Status {
     /// Whether the state machine needs entries that no longer are in the log. The member serves
     /// nothing until it has installed a snapshot.
     pub needs_snapshot: bool,
+    /// Whether the log may have lost entries to corruption. The member does not vote until a leader
+    /// has replaced them.
+    pub is_recovering: bool,
     /// Whether the log is short of space.
     pub log_full: bool,
     /// How long the log's oldest incomplete write has taken, in microseconds.
@@ -131,6 +134,7 @@ impl<M: StateMachine> Member<M> {
             snapshots_installed: self.snapshots.installed,
             snapshots_by_peer: self.snapshots.by_peer.clone(),
             needs_snapshot: self.needs_snapshot(),
+            is_recovering: self.raft.recovering().is_some(),
             log_full: self.disk.is_full(),
             log_stalled_us: self.disk.stalled_us(),
             quarantine: self.hashes.quarantine(),

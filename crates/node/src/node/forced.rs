@@ -417,7 +417,7 @@ mod tests {
             assert!(error.contains(expect), "{error}");
             assert_eq!(wal.last_log_id().index, Index(4), "nothing is written");
         };
-        check(|r| r.recovering = true, "corrupted entries that the state machine does not hold");
+        check(|r| r.recovering = true, "corrupted entries that the state machine may not hold");
         check(|r| r.faulty.push(r.range.last_log_id()), "which ends with entry 4, has lost");
         check(|r| r.range = r.range.after(Index(2)), "the log begins after entry 2");
         let quarantined = |r: &mut Recovered| {

@@ -16,7 +16,8 @@ const GONE: &str = "etcd no longer has it";
 const NO_BBOLT: &str = "the storage engine is not bbolt";
 const NO_TRACING: &str = "there is no tracing; metrics show how long calls take";
 const NO_PROXY_EFFECT: &str = "there is no v2 proxy";
-const NO_LEASE: &str = "the remaining time of leases is always kept when the leader changes";
+const NO_LEASE: &str =
+    "a new leader always knows the remaining time of leases to within five minutes";
 const NO_CHECK: &str = "members always compare their running hash";
 const NO_SNAPSHOT: &str = "the log is purged by size; see --snapshot-catchup-bytes";
 const PACED: &str = "compaction paces itself";

@@ -75,7 +75,9 @@ async function call(method, request, signal) {
 const NO_END = "\u0100";
 
 function endOf(prefix) {
-  const stem = prefix.replace(/\xff+$/, "");
+  let length = prefix.length;
+  while (prefix[length - 1] === "\xff") length--;
+  const stem = prefix.slice(0, length);
   if (!stem) return NO_END;
   return stem.slice(0, -1) + String.fromCharCode(stem.at(-1).charCodeAt(0) + 1);
 }
