@@ -192,6 +192,32 @@ fn unread_responses_of_any_method_keep_within_the_backlog_of_their_connection() 
     });
 }
 
+/// Together the watches have received more than their connection's backlog holds.
+#[test]
+fn responses_that_were_read_count_for_no_backlog() {
+    const WATCHES: u32 = 24;
+    run(LIMIT, async {
+        let mut server = Target::start().await;
+        let mut raw = Raw::open(&server.address).await;
+        // SETTINGS_INITIAL_WINDOW_SIZE and WINDOW_UPDATE, each with 1 GiB.
+        let mut said =
+            [frame(SETTINGS, 0, 0, &[0, 4, 64, 0, 0, 0]), frame(8, 0, 0, &[64, 0, 0, 0])].concat();
+        for stream in (1..2 * WATCHES).step_by(2) {
+            said.extend(frame(HEADERS, END_HEADERS, stream, &head_of_json("/v3/watch")));
+            said.extend(frame(DATA, 0, stream, br#"{"create_request":{"key":"YQ=="}}"#));
+        }
+        assert!(raw.send(&said).await);
+        // The first line of each watch confirms it.
+        for _ in 0..3 {
+            for _ in 0..WATCHES {
+                let line = raw.until(|frame| frame.kind == DATA && frame.payload.ends_with(b"\n"));
+                line.await.expect("each watch receives its line");
+            }
+            server.client.put_key("a", &"v".repeat(1_400_000)).await.expect("it serves");
+        }
+    });
+}
+
 #[test]
 fn puts_that_keep_their_value_count_for_the_quota() {
     run(LIMIT, async {

@@ -659,6 +659,8 @@ where
                 self.held += held;
                 self.held -= std::mem::replace(&mut slot.held, held);
                 if rest.is_empty() {
+                    // Even without bytes it keeps its memory, which the next frame may wait for.
+                    *rest = Bytes::new();
                     continue;
                 }
                 if !waits {

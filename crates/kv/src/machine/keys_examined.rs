@@ -4,6 +4,8 @@
 //! A request of a few bytes can name every key, and a transaction can do so thousands of times.
 //! Meanwhile no other command is applied, and every member holds the result in memory.
 
+use std::cell::Cell;
+
 use super::read_handle::ReadGuard;
 use crate::data::api::{
     Compare, CompareTarget, DeleteRangeRequest, RangeRequest, RequestOp, SortTarget, TxnRequest,
@@ -36,27 +38,35 @@ impl ReadGuard<'_> {
     /// than a million.
     #[must_use]
     pub fn keys_examined(&self, txn: &TxnRequest) -> Option<u64> {
-        let within = |most: u64| self.left_after(txn, most).map(|left| most - left);
+        let within =
+            |most: u64| self.left_after(txn, most, &Cell::new(2 * most)).map(|left| most - left);
         let whole = || self.store().keys().len() + self.size_in_use() / COPIED_BYTES;
         within(KEYS_EXAMINED_MIN).or_else(|| within(KEYS_EXAMINED_MIN.max(whole())))
     }
 
-    fn left_after(&self, txn: &TxnRequest, left: u64) -> Option<u64> {
+    /// `visits` limits the keys that this estimate itself visits, in all branches together.
+    fn left_after(&self, txn: &TxnRequest, left: u64, visits: &Cell<u64>) -> Option<u64> {
+        let visit = |keys: u64| visits.get().checked_sub(keys).map(|rest| visits.set(rest));
         let compared = txn.compare.iter().try_fold(left, |left, compare| {
             let Compare { key, range_end, target, .. } = compare;
-            let left = left.checked_sub(self.keys_in(key, range_end))?;
+            let keys = self.keys_in(key, range_end);
+            let left = left.checked_sub(keys)?;
             let CompareTarget::Value(_) = target else { return Some(left) };
             let Some(bounds) = Interval::new(key, range_end).bounds() else { return Some(left) };
+            visit(keys)?;
             left.checked_sub(weigh(self.store().keys().range(bounds), true))
         })?;
         let after = |branch: &[RequestOp]| {
             branch.iter().try_fold(compared, |left, op| match op {
                 RequestOp::Put(_) => Some(left),
-                RequestOp::Range(range) => left.checked_sub(self.examined(range, left)),
+                RequestOp::Range(range) => {
+                    let examined = self.examined(range, left);
+                    visit(examined).and(left.checked_sub(examined))
+                }
                 RequestOp::DeleteRange(DeleteRangeRequest { key, range_end, .. }) => {
                     left.checked_sub(self.keys_in(key, range_end))
                 }
-                RequestOp::Txn(txn) => self.left_after(txn, left),
+                RequestOp::Txn(txn) => self.left_after(txn, left, visits),
             })
         };
         Some(after(&txn.success)?.min(after(&txn.failure)?))
@@ -87,7 +97,7 @@ impl ReadGuard<'_> {
         let average = in_use / self.store().keys().len().max(1);
         let each = if is_by_value { u64::MAX } else { average.saturating_mul(SKEW) };
         let copied = answered.saturating_mul(each.min(VERSION_BYTES_MAX)).min(in_use);
-        keys + answered.max(passes * copied / COPIED_BYTES)
+        keys + answered.max((passes * copied).min(in_use) / COPIED_BYTES)
     }
 
     /// What the sizes of a range's first `count` keys add.
@@ -98,11 +108,10 @@ impl ReadGuard<'_> {
             interval => interval.bounds(),
         };
         let Some(bounds) = bounds else { return 0 };
-        let live = keys.range(bounds).filter(|record| record.is_live());
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
+        let (records, count) = (keys.range(bounds), usize::try_from(count).unwrap_or(usize::MAX));
         match direction(range) {
-            Direction::Forward => weigh(live.take(count), with_values),
-            Direction::Backward => weigh(live.rev().take(count), with_values),
+            Direction::Forward => weigh(records.take(count), with_values),
+            Direction::Backward => weigh(records.rev().take(count), with_values),
         }
     }
 

@@ -195,6 +195,11 @@ fn the_reach_of_a_transaction_is_what_it_looks_at() {
     assert_eq!(reach(&two), Some(2 * keys));
     let other = TxnRequest { failure: vec![range(all())], ..two.clone() };
     assert_eq!(reach(&other), Some(2 * keys), "one of the branches is taken");
+    let doubled = |txn: TxnRequest, _| {
+        let nested = vec![RequestOp::Txn(txn)];
+        TxnRequest { success: nested.clone(), failure: nested, ..TxnRequest::default() }
+    };
+    assert_eq!(reach(&(0..11).fold(two, doubled)), None, "the estimate visits all branches");
     let all_ranges = vec![range(all()); 1 + (1 << 20) / KEYS];
     assert_eq!(reach(&txn(all_ranges)), None);
 }

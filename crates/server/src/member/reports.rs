@@ -51,6 +51,7 @@ pub(super) struct Reports {
     joining: Stall,
     empty: Stall,
     store: Stall,
+    applying: Stall,
     quorum: QuorumWatch,
     disk: DiskReports,
     /// The number of messages from each connected peer, and since when it has not changed.
@@ -65,6 +66,7 @@ impl Reports {
             joining: Stall::default(),
             empty: Stall::default(),
             store: Stall::default(),
+            applying: Stall::default(),
             quorum: QuorumWatch::new(election_timeout),
             disk: DiskReports::default(),
             received: BTreeMap::new(),
@@ -115,9 +117,12 @@ impl Reports {
                 "the store's writes make no progress; check the disk of the data directory"
             );
         }
-        let is_behind = status.applied_state.applied.index < status.commit;
-        api.set_store_hung(is_behind && 0 < self.store.lines);
-        if is_behind && 1 < self.store.lines {
+        // The member applies entries for as long as its buffer has room.
+        let applied = status.applied_state.applied.index;
+        let is_stuck = 0 < self.store.lines && applied < status.commit;
+        self.applying.is_due(now, is_stuck.then_some(applied.0));
+        api.set_store_hung(0 < self.applying.lines);
+        if 1 < self.applying.lines {
             super::broken(&"the disk of the store has hung for a minute; check it, and restart")
         }
     }
@@ -203,5 +208,11 @@ mod tests {
         assert_eq!(lines(|at| Some(at.min(50))), [60]);
         assert_eq!(lines(|at| (at % 9 != 0).then_some(7)), [0; 0]);
         assert_eq!(lines(|_| None), [0; 0]);
+        let mut stall = Stall::default();
+        let counts = [(0, 7), (10, 7), (70, 7), (71, 8)].map(|(at, position)| {
+            stall.is_due(Duration::from_secs(at), Some(position));
+            stall.lines
+        });
+        assert_eq!(counts, [0, 1, 2, 0]);
     }
 }
