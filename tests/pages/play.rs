@@ -234,7 +234,7 @@ async fn markup_in_a_link_stays_text(page: &Page, browser: &Browser) {
 async fn a_seed_of_the_simulator_opens(browser: &Browser) {
     let folder = TempDir::new().expect("a temporary folder can be made");
     let file = folder.path().join("seed.regression");
-    let regression = "name = a-seed\nworld = store\nviolated = nothing\nseed = 1\nmembers = 3\n\
+    let regression = "name = a-seed\nworld = store\nviolated = nothing\nseed = 3\nmembers = 3\n\
                       clients = 1\nseconds = 1\nfaults = process-killed=0.1\n";
     std::fs::write(&file, regression).expect("the file can be written");
     let page = Page::serve(&["sim", "--replay", &file.to_string_lossy(), "--play"]).await;

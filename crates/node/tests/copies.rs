@@ -10,7 +10,10 @@ fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).expect("it is new");
     for file in std::fs::read_dir(from).expect("it is there") {
         let file = file.expect("it can be listed");
-        std::fs::copy(file.path(), to.join(file.file_name())).expect("it can be copied");
+        // A running member renames such a file at any moment, and never reads it.
+        if !file.file_name().to_string_lossy().ends_with("-unfinished") {
+            std::fs::copy(file.path(), to.join(file.file_name())).expect("it can be copied");
+        }
     }
 }
 
