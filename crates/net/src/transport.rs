@@ -200,8 +200,8 @@ impl Transport {
     }
 
     /// Sets the seeds that this member already had when it last followed a leader that it knew.
-    /// While proofs are demanded, no unknown member is accepted at them: one that was there then is
-    /// in the member list, and the address may be free by now.
+    /// While proofs are demanded, the transport accepts no unknown member at them. The member list
+    /// already names the members of that time, and their addresses may be free by now.
     pub fn set_spent_seeds(&self, seeds: Vec<String>) {
         self.handle.shared.set_spent_seeds(seeds);
     }

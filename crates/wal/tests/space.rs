@@ -251,7 +251,7 @@ fn a_newest_segment_that_an_opening_has_dropped_is_not_missing() {
     let disk = FileDisk::open(folder.path()).expect("it is empty");
     let (_, options) = of_several_segments(&disk);
     let open = || Wal::open(disk.clone(), options.clone(), Index(0)).expect("it is whole").0;
-    // The newest segment now holds one batch, and so does the one that this large batch begins.
+    // The opening leaves a segment with one batch, and this large batch begins another.
     let (mut wal, entries) = (open(), [command(41, 1, 100_000)]);
     let batch = Batch { hard_state: term(1), metadata: None, after: Index(40), entries: &entries };
     wal.append(&batch).expect("there is space");

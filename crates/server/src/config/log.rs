@@ -113,7 +113,7 @@ const PIECE_BYTES: usize = 4096;
 /// Drops lines while its reader is stuck, since a member that waited would serve no client.
 struct Output {
     file: File,
-    /// The lines that were dropped since the last one that was written.
+    /// How many lines this output has dropped since its last complete write.
     dropped: u64,
     /// Whether only the beginning of a line was written.
     is_within_line: bool,
