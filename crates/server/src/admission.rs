@@ -82,6 +82,10 @@ const CPU_PART: u32 = 4;
 /// client gets less while the machine is busy.
 const CONTENTION_MAX: u32 = 3;
 
+/// Matching old events and writing them to the socket takes the event thread about as long as
+/// reading them took.
+const READ_AND_SEND_FACTOR: u32 = 2;
+
 /// A client may spend its CPU time this far in advance (invariant 2).
 const CPU_BURST: Duration = Duration::from_secs(1);
 
@@ -300,13 +304,29 @@ impl Share {
 
     /// Makes the CPU time of `work` count for the client (invariant 2).
     pub(crate) fn charged<R, W: FnOnce() -> R>(&self, work: W) -> impl FnOnce() -> R + use<R, W> {
+        self.charged_times(1, work)
+    }
+
+    /// Like [`Share::charged`], for a read of events that the event thread then sends.
+    pub(crate) fn charged_with_sending<R, W: FnOnce() -> R>(
+        &self,
+        read: W,
+    ) -> impl FnOnce() -> R + use<R, W> {
+        self.charged_times(READ_AND_SEND_FACTOR, read)
+    }
+
+    fn charged_times<R, W: FnOnce() -> R>(
+        &self,
+        factor: u32,
+        work: W,
+    ) -> impl FnOnce() -> R + use<R, W> {
         let share = self.is_remote.then(|| self.clone());
         move || {
             let Some(share) = share else { return work() };
             let (began, before) = (std::time::Instant::now(), thread_cpu_time());
             let result = work();
             let cpu_time = thread_cpu_time().saturating_sub(before);
-            share.spend(began.elapsed().min(CONTENTION_MAX * cpu_time));
+            share.spend(factor * began.elapsed().min(CONTENTION_MAX * cpu_time));
             result
         }
     }

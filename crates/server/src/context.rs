@@ -110,7 +110,7 @@ impl<B: MemberApi> Context<B> {
     /// Runs a watch's read of the storage engine on another thread.
     pub(crate) async fn read_history(&self, read: HistoryRead) -> Result<HistoryPart, WatchError> {
         let permit = self.share.history_read(|wait| self.api.pause(wait)).await;
-        let read = self.share.charged(|| read.run());
+        let read = self.share.charged_with_sending(|| read.run());
         self.read_with(permit, |_| read()).await
     }
 
