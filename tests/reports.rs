@@ -67,6 +67,19 @@ fn a_frozen_member_is_named_by_the_status_and_is_not_active_in_the_metrics() {
 }
 
 #[test]
+fn a_follower_whose_election_timeout_is_below_the_leaders_heartbeat_interval_says_so() {
+    run(LIMIT, async {
+        // Members look once a second, and so at another point between two heartbeats each time.
+        let plan = Plan::new(Program::Jangada, 3).flag("heartbeat-interval", 130);
+        let mut cluster = plan.start().await;
+        let follower = (cluster.leader().await + 1) % 3;
+        cluster.terminate(follower).await;
+        cluster.start_with(follower, &["--heartbeat-interval=5", "--election-timeout=25"]);
+        cluster.process(follower).logged("this member keeps losing its leader").await;
+    });
+}
+
+#[test]
 fn a_peer_whose_host_name_has_no_address_is_reported() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 2).prepare();

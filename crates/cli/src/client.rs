@@ -378,7 +378,8 @@ fn is_in_doubt(code: Code) -> bool {
 
 /// Whether the rejection concerns only this member, so that another one may accept the request.
 pub(crate) fn concerns_member(status: &Status) -> bool {
-    let own = [ApiError::NotSupportedForLearner, ApiError::Corrupt, ApiError::DiskFull];
+    use ApiError::{Corrupt, DiskFull, NotProposed, NotSupportedForLearner};
+    let own = [NotSupportedForLearner, Corrupt, DiskFull, NotProposed];
     own.iter().any(|error| error.text() == status.message())
 }
 
@@ -496,6 +497,13 @@ mod tests {
                     after 5 (4 seconds ago)";
         let expect = "certificate expired (4 seconds ago) by this host's clock";
         assert_eq!(without_unix_times(text.to_owned()), expect);
+    }
+
+    /// A member whose store hangs gives this error at once.
+    #[test]
+    fn a_write_that_a_member_has_not_proposed_goes_to_the_next_member() {
+        let status = Status::deadline_exceeded(ApiError::NotProposed.text());
+        assert!(matches!(classify(status), Attempt::Refused(status) if concerns_member(&status)));
     }
 
     #[test]

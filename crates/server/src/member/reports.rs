@@ -47,7 +47,31 @@ impl Stall {
     }
 }
 
+/// A rolling restart makes a member lose its leader once or twice, and changes the term.
+const LEADER_LOSSES_MAX: u32 = 3;
+
+/// Notices a member that loses its leader again and again, while the others keep it.
+#[derive(Default)]
+struct LeaderLosses {
+    has_leader: bool,
+    /// The term, and the start of the minute, in which `count` leaders were lost.
+    period: (u64, Duration),
+    count: u32,
+}
+
+impl LeaderLosses {
+    fn is_due(&mut self, now: Duration, term: u64, has_leader: bool) -> bool {
+        if self.period.0 != term || self.period.1 + STALL_REPEAT <= now {
+            (self.period, self.count) = ((term, now), 0);
+        }
+        let is_lost = std::mem::replace(&mut self.has_leader, has_leader) && !has_leader;
+        self.count += u32::from(is_lost);
+        is_lost && self.count == LEADER_LOSSES_MAX
+    }
+}
+
 pub(super) struct Reports {
+    leader_losses: LeaderLosses,
     joining: Stall,
     empty: Stall,
     store: Stall,
@@ -63,6 +87,7 @@ pub(super) struct Reports {
 impl Reports {
     pub(super) fn new(election_timeout: Duration, metrics: Arc<Metrics>) -> Reports {
         Reports {
+            leader_losses: LeaderLosses::default(),
             joining: Stall::default(),
             empty: Stall::default(),
             store: Stall::default(),
@@ -92,12 +117,19 @@ impl Reports {
 
     fn look_at_stalls(&mut self, now: Duration, api: &LocalMember, has_leader: bool) {
         let (status, store) = (api.node_status(), api.store());
+        if self.leader_losses.is_due(now, status.soft_state.term.0, has_leader) {
+            tracing::warn!(
+                "this member keeps losing its leader; check the network between them, and that all \
+                 members have the same --heartbeat-interval and --election-timeout"
+            );
+        }
         // `QuorumWatch` reports nothing before this member knows the voters.
         let is_unreached = !has_leader && status.configuration.voters.is_empty();
         if self.joining.is_due(now, is_unreached.then_some(0)) {
             tracing::warn!(
                 "no leader has reached this new member; check that the others have a leader, and \
-                 that they can connect to this member's peer URLs"
+                 that they can connect to this member's peer URLs; if those have changed, run \
+                 'jangada member update'"
             );
         }
         if self.empty.is_due(now, (!has_leader && status.needs_snapshot).then_some(0)) {
@@ -200,6 +232,19 @@ mod tests {
     fn lines(position: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
         let mut stall = Stall::default();
         (0..100).filter(|at| stall.is_due(Duration::from_secs(*at), position(*at))).collect()
+    }
+
+    #[test]
+    fn repeated_losses_of_the_leader_in_one_term_are_reported_once_a_minute() {
+        let lines = |state: fn(u64) -> (u64, bool)| -> Vec<u64> {
+            let mut losses = LeaderLosses::default();
+            let mut is_due =
+                |at, (term, leads)| losses.is_due(Duration::from_secs(at), term, leads);
+            (0..100).filter(|at| is_due(*at, state(*at))).collect()
+        };
+        assert_eq!(lines(|at| (1, at % 2 == 0)), [5, 65]);
+        assert_eq!(lines(|at| (at / 2, at % 2 == 0)), [0; 0], "elections have their own lines");
+        assert_eq!(lines(|at| (1, at < 9)), [0; 0]);
     }
 
     #[test]
