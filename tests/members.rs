@@ -461,6 +461,71 @@ fn members_that_all_get_new_peer_urls_find_one_another() {
     });
 }
 
+/// The member has met its peers, but has no entry that names them: the cluster has no leader.
+#[test]
+fn a_new_member_that_moves_before_it_has_received_entries_is_found() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 2).start().await;
+        let new = cluster.lay_out();
+        let urls = [cluster.members[new].peer_url.clone()];
+        until(async || cluster.client(0).member_add(&urls, true).await.ok()).await;
+        cluster.kill(1).await;
+        cluster.process(0).logged("writes are refused").await;
+        cluster.claim(new, &everyone(&cluster));
+        cluster.start(new);
+        until(async || has_met_peers(&cluster, 0, 2).then_some(())).await;
+        cluster.kill(new).await;
+
+        cluster.members[new].peer_url = format!("http://127.0.0.1:{}", free_port());
+        cluster.claim(new, &everyone(&cluster));
+        cluster.start(new);
+        cluster.start(1);
+        let moved = cluster.members[new].peer_url.clone();
+        until(async || {
+            assert!(cluster.is_running(new), "the new member has ended");
+            peer_urls(&cluster, 0).await.contains(&moved).then_some(())
+        })
+        .await;
+        cluster.process(new).logged("ready to serve client requests").await;
+        assert!(!cluster.members[new].data.join("joined-members").exists());
+    });
+}
+
+fn everyone(cluster: &Cluster) -> String {
+    let members = cluster.members.iter().map(|it| format!("{}={}", it.name, it.peer_url));
+    members.collect::<Vec<_>>().join(",")
+}
+
+fn has_met_peers(cluster: &Cluster, member: usize, count: usize) -> bool {
+    let known = std::fs::read_to_string(cluster.members[member].data.join("wal/known-peers"));
+    known.is_ok_and(|known| known.lines().skip(1).count() == count)
+}
+
+/// The second member cannot recognise the loss, since it has never met the third.
+#[test]
+fn a_voter_with_a_lost_disk_forms_no_quorum_with_a_member_that_lacks_its_writes() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 3).prepare();
+        for (member, other) in [(1, 0), (2, 0)] {
+            cluster.start(other);
+            cluster.start(member);
+            let key = format!("with {member}");
+            until(async || cluster.client(member).put_key(&key, "yes").await.ok()).await;
+            cluster.terminate(member).await;
+            cluster.terminate(other).await;
+        }
+        std::fs::remove_dir_all(&cluster.members[2].data).expect("a folder can be removed");
+        cluster.start(1);
+        cluster.claim(2, &everyone(&cluster));
+        cluster.start(2);
+        cluster.process(2).logged("they may hold writes that it has acknowledged").await;
+        assert_eq!(cluster.process(2).ended().await.code(), Some(1));
+        cluster.start(0);
+        let kept = until(async || cluster.client(1).get_key("with 2").await.ok()).await;
+        assert_eq!(kept.as_deref(), Some("yes"));
+    });
+}
+
 #[test]
 fn a_running_member_warns_when_the_list_gives_it_another_address() {
     run(LIMIT, async {

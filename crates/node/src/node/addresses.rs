@@ -193,7 +193,11 @@ impl OwnAddresses {
 
     /// The checksum of the listed addresses that the advertised ones replace; 0 if the list counts.
     pub(super) fn replaces(&self) -> u32 {
-        let OwnAddresses { advertised, listed, overruled, .. } = self;
+        let OwnAddresses { advertised, overruled, .. } = self;
+        // A new member that has not received its own addition is listed where it first started.
+        let first = self.unconfirmed.first().filter(|_| self.listed.is_empty());
+        let first: Option<Vec<String>> = first.map(|it| it.split(',').map(Into::into).collect());
+        let listed = first.as_ref().unwrap_or(&self.listed);
         let is_moved = !advertised.is_empty()
             && !listed.is_empty()
             && !is_same(advertised, listed)
@@ -423,6 +427,15 @@ mod tests {
         assert_eq!((first, second), (expect.0, expect.1), "{flags} {listed} {update} {again}");
         let overruled = OwnAddresses::load(&disk).overruled;
         assert_eq!(overruled, expect.2, "{flags} {listed} {update} {again}");
+    }
+
+    #[test]
+    fn a_new_member_without_a_list_replaces_the_addresses_of_its_first_start() {
+        let disk = MemoryDisk::new();
+        let replaces =
+            |flags| OwnAddresses::open(&at(flags), &[], &disk).expect("a sound disk").replaces();
+        let first = checksum_of(&at("a"));
+        assert_eq!(["a", "a", "b", "c"].map(replaces), [0, 0, first, first]);
     }
 
     #[test]

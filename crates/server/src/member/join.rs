@@ -3,11 +3,14 @@
 
 use std::time::Duration;
 
-use jangada::net::{MemberInfo, MemberList, MemberListError, Security, fetch_member_list};
+use jangada::net::{
+    MemberInfo, MemberList, MemberListError, Presence, Security, fetch_member_list, presence,
+};
+use jangada::wal::Identity;
 use jangada::{InitialClusterState, MemberAddress};
 
 use super::start::Start;
-use super::{RunError, texts};
+use super::{RunError, joined_members, texts};
 use crate::config::cluster::{same_places, take};
 use crate::config::{Config, MemberId, Url};
 
@@ -31,6 +34,12 @@ pub enum JoinError {
         named: Vec<String>,
         /// The peer URLs of members that the flags do not name.
         unnamed: Vec<String>,
+    },
+    /// This founding member has no data, so it may have lost its disk. The voters that could
+    /// recognise the loss do not respond.
+    VotersAbsent {
+        /// The peer URLs of those voters.
+        absent: Vec<String>,
     },
 }
 
@@ -65,6 +74,14 @@ impl std::fmt::Display for JoinError {
                 named.join(","),
                 unnamed.join(",")
             ),
+            JoinError::VotersAbsent { absent } => write!(
+                f,
+                "this server has no data, but the cluster counts it as a voter, and the members at \
+                 {} do not respond; they may hold writes that it has acknowledged. Start them \
+                 first. Only if this server has never run, start it with --initial-cluster-state \
+                 new instead",
+                absent.join(",")
+            ),
         }
     }
 }
@@ -73,7 +90,9 @@ impl std::error::Error for JoinError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             JoinError::Inquiry(error) => Some(error),
-            JoinError::Count { .. } | JoinError::Unmatched { .. } => None,
+            JoinError::Count { .. }
+            | JoinError::Unmatched { .. }
+            | JoinError::VotersAbsent { .. } => None,
         }
     }
 }
@@ -81,31 +100,81 @@ impl std::error::Error for JoinError {
 /// A lagging member learns of this member's addition within this time.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-pub(super) fn join(config: &Config, security: &dyn Security) -> Result<Start, RunError> {
+/// How long a voter may take to respond. A member that is starting already holds its port.
+const PRESENCE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// `earlier` is the owner of an unused log, which an earlier start has left.
+pub(super) fn join(
+    config: &Config,
+    security: &dyn Security,
+    earlier: Option<Identity>,
+) -> Result<Start, RunError> {
     let own = config.own_urls()?;
     let others = config.initial.members.iter().flat_map(|member| &member.peer_urls);
     let others: Vec<String> = others.filter(|url| !own.contains(url)).map(Url::to_string).collect();
-    let start = match fetch_member_list(&others, &texts(own), Some(security), PATIENCE) {
-        Ok(member_list) => matched(config, member_list)?,
+    let is_founder = |id: u64| config.own().is_ok_and(|own| own.id.0 == id);
+    let fetched = fetch_member_list(&others, &texts(own), Some(security), PATIENCE);
+    let (member_list, unknown) = match (fetched, earlier) {
+        (Ok(member_list), _) => (member_list, None),
         // The cluster may know this member by its IP address, and the flags by its host name, or
         // vice versa.
-        Err(MemberListError::Unknown { own, member_list }) => {
-            let unknown = || {
-                JoinError::Inquiry(MemberListError::Unknown {
-                    own,
-                    member_list: member_list.clone(),
-                })
-            };
-            matched(config, member_list.clone()).map_err(|_| unknown())?
+        (Err(MemberListError::Unknown { own, member_list }), _) => {
+            (member_list.clone(), Some(MemberListError::Unknown { own, member_list }))
         }
-        Err(error) => return Err(JoinError::Inquiry(error).into()),
+        // The cluster has listed this member before, and will connect to it.
+        (Err(_), Some(earlier)) if !is_founder(earlier.member) => {
+            return Ok(Start::of_log(config, earlier));
+        }
+        (Err(error), _) => return Err(JoinError::Inquiry(error).into()),
     };
+    let is_listed = |earlier: &Identity| {
+        let is_it = |member: &MemberInfo| member.id.0 == earlier.member;
+        member_list.cluster == earlier.cluster && member_list.members.iter().any(is_it)
+    };
+    let start = match (matched(config, member_list.clone()), earlier.filter(is_listed)) {
+        (Ok(start), _) => start,
+        // Members have moved since that start.
+        (Err(_), Some(earlier)) => Start::of_log(config, earlier),
+        (Err(error), None) => return Err(unknown.map_or(error, |it| JoinError::Inquiry(it).into())),
+    };
+    if is_founder(start.member) {
+        check_voters(&member_list, start.member, |address| {
+            presence(address, Some(security), PRESENCE_TIMEOUT) == Presence::Member(start.cluster)
+        })?;
+    }
+    joined_members::save(&config.data_dir, member_list, start.member);
     tracing::info!(
         member = %MemberId(start.member),
         cluster = %format!("{:x}", start.cluster),
         "joining an existing cluster"
     );
     Ok(start)
+}
+
+/// Keeps a founding member that has lost its disk from electing a leader that lacks acknowledged
+/// writes. Peers reject it only if they have met it, so a member of each of its quorums must be
+/// running. An added member votes only after it has run, so its peers have had time to meet it.
+fn check_voters(
+    member_list: &MemberList,
+    own: u64,
+    responds: impl Fn(&str) -> bool,
+) -> Result<(), JoinError> {
+    let voters = member_list.members.iter().filter(|member| member.is_voter);
+    let majority = voters.clone().count() / 2 + 1;
+    // The responder has never met a quorum, and may need this vote for the first leader.
+    let is_new = member_list.keys.len() < majority;
+    if is_new || voters.clone().all(|voter| voter.id.0 != own) {
+        return Ok(());
+    }
+    let is_absent = |voter: &&MemberInfo| {
+        voter.id.0 != own && !voter.addresses.iter().any(|address| responds(address))
+    };
+    let absent: Vec<&MemberInfo> = voters.filter(is_absent).collect();
+    if absent.is_empty() || absent.len() + 1 < majority {
+        return Ok(());
+    }
+    let absent = absent.into_iter().flat_map(|voter| voter.addresses.clone()).collect();
+    Err(JoinError::VotersAbsent { absent })
 }
 
 /// As in etcd, names are not compared, since members may share one. Unlike in etcd, the flags need
@@ -151,6 +220,7 @@ fn matched(config: &Config, member_list: MemberList) -> Result<Start, RunError> 
 #[cfg(test)]
 mod tests {
     use jangada::NodeId;
+    use jangada::net::handshake::PublicKey;
 
     use super::*;
     use crate::config::Invocation;
@@ -194,6 +264,21 @@ mod tests {
             (9, 7, InitialClusterState::Join)
         );
         assert_eq!(start.members.len(), 3);
+    }
+
+    #[test]
+    fn an_empty_voter_joins_only_if_each_of_its_quorums_has_a_running_member() {
+        let joins = |voters: usize, running: &str, own, met: u64| {
+            let members: Vec<_> = (1..).zip(["1", "2", "3", "4", "5"]).collect();
+            let keys = (0..met).map(|id| (NodeId(id), PublicKey([1; 32]))).collect();
+            let mut member_list = MemberList { keys, ..known(&members) };
+            member_list.members[voters..].iter_mut().for_each(|member| member.is_voter = false);
+            check_voters(&member_list, own, |address| running.contains(address)).is_ok()
+        };
+        assert!(joins(2, "2", 1, 2) && joins(3, "23", 1, 2) && joins(5, "234", 1, 3));
+        assert!(!joins(3, "245", 1, 2) && !joins(5, "23", 1, 3));
+        assert!(joins(3, "2", 4, 2), "a learner");
+        assert!(joins(3, "2", 1, 1) && joins(5, "23", 1, 2), "the cluster is still forming");
     }
 
     #[test]

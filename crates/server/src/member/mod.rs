@@ -18,6 +18,7 @@ mod directories;
 mod disks;
 mod forced;
 mod join;
+mod joined_members;
 mod lessor_driver;
 mod local_member;
 mod machine;
@@ -37,7 +38,7 @@ mod transfers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::net::{MemberListError, PeerListener, Security, TransportLimits};
+use jangada::net::{PeerListener, Security, TransportLimits};
 use jangada::raft::NodeId;
 use jangada::wal::{FileDisk, OpenError};
 use jangada::{NodeError, Options};
@@ -108,13 +109,6 @@ impl std::error::Error for RunError {
     }
 }
 
-impl RunError {
-    /// Whether none of the members that the flags name has responded.
-    fn is_unanswered(&self) -> bool {
-        matches!(self, RunError::Join(JoinError::Inquiry(MemberListError::Unreachable { .. })))
-    }
-}
-
 impl From<ConfigError> for RunError {
     fn from(error: ConfigError) -> RunError {
         RunError::Config(error)
@@ -182,15 +176,12 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let peer_security = security::of_peers(&config)?;
     security::warn_of_shared_authority(&config);
     let disk = directories.log.clone();
-    let start = match jangada::wal::owner(&disk)? {
+    let mut start = match jangada::wal::owner(&disk)? {
         Some(found) if has_log => Start::of_log(&config, found),
         _ if config.cluster_state == ClusterState::New => Start::first(&config)?,
-        unused => match (join::join(&config, &*peer_security), unused) {
-            // The member was accepted before, and the others will connect to it.
-            (Err(error), Some(found)) if error.is_unanswered() => Start::of_log(&config, found),
-            (joined, _) => joined?,
-        },
+        unused => join::join(&config, &*peer_security, unused)?,
     };
+    joined_members::restore(&config.data_dir, &mut start);
     let memory_budget = config.memory_budget.unwrap_or_else(crate::memory::default_budget);
     let engine_options = jangada_kv::Options::within(memory_budget);
     let value_cache_bytes = engine_options.value_cache_bytes;

@@ -274,6 +274,7 @@ async fn publish_until_known(api: LocalMember, config: Config) {
         }
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
+    super::joined_members::remove(&config.data_dir);
     tracing::info!(
         name = config.name,
         client_urls = %own.client_urls.join(","),
