@@ -16,7 +16,7 @@ use jangada_raft::NodeId;
 
 use crate::handshake::{
     Advertised, Challenge, Hello, Identity, Known, PeerIdentity, PeerKey, PublicKey, Refusal,
-    RefusalCode, Reply, check_hello, check_welcome,
+    Reply, check_hello, check_welcome,
 };
 use crate::wire::{self, DecodeError, EncodeError};
 use crate::{ConnectionClass, PeerMessage, join};
@@ -146,10 +146,7 @@ impl Outgoing {
             Ok(peer_identity) if is_believed => PeerIdentity { key: proven, ..peer_identity },
             Ok(_) => return Err(unproven()),
             // These rejections would end this member.
-            Err(Refusal {
-                code: RefusalCode::Removed | RefusalCode::Wiped | RefusalCode::ClonedDirectory,
-                ..
-            }) if !is_believed => return Err(unproven()),
+            Err(refusal) if refusal.code.is_final() && !is_believed => return Err(unproven()),
             Err(refusal) => return Err(refusal),
         };
         self.peer_identity = Some(peer_identity);

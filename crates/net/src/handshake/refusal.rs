@@ -63,6 +63,11 @@ impl std::fmt::Display for Refusal {
 impl std::error::Error for Refusal {}
 
 impl RefusalCode {
+    /// Whether the rejected member can never take part in the cluster again.
+    pub(crate) fn is_final(self) -> bool {
+        matches!(self, RefusalCode::Removed | RefusalCode::Wiped | RefusalCode::ClonedDirectory)
+    }
+
     /// The code with this number.
     #[must_use]
     pub fn of(number: u8) -> RefusalCode {

@@ -33,8 +33,8 @@ pub(super) enum Failure {
 
 /// No address of a peer completed a handshake.
 struct Unmet {
-    /// The result of the last attempt.
-    last: Failure,
+    /// A final rejection, or else the result of the last attempt.
+    failure: Failure,
     tried: Vec<(String, DownReason)>,
 }
 
@@ -96,7 +96,7 @@ async fn confirm_down(
     match timeout(shared.limits.silence, attempt.as_mut()).await {
         Ok(Ok(connected)) => Ok(connected),
         Ok(Err(unmet)) => {
-            shared.down(peer, unmet.last.reason());
+            shared.down(peer, unmet.failure.reason());
             Err(unmet)
         }
         Err(_) => {
@@ -113,11 +113,11 @@ async fn connect(
     class: ConnectionClass,
 ) -> Result<Connected, Unmet> {
     let mut unmet =
-        Unmet { last: Failure::Unreachable(ErrorKind::AddrNotAvailable), tried: Vec::new() };
+        Unmet { failure: Failure::Unreachable(ErrorKind::AddrNotAvailable), tried: Vec::new() };
     let addresses = shared.dialling(peer, class).map(|(addresses, _)| addresses);
     for address in addresses.unwrap_or_default() {
         let attempt = shake_hands(shared, peer, class, &address);
-        unmet.last = match timeout(shared.limits.handshake_timeout, attempt).await {
+        let failure = match timeout(shared.limits.handshake_timeout, attempt).await {
             Ok(Ok(connected)) => {
                 shared.dialled_at(peer, &address, Ok(()));
                 return Ok(connected);
@@ -125,8 +125,12 @@ async fn connect(
             Ok(Err(error)) => error,
             Err(_) => Failure::Silent,
         };
-        shared.dialled_at(peer, &address, Err(unmet.last.is_misdirected()));
-        unmet.tried.push((address, unmet.last.reason()));
+        shared.dialled_at(peer, &address, Err(failure.is_misdirected()));
+        unmet.tried.push((address, failure.reason()));
+        // Silence at an outdated address must not hide what the peer has said at its present one.
+        if !matches!(&unmet.failure, Failure::Refused { refusal, .. } if refusal.code.is_final()) {
+            unmet.failure = failure;
+        }
     }
     Err(unmet)
 }
@@ -273,11 +277,9 @@ async fn watch(
 
 fn tell(shared: &Shared, peer: NodeId, class: ConnectionClass, unmet: &Unmet) {
     shared.dial_failed(peer);
-    match &unmet.last {
+    match &unmet.failure {
         Failure::Refused { address, refusal } => {
-            if let RefusalCode::Removed | RefusalCode::Wiped | RefusalCode::ClonedDirectory =
-                refusal.code
-            {
+            if refusal.code.is_final() {
                 shared.emit(TransportEvent::Rejected { by: peer, code: refusal.code });
             }
             shared.refused(Some(peer), By::Them, refusal, || {

@@ -93,6 +93,21 @@ fn a_member_with_a_wiped_data_directory_is_rejected_with_the_reason() {
 }
 
 #[test]
+fn a_rejection_is_reported_although_another_address_of_the_peer_is_unreachable() {
+    run(async {
+        let (one, one_address) = listener();
+        let (two, two_address) = listener();
+        let one = Member::start(config(1, vec![peer(2, two_address)]), one);
+        one.transport.expect_incarnation(NodeId(2), Some(4));
+        let mut moved = peer(1, one_address);
+        moved.addresses.push("127.0.0.1:1".to_owned());
+        let two = Member::start(config(2, vec![moved]), two);
+        let code = RefusalCode::Wiped;
+        two.until_told(TransportEvent::Rejected { by: NodeId(1), code }, 1).await;
+    });
+}
+
+#[test]
 fn a_new_server_learns_its_member_id() {
     run(async {
         let (one, one_address) = listener();
