@@ -13,7 +13,8 @@ mutants:
 - name: ending_lease_is_renewed
   bug: A lease is renewed while its expiry is in flight
   seen: etcd, classic
-  slow: true
+  find: cargo test --workspace --test api a_lease_is_not_renewed_once_its_end_is_proposed
+  prints: the expiry is in flight
   edits:
   - file: crates/server/src/lease/lessor.rs
     before: if counted.ending {

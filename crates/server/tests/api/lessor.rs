@@ -1,7 +1,15 @@
-use bytes::{Bytes, BytesMut};
-use jangada_kv::{COMMAND_VERSION, Command, CommittedCommand, Options, PutRequest, WriteHandle};
+//! The lessor over a store, without a member or a clock.
 
-use super::*;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use jangada_kv::{
+    COMMAND_VERSION, Command, CommittedCommand, LeaseCommand, Options, PutRequest, WriteHandle,
+};
+use jangada_server::lease::{LEASES_ENDED_MAX, LeaseProposal, Lessor, Renewal};
+
+const SECOND_US: u64 = 1_000_000;
 
 const ELECTION_US: u64 = SECOND_US;
 
@@ -142,7 +150,7 @@ fn a_lease_is_not_renewed_once_its_end_is_proposed() {
     world.step();
     world.after(4);
     assert_eq!(world.proposals.len(), 1);
-    assert_eq!(world.renew(7), Renewal::Wait);
+    assert_eq!(world.renew(7), Renewal::Wait, "the expiry is in flight");
     // The outcome of the proposal is unknown, so it may still be applied.
     let number = world.proposals.pop().expect("it was just seen").number;
     world.lessor.done(world.now_us, number, false);
