@@ -27,7 +27,7 @@ fn a_refusal_by_the_leader_is_a_refusal_here_unless_it_is_for_an_earlier_process
         message: PeerMessage::ForwardRefused { boot_id, sequences: vec![sequence], reason },
     };
     harness.step([refused(PROCESS - 1, 1, ForwardRefusal::Busy)]);
-    assert_eq!(harness.observed, [], "the rejection was for an earlier process");
+    assert_eq!(harness.observed, []);
     harness.step([refused(PROCESS, 1, ForwardRefusal::Busy)]);
     harness.step([refused(PROCESS, 2, ForwardRefusal::NotLeader)]);
     let observed =

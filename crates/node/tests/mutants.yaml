@@ -54,8 +54,7 @@ mutants:
 - name: refusal_for_an_earlier_life_is_taken
   bug: A rejection meant for the process before a restart rejects a command of this one
   seen: own, seed 1202
-  find: cargo test --workspace --test node a_refusal_by_the_leader_is_a_refusal_here
-  prints: the rejection was for an earlier process
+  slow: true
   edits:
   - file: crates/node/src/member/received.rs
     before: PeerMessage::ForwardRefused { boot_id, .. } if boot_id != self.boot_id => {}

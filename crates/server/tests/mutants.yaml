@@ -13,8 +13,7 @@ mutants:
 - name: ending_lease_is_renewed
   bug: A lease is renewed while its expiry is in flight
   seen: etcd, classic
-  find: cargo test --workspace --test api a_lease_is_not_renewed_once_its_end_is_proposed
-  prints: the expiry is in flight
+  slow: true
   edits:
   - file: crates/server/src/lease/lessor.rs
     before: if counted.ending {

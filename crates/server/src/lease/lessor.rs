@@ -440,3 +440,7 @@ impl Leading {
 fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
+
+#[cfg(test)]
+#[path = "lessor_tests.rs"]
+mod tests;

@@ -7,7 +7,6 @@ mod health;
 mod http;
 mod kv;
 mod lease;
-mod lessor;
 mod limits;
 mod locks;
 mod maintenance;

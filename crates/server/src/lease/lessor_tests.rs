@@ -1,15 +1,7 @@
-//! The lessor over a store, without a member or a clock.
-
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use bytes::{Bytes, BytesMut};
-use jangada_kv::{
-    COMMAND_VERSION, Command, CommittedCommand, LeaseCommand, Options, PutRequest, WriteHandle,
-};
-use jangada_server::lease::{LEASES_ENDED_MAX, LeaseProposal, Lessor, Renewal};
+use jangada_kv::{COMMAND_VERSION, Command, CommittedCommand, Options, PutRequest, WriteHandle};
 
-const SECOND_US: u64 = 1_000_000;
+use super::*;
 
 const ELECTION_US: u64 = SECOND_US;
 
@@ -150,7 +142,7 @@ fn a_lease_is_not_renewed_once_its_end_is_proposed() {
     world.step();
     world.after(4);
     assert_eq!(world.proposals.len(), 1);
-    assert_eq!(world.renew(7), Renewal::Wait, "the expiry is in flight");
+    assert_eq!(world.renew(7), Renewal::Wait);
     // The outcome of the proposal is unknown, so it may still be applied.
     let number = world.proposals.pop().expect("it was just seen").number;
     world.lessor.done(world.now_us, number, false);
