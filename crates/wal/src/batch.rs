@@ -96,6 +96,16 @@ impl BatchHeader {
         self.trailer_at() + sectors(self.header_bytes())
     }
 
+    /// Repeats unchanged metadata if it fits into the padding. Recovery can then continue with this
+    /// batch if earlier ones are illegible.
+    pub(crate) fn restate(&mut self, metadata: &Bytes) {
+        let (header, entries) = (self.header_bytes(), self.entries_bytes());
+        let fits = |bytes: u64| bytes + metadata.len() as u64 <= sectors(bytes);
+        if self.metadata.is_none() && fits(header) && fits(header + entries) {
+            self.metadata = Some(metadata.clone());
+        }
+    }
+
     /// `after` if the batch has no entries.
     pub(crate) fn last(&self) -> LogId {
         let Some(summary) = self.entries.last() else { return self.after };

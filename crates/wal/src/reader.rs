@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use jangada_raft::{Configuration, HardState, Index, LogId, NodeId};
 
-use crate::batch::BatchHeader;
+use crate::batch::{BatchHeader, Summary};
 use crate::disk::{Disk, File};
 use crate::error::OpenError;
 use crate::last_applied::LastApplied;
@@ -363,11 +363,12 @@ impl<'a> Reader<'a> {
         Ok((offset, Left::AtEnd))
     }
 
-    /// Continues with the next legible batch in `offsets`, if the state machine has all entries
-    /// before it. Returns its offset.
+    /// Continues with a later batch in `offsets`, if the state machine has all entries before it.
+    /// Returns its offset.
     ///
-    /// Only a member without peers does this, which could not start otherwise. The lost batches may
-    /// hold metadata about peers.
+    /// The lost batches may hold metadata and configurations. So the batch must restate the
+    /// metadata, and the state machine's configuration must be in force before it. A member without
+    /// peers takes any batch, since it could not start otherwise.
     fn skip_gap<F: File>(
         &mut self,
         decision: Decision,
@@ -376,19 +377,29 @@ impl<'a> Reader<'a> {
         offsets: Range<u64>,
     ) -> Option<u64> {
         let LastApplied { applied, configuration } = self.progress.last_applied()?;
-        if decision != Decision::Lose || !self.is_alone(configuration) {
+        if decision != Decision::Lose {
             return None;
         }
-        let mut next = None;
+        let (mut first, mut restating) = (None, None);
         records(window, header.number, Some(header.salt), &mut |record| {
-            if next.is_none() && (offsets.start + 1..offsets.end).contains(&record.lsn.offset) {
-                next = Some(record.clone());
+            let is_applied = record.after.index < applied.index || record.after == *applied;
+            if !is_applied || !(offsets.start + 1..offsets.end).contains(&record.lsn.offset) {
+                return;
+            }
+            first.get_or_insert_with(|| record.clone());
+            let applied_entries = (applied.index.0 - record.after.index.0) as usize;
+            if record.entries.iter().take(applied_entries).any(Summary::is_configuration) {
+                restating = None;
+            } else if record.metadata.is_some() {
+                restating.get_or_insert_with(|| record.clone());
             }
         });
-        let next =
-            next.filter(|next| next.after.index < applied.index || next.after == *applied)?;
+        let next = restating.or(first.filter(|_| self.is_alone(configuration)))?;
         self.state.reset(next.after, configuration.clone());
         self.state.hard_state = higher(self.state.hard_state, next.hard_state);
+        if let Some(metadata) = &next.metadata {
+            self.state.metadata = metadata.clone();
+        }
         (self.sequence, self.crc) = (next.sequence, next.previous_crc);
         (self.last_batch, self.last_is_faulty) = (None, false);
         let lsn = Lsn { segment: header.number, offset: offsets.start };
@@ -469,13 +480,14 @@ impl<'a> Reader<'a> {
         }
         self.report.lost = Some(Lost { lsn, after: self.state.last_log_id() });
         self.state.recovering = true;
-        let mut newest_metadata = (self.sequence, self.state.metadata.clone());
-        for opening in &self.openings[at..] {
+        for (later, opening) in self.openings[at..].iter().enumerate() {
+            // Sequence numbers are used again after a loss, so a later segment is always newer.
+            let mut sequence = if later == 0 { self.sequence } else { 0 };
             let header = opening.header.as_ref();
             if let Some(header) = header {
                 self.state.hard_state = higher(self.state.hard_state, header.hard_state);
-                if newest_metadata.0 <= header.sequence {
-                    newest_metadata = (header.sequence, header.metadata.clone());
+                if sequence <= header.sequence {
+                    (sequence, self.state.metadata) = (header.sequence, header.metadata.clone());
                 }
             }
             let file = disk.open(&segment_name(opening.number))?;
@@ -483,13 +495,12 @@ impl<'a> Reader<'a> {
             records(&mut Window::new(&file)?, opening.number, salt, &mut |record| {
                 self.state.hard_state = higher(self.state.hard_state, record.hard_state);
                 if let Some(metadata) =
-                    record.metadata.as_ref().filter(|_| newest_metadata.0 <= record.sequence)
+                    record.metadata.as_ref().filter(|_| sequence <= record.sequence)
                 {
-                    newest_metadata = (record.sequence, metadata.clone());
+                    (sequence, self.state.metadata) = (record.sequence, metadata.clone());
                 }
             });
         }
-        self.state.metadata = newest_metadata.1;
         // A vote of this term may be lost. Recording a vote for this member itself, which does not
         // campaign in this term, keeps it from voting for any other.
         self.state.hard_state.vote.get_or_insert(NodeId(self.identity.member));

@@ -361,6 +361,7 @@ impl<D: Disk> Wal<D> {
         if batch.after < self.state.last || self.capacity < end + bytes {
             return self.roll(batch, weight);
         }
+        header.restate(&self.state.metadata);
         if let Err(error) = write_batch(&self.file, end, &[], &mut header, batch.entries) {
             return Err(self.failed_write(error));
         }

@@ -4,14 +4,15 @@
 mod corruption_points;
 mod support;
 
+use bytes::Bytes;
 use corruption_points::{
     Outcome, each_flipped_bit, each_lost_sector, each_way_back, lost_votes, truth,
 };
 use jangada_raft::{Configuration, Index, NodeId};
 use jangada_wal::inspect::inspect;
-use jangada_wal::{Batch, Disk, File, LastApplied, MemoryDisk, OpenError, Options, Wal};
+use jangada_wal::{Batch, Disk, File, LastApplied, MemoryDisk, OpenError, Options, Recovered, Wal};
 use support::fault::{FaultDisk, SECTOR};
-use support::{command, configuration, identity, log_id, options, term};
+use support::{command, configuration, configuration_entry, identity, log_id, options, term};
 
 #[test]
 fn each_flipped_bit_is_repaired_purged_or_rejected() {
@@ -153,29 +154,68 @@ fn foreign_directories_and_newer_formats_get_specific_errors() {
     assert!(matches!(opened, Err(OpenError::AnotherIdentity { .. })));
 }
 
-/// The block takes several batches with their headers and trailers.
-#[test]
-fn a_member_without_peers_passes_a_lost_block_of_applied_entries() {
-    let alone = Configuration::of_voters([NodeId(identity().member)]);
+/// Returns how to open a log of 20 entries for an applied index. The log has lost a block of
+/// several batches with their headers and trailers, among them the one that changed the metadata.
+fn with_a_lost_block(
+    voters: Configuration,
+    metadata: &Bytes,
+    changed_at: Option<u64>,
+) -> impl Fn(u64) -> Result<(Wal<MemoryDisk>, Recovered), OpenError> + use<> {
     let (disk, options) = (MemoryDisk::new(), Options::default());
-    let (mut wal, _) = Wal::create(disk.clone(), options.clone(), identity(), alone.clone())
+    let (mut wal, _) = Wal::create(disk.clone(), options.clone(), identity(), voters.clone())
         .expect("a sound disk takes a log");
     for index in 1..=20 {
-        let (after, entries) = (Index(index - 1), [command(index, 1, 100)]);
-        let batch = Batch { hard_state: term(1), metadata: None, after, entries: &entries };
+        let entry = match changed_at == Some(index) {
+            true => configuration_entry(index, 1, &voters),
+            false => command(index, 1, 100),
+        };
+        let (after, entries) = (Index(index - 1), [entry]);
+        let metadata = (index == 4).then(|| metadata.clone());
+        let batch = Batch { hard_state: term(1), metadata, after, entries: &entries };
         wal.append(&batch).expect("there is space");
     }
     let names = disk.list().expect("a sound disk");
     let name = names.iter().find(|name| name.starts_with("segment-")).expect("it has one");
     disk.open(name).expect("it is listed").write_at(4096, &[&[7; 4096]]).expect("a sound disk");
-    let open = |index| {
-        let progress = LastApplied { applied: log_id(index, 1), configuration: alone.clone() };
+    move |index| {
+        let progress = LastApplied { applied: log_id(index, 1), configuration: voters.clone() };
         Wal::open_with_progress(disk.clone(), options.clone(), &progress)
-    };
-    assert!(matches!(open(2), Err(OpenError::Alone { .. })), "the lost entries are needed");
-    for _ in 0..2 {
-        let (wal, found) = open(18).expect("the state machine has the lost entries");
-        assert!(!found.recovering && found.report.purged.is_some(), "{}", found.report);
-        assert_eq!(wal.read(Index(19), Index(20), u64::MAX).expect("they are intact").len(), 2);
     }
+}
+
+#[test]
+fn a_member_passes_a_lost_block_of_applied_entries() {
+    let (alone, metadata) = (Configuration::of_voters([NodeId(identity().member)]), "peers".into());
+    for voters in [alone, configuration()] {
+        let open = with_a_lost_block(voters, &metadata, None);
+        for _ in 0..2 {
+            let (wal, found) = open(18).expect("the state machine has the lost entries");
+            assert!(!found.recovering && found.report.purged.is_some(), "{}", found.report);
+            assert_eq!(found.metadata, metadata);
+            assert_eq!(wal.read(Index(19), Index(20), u64::MAX).expect("they are intact").len(), 2);
+        }
+    }
+}
+
+#[test]
+fn a_member_does_not_pass_a_lost_block_whose_entries_or_metadata_it_needs() {
+    let alone = Configuration::of_voters([NodeId(identity().member)]);
+    assert!(matches!(
+        with_a_lost_block(alone, &Bytes::new(), None)(2),
+        Err(OpenError::Alone { .. })
+    ));
+    // Later batches have no room to repeat long metadata.
+    for (metadata, applied) in [(Bytes::new(), 2), (vec![1; 300].into(), 18)] {
+        let opened = with_a_lost_block(configuration(), &metadata, None)(applied);
+        assert!(opened.expect("its peers have the entries").1.recovering);
+    }
+}
+
+/// The configuration before that entry is unknown.
+#[test]
+fn after_a_lost_block_the_log_begins_after_the_last_applied_configuration() {
+    let open = with_a_lost_block(configuration(), &Bytes::new(), Some(15));
+    let (_, found) = open(18).expect("the state machine has the lost entries");
+    assert_eq!((found.range.prev.index, found.recovering), (Index(15), false));
+    assert_eq!(found.configurations, []);
 }

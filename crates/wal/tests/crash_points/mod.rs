@@ -438,8 +438,9 @@ fn corruption(disk: &FaultDisk, before: &Model, operation: Operation) -> Model {
         disk.corruption(&name, entry + 70);
         return after;
     }
-    let (newest, batch) = (batch + 1 == batches.len(), &batches[batch]);
-    if newest || batch.metadata_bytes.is_some() {
+    let (batch, later) = (&batches[batch], &batches[batch + 1..]);
+    let is_restated = later.iter().any(|later| later.metadata_bytes.is_some());
+    if later.is_empty() || batch.metadata_bytes.is_some() && !is_restated {
         return after;
     }
     let header = (128 + 24 * batch.entries).next_multiple_of(SECTOR);
