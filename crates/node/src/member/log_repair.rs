@@ -212,6 +212,8 @@ impl<M: StateMachine> Member<M> {
         start.recovering = Some(RecoveryNonce(self.boot_id));
         self.raft = Raft::new(start);
         self.log.entry_cache = EntryCache::new(last);
+        // A configuration may be among the entries that are gone.
+        self.members_changed();
     }
 
     // ---- for other members ----
