@@ -256,6 +256,61 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
     });
 }
 
+/// Two recovering members of three could never elect a leader.
+#[test]
+fn members_that_lose_a_block_of_applied_entries_still_vote() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let mut acknowledged = Acknowledged::default();
+        acknowledged.fill(&mut cluster.client(0), 100, 100).await;
+        for member in 0..3 {
+            acknowledged.verify(&mut cluster.client(member)).await;
+        }
+        for member in 0..3 {
+            cluster.terminate(member).await;
+            let newest = segments(&cluster.members[member].data).into_iter().max();
+            let file = File::options().write(true).open(newest.expect("a member has a log"));
+            let written = file.expect("a segment can be opened").write_all_at(&[7; 4096], 16 << 10);
+            written.expect("a segment can be written");
+        }
+        (0..3).for_each(|member| cluster.start(member));
+        for member in 0..3 {
+            cluster.process(member).logged("found corruption in the log").await;
+            let log = cluster.process(member).log();
+            assert!(log.contains("in applied entries"), "{log}");
+        }
+        acknowledged.fill(&mut cluster.client(0), 1, 100).await;
+        acknowledged.verify(&mut cluster.client(1)).await;
+    });
+}
+
+#[test]
+fn a_member_with_a_full_disk_gives_a_complete_backup() {
+    run(LIMIT, async {
+        let folder = tempfile::tempdir().expect("a temporary folder can be made");
+        let Some(disk) = SmallDisk::mount(folder.path(), 64) else {
+            return eprintln!("skipped: mounting a small disk needs root");
+        };
+        let full = Plan::new(Program::Jangada, 1).folder(0, &folder.path().join("data"));
+        let (full, mut acknowledged) = (full.start().await, Acknowledged::default());
+        acknowledged.fill(&mut full.client(0), 10, 1000).await;
+        disk.fill();
+        while acknowledged.put(&mut full.client(0), 16 << 10).await {}
+        let mut restored = Plan::new(Program::Jangada, 1).prepare();
+        let backup = format!("{}/backup", restored.home().display());
+        let save = format!("save {backup} --timeout 60s --endpoints {}", full.endpoints());
+        for line in [save, format!("restore {backup} {}", restored.restore_flags(0).join(" "))] {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+            let done = command.arg("snapshot").args(line.split(' ')).output().expect("it runs");
+            assert!(done.status.success(), "{line}: {}", String::from_utf8_lossy(&done.stderr));
+        }
+        restored.start_all().await;
+        acknowledged.verify(&mut restored.client(0)).await;
+        disk.free();
+        acknowledged.fill(&mut full.client(0), 1, 100).await;
+    });
+}
+
 #[test]
 fn a_truncated_log_and_a_missing_store_are_logged_as_errors() {
     run(LIMIT, async {

@@ -58,7 +58,9 @@ pub use data::validate::{
 };
 pub use data::versions::{CLUSTER_VERSION, COMMAND_VERSIONS, command_version_max};
 pub use engine::EngineError;
-pub use engine::file::{Replacement, ReplacementFile, open_file, rename_corrupt_file};
+pub use engine::file::{
+    Replacement, ReplacementFile, in_smallest_pieces, open_file, rename_corrupt_file,
+};
 pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
 pub use lease::LeaseChange;
 pub use machine::defragment::{DefragmentStatus, Defragmentation};

@@ -5,7 +5,7 @@
 //! 2. The code is the one on the wire. etcd sends three errors as `Unknown`, although its client
 //!    library shows other codes.
 
-use jangada_kv::KvError;
+use jangada_kv::{EngineError, KvError};
 use tonic::{Code, Status};
 
 /// Why a watch on an empty range is cancelled. As in etcd, this ends the watch and not the call.
@@ -332,6 +332,14 @@ const TABLE: [Row; 68] = {
 };
 
 impl ApiError {
+    /// Why a copy of the store could not be read to its end.
+    pub(crate) fn of_export(error: &EngineError) -> ApiError {
+        match error {
+            EngineError::NoSpace(_) | EngineError::Unavailable => ApiError::DiskFull,
+            _ => ApiError::Corrupt,
+        }
+    }
+
     /// All errors, in the table's order.
     pub fn all() -> impl Iterator<Item = ApiError> {
         TABLE.iter().map(|row| row.0)

@@ -157,7 +157,6 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
     /// members at that index.
     ///
     /// # Errors
-    /// [`ApiError::Timeout`] if the storage engine does not persist it in time;
     /// [`ApiError::DiskFull`] or [`ApiError::Corrupt`] if it cannot be read.
     fn export(&self) -> impl Future<Output = Result<Exported, ApiError>> + Send;
 

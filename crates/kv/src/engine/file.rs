@@ -112,7 +112,7 @@ fn open_as_it_is(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let backend = FileBackend::new(options.open(path)?).map_err(std::io::Error::other)?;
-    Ok(Box::new(InPieces::new(backend)))
+    Ok(Box::new(InPieces::new(backend, PIECE_BYTES_MAX)))
 }
 
 /// How long the disk should take for what is written between two syncs. A sync of the log waits for
@@ -132,17 +132,29 @@ fn next_piece_bytes(piece_bytes: u64, bytes: u64, took: Duration) -> u64 {
     (fits as u64).max(piece_bytes - piece_bytes / 32).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
 }
 
+/// Syncs large commits to a simulated file as [`open_file`] does on a slow disk: after each 256
+/// KiB, whatever the real time that a sync takes.
+pub fn in_smallest_pieces(backend: impl StorageBackend) -> Box<dyn StorageBackend> {
+    Box::new(InPieces::new(backend, PIECE_BYTES_MIN))
+}
+
 /// A file that syncs large commits in pieces.
 #[derive(Debug)]
 struct InPieces<B> {
     backend: B,
     unsynced: AtomicU64,
     piece_bytes: AtomicU64,
+    piece_bytes_max: u64,
 }
 
 impl<B> InPieces<B> {
-    fn new(backend: B) -> InPieces<B> {
-        InPieces { backend, unsynced: 0.into(), piece_bytes: PIECE_BYTES_MIN.into() }
+    fn new(backend: B, piece_bytes_max: u64) -> InPieces<B> {
+        InPieces {
+            backend,
+            unsynced: 0.into(),
+            piece_bytes: PIECE_BYTES_MIN.into(),
+            piece_bytes_max,
+        }
     }
 }
 
@@ -167,7 +179,7 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
         if PIECE_BYTES_MIN <= bytes {
             let piece_bytes = self.piece_bytes.load(Ordering::Relaxed);
             let next = next_piece_bytes(piece_bytes, bytes, began.elapsed());
-            self.piece_bytes.store(next, Ordering::Relaxed);
+            self.piece_bytes.store(next.min(self.piece_bytes_max), Ordering::Relaxed);
         }
         Ok(())
     }
@@ -261,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_large_commit_reaches_the_disk_in_pieces() {
-        let file = InPieces::new(Syncs::default());
+        let file = InPieces::new(Syncs::default(), PIECE_BYTES_MAX);
         let page = [0; 8 << 10];
         for number in 0..1000 {
             file.write(number * page.len() as u64, &page).expect("it is written");

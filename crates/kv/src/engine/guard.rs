@@ -9,6 +9,7 @@ use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::EngineError;
+use super::page_checksums::verifying;
 
 pub(crate) fn guarded<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
     catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|panic| {
@@ -17,6 +18,11 @@ pub(crate) fn guarded<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result
         let text = text.unwrap_or("it cannot be understood");
         Err(EngineError::Corrupted(text.to_owned()))
     })
+}
+
+/// Like [`guarded`], and a page that has changed on the disk is an error.
+pub(crate) fn verified<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
+    verifying(|| guarded(act))
 }
 
 /// A part of the engine that can be dropped even after a panic.
@@ -52,7 +58,7 @@ impl<T> Drop for Guarded<T> {
     fn drop(&mut self) {
         let part = self.part.take();
         // The error that made the engine fail was reported when it occurred.
-        let _ = guarded(|| {
+        let _ = verified(|| {
             drop(part);
             Ok(())
         });

@@ -4,6 +4,7 @@ pub(crate) mod file;
 pub(crate) mod guard;
 pub(crate) mod import;
 mod overlay;
+mod page_checksums;
 pub(crate) mod redb_engine;
 pub(crate) mod table_stats;
 
@@ -48,6 +49,8 @@ pub(crate) trait Engine: Send + Sync {
     fn begin(&self) -> Result<Box<dyn Transaction>, EngineError>;
     /// Opens the same file for reading only, after this engine failed because the disk is full.
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError>;
+    /// Whether [`Engine::read_only`] has opened it.
+    fn is_read_only(&self) -> bool;
     /// The bytes that the engine occupies on disk.
     fn size(&self) -> u64;
     /// Whether any of its snapshots still exists.
@@ -240,6 +243,10 @@ impl Engine for Unavailable {
 
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError> {
         Err(EngineError::Unavailable)
+    }
+
+    fn is_read_only(&self) -> bool {
+        false
     }
 
     fn size(&self) -> u64 {

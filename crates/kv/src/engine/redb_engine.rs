@@ -16,8 +16,9 @@ use redb::{
     TransactionError, WriteTransaction,
 };
 
-use super::guard::{Guarded, guarded};
+use super::guard::{Guarded, guarded, verified};
 use super::overlay::{Overlay, closed, is_closed};
+use super::page_checksums::PageChecksums;
 use super::table_stats::TableStats;
 use super::{Engine, EngineError, Meta, Next, Removed, Snapshot, Table, Transaction, Visit};
 use crate::auth::{Auth, AuthRow};
@@ -67,6 +68,7 @@ pub(crate) struct RedbEngine {
 struct FileState {
     size: AtomicU64,
     is_discarded: AtomicBool,
+    checksums: PageChecksums,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,7 +77,7 @@ enum Access {
     Read,
 }
 
-/// A backend whose size can be read without calling it.
+/// A backend that keeps the [`FileState`] up to date.
 struct Sized {
     backend: Arc<dyn StorageBackend>,
     state: Arc<FileState>,
@@ -105,7 +107,7 @@ impl RedbEngine {
         file: Arc<dyn StorageBackend>,
         check: impl FnOnce(&mut Database) -> Result<(), EngineError>,
     ) -> Result<RedbEngine, EngineError> {
-        guarded(|| {
+        verified(|| {
             let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
             let backend = Sized { backend: Arc::clone(&file), state: Arc::clone(&state) };
             let mut database = database(backend)?;
@@ -171,7 +173,11 @@ impl RedbEngine {
 impl FileState {
     fn of(file: &dyn StorageBackend) -> Result<Arc<FileState>, EngineError> {
         let size = AtomicU64::new(file.len().map_err(|error| io_error(&error))?);
-        Ok(Arc::new(FileState { size, is_discarded: AtomicBool::new(false) }))
+        Ok(Arc::new(FileState {
+            size,
+            is_discarded: false.into(),
+            checksums: PageChecksums::default(),
+        }))
     }
 
     fn check_writable(&self) -> io::Result<()> {
@@ -206,6 +212,10 @@ impl Engine for RedbEngine {
 
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError> {
         Ok(Arc::new(RedbEngine::open_read_only(Arc::clone(&self.file))?))
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.access == Access::Read
     }
 
     fn size(&self) -> u64 {
@@ -478,7 +488,7 @@ impl Transaction for RedbTransaction {
     }
 
     fn commit(self: Box<Self>) -> Result<(), EngineError> {
-        guarded(|| self.0.into_inner().commit().map_err(commit_error))
+        verified(|| self.0.into_inner().commit().map_err(commit_error))
     }
 }
 
@@ -573,7 +583,7 @@ pub(crate) fn io_error(error: &io::Error) -> EngineError {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             EngineError::NoSpace(error.to_string())
         }
-        // redb's error for a file whose first page is not redb's.
+        // A page has changed, or the file's first page is not redb's.
         io::ErrorKind::InvalidData => EngineError::Corrupted(error.to_string()),
         _ if is_closed(error) => EngineError::Unavailable,
         _ => EngineError::Io(error.to_string()),
@@ -636,13 +646,15 @@ impl StorageBackend for Sized {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.backend.read(offset, out)
+        self.backend.read(offset, out)?;
+        self.state.checksums.read(offset, out)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.state.check_writable()?;
         self.backend.set_len(len)?;
         self.state.size.store(len, Ordering::Relaxed);
+        self.state.checksums.set_len(len);
         Ok(())
     }
 
@@ -657,6 +669,7 @@ impl StorageBackend for Sized {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.state.check_writable()?;
+        self.state.checksums.write(offset, data);
         self.backend.write(offset, data)
     }
 

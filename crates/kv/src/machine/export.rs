@@ -1,8 +1,15 @@
 //! Exports one state of the store in etcd's format, for snapshots that etcd's tools can read.
 //!
 //! Invariants:
-//! 1. Everything comes from one read transaction of the engine, and so has one applied index.
-//! 2. Each row passes its checksum before it is returned.
+//! 1. Everything comes from one read transaction of the engine and the batches that follow it, and
+//!    so has one applied index. An export writes nothing, so it also works on a full disk.
+//! 2. Each row of the engine passes its checksum before it is returned.
+//! 3. The writer does not open the file again while an export reads it through a read-only engine.
+//!    A commit would reuse its pages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -12,14 +19,15 @@ use crate::data::api::KvError;
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::lease::Lease;
 use crate::data::row::{Revision, RowKey, unseal};
-use crate::engine::{EngineError, Meta, Next, Snapshot, Table};
+use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table};
+use crate::store::effects::{Batch, MetadataChange};
 use crate::store::history::History;
 use crate::store::memory::MemoryRow;
 
 /// One state of the store.
 ///
 /// Until this is dropped, the engine's file keeps the pages of that state and grows with every
-/// change.
+/// change. A store whose disk was full does not continue to write until then.
 pub struct Export {
     meta: Meta,
     rows: Rows,
@@ -34,19 +42,23 @@ impl std::fmt::Debug for Export {
 }
 
 enum Rows {
-    Engine(Box<dyn Snapshot>),
+    Engine {
+        snapshot: Box<dyn Snapshot>,
+        batches: Vec<Arc<Batch>>,
+        /// Invariant 3: the engine, and a clone of `Gauges::read_only_exports`.
+        _read_only: Option<(Arc<dyn Engine>, Arc<()>)>,
+    },
     /// Of a store without an engine: keys and messages.
     Memory(Vec<(RowKey, Vec<u8>)>),
 }
 
 impl ReadHandle {
-    /// The state that the engine has persisted or, without an engine, the present state. To include
-    /// a certain entry, wait until [`ReadHandle::durable_index`] has reached it.
-    /// [`ReadHandle::commit_soon`] speeds this up.
+    /// The state as of the last batch of commands that was applied, whether the engine has
+    /// persisted it or not.
     ///
     /// # Errors
-    /// [`KvError::Corrupt`] if the engine cannot be read; [`KvError::NoSpace`] while the disk is
-    /// full and the engine cannot be read.
+    /// [`KvError::Corrupt`] if the engine cannot be read; [`KvError::NoSpace`] while the writer
+    /// tries a full disk again, or waits for earlier exports to do so.
     pub fn export(&self) -> Result<Export, KvError> {
         self.export_state().map_err(|error| self.fail(error))
     }
@@ -56,12 +68,24 @@ impl ReadHandle {
         let store = guard.store();
         match store.history() {
             History::Engine { engine, .. } => {
-                let engine = std::sync::Arc::clone(engine);
-                drop(guard);
+                let mut batches: Vec<_> = guard.waiting_batches().cloned().collect();
+                let exports = &self.gauges().read_only_exports;
+                let _read_only = engine.is_read_only().then(|| (engine.clone(), exports.clone()));
+                // The write will probably fail again, and take the engine's snapshots with it.
+                let is_trying =
+                    _read_only.is_none() && self.is_short_of_space() && !batches.is_empty();
+                if is_trying || self.gauges().awaits_exports.load(Ordering::Relaxed) {
+                    return Err(EngineError::Unavailable);
+                }
                 let snapshot = engine.snapshot()?;
+                drop(guard);
                 let mut meta = snapshot.meta()?.unwrap_or_default();
+                // A batch leaves the queue some time after its commit.
+                batches.retain(|batch| meta.applied < batch.applied);
+                advance(&mut meta, &batches);
                 meta.alarms.retain(Alarm::is_listed);
-                Ok(Export { meta, rows: Rows::Engine(snapshot), reader: Some(self.clone()) })
+                let rows = Rows::Engine { snapshot, batches, _read_only };
+                Ok(Export { meta, rows, reader: Some(self.clone()) })
             }
             History::Memory(contents) => {
                 let compacted = Some(store.compact_revision()).filter(|revision| 0 < *revision);
@@ -84,6 +108,30 @@ impl ReadHandle {
             }
         }
     }
+}
+
+/// Changes the metadata as a commit of these batches would.
+fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
+    let Some(last) = batches.last() else { return };
+    (meta.applied, meta.record, meta.revision) = (last.applied, last.record.clone(), last.revision);
+    let mut members: BTreeMap<_, _> = meta.members.drain(..).map(|it| (it.id, it)).collect();
+    let mut leases: BTreeMap<_, _> = meta.leases.drain(..).map(|it| (it.uid.id, it)).collect();
+    let mut alarms: BTreeSet<_> = meta.alarms.drain(..).collect();
+    for change in batches.iter().flat_map(|batch| &batch.metadata_changes) {
+        match change {
+            MetadataChange::Member(member) => _ = members.insert(member.id, member.clone()),
+            MetadataChange::Retracted(id) => _ = members.remove(id),
+            MetadataChange::Raised(alarm) => _ = alarms.insert(*alarm),
+            MetadataChange::Cleared(alarm) => _ = alarms.remove(alarm),
+            MetadataChange::Compacted(revision) => meta.compact_scheduled = Some(*revision),
+            MetadataChange::Lease(lease) => _ = leases.insert(lease.uid.id, *lease),
+            MetadataChange::LeaseGone(id) => _ = leases.remove(id),
+            MetadataChange::Auth(row) => meta.auth.take(row),
+        }
+    }
+    meta.members.extend(members.into_values());
+    meta.leases.extend(leases.into_values());
+    meta.alarms.extend(alarms);
 }
 
 /// Called with each row's key and value.
@@ -150,8 +198,8 @@ impl Export {
     /// # Errors
     /// The engine cannot be read or is corrupt, or `visit` has failed.
     pub fn rows<E: From<EngineError>>(&self, visit: &mut Visit<'_, E>) -> Result<(), E> {
-        let snapshot = match &self.rows {
-            Rows::Engine(snapshot) => snapshot,
+        let (snapshot, batches) = match &self.rows {
+            Rows::Engine { snapshot, batches, .. } => (snapshot, batches),
             Rows::Memory(rows) => {
                 return rows.iter().try_for_each(|(key, message)| visit(key.as_bytes(), message));
             }
@@ -179,6 +227,11 @@ impl Export {
             reader.fail(error.clone());
         }
         read?;
-        refused.map_or(Ok(()), Err)
+        refused.map_or(Ok(()), Err)?;
+        let mut rows =
+            batches.iter().flat_map(|batch| (0..batch.len()).map(|at| batch.message(at)));
+        rows.try_for_each(|(version_id, message)| {
+            visit(RowKey::new(version_id.revision, version_id.tombstone).as_bytes(), message)
+        })
     }
 }

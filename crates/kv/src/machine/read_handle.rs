@@ -76,6 +76,10 @@ pub(crate) struct Gauges {
     auth_version: AtomicU64,
     /// The engine should soon commit everything up to this index.
     pub(crate) wanted: AtomicU64,
+    /// Each export from a read-only engine holds a clone.
+    pub(crate) read_only_exports: Arc<()>,
+    /// Whether the writer waits for these exports. No more begin meanwhile.
+    pub(crate) awaits_exports: AtomicBool,
 }
 
 /// The use of the memory for the keys' newest values.

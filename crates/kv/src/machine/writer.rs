@@ -253,9 +253,15 @@ impl EngineWriter {
     /// The file cannot be opened, or this writer did not write it. After [`EngineError::NoSpace`],
     /// the caller can try again.
     pub fn reopen(&mut self, backend: Box<dyn StorageBackend>) -> Result<(), EngineError> {
-        self.file = Arc::from(backend);
         let reader = self.reader.clone();
         let mut store = reader.write();
+        // export invariant 3
+        let is_exported = 1 < Arc::strong_count(&reader.gauges().read_only_exports);
+        reader.gauges().awaits_exports.store(is_exported, Ordering::Relaxed);
+        if is_exported {
+            return Err(EngineError::NoSpace("a backup still reads the file".to_owned()));
+        }
+        self.file = Arc::from(backend);
         // The file is no longer read from the side before it is written again. Commands wait in the
         // meantime, since they may need to read.
         self.set_engine(&mut store, Arc::new(Unavailable));

@@ -2,10 +2,11 @@
 
 use crate::harness::disk::Disk;
 use bytes::{Bytes, BytesMut};
+use jangada_kv::auth::Auth;
 use jangada_kv::{
     Alarm, AlarmAction, AlarmKind, ApplyResult, COMMAND_VERSION, Command, CommandResponse,
-    CommittedCommand, EngineError, EngineThread, EngineWriter, KvError, MemberAttributes, Options,
-    PutRequest, RangeRequest, RequestOp, StepResult, TxnRequest, WriteHandle,
+    CommittedCommand, EngineError, EngineThread, EngineWriter, Export, KvError, MemberAttributes,
+    Options, PutRequest, RangeRequest, RequestOp, StepResult, TxnRequest, WriteHandle,
 };
 
 struct Subject {
@@ -277,6 +278,62 @@ fn a_full_disk_is_waited_for() {
     }
 }
 
+/// Everything that a backup holds.
+fn parts(export: &Export) -> (String, String, Auth, Vec<Vec<u8>>) {
+    let mut rows = Vec::new();
+    let visited = export.rows::<EngineError>(&mut |key, row| {
+        rows.push([key, row].concat());
+        Ok(())
+    });
+    visited.expect("the rows can be read");
+    let state = format!("{:?}", (export.applied(), export.record(), export.revision()));
+    let tables = format!("{:?}", (export.members(), export.alarms(), export.leases()));
+    (state, tables, export.auth().clone(), rows)
+}
+
+#[test]
+fn an_export_holds_what_the_engine_has_not_persisted_yet() {
+    let mut subject = crate::harness::Subject::open(Some(&Disk::default()));
+    let reader = subject.machine.reader();
+    for _ in 0..20 {
+        subject.work(50);
+        // Only the engine removes the rows of a compaction.
+        let compacted = reader.read().compact_revision();
+        let early = reader.export().expect("the disk is well");
+        assert_eq!(early.compaction().map_or(-1, |(revision, _)| revision), compacted);
+        assert_eq!(early.applied(), subject.index);
+        subject.settle();
+        let late = reader.export().expect("the disk is well");
+        let ((.., rows), (state, tables, auth, kept)) = (parts(&early), parts(&late));
+        assert!(kept.iter().all(|row| rows.contains(row)));
+        assert_eq!(parts(&early), (state, tables, auth, rows));
+    }
+}
+
+#[test]
+fn an_export_from_a_full_disk_is_complete_and_delays_the_writer() {
+    let disk = Disk::default();
+    let mut subject = Subject::open(Some(&disk));
+    subject.put("persisted", b"before the disk is full");
+    subject.settle();
+    (0..1_000).for_each(|at| subject.put(&format!("key {at}"), &[at as u8; 10_000]));
+    disk.set_bytes_max(Some(disk.bytes().len() as u64));
+    subject.machine.log_durable(subject.index);
+    let mut writer = subject.machine.take_writer().expect("the machine has an engine");
+    assert!(matches!(writer.flush(), Err(EngineError::NoSpace(_))));
+    writer.close();
+    let export = subject.machine.reader().export().expect("it writes nothing");
+    disk.set_bytes_max(None);
+    let mut reopen = || writer.reopen(disk.backend().expect("the disk is there"));
+    assert!(matches!(reopen(), Err(EngineError::NoSpace(_))), "the export reads the file");
+    assert!(subject.machine.reader().export().is_err(), "more exports would starve the writer");
+    let while_full = parts(&export);
+    drop(export);
+    reopen().expect("there is space again");
+    writer.flush().expect("there is space again");
+    assert!(while_full == parts(&subject.machine.reader().export().expect("the disk is well")));
+}
+
 fn read_old_and_write(key: &str, revision: i64) -> Command {
     let range = RangeRequest {
         key: Bytes::copy_from_slice(key.as_bytes()),
@@ -364,6 +421,22 @@ fn a_corrupted_row_is_reported() {
         panic!("a damaged row is not served");
     };
     assert!(error.to_string().starts_with("the store's file is corrupt"), "{error}");
+}
+
+/// redb reads its own tables only in a commit. They follow the rows out of its cache.
+#[test]
+fn a_commit_uses_no_page_that_has_changed_on_the_disk() {
+    let disk = Disk::default();
+    let mut subject = Subject::open(Some(&disk));
+    (0..1_000).for_each(|at| subject.put(&format!("key {at}"), &[at as u8; 10_000]));
+    subject.settle();
+    parts(&subject.machine.reader().export().expect("the disk is well"));
+    // redb does not notice this: the name of its table of freed pages sorts as before.
+    disk.corruption(b"unreachable");
+    subject.put("key", b"value");
+    subject.machine.log_durable(subject.index);
+    let error = subject.machine.take_writer().expect("it has an engine").flush().err();
+    assert!(error.as_ref().is_some_and(|it| it.to_string().contains("has changed")), "{error:?}");
 }
 
 #[test]

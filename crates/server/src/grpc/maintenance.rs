@@ -192,7 +192,7 @@ pub(crate) async fn hash<B: MemberApi>(
     let exported = context.api.export().await?;
     let revision = exported.state.revision();
     let hashed = context.api.offload(move |_| crate::etcd_file::hash(&exported)).await;
-    let hash = hashed.map_err(|_| ApiError::Corrupt)?;
+    let hash = hashed.map_err(|error| ApiError::of_export(&error))?;
     framing::encode(&pb::HashResponse { header: Some(header(&context.api, revision)), hash })
 }
 

@@ -59,7 +59,7 @@ pub(crate) async fn begin<B: MemberApi>(
             Ok(()) => tracing::info!("sent a snapshot to a client"),
             Err(error) => {
                 tracing::error!(%error, "the snapshot cannot be read");
-                give(Err(ApiError::Corrupt.into()));
+                give(Err(ApiError::of_export(&error).into()));
             }
         }
     });

@@ -13,7 +13,7 @@ use jangada::{
     ChangeError, Handle, LeaderCallError, NodeId, NodeMetrics, ProposeError, ReadError,
     TransferError,
 };
-use jangada_kv::{COMMAND_VERSION, Command, ReadHandle, Reply};
+use jangada_kv::{COMMAND_VERSION, Command, KvError, ReadHandle, Reply};
 
 use super::clock::{ClusterClock, EntryTime};
 use super::disks::{DiskReport, DiskResponse, Disks};
@@ -321,8 +321,8 @@ const STARTING_TIMEOUTS: u32 = 5;
 /// Each scan of the whole store takes a processor and keeps the storage engine from reusing pages.
 const OFFLOADED_MAX: usize = 2;
 
-/// A commit of the storage engine takes some milliseconds.
-const DURABLE_PAUSE: Duration = Duration::from_millis(5);
+/// The storage engine takes some milliseconds to find that its disk is still full.
+const EXPORT_PAUSE: Duration = Duration::from_millis(5);
 
 /// A leadership transfer takes some milliseconds.
 const LEADER_PAUSE: Duration = Duration::from_millis(5);
@@ -668,24 +668,14 @@ impl<T: Timer> MemberApi for LocalMember<T> {
 
     async fn export(&self) -> Result<Exported, ApiError> {
         let Inner { member, timer, .. } = &*self.inner;
-        let applied = self.status().applied_index;
-        member.store.commit_soon(applied);
-        let durable = async {
-            while member.store.durable_index() < applied {
-                if member.store.is_short_of_space() {
-                    return Err(ApiError::DiskFull);
-                }
-                timer.within(DURABLE_PAUSE, std::future::pending::<()>()).await;
+        let until = timer.now() + member.request_timeout;
+        let mut state = loop {
+            match self.offload(ReadHandle::export).await {
+                Err(KvError::NoSpace) if until < timer.now() => return Err(ApiError::DiskFull),
+                Err(KvError::NoSpace) => self.pause(EXPORT_PAUSE).await,
+                exported => break exported?,
             }
-            Ok(())
         };
-        if self.are_files_missing() {
-            // Its log may never take the last entries, and the rest may be the last copy.
-            timer.within(member.election_timeout, durable).await;
-        } else {
-            timer.within(member.request_timeout, durable).await.ok_or(ApiError::Timeout)??;
-        }
-        let mut state = self.offload(ReadHandle::export).await?;
         if self.are_files_missing() || self.handle().membership().configuration().voters.len() < 2 {
             state.tolerate_corruption();
         }
