@@ -103,6 +103,8 @@ struct State {
     corrupted: Vec<CorruptedRange>,
     /// The first disk error of the current process.
     failed: Option<Fault>,
+    /// A failed read of the current process that no longer counts as a failure.
+    forgiven: Option<Fault>,
     /// Faults that the world has not counted yet.
     struck: Vec<Fault>,
     capacity: Option<u64>,
@@ -321,7 +323,16 @@ impl SimDisk {
 
     /// Forgets a failed read that the process has handled. Its results count again.
     pub(crate) fn forgive_read(&self) {
-        lock(&self.state).failed.take_if(|fault| *fault == Fault::ReadFailed);
+        let mut state = lock(&self.state);
+        state.forgiven =
+            state.failed.take_if(|fault| *fault == Fault::ReadFailed).or(state.forgiven);
+    }
+
+    /// Like [`SimDisk::failure`], but a forgiven read counts again.
+    pub(crate) fn recall_failure(&self) -> Option<Fault> {
+        let mut state = lock(&self.state);
+        state.failed = state.failed.or(state.forgiven);
+        state.failed
     }
 
     pub(crate) fn take_struck(&self) -> Vec<Fault> {
@@ -375,7 +386,7 @@ impl SimDisk {
         let mut state = lock(&self.state);
         state.life += 1;
         state.dead = None;
-        state.failed = None;
+        (state.failed, state.forgiven) = (None, None);
         state.disarm();
     }
 

@@ -227,6 +227,12 @@ impl Model {
         Some(self.moments.range(from..).take_while(move |moment| moment.index <= last).copied())
     }
 
+    /// The entry of the oldest stored moment.
+    #[must_use]
+    pub fn oldest(&self) -> Index {
+        self.moments[0].index
+    }
+
     /// The number of stored versions and moments.
     #[must_use]
     pub fn kept(&self) -> (usize, usize) {

@@ -488,7 +488,7 @@ impl Oracle {
             }
             // The permissions changed during the read.
             ApiError::AuthOldRevision if !kind.is_logged() => {
-                let (first, last) = (earliest(open, answered).0, answered.applied.1);
+                let (first, last) = (earliest(open, answered), answered.applied.1);
                 let moments = self.model.moments(first, last).into_iter().flatten();
                 // Enabling authentication changes them without a new revision.
                 let users = moments.map(|moment| self.model.users_at(moment));
@@ -572,7 +572,9 @@ impl Oracle {
             invariant: NAME,
             seen: "an answer without a header".to_owned(),
         })?;
-        let term = header.raft_term.max(earliest(open, answered).1).min(answered.term);
+        // A large response gets its header before another thread encodes it.
+        let term_min = answered.offloaded_since.map_or(answered.term, |(_, term)| term);
+        let term = header.raft_term.max(term_min).min(answered.term);
         let wanted = (CLUSTER_ID, open.member.0, term);
         require((header.cluster_id, header.member_id, header.raft_term) == wanted, || {
             format!("its header is not {wanted:?}")
@@ -717,10 +719,12 @@ impl Oracle {
     /// oldest one that the read may show and that explains its response.
     fn entry_shown(&self, open: &Open, answered: &Answered, seen: &Expected) -> Index {
         let (resumed, last) = answered.applied;
-        let mut oldest = earliest(open, answered).0;
+        let mut oldest = earliest(open, answered);
         if open.request.kind().is_linearizable_read() {
             oldest = oldest.max(open.acknowledged);
         }
+        // The read may have arrived at a new member before its first snapshot.
+        oldest = oldest.max(self.model.oldest());
         if resumed <= oldest {
             return resumed;
         }
@@ -735,11 +739,11 @@ impl Oracle {
     }
 }
 
-/// The applied index and the term at the earliest moment at which the response may have begun.
-fn earliest(open: &Open, answered: &Answered) -> (Index, u64) {
+/// The applied index at the earliest moment at which the response may have begun.
+fn earliest(open: &Open, answered: &Answered) -> Index {
     let reads_keys = matches!(*open.request, Request::Range(_) | Request::Txn(_))
         && !open.request.kind().is_logged();
-    answered.offloaded_since.filter(|_| reads_keys).unwrap_or((answered.applied.0, answered.term))
+    answered.offloaded_since.filter(|_| reads_keys).map_or(answered.applied.0, |(index, _)| index)
 }
 
 const UNIMPLEMENTED: i32 = 12;

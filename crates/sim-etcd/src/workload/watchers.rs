@@ -407,6 +407,8 @@ impl Watchers {
                     Some(ApiError::Unhealthy | ApiError::Timeout) => true,
                     Some(ApiError::Stopped) => told.is_removed,
                     Some(ApiError::Corrupt) => told.is_faulty,
+                    // A restarted member cannot catch up for lack of space.
+                    Some(ApiError::TimeoutWaitingApplied) => told.is_full,
                     _ => false,
                 };
                 if !may {

@@ -201,6 +201,10 @@ impl<A: Application> World<A> {
         if !panic.said.starts_with(UNREADABLE) {
             panic.goes_on();
         }
+        // Only an operation of the disk has failed: this read, or one that left the engine closed.
+        if self.nodes[&member].disk.recall_failure().is_some() {
+            return self.upset(member, ExitReason::Start(panic.said));
+        }
         self.tell(Who::Member(member), format_args!("stops permanently: {}", panic.said));
         self.ledger.stops(member, &ExitReason::Start(panic.said))?;
         self.invariants.corrupted(member);

@@ -18,7 +18,7 @@ use jangada_server::StreamBody;
 use jangada_server::methods::Method;
 use jangada_sim::world::World;
 
-use super::{CallId, CallWaker, Refusal, Service, lock};
+use super::{CallId, CallWaker, REPORTED_US, Refusal, Service, lock};
 use crate::store::StoreApplication;
 
 /// A compression flag and the length.
@@ -45,6 +45,8 @@ pub struct StreamUpdate {
     pub is_faulty: bool,
     /// Whether the member has applied its own removal.
     pub is_removed: bool,
+    /// Whether the member's disk is full, or was a moment ago.
+    pub is_full: bool,
 }
 
 /// How a stream has ended.
@@ -317,6 +319,7 @@ impl Service {
                 time_ms,
                 is_faulty,
                 is_removed,
+                is_full: world.full_disks(REPORTED_US).contains(&member),
             },
         ));
     }
@@ -334,6 +337,7 @@ impl StreamUpdate {
             time_ms: 0,
             is_faulty: false,
             is_removed: false,
+            is_full: false,
         }
     }
 }
