@@ -676,6 +676,7 @@ impl Clients<StoreApplication> for Workload {
         let mut told = std::mem::take(&mut self.told);
         let wake_us = self.service.turn(world, &mut self.choices, &mut became, &mut told);
         for ordered in self.service.take_ordered() {
+            self.lease_clients.ordered(&mut self.service, &ordered.command, world.now_us());
             self.oracle.ordered(ordered);
         }
         for (id, told) in told.drain(..) {

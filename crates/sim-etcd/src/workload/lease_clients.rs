@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use http::{HeaderMap, HeaderValue};
+use jangada_kv::LeaseCommand;
 use jangada_raft::{Index, NodeId, RoleKind};
 use jangada_server::errors::ApiError;
 use jangada_server::methods::Method;
@@ -42,6 +43,15 @@ struct LeaseClient {
     /// Its pending keep-alive requests with their times, in order.
     asked: VecDeque<(i64, u64)>,
     stalls: bool,
+}
+
+impl LeaseClient {
+    /// Does nothing without an open stream.
+    fn renew(&mut self, service: &mut Service, lease: i64, now_us: u64) {
+        let Some((id, _)) = self.call else { return };
+        self.asked.push_back((lease, now_us));
+        service.send(id, &pb::LeaseKeepAliveRequest { id: lease }.encode_to_vec());
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -261,10 +271,19 @@ impl LeaseClients {
                         0 => *self.choices.pick(&LEASES),
                         _ => self.lease_clients[at].favourite,
                     };
-                    self.lease_clients[at].asked.push_back((lease, world.now_us()));
-                    service.send(id, &pb::LeaseKeepAliveRequest { id: lease }.encode_to_vec());
+                    self.lease_clients[at].renew(service, lease, world.now_us());
                 }
             }
+        }
+    }
+
+    /// Lets a client renew a lease just as a lessor proposes its expiry. Clients would rarely hit
+    /// these milliseconds by chance.
+    pub fn ordered(&mut self, service: &mut Service, command: &LeaseCommand, now_us: u64) {
+        let LeaseCommand::Expire { leases, .. } = command else { return };
+        if !self.is_empty() && self.choices.below(2) == 0 {
+            let at = self.choices.below(self.len() as u64) as usize;
+            self.lease_clients[at].renew(service, self.choices.pick(leases).id, now_us);
         }
     }
 

@@ -37,6 +37,9 @@ const SEGMENT_BYTES: (u64, u64) = (64 << 10, 256 << 10);
 /// How often to check whether a hanging disk works again.
 const HUNG_LOOK_US: u64 = 100_000;
 
+/// About as many proposals as a member has in flight.
+const REUSED_SEQUENCES: u64 = 4;
+
 pub(crate) const CLUSTER: u64 = 0x6a61_6e67_6164_6121;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,6 +89,8 @@ pub(crate) struct SimNode<A: Application> {
     /// Counts the ended processes, so that events for an earlier one are dropped.
     pub(crate) life: u64,
     pub(crate) running: Option<Running<A>>,
+    /// The sequence number of the last proposal of the previous process.
+    pub(crate) sequence: u64,
     pub(crate) step_at_us: Option<u64>,
     pub(crate) work_at_us: Option<u64>,
     /// The start and the end of the member's last pause.
@@ -207,6 +212,7 @@ impl<A: Application> SimNode<A> {
             incarnation: 0x1000 + id.0,
             life: 0,
             running: None,
+            sequence: 0,
             step_at_us: None,
             work_at_us: None,
             paused_since_us: 0,
@@ -330,7 +336,8 @@ impl<A: Application> SimNode<A> {
             directory,
             moves,
             replaces,
-            sequence: 0,
+            // It reuses the numbers that were in flight, whose responses may still arrive.
+            sequence: self.sequence.saturating_sub(REUSED_SEQUENCES),
             batch: 0,
             seen,
             inbox: Vec::new(),

@@ -206,6 +206,7 @@ impl<A: Application> World<A> {
         node.stops = false;
         node.ended_us = self.queue.now_us();
         node.write = None;
+        node.sequence = running.sequence;
         let boot_id = running.boot_id;
         node.forgotten = None;
         drop(running);

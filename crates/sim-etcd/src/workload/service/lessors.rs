@@ -14,13 +14,13 @@ use jangada_kv::{COMMAND_VERSION, Command, LeaseCommand};
 use jangada_raft::{NodeId, Term};
 use jangada_server::lease::Lessor;
 use jangada_server::{BackgroundTask, LessorDriver, LocalMember, Metrics};
-use jangada_sim::choices::Choices;
+use jangada_sim::choices::{Choices, mix};
 use jangada_sim::world::World;
 
 use super::{ELECTION_TIMEOUT, LATE_TURNS, Ready, Service, SimTimer, lock};
 use crate::store::StoreApplication;
 
-/// The default of five minutes is too long for a run.
+/// Of every other process. The rest keep the default of five minutes, which no run reaches.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(1_500);
 
 /// A proposal of a lessor.
@@ -75,7 +75,11 @@ impl LessorOf {
         let spawned: Rc<RefCell<Vec<BackgroundTask>>> = Rc::default();
         let other = Rc::clone(&spawned);
         let spawn = Box::new(move |task| other.borrow_mut().push(task));
-        let lessor = Lessor::new(ELECTION_TIMEOUT).checkpoint_every(CHECKPOINT_INTERVAL);
+        let mut lessor = Lessor::new(ELECTION_TIMEOUT);
+        // After a checkpoint, a renewal goes through the log, which hides its race with an expiry.
+        if mix(boot_id).is_multiple_of(2) {
+            lessor = lessor.checkpoint_every(CHECKPOINT_INTERVAL);
+        }
         let timer = SimTimer::default();
         let desk = LessorDriver::new(api, Arc::clone(metrics), lessor, timer.clone(), spawn);
         let waker = Waker::from(Arc::new(LessorWaker { boot_id, ready: Arc::clone(ready) }));
