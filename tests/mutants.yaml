@@ -13,8 +13,8 @@ mutants:
 
 - name: bulk_load_is_refused
   bug: A bulk load is refused with "too many requests" instead of waiting for the disks
-  find: cargo test --workspace --test node commands_wait_in_order_during_a_write_stall
-  prints: no command is rejected
+  find: jangada sim --seed 0 --world operator --faults bulk-loaded=0.002
+  prints: a bulk load waits instead of being refused
   edits:
   - file: crates/node/src/member/proposals.rs
     before: refused.extend(self.hold(submission));
@@ -34,8 +34,8 @@ mutants:
 
 - name: corrupt_alarm_refuses_reads
   bug: The alarm CORRUPT of one member makes healthy members refuse reads
-  find: cargo test --workspace --test machine alarms_refuse_what_they_must
-  prints: healthy members serve reads
+  find: jangada sim --seed 0 --world operator --faults alarm-raised=0.002
+  prints: healthy members serve reads under the alarm CORRUPT
   edits:
   - file: crates/kv/src/machine/read_handle.rs
     before: self.reader.store_lock().is_unreadable()
@@ -43,8 +43,8 @@ mutants:
 
 - name: follower_resumes_an_old_clock
   bug: The clock of a restarted follower resumes at its last entry, so that valid tokens are refused
-  find: cargo test --workspace --test restarts a_restarted_follower_issues_and_judges_tokens
-  prints: it is too old
+  find: jangada sim --seed 0 --world operator --faults member-restarted=0.01
+  prints: a new token is accepted
   edits:
   - file: crates/server/src/auth/mod.rs
     before: Ok(api.know_time().await?)
@@ -61,8 +61,8 @@ mutants:
 
 - name: large_commits_hold_up_the_log
   bug: A large commit of the storage engine reaches the disk in one piece and holds up the log
-  find: cargo test -p jangada-kv --lib a_large_commit_reaches_the_disk_in_pieces
-  prints: assertion `left == right` failed
+  find: jangada sim --seed 0 --world operator --faults bulk-loaded=0.002
+  prints: holds up the log
   edits:
   - file: crates/kv/src/engine/file.rs
     before: unsynced < self.piece_bytes.load(Ordering::Relaxed)
@@ -88,8 +88,8 @@ mutants:
 
 - name: new_member_waits_for_a_quorum
   bug: A member without a quorum does not answer serializable reads, although it lacks nothing
-  find: cargo test --workspace --test restarts only_a_member_that_may_have_served_more
-  prints: it has everything that it has served
+  find: jangada sim --seed 0 --world operator --faults member-stopped=0.002,member-restarted=0.01
+  prints: a new or cleanly stopped member serves serializable reads
   edits:
   - file: crates/server/src/grpc/mod.rs
     before: status.applied_index == 0
@@ -109,8 +109,8 @@ mutants:
 
 - name: refused_start_leaves_a_log
   bug: A refused start leaves a log, so that the server cannot be added again
-  find: cargo test --workspace --test members a_member_with_a_lost_disk
-  prints: instead of serving
+  find: JANGADA_OPERATOR_SEED=6 cargo test --workspace --test operator
+  prints: joins under its new ID
   edits:
   - file: crates/node/src/node/open.rs
     before: is_another && applied_state.applied == LogId::default() && jangada_wal::is_unused(disk)?
@@ -136,8 +136,8 @@ mutants:
 
 - name: revision_falls_after_a_crash
   bug: After kill -9, Status shows an older revision than before
-  find: cargo test --workspace --test restarts no_revision_falls_after_a_crash
-  prints: assertion `left == right` failed
+  find: jangada sim --seed 0 --world operator --faults process-killed=0.01
+  prints: no member shows a lower revision than before
   edits:
   - file: crates/server/src/grpc/mod.rs
     before: waits_for_leader(status, method)?
@@ -145,8 +145,8 @@ mutants:
 
 - name: watch_without_a_leader
   bug: A member without a leader accepts a watch that demands one
-  find: cargo test --workspace --test api a_watch_that_requires_a_leader_is_cancelled_without_one
-  prints: the call is refused
+  find: jangada sim --seed 0 --world operator --faults member-stopped=0.002
+  prints: a member without a leader refuses a watch that requires one
   edits:
   - file: crates/server/src/grpc/mod.rs
     before: wants_leader(metadata) && status.leader.is_none()

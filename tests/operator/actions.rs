@@ -370,8 +370,8 @@ impl Operator {
         self.admit(member, id, role);
         self.start_among(member, &initial);
         // Until it has a log, it can only join through the addresses in the member list.
-        let joined = self.cluster.process(member).logged("opened the log");
-        patiently(format!("member {member} joins"), joined).await;
+        let joined = until(async || (self.cluster.id(member).await == id).then_some(()));
+        patiently(format!("member {member} joins under its new ID"), joined).await;
     }
 
     async fn promote(&mut self) {

@@ -62,7 +62,7 @@ minute. This tests the checks, not the code. The shipped sources contain none of
 ```sh
 cargo run -p jangada-mutants -- --quick                # those found within seconds
 cargo run -p jangada-mutants -- half_is_a_quorum       # one bug
-cargo run --release -p jangada-mutants -- --write      # all of them; writes this page
+cargo run -p jangada-mutants -- --write                # all of them; writes this page
 ```
 
 These *finders* (`crates/mutants/finders`) look for them:

@@ -1,15 +1,22 @@
 //! The storage engine's file on a simulated disk, where it suffers the same disk faults as the log.
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use jangada_sim::{DiskHandle, SimFile};
 use jangada_wal::File;
 use redb::StorageBackend;
 
-/// Adapts a file of a [`SimDisk`](jangada_sim::SimDisk) to the storage engine.
-#[derive(Clone, Debug)]
+/// A sync of the log waits for everything else that its disk has to write. A disk of 100 MB/s takes
+/// 5 ms for this much.
+const UNSYNCED_BYTES_MAX: u64 = 512 << 10;
+
+/// Adapts a file of a [`SimDisk`](jangada_sim::SimDisk) to the storage engine. A write fails, and
+/// with it the run, if the unsynced ones would hold up the log.
+#[derive(Debug)]
 pub struct EngineFile {
     file: SimFile,
+    unsynced_bytes: AtomicU64,
 }
 
 impl EngineFile {
@@ -18,7 +25,7 @@ impl EngineFile {
     /// # Errors
     /// If the process has ended.
     pub fn open(disk: &DiskHandle, name: &str) -> io::Result<EngineFile> {
-        Ok(EngineFile { file: disk.open_or_create(name)? })
+        Ok(EngineFile { file: disk.open_or_create(name)?, unsynced_bytes: 0.into() })
     }
 }
 
@@ -36,10 +43,16 @@ impl StorageBackend for EngineFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.unsynced_bytes.store(0, Ordering::Relaxed);
         self.file.sync()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        // A large value is a single write, so only the earlier ones count.
+        let bytes = self.unsynced_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        if UNSYNCED_BYTES_MAX < bytes {
+            return Err(io::Error::other(format!("a sync of {bytes} bytes holds up the log")));
+        }
         self.file.write_at(offset, &[data])
     }
 }

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use jangada::{Bound, Overshoot};
 use jangada_kv::{
     COMMAND_VERSION, Command, EngineError, EngineWriter, Options, ReadHandle, Replacement,
-    StepResult, StorageBackend, WriteHandle,
+    StepResult, StorageBackend, WriteHandle, in_smallest_pieces,
 };
 use jangada_raft::NodeId;
 use jangada_server::machine::KvMachine;
@@ -103,10 +103,10 @@ fn io_error(error: EngineError) -> io::Error {
     }
 }
 
-fn open_file(disk: &DiskHandle) -> io::Result<Box<EngineFile>> {
+fn open_file(disk: &DiskHandle) -> io::Result<Box<dyn StorageBackend>> {
     let file = EngineFile::open(disk, ENGINE_FILE)?;
     disk.sync_directory()?;
-    Ok(Box::new(file))
+    Ok(in_smallest_pieces(file))
 }
 
 /// The settings of one process. They differ between members, which must not affect any result.
@@ -149,7 +149,7 @@ struct SimReplacement(DiskHandle);
 impl Replacement for SimReplacement {
     fn create(&mut self, _: u64) -> io::Result<Box<dyn StorageBackend>> {
         self.remove();
-        Ok(Box::new(EngineFile::open(&self.0, REPLACEMENT_FILE)?))
+        Ok(in_smallest_pieces(EngineFile::open(&self.0, REPLACEMENT_FILE)?))
     }
 
     fn install(&mut self) -> io::Result<()> {

@@ -108,7 +108,11 @@ impl Scenario for OperatorScenario {
     }
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
-        let world = WorldOptions { rates: self.rates(plan), ..plan.world() };
+        let mut world = WorldOptions { rates: self.rates(plan), ..plan.world() };
+        if 0 < world.rates.of(Fault::BulkLoaded) {
+            // A seed may draw a queue that is too short for the load.
+            world.member.held_bytes_max = jangada::Options::default().held_bytes_max;
+        }
         let (duration_us, mut clients) = (OPERATOR_TIMES * plan.duration_us, Operations::default());
         let report = run(StoreApplication, world, plan.seed.choices(), duration_us, &mut clients)?;
         Ok(Held { report, requests: clients.requests(), counts: Counts::new() })

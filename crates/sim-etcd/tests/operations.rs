@@ -54,6 +54,12 @@ fn members_are_listed_where_they_have_moved() {
 }
 
 #[test]
+fn a_frozen_cluster_serves_reads_and_a_bulk_load_waits() {
+    let held = simulate(4, "alarm-raised=0.005,bulk-loaded=0.005,member-restarted=0.005");
+    assert!(0 < held.faults.of(Fault::AlarmRaised) && 0 < held.faults.of(Fault::BulkLoaded));
+}
+
+#[test]
 fn every_seed_holds_with_random_operator_actions() {
     simulate(12, "all");
 }

@@ -105,10 +105,14 @@ pub enum Fault {
     BackupRestored,
     /// A state machine on a worker takes seconds for a batch, a query or a snapshot.
     MachineSlow,
+    /// The operator freezes the cluster with the alarm CORRUPT, and disarms it later.
+    AlarmRaised,
+    /// The operator writes many large values at once.
+    BulkLoaded,
 }
 
 /// Every fault, in order.
-pub const FAULTS: [Fault; 46] = [
+pub const FAULTS: [Fault; 48] = [
     Fault::MessageLost,
     Fault::MessageDuplicated,
     Fault::MessageReordered,
@@ -155,10 +159,12 @@ pub const FAULTS: [Fault; 46] = [
     Fault::ClusterForced,
     Fault::BackupRestored,
     Fault::MachineSlow,
+    Fault::AlarmRaised,
+    Fault::BulkLoaded,
 ];
 
 /// The operator's actions, as opposed to failures.
-pub const OPERATIONS: [Fault; 9] = [
+pub const OPERATIONS: [Fault; 11] = [
     Fault::MemberRestarted,
     Fault::AddressChanged,
     Fault::DiskFilled,
@@ -168,6 +174,8 @@ pub const OPERATIONS: [Fault; 9] = [
     Fault::MemberCloned,
     Fault::ClusterForced,
     Fault::BackupRestored,
+    Fault::AlarmRaised,
+    Fault::BulkLoaded,
 ];
 
 /// Choosing the first fault of a pair enables the second.
@@ -254,6 +262,8 @@ impl Fault {
             Fault::ClusterForced => "cluster-forced",
             Fault::BackupRestored => "backup-restored",
             Fault::MachineSlow => "machine-slow",
+            Fault::AlarmRaised => "alarm-raised",
+            Fault::BulkLoaded => "bulk-loaded",
         }
     }
 
@@ -313,6 +323,8 @@ impl Fault {
             Fault::ClusterForced => "all members but one are lost, which forms a new cluster",
             Fault::BackupRestored => "a backup is restored in place of all members",
             Fault::MachineSlow => "a state machine on a worker takes seconds for a call",
+            Fault::AlarmRaised => "the operator raises the alarm CORRUPT for some seconds",
+            Fault::BulkLoaded => "the operator writes 128 values of 4 KiB at once",
         }
     }
 
@@ -333,7 +345,14 @@ impl Fault {
     /// Whether the fault needs an operator who uses the API.
     #[must_use]
     pub fn needs_api(self) -> bool {
-        matches!(self, Fault::MembershipRequested | Fault::ClusterForced | Fault::BackupRestored)
+        matches!(
+            self,
+            Fault::MembershipRequested
+                | Fault::ClusterForced
+                | Fault::BackupRestored
+                | Fault::AlarmRaised
+                | Fault::BulkLoaded
+        )
     }
 
     /// Whether the fault needs a state machine with its own file.
@@ -380,6 +399,7 @@ impl Fault {
             Fault::ClusterForced | Fault::BackupRestored => 4_000,
             Fault::MembershipRequested => 60_000,
             Fault::MachineSlow => 500,
+            Fault::AlarmRaised | Fault::BulkLoaded => 2_000,
         }
     }
 }
@@ -399,7 +419,9 @@ impl FaultRates {
         // Runs without a worker do not depend on the faults of one.
         let mut of_workers = choices.apart(Fault::MachineSlow as u64);
         for fault in FAULTS {
-            let choices = if fault.needs_worker() { &mut of_workers } else { &mut *choices };
+            // Later faults use the same sequence, so that seeds keep their meaning.
+            let is_later = Fault::MachineSlow <= fault;
+            let choices = if is_later { &mut of_workers } else { &mut *choices };
             let on = choices.below(4) == 0;
             let parts = choices.between(1, u64::from(fault.rate_max())) as u32;
             if on && allowed.contains(&fault) {

@@ -6,6 +6,8 @@
 //! 2. At the end of the run the store contains every acknowledged write.
 
 mod backups;
+mod migrations;
+mod probes;
 mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +30,7 @@ use jangada_sim::world::{Happened, World};
 use prost::Message;
 
 use super::credentials::Credential;
-use super::service::{Answered, Became, CallId, Service};
+use super::service::{Answered, Became, CallId, Refusal, Service};
 use crate::store::StoreApplication;
 use backups::Backup;
 use tokens::Tokens;
@@ -78,6 +80,10 @@ enum SentRequest {
     Publish,
     Alarm,
     Change(Change),
+    /// A put of a bulk load.
+    Load {
+        sent_us: u64,
+    },
     /// A step towards enabling authentication.
     Step(Method),
     Token,
@@ -131,6 +137,11 @@ pub struct Operations {
     wakes_at_us: u64,
     finished: bool,
     tokens: Tokens,
+    /// A watch that a member without a leader has not answered yet.
+    watch: Option<(CallId, NodeId)>,
+    frozen_until_us: u64,
+    /// Whether a member had the alarm CORRUPT at the last check.
+    is_frozen: bool,
     became: Vec<(CallId, Became)>,
 }
 
@@ -144,7 +155,7 @@ impl Default for Operations {
     fn default() -> Operations {
         Operations {
             choices: Choices::of_seed(0),
-            service: Service::with_tokens_of(Duration::from_millis(tokens::TTL_MS)),
+            service: Service::of_operator(Duration::from_millis(tokens::TTL_MS)),
             calls: 0,
             pending: BTreeMap::new(),
             writers: vec![Writer::default(); WRITERS as usize],
@@ -161,6 +172,9 @@ impl Default for Operations {
             wakes_at_us: 0,
             finished: false,
             tokens: Tokens::default(),
+            watch: None,
+            frozen_until_us: 0,
+            is_frozen: false,
             became: Vec::new(),
         }
     }
@@ -271,8 +285,8 @@ impl Operations {
             self.call(world, member, message, SentRequest::Status);
             return;
         }
-        let range = pb::RangeRequest { key: key(0, 0), serializable: true, ..Default::default() };
-        self.call(world, member, (Method::Range, range.encode_to_vec().into()), SentRequest::Read);
+        self.read(world, member);
+        self.watch(world, member);
     }
 
     /// Publishes a server's name after a start, until the cluster knows it.
@@ -298,6 +312,7 @@ impl Operations {
     fn look_at_space(&mut self, world: &mut World<StoreApplication>) {
         world.set_timer(SPACE_US, SPACE_TOKEN);
         world.start_listed_servers();
+        self.thaw(world);
         for member in world.standing_members() {
             if let Some((_, command)) = self.service.looks_at_space(world, member) {
                 self.propose(world, member, command, SentRequest::Alarm);
@@ -353,6 +368,7 @@ impl Operations {
             }
             self.back_up(world);
         }
+        self.migrate(world);
         if world.should_inject(Fault::MembershipRequested) {
             // Sometimes two operators act independently.
             for _ in 0..=u64::from(self.choices.below(4) == 0) {
@@ -423,23 +439,7 @@ impl Operations {
         self.answered += 1;
         let answer = match &answered.result {
             Ok(answer) => answer,
-            Err(refusal) => {
-                match sent_request {
-                    SentRequest::Put { place, .. } => self.elsewhere(world, place),
-                    SentRequest::Step(method) if refusal.text.contains("exist") => {
-                        self.tokens.advance(method);
-                    }
-                    SentRequest::WithToken { given_us } => {
-                        self.refuses_token(world, member, given_us, &refusal.text)?;
-                    }
-                    SentRequest::Change(_) => {
-                        let what = format_args!("refuses: {}", refusal.text);
-                        world.tell(Who::Member(member), what);
-                    }
-                    _ => {}
-                }
-                return Ok(());
-            }
+            Err(refusal) => return self.refused(world, member, sent_request, answered, refusal),
         };
         match sent_request {
             SentRequest::Put { place, key, number } => {
@@ -466,7 +466,7 @@ impl Operations {
             }
             SentRequest::Step(method) => self.tokens.advance(method),
             SentRequest::Token => self.shows_token(world, answer)?,
-            SentRequest::Alarm | SentRequest::WithToken { .. } => {}
+            SentRequest::Alarm | SentRequest::Load { .. } | SentRequest::WithToken { .. } => {}
             SentRequest::Change(Change::Move { member, address }) => match self.choices.below(3) {
                 // The member first restarts with its old flags. It must not list its old address
                 // again.
@@ -478,6 +478,35 @@ impl Operations {
                 _ => world.move_server(member, address),
             },
             SentRequest::Change(Change::Other) => {}
+        }
+        Ok(())
+    }
+
+    fn refused(
+        &mut self,
+        world: &mut World<StoreApplication>,
+        member: NodeId,
+        sent_request: SentRequest,
+        answered: &Answered,
+        Refusal { text, .. }: &Refusal,
+    ) -> Result<(), Violation> {
+        match sent_request {
+            SentRequest::Put { place, .. } => {
+                Operations::refuses_put(world, member);
+                self.elsewhere(world, place);
+            }
+            SentRequest::Read => self.refuses_read(member, answered, text)?,
+            SentRequest::Load { sent_us } => {
+                Operations::refuses_load(member, world.now_us() - sent_us, text)?;
+            }
+            SentRequest::Step(method) if text.contains("exist") => self.tokens.advance(method),
+            SentRequest::WithToken { given_us } => {
+                self.refuses_token(world, member, given_us, text)?;
+            }
+            SentRequest::Change(_) => {
+                world.tell(Who::Member(member), format_args!("refuses: {text}"))
+            }
+            _ => {}
         }
         Ok(())
     }
@@ -557,6 +586,7 @@ impl Clients<StoreApplication> for Operations {
             if let Happened::Started { member } = happened {
                 self.service.started(world, member);
                 self.publish(world, member);
+                self.read(world, member);
                 continue;
             }
             let token = self.service.happened(happened, &mut ended);
@@ -564,7 +594,9 @@ impl Clients<StoreApplication> for Operations {
             token.into_iter().for_each(|token| self.timer(world, token));
         }
         let mut became = std::mem::take(&mut self.became);
-        let wake_us = self.service.turn(world, &mut self.choices, &mut became, &mut Vec::new());
+        let mut updates = Vec::new();
+        let wake_us = self.service.turn(world, &mut self.choices, &mut became, &mut updates);
+        self.look_at_watch(world, &updates)?;
         self.service.take_ordered();
         self.service.take_enclosed();
         for (id, became) in became.drain(..) {
@@ -591,7 +623,7 @@ impl Clients<StoreApplication> for Operations {
     }
 
     fn is_idle(&self) -> bool {
-        self.service.is_idle()
+        self.service.is_idle() && !self.is_frozen
     }
 
     fn judge(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {

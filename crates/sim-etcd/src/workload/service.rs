@@ -7,7 +7,7 @@
 mod lessors;
 mod streams;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -161,6 +161,15 @@ struct Process {
     lessor: LessorOf,
 }
 
+impl Process {
+    /// Whether it may record a clean shutdown.
+    fn has_persisted_all(&self) -> bool {
+        let store = self.api.store();
+        let has_served_more = self.api.status().startup == Startup::Crashed;
+        !has_served_more && store.engine_lag_bytes() == 0 && 0 < store.durable_index()
+    }
+}
+
 #[derive(Debug, Default)]
 struct Ready {
     calls: Mutex<Vec<CallId>>,
@@ -278,7 +287,10 @@ impl Timer for SimTimer {
 /// The server side of all processes.
 pub struct Service {
     processes: BTreeMap<NodeId, Process>,
-    known: BTreeSet<NodeId>,
+    /// How the present or next process of each member starts. Absent for a new member.
+    startups: BTreeMap<NodeId, Startup>,
+    /// Whether a process whose store has persisted everything counts as stopped cleanly.
+    stops_cleanly: bool,
     calls: BTreeMap<CallId, Call>,
     streams: BTreeMap<CallId, Stream>,
     ready: Arc<Ready>,
@@ -301,7 +313,7 @@ pub struct Service {
 
 impl std::fmt::Debug for Service {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Service").field("known", &self.known).finish_non_exhaustive()
+        f.debug_struct("Service").field("startups", &self.startups).finish_non_exhaustive()
     }
 }
 
@@ -319,7 +331,8 @@ impl Service {
         with_leader.insert("hasleader", HeaderValue::from_static("true"));
         Service {
             processes: BTreeMap::new(),
-            known: BTreeSet::new(),
+            startups: BTreeMap::new(),
+            stops_cleanly: false,
             calls: BTreeMap::new(),
             streams: BTreeMap::new(),
             ready: Arc::default(),
@@ -347,12 +360,18 @@ impl Service {
         }
     }
 
-    /// As [`Service::new`], with this lifetime of unused tokens.
+    /// As [`Service::new`], with this lifetime of unused tokens, and with clean shutdowns.
     #[must_use]
-    pub fn with_tokens_of(ttl: Duration) -> Service {
-        let mut service = Service::new();
+    pub fn of_operator(ttl: Duration) -> Service {
+        let mut service = Service { stops_cleanly: true, ..Service::new() };
         service.settings.auth.tokens = TokenSettings::Simple { ttl };
         service
+    }
+
+    /// What the member's process may have lacked when it started.
+    #[must_use]
+    pub fn startup_of(&self, member: NodeId) -> Option<Startup> {
+        self.startups.get(&member).copied()
     }
 
     /// Whether no call is in progress.
@@ -533,11 +552,7 @@ impl Service {
             let (pending, handle) = PendingRequests::new(number, 0, status);
             let served = LocalMemberOptions {
                 handle,
-                // Simulated processes end only by a crash.
-                startup: match self.known.insert(member) {
-                    true => Startup::Joining,
-                    false => Startup::Crashed,
-                },
+                startup: *self.startups.entry(member).or_insert(Startup::Joining),
                 metrics: Arc::new(NodeMetrics::default()),
                 store,
                 cluster_id: CLUSTER_ID,
@@ -600,7 +615,11 @@ impl Service {
                 let lost: Vec<CallId> = lost.map(|(id, _)| *id).collect();
                 lost.iter().for_each(|id| drop(self.streams.remove(id)));
                 ended.extend(lost);
-                self.processes.remove(&member);
+                if let Some(process) = self.processes.remove(&member) {
+                    let is_clean = self.stops_cleanly && process.has_persisted_all();
+                    let startup = if is_clean { Startup::Complete } else { Startup::Crashed };
+                    self.startups.insert(member, startup);
+                }
                 return None;
             }
             Happened::LeaderCalled { boot_id, call } => (boot_id, Effect::LeaderCalled(call)),

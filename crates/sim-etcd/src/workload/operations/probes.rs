@@ -1,0 +1,91 @@
+//! What a member must answer at once, without a quorum.
+//!
+//! 1. A member that is new and empty, or was stopped cleanly, serves serializable reads.
+//! 2. A member without a leader refuses a watch that requires one.
+//! 3. The alarm CORRUPT keeps no healthy member from serving reads.
+
+use http::{HeaderMap, HeaderValue};
+use jangada_raft::{Index, NodeId};
+use jangada_server::errors::ApiError;
+use jangada_server::member_api::Startup;
+use jangada_server::methods::Method;
+use jangada_server::proto::etcdserverpb as pb;
+use jangada_sim::invariants::Violation;
+use jangada_sim::world::World;
+use prost::Message;
+
+use super::super::service::{Answered, CallId, StreamUpdate};
+use super::{Operations, SentRequest, key};
+use crate::store::StoreApplication;
+
+fn lacks_a_leader(world: &World<StoreApplication>, member: NodeId) -> bool {
+    world.status(member).is_some_and(|status| status.soft_state.leader.is_none())
+}
+
+impl Operations {
+    pub(super) fn read(&mut self, world: &World<StoreApplication>, member: NodeId) {
+        let range = pb::RangeRequest { key: key(0, 0), serializable: true, ..Default::default() };
+        self.call(world, member, (Method::Range, range.encode_to_vec().into()), SentRequest::Read);
+    }
+
+    /// Rules 1 and 3.
+    pub(super) fn refuses_read(
+        &self,
+        member: NodeId,
+        answered: &Answered,
+        text: &str,
+    ) -> Result<(), Violation> {
+        if answered.corrupted || answered.quarantined {
+            return Ok(());
+        }
+        let lacks_nothing = match self.service.startup_of(member) {
+            Some(Startup::Joining) => answered.applied.1 == Index(0),
+            startup => startup == Some(Startup::Complete),
+        };
+        let needs_quorum = [ApiError::NoLeader, ApiError::Timeout, ApiError::Crashed];
+        let invariant = if text == ApiError::Corrupt.text() {
+            "healthy members serve reads under the alarm CORRUPT"
+        } else if lacks_nothing && needs_quorum.iter().any(|error| error.text() == text) {
+            "a new or cleanly stopped member serves serializable reads"
+        } else {
+            return Ok(());
+        };
+        Err(Violation { invariant, seen: format!("member {member} refuses one: {text}") })
+    }
+
+    /// Opens a watch that requires a leader, if the member has none.
+    pub(super) fn watch(&mut self, world: &World<StoreApplication>, member: NodeId) {
+        if self.watch.is_some() || !lacks_a_leader(world, member) {
+            return;
+        }
+        let mut metadata = HeaderMap::new();
+        metadata.insert("hasleader", HeaderValue::from_static("true"));
+        self.calls += 1;
+        let id = CallId(self.calls);
+        let is_open = self.service.open(world, id, member, Method::Watch, metadata, 1);
+        self.watch = is_open.then_some((id, member));
+    }
+
+    /// Rule 2. The watch proves nothing once its member has had a leader.
+    pub(super) fn look_at_watch(
+        &mut self,
+        world: &World<StoreApplication>,
+        updates: &[(CallId, StreamUpdate)],
+    ) -> Result<(), Violation> {
+        let Some((id, member)) = self.watch else { return Ok(()) };
+        let update = updates.iter().find(|(of, _)| *of == id);
+        match update.map(|(_, update)| update.ended.is_some()) {
+            None if lacks_a_leader(world, member) => return Ok(()),
+            Some(false) if lacks_a_leader(world, member) => {
+                return Err(Violation {
+                    invariant: "a member without a leader refuses a watch that requires one",
+                    seen: format!("member {member} accepts it"),
+                });
+            }
+            _ => {}
+        }
+        self.service.close(id);
+        self.watch = None;
+        Ok(())
+    }
+}
