@@ -256,6 +256,31 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
     });
 }
 
+/// Overwrites a block of the newest segment.
+fn lose_block(data: &Path, block: u64) {
+    let newest = segments(data).into_iter().max().expect("a member has a log");
+    let file = File::options().write(true).open(newest).expect("a segment can be opened");
+    file.write_all_at(&[7; 4096], block * 4096).expect("a segment can be written");
+}
+
+/// Its store has persisted nothing yet, so the members were only in its log.
+#[test]
+fn a_new_member_that_loses_its_first_entries_finds_its_peers() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let mut acknowledged = Acknowledged::default();
+        acknowledged.fill(&mut cluster.client(0), 15, 1200).await;
+        let new = cluster.lay_out();
+        cluster.join(new, 0, false).await;
+        cluster.process(new).logged("ready to serve client requests").await;
+        acknowledged.fill(&mut cluster.client(0), 15, 1200).await;
+        cluster.kill(new).await;
+        lose_block(&cluster.members[new].data, 1);
+        cluster.start(new);
+        acknowledged.verify(&mut cluster.client(new)).await;
+    });
+}
+
 /// Two recovering members of three could never elect a leader.
 #[test]
 fn members_that_lose_a_block_of_applied_entries_still_vote() {
@@ -268,10 +293,7 @@ fn members_that_lose_a_block_of_applied_entries_still_vote() {
         }
         for member in 0..3 {
             cluster.terminate(member).await;
-            let newest = segments(&cluster.members[member].data).into_iter().max();
-            let file = File::options().write(true).open(newest.expect("a member has a log"));
-            let written = file.expect("a segment can be opened").write_all_at(&[7; 4096], 16 << 10);
-            written.expect("a segment can be written");
+            lose_block(&cluster.members[member].data, 4);
         }
         (0..3).for_each(|member| cluster.start(member));
         for member in 0..3 {

@@ -487,7 +487,8 @@ fn a_new_member_that_moves_before_it_has_received_entries_is_found() {
         })
         .await;
         cluster.process(new).logged("ready to serve client requests").await;
-        assert!(!cluster.members[new].data.join("joined-members").exists());
+        let saved = cluster.members[new].data.join("joined-members");
+        until(async || (!saved.exists()).then_some(())).await;
     });
 }
 

@@ -236,8 +236,8 @@ impl std::fmt::Display for OpenError {
             OpenError::Alone { lsn, after } => write!(
                 f,
                 "the log is corrupt at {lsn}, after entry {after}, and this member is the only voter, \
-                 so no other has a copy of the lost entries; nothing was changed: restore this \
-                 member's directories from a backup"
+                 so no other has a copy of the lost entries; nothing was changed: restore a \
+                 snapshot into an empty directory"
             ),
             OpenError::Missing { base, durable_applied } => write!(
                 f,

@@ -66,6 +66,18 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
+    /// A forced cluster uses terms again, so the old cluster may have a leader of the same term.
+    fn is_of_a_rival(&self, message: &PeerMessage) -> bool {
+        if !self.raft.configuration().forced || !self.leads() {
+            return false;
+        }
+        match message {
+            PeerMessage::Raft(message) => message.term() == self.raft.term(),
+            PeerMessage::Append { request, .. } => request.term == self.raft.term(),
+            _ => false,
+        }
+    }
+
     pub(super) fn received(&mut self, from: NodeId, message: PeerMessage) {
         if self.identities.strangers.contains(&from) || self.identities.known.of(from).is_none() {
             return;
@@ -90,7 +102,8 @@ impl<M: StateMachine> Member<M> {
         {
             return;
         }
-        if self.is_for_a_leader_to_be(&message) && !self.may_lead() {
+        if self.is_for_a_leader_to_be(&message) && !self.may_lead() || self.is_of_a_rival(&message)
+        {
             return;
         }
         if let PeerMessage::Raft(Message::Heartbeat(_)) | PeerMessage::Append { .. } = message {

@@ -1,4 +1,4 @@
-//! Keeps the member list with which a new member has joined, until the member has caught up.
+//! Keeps the member list with which a new member has joined, until its store has the members.
 //!
 //! Flags do not contain member IDs. Without this list, a new member that restarts before it has
 //! received the configuration could call no peer, and so could not tell them a new address.

@@ -274,7 +274,14 @@ async fn publish_until_known(api: LocalMember, config: Config) {
         }
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
-    super::joined_members::remove(&config.data_dir);
+    tokio::spawn(async move {
+        // Until the store has persisted the members, a corrupt log would take them with it.
+        let applied = api.status().applied_index;
+        while api.store().durable_index() < applied {
+            tokio::time::sleep(PUBLISH_RETRY).await;
+        }
+        super::joined_members::remove(&config.data_dir);
+    });
     tracing::info!(
         name = config.name,
         client_urls = %own.client_urls.join(","),

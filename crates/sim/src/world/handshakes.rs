@@ -3,7 +3,8 @@
 //! 1. For each connection class a member has one connection to a peer and one from it. A new
 //!    connection replaces that of another host.
 //! 2. A member on an older image of its disk is rejected by every peer that has met a later start
-//!    of it.
+//!    of it. The exception is a peer that had accepted this process just before: it takes the later
+//!    start for the clone.
 //! 3. If two copies reach the same peer, one of them ends within [`COPIES_TIMEOUTS_MAX`] election
 //!    timeouts.
 
@@ -32,6 +33,8 @@ pub(crate) struct MetStart {
     at_us: u64,
     /// Whether the process has sent the number of its start.
     counted: bool,
+    /// The start of the process that had dialled before it.
+    former_us: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -147,8 +150,12 @@ impl<A: Application> World<A> {
                 .any(|class| self.network.is_connected(*machine, to, class))
         };
         let is_connected = machines.iter().any(hears);
-        let start = MetStart { at_us: self.started_us(from), counted: peer_identity.boots != 0 };
+        let at_us = self.started_us(from);
         let peers = &mut self.nodes.get_mut(&to).expect("it was dialled").peers;
+        let last = peers.starts.get(&peer_identity.member);
+        let former_us =
+            last.and_then(|it| if it.at_us == at_us { it.former_us } else { Some(it.at_us) });
+        let start = MetStart { at_us, counted: peer_identity.boots != 0, former_us };
         peers.starts.insert(peer_identity.member, start);
         let peer = peers.met.entry(peer_identity.member).or_default();
         let clone = peer.dialled(peer_identity, own, socket_of(from), is_connected).ok().flatten();
@@ -180,6 +187,7 @@ impl<A: Application> World<A> {
         let Some(forgotten) = &node.forgotten else { return Ok(()) };
         let is_counted = node.running.as_ref().is_some_and(|running| running.boots.is_some());
         let met = self.nodes[&by].peers.starts.get(&node.id);
+        let met = met.filter(|met| met.former_us != Some(self.started_us(member)));
         let is_later = met.is_some_and(|met| met.counted && forgotten.contains(&met.at_us));
         require(!is_counted || !is_later, "an older image is refused", || {
             format!("{by} welcomes {member}, of which it has met a later start: {met:?}")
