@@ -155,7 +155,7 @@ fn foreign_directories_and_newer_formats_get_specific_errors() {
 }
 
 /// Returns how to open a log of 20 entries for an applied index. The log has lost a block of
-/// several batches with their headers and trailers, among them the one that changed the metadata.
+/// several batches with their headers and trailers, including the batch with new metadata.
 fn with_a_lost_block(
     voters: Configuration,
     metadata: &Bytes,

@@ -67,7 +67,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// A forced cluster uses terms again, so the old cluster may have a leader of the same term.
-    fn is_of_a_rival(&self, message: &PeerMessage) -> bool {
+    fn is_from_old_cluster(&self, message: &PeerMessage) -> bool {
         if !self.raft.configuration().forced || !self.leads() {
             return false;
         }
@@ -102,7 +102,8 @@ impl<M: StateMachine> Member<M> {
         {
             return;
         }
-        if self.is_for_a_leader_to_be(&message) && !self.may_lead() || self.is_of_a_rival(&message)
+        if self.is_for_a_leader_to_be(&message) && !self.may_lead()
+            || self.is_from_old_cluster(&message)
         {
             return;
         }

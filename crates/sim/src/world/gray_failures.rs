@@ -201,7 +201,7 @@ impl<A: Application> World<A> {
         if !panic.said.starts_with(UNREADABLE) {
             panic.goes_on();
         }
-        // Only an operation of the disk has failed: this read, or one that left the engine closed.
+        // An injected disk error, now or earlier, loses no data. The member restarts.
         if self.nodes[&member].disk.recall_failure().is_some() {
             return self.upset(member, ExitReason::Start(panic.said));
         }
