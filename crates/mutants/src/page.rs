@@ -3,9 +3,6 @@
 use crate::hunt::Hunt;
 use crate::root;
 
-/// How many characters of a check's message the table shows.
-const SAW_MAX: usize = 90;
-
 pub(crate) fn write(hunts: &[Hunt<'_>]) -> Result<(), String> {
     let path = root().join("docs/mutants.md");
     std::fs::write(&path, page(hunts)).map_err(|error| format!("{}: {error}", path.display()))
@@ -26,9 +23,9 @@ fn page(hunts: &[Hunt<'_>]) -> String {
 
 fn row(hunt: &Hunt<'_>) -> String {
     let mutant = hunt.mutant;
-    let (finder, unit, saw) = match &hunt.found {
-        Some((finder, outcomes)) => (*finder, &*outcomes[0].unit, brief(&outcomes[0].saw)),
-        None => ("**nothing**", "", String::new()),
+    let (finder, unit) = match &hunt.found {
+        Some((finder, outcomes)) => (*finder, &*outcomes[0].unit),
+        None => ("**nothing**", ""),
     };
     let tried = hunt.median(|outcome| outcome.tried);
     let seconds = hunt.median(|outcome| outcome.micros) as f64 / 1e6;
@@ -36,7 +33,7 @@ fn row(hunt: &Hunt<'_>) -> String {
     let seen = if mutant.seen.is_empty() { "-" } else { &mutant.seen };
     let (bug, name) = (&mutant.bug, &mutant.name);
     format!(
-        "| {bug} | {seen} | `{name}` | {finder} | {saw} | {tried} {unit} | {seconds:.2} | {not} |\n"
+        "| {bug} | {seen} | `{name}` | {finder} | {tried} {unit} | {seconds:.2} | {not} |\n"
     )
 }
 
@@ -44,13 +41,6 @@ fn command_row(hunt: &Hunt<'_>) -> String {
     let mutant = hunt.mutant;
     let command = mutant.find.as_deref().unwrap_or_default();
     format!("| {} | `{}` | `{command}` |\n", mutant.bug, mutant.name)
-}
-
-/// A short form of a check's message, without characters that a table cannot contain.
-fn brief(saw: &str) -> String {
-    let text: String = saw.chars().take(SAW_MAX).collect();
-    let text = text.replace('|', "/").replace('`', "'");
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 const INTRODUCTION: &str = "# Known bugs
@@ -61,7 +51,7 @@ minute. This tests the checks, not the code. The shipped sources contain none of
 
 ```sh
 cargo run -p jangada-mutants -- --quick                # those found within seconds
-cargo run -p jangada-mutants -- half_is_a_quorum       # one bug
+cargo run -p jangada-mutants -- half_is_a_quorum       # one bug, and what its finder saw
 cargo run -p jangada-mutants -- --write                # all of them; writes this page
 ```
 
@@ -85,8 +75,8 @@ Assertions in the code also count as checks. \"Not found by\" names cheaper find
 ";
 
 const HEAD: &str = "\
-| bug | seen in | name | found by | what it saw | after | seconds | not found by |
-|---|---|---|---|---|---|---|---|
+| bug | seen in | name | found by | after | seconds | not found by |
+|---|---|---|---|---|---|---|
 ";
 
 const COMMANDS: &str = "
