@@ -4,9 +4,8 @@
 //! cargo run -p jangada-raft --example core
 //! ```
 //!
-//! The module does nothing by itself: it has no thread, clock, socket or file. A driver feeds it
-//! inputs and carries out its outputs. Here, the driver is a loop over three members, whose disks
-//! complete every write at once and whose network loses nothing.
+//! The module has no thread, clock, socket or file. A driver feeds it inputs and carries out its
+//! outputs. Here, writes complete at once and the network loses nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,14 +14,12 @@ use jangada_raft::{
     NodeId, Output, Raft, RoleKind, Timer,
 };
 
-/// A message in flight.
 struct Letter {
     from: NodeId,
     to: NodeId,
     message: Message,
 }
 
-/// Three members and the network between them.
 struct Cluster {
     members: BTreeMap<NodeId, Raft>,
     network: VecDeque<Letter>,
@@ -74,14 +71,12 @@ impl Cluster {
         self.feed(id, Input::Flush);
     }
 
-    /// Steps a member and carries out its outputs.
     fn feed(&mut self, id: NodeId, input: Input) {
         let mut outputs = Vec::new();
         self.members.get_mut(&id).expect("a member").step(input, &mut outputs);
         for output in outputs {
             match output {
-                // A driver writes the entries, syncs, and only then reports the write. These disks
-                // complete it at once.
+                // A real driver syncs the entries before it reports the write.
                 Output::Write(write) => {
                     let last = self.members[&id].last_log_id();
                     println!(
@@ -91,7 +86,7 @@ impl Cluster {
                     );
                     self.step(id, Input::Persisted { write: write.number, last });
                 }
-                // `SendAfter` waits for a write. Here, all of them are complete, or about to be.
+                // `SendAfter` waits for a write, but writes are instant here.
                 Output::Send { to, message } | Output::SendAfter { to, message, .. } => {
                     self.network.push_back(Letter { from: id, to, message });
                 }
@@ -111,7 +106,7 @@ impl Cluster {
                 Output::ReadsReady { index, .. } => {
                     println!("  {id} may read as soon as it has applied {index}");
                 }
-                // IDs for the command and the no-op, and timers. A driver must handle these, too.
+                // A real driver must handle these, too.
                 Output::LogIdsAssigned { .. }
                 | Output::NoOp { .. }
                 | Output::ConfigurationAppended { .. }

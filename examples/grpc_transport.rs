@@ -91,7 +91,6 @@ impl PeerTransport for GrpcTransport {
     }
 }
 
-/// Streams the queue's messages to a peer, until the queue is closed or the call fails.
 async fn call(channel: Channel, mut queue: mpsc::Receiver<Bytes>) -> Result<(), Failure> {
     let messages = futures_util::stream::poll_fn(move |context| queue.poll_recv(context));
     let (path, codec) = (PathAndQuery::from_static(DELIVER), ProstCodec::<Bytes, ()>::default());
@@ -123,7 +122,6 @@ impl tonic::server::ClientStreamingService<Bytes> for Deliver {
     }
 }
 
-/// The application's gRPC server.
 async fn serve(listener: TcpListener, inbox: Arc<OnceLock<Inbox>>) -> io::Result<()> {
     loop {
         let (socket, _) = listener.accept().await?;
@@ -150,7 +148,6 @@ async fn serve(listener: TcpListener, inbox: Arc<OnceLock<Inbox>>) -> io::Result
 
 // ---- three members ----
 
-/// Counts the bytes of all commands.
 struct Counter(u64);
 
 impl StateMachine for Counter {

@@ -146,7 +146,6 @@ fn request(member: &Handle<Locks>, command: &Command) -> Result<Reply, ProposeEr
     }
 }
 
-/// Waits for the lock, and returns its fencing token.
 fn acquire(member: &Handle<Locks>, name: &str, owner: &str, lease_ms: u64) -> Result<u64, Failure> {
     let command = Command::Acquire { name: name.into(), owner: owner.into(), lease_ms };
     loop {

@@ -1,7 +1,6 @@
 //! A cluster that grows while it runs: two members, and a third that is added.
 //!
-//! `cargo run -p jangada --example members`. Usually, each member is a process on its own machine.
-//! Here they share one process and a folder.
+//! `cargo run -p jangada --example members`
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -24,7 +23,6 @@ impl StateMachine for Counter {
 
 type Failure = Box<dyn std::error::Error>;
 
-/// An address that is not in use.
 fn free_address() -> Result<String, Failure> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
 }

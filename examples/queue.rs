@@ -123,7 +123,6 @@ impl Queue {
         }
     }
 
-    /// Drops the messages that every group has acknowledged.
     fn drop_consumed(&mut self) {
         let needed = |group: &Group| *group.unacknowledged.keys().next().unwrap_or(&group.next);
         let Some(needed) = self.groups.values().map(needed).min() else { return };
@@ -186,7 +185,6 @@ fn request(session: &Session<Queue>, command: &Command) -> Result<Reply, Failure
     }
 }
 
-/// One consumer of a group. Returns the bodies that it has processed.
 fn consume(session: &Session<Queue>, group: &str) -> Result<Vec<String>, Failure> {
     let receive = Command::Receive { group: group.into(), timeout_ms: 600_000 };
     let mut bodies = Vec::new();

@@ -1,11 +1,9 @@
 //! Tests your own state machine in a simulated world with every kind of fault.
 //!
-//! `cargo run --release -p jangada-sim --example simulate_yours` finds the bug in this one, shows
-//! how it came about, and shrinks the run. With `-- mended`, the bug is fixed, and every seed
-//! passes.
+//! `cargo run --release -p jangada-sim --example simulate_yours` finds the bug in this one and
+//! shrinks the run. With `-- mended`, every seed passes.
 //!
-//! For a state machine in a package of your own, add `jangada-sim` to its `dev-dependencies` and
-//! call [`explore`] in a test, as the tests below do.
+//! In your own package, add `jangada-sim` to `dev-dependencies` and call [`explore`] in a test.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -13,8 +11,7 @@ use std::process::ExitCode;
 use jangada::{ApplyResult, Entry, StateMachine};
 use jangada_sim::{Simulation, SweepOptions, explore};
 
-/// Counts deposits. A client that does not know whether its deposit took effect sends it again with
-/// the same number, and it must count only once.
+/// Counts deposits. A retried deposit has the same number, and must count only once.
 #[derive(Default)]
 struct Account {
     balance: u64,
@@ -28,8 +25,7 @@ impl StateMachine for Account {
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<u64>>) {
         for command in commands {
             let number = number_of(command.payload());
-            // The bug: to keep the set small, it forgets everything but the newest number. That is
-            // enough for one client, but only until another client's deposit comes in between.
+            // The bug: it remembers only the newest number, which fails with a second client.
             if self.seen.insert(number) {
                 self.balance += 1;
             }
@@ -45,7 +41,6 @@ fn number_of(command: &[u8]) -> u64 {
     command.try_into().map_or(0, u64::from_le_bytes)
 }
 
-/// The state machine, the commands of its clients, and what must hold.
 fn simulation(remembers_all: bool) -> Simulation<Account> {
     let machine = move || Account { remembers_all, ..Account::default() };
     Simulation::new("account", machine, |_, number| number.to_le_bytes().to_vec())

@@ -1,5 +1,4 @@
-//! Users, roles and tokens with real processes: on every member, across restarts, and compared with
-//! a real etcd.
+//! Authentication with real processes.
 
 #[path = "auth/client.rs"]
 mod client;
@@ -19,7 +18,6 @@ use tokio::task::JoinSet;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// Keeps password hashes fast.
 const COST: u32 = 4;
 
 const REQUESTS: usize = 1_200;
@@ -50,8 +48,6 @@ fn a_token_is_good_on_every_member_and_outlives_a_restart() {
         for round in 0..2 {
             for member in 0..3 {
                 let mut asker = Asker::new(&cluster.members[member].client_url);
-                // This works at once, even on a member that does not know yet that authentication
-                // is enabled.
                 let put = asker.ask(&Request::of("put a"), Some(&token)).await;
                 assert!(put.is_ok(), "round {round}, member {member}: {put:?}");
                 let get = asker.ask(&Request::of("get a"), Some(&token)).await;
@@ -74,7 +70,6 @@ fn a_token_is_good_on_every_member_and_outlives_a_restart() {
                 cluster.start_all().await;
             }
         }
-        // A role that is revoked through one member is revoked on all of them.
         let root = first.login("root").await.expect("the password is right");
         let taken = first.ask(&Request::of("revoke-role u r"), Some(&root)).await;
         assert!(taken.is_ok(), "{taken:?}");
@@ -105,7 +100,6 @@ fn a_member_that_joins_and_one_that_lost_its_store_know_the_users() {
         first.ask(&Request::of("put a"), Some(&token)).await.expect("u may");
         let mut asker = Asker::new(&cluster.members[joined].client_url);
         let allowed = Request::of("get-stale a");
-        // Before it has the store it knows neither the users nor the key.
         until(async || {
             let shown = asker.clone().ask(&allowed, Some(&token)).await.ok()?;
             (!shown.contains("kvs: []")).then_some(())
@@ -116,7 +110,6 @@ fn a_member_that_joins_and_one_that_lost_its_store_know_the_users() {
     });
 }
 
-/// `jangada watch` on the last member, for a user whose name is the password.
 fn watch(cluster: &Cluster, name: &str, user: Option<&str>) -> Process {
     let mut command = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
     let member = cluster.members.last().expect("there are members");
@@ -159,7 +152,7 @@ fn watches_on_another_member_end_with_their_user_and_with_its_permission() {
     });
 }
 
-/// More than may wait on a member at a time.
+/// More than a member queues.
 const TRIES: usize = 1_500;
 
 #[test]
@@ -180,7 +173,6 @@ fn a_client_that_tries_passwords_blocks_no_other_login() {
             let mut hostile = hostile.clone();
             tries.spawn(async move { hostile.try_password("u", "wrong").await });
         }
-        // The queue is full once one of them is rejected.
         loop {
             let tried = tries.join_next().await.expect("more than wait are refused");
             let refused = tried.expect("it does not panic").expect_err("it is wrong");
@@ -193,7 +185,7 @@ fn a_client_that_tries_passwords_blocks_no_other_login() {
     });
 }
 
-/// The password of each user is the user's name.
+/// Each password is the user's name.
 const USERS: [&str; 5] = ["root", "u1", "u2", "u3", "ghost"];
 
 #[test]
@@ -207,7 +199,6 @@ fn random_requests_are_answered_as_etcd_does() {
     });
 }
 
-/// Tokens are renewed when either cluster requires it.
 async fn compare(seed: u64, version: &str, theirs: &Cluster, ours: &Cluster) {
     let mut dice = fastrand::Rng::with_seed(seed);
     let mut theirs = Asker::new(&theirs.members[0].client_url);
@@ -220,7 +211,6 @@ async fn compare(seed: u64, version: &str, theirs: &Cluster, ours: &Cluster) {
             None => Request::random(&mut dice),
         };
         let user = USERS.get(dice.usize(..USERS.len() + 2)).copied();
-        // Root most of the time, or nothing would change.
         let user = if dice.usize(..3) == 0 { Some("root") } else { user };
         if let Some(user) = user
             && !tokens.contains_key(user)

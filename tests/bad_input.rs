@@ -1,4 +1,4 @@
-//! Mistakes of users: each of them gets a message that says what to do, and nothing is lost.
+//! User mistakes get a helpful message, and lose nothing.
 
 mod support;
 
@@ -24,7 +24,6 @@ async fn one() -> Cluster {
     Plan::new(Program::Jangada, 1).start().await
 }
 
-/// Runs a command that must fail, and returns its message.
 async fn refused(cluster: &Cluster, command: Command) -> String {
     let log = cluster.home().join("refused.log");
     let mut process = Process::start("refused", command, &log);
@@ -125,7 +124,6 @@ fn a_port_that_dev_needs_is_named_before_anything_is_made() {
     });
 }
 
-/// This is what `cat secret | jangada user add ...` does if there is no such file.
 #[test]
 fn an_empty_password_is_refused() {
     run(LIMIT, async {
@@ -264,7 +262,6 @@ fn an_invalid_range_is_refused() {
         for (range, code, text) in bad {
             let status = client.range(range.clone()).await.expect_err("an invalid range");
             assert_refused(&status, code, text);
-            // It makes a whole transaction fail.
             let put = PutRequest { key: "kept".into(), ..PutRequest::default() };
             let operation = |request| RequestOp { request: Some(request) };
             let txn = TxnRequest {

@@ -1,4 +1,4 @@
-//! `jangada bench` against Jangada and etcd. Its speed is not checked.
+//! `jangada bench` against Jangada and etcd.
 
 mod support;
 
@@ -29,7 +29,7 @@ async fn ask(endpoints: &str, words: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).expect("it is JSON")
 }
 
-/// The number of keys, and the sum of their versions, which is the number of writes.
+/// The numbers of keys and of writes.
 async fn written(cluster: &Cluster) -> (usize, i64) {
     let (key, range_end) = (Bytes::from_static(b"bench/"), Bytes::from_static(b"bench0"));
     let range = RangeRequest { key, range_end, ..RangeRequest::default() };
@@ -51,7 +51,6 @@ async fn check(cluster: &Cluster) {
         (&["get", "--total=50", "--key-order=skewed"], 0),
         (&["keep-alive", "--total=50", "--clients=4"], 0),
         (&["mixed", "--total=50", "--reads=0", "--rate=2000"], 50),
-        // More than one HTTP/2 frame, and more than the initial windows of a connection.
         (&["put", "--total=12", "--clients=3", "--val-size=200000"], 12),
     ] {
         let (_, before) = written(cluster).await;
@@ -77,7 +76,6 @@ fn the_load_of_kubernetes_updates_watches_and_compacts() {
         let pids = format!("--pids={}", cluster.process(0).pid().as_raw_nonzero());
         let load = ["--total=300", "--rate=1000", "--key-space=100", "--compact-interval=5ms"];
         let words = [&["kubernetes", &pids], &load[..]].concat();
-        // The second run finds the objects of the first.
         for runs in 1..=2 {
             let report = &bench(&cluster.endpoints(), &words).await["report"];
             assert_eq!(report["latency"]["count"], 300, "{report}");

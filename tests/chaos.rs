@@ -1,5 +1,4 @@
-//! Three real processes under load, while they are killed and paused. The clients' history must be
-//! linearizable.
+//! Kills and pauses members under load, and checks linearizability.
 
 mod support;
 
@@ -17,7 +16,6 @@ const LEADER_KILLS: usize = 20;
 
 const ROUNDS: usize = 4;
 
-/// Writes that must be acknowledged between two faults, and during a pause.
 const WRITES_BETWEEN: usize = 100;
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -31,7 +29,6 @@ fn nothing_acknowledged_is_lost_when_leaders_are_killed_again_and_again() {
             workload.acknowledged(WRITES_BETWEEN).await;
             let leader = cluster.leader().await;
             cluster.kill(leader).await;
-            // Two members are left. They elect a leader and continue.
             workload.acknowledged(WRITES_BETWEEN).await;
             let next = cluster.leader().await;
             assert_ne!(next, leader, "kill {kill}");
@@ -64,7 +61,6 @@ fn a_paused_follower_catches_up() {
     });
 }
 
-/// It would serve stale reads if it did not contact the others before each read.
 #[test]
 fn a_paused_leader_does_not_know_better_when_it_wakes() {
     run(LIMIT, async {
@@ -74,7 +70,6 @@ fn a_paused_leader_does_not_know_better_when_it_wakes() {
             workload.acknowledged(WRITES_BETWEEN).await;
             let leader = cluster.leader().await;
             cluster.process(leader).signal(Signal::STOP);
-            // The other two notice the silence and elect a leader.
             workload.acknowledged(WRITES_BETWEEN).await;
             cluster.process(leader).signal(Signal::CONT);
             cluster.ready(leader).await;

@@ -1,7 +1,4 @@
-//! Real corruption: a full disk, a truncated log, a flipped bit.
-//!
-//! The member recovers or stops with a message, and never serves wrong data. The others continue,
-//! and nothing acknowledged is lost.
+//! Full disks, truncated logs and flipped bits with real processes.
 
 mod support;
 
@@ -30,7 +27,6 @@ struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// Returns whether the put was acknowledged.
     async fn put(&mut self, client: &mut Client, bytes: usize) -> bool {
         self.count += 1;
         let key = format!("key {:08}", self.count);
@@ -133,7 +129,6 @@ impl Corruption {
         };
         let path = path.expect("a member has a log");
         let bytes = fs::read(path).expect("a segment can be read");
-        // The rest of the file consists of zeros, written in advance.
         let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
         let place = written * percent / 100;
         let file = File::options().write(true).open(path).expect("a segment can be written");
@@ -147,7 +142,6 @@ impl Corruption {
     }
 }
 
-/// The segments of a log (docs/log-format.md), in any folder below the data directory.
 fn segments(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).expect("a folder can be listed") {
@@ -185,7 +179,6 @@ fn a_corrupted_log_is_repaired_from_peers_or_rejected() {
             corruption.strike(&data);
             let said = cluster.process(CORRUPTED).log().len();
             cluster.start(CORRUPTED);
-            // The others continue, whatever happens to the third.
             acknowledged.fill(&mut writer, 20, 100).await;
             match settled(&mut cluster, CORRUPTED).await {
                 Settled::Serves => served += 1,
@@ -201,7 +194,7 @@ fn a_corrupted_log_is_repaired_from_peers_or_rejected() {
                     assert!(!status.success(), "{corruption:?}: {log}");
                     assert!(!log.contains("panicked"), "{corruption:?}: {log}");
                     assert!(log.contains("the log"), "{corruption:?} must be explained:\n{log}");
-                    // It never ran with the corrupt log, so its earlier state is still true.
+                    // It never ran with the corrupt log, so restoring the copy is safe.
                     fs::remove_dir_all(&data).expect("a folder can be removed");
                     fs::rename(&whole, &data).expect("a folder can be moved");
                     cluster.start(CORRUPTED);
@@ -220,7 +213,7 @@ fn a_corrupted_log_is_repaired_from_peers_or_rejected() {
     });
 }
 
-/// The initial members do not matter: the flags still name them, and may be long out of date.
+/// The flags still name the initial members, which must not count.
 #[test]
 fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
     run(LIMIT, async {
@@ -256,14 +249,13 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
     });
 }
 
-/// Overwrites a block of the newest segment.
 fn lose_block(data: &Path, block: u64) {
     let newest = segments(data).into_iter().max().expect("a member has a log");
     let file = File::options().write(true).open(newest).expect("a segment can be opened");
     file.write_all_at(&[7; 4096], block * 4096).expect("a segment can be written");
 }
 
-/// Its store has persisted nothing yet, so the members were only in its log.
+/// Only its log knew the members.
 #[test]
 fn a_new_member_that_loses_its_first_entries_finds_its_peers() {
     run(LIMIT, async {
@@ -383,14 +375,14 @@ fn the_store_of_another_cluster_is_refused_and_the_log_is_kept() {
     });
 }
 
-/// An empty log in its place would look as if it was reset to a snapshot.
+/// An empty log in its place would look like a reset to a snapshot.
 #[test]
 fn a_missing_log_is_reported_at_every_start() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
         let mut acknowledged = Acknowledged::default();
         acknowledged.fill(&mut cluster.client(0), 20, 100).await;
-        // If its store is still empty at the end, the member has lost its whole directory instead.
+        // Waits until the store is not empty, or the whole directory would count as lost.
         acknowledged.verify(&mut cluster.client(CORRUPTED)).await;
         let address = cluster.members[CORRUPTED].client_url.trim_start_matches("http://");
         until(async || {
@@ -418,7 +410,6 @@ fn a_missing_log_is_reported_at_every_start() {
     });
 }
 
-/// After this many puts, a disk of 24 MiB is certainly full.
 const PUTS_MAX: usize = 1000;
 
 #[test]
@@ -436,7 +427,6 @@ fn a_full_disk_is_said_and_loses_nothing() {
         let full = |cluster: &mut Cluster| {
             cluster.process(CORRUPTED).log().to_lowercase().contains("no space")
         };
-        // Rejected puts complete at once, and the member needs a moment to report the reason.
         let mut puts = 0;
         until(async || {
             while !full(&mut cluster) && puts < PUTS_MAX {
@@ -456,8 +446,6 @@ fn a_full_disk_is_said_and_loses_nothing() {
         if !cluster.is_running(CORRUPTED) {
             cluster.start(CORRUPTED);
         }
-        // The alarm would clear itself after a minute. An operator who has made room need not wait
-        // for that.
         let disarm = AlarmRequest {
             action: AlarmAction::Deactivate.into(),
             member_id: 0,
@@ -472,7 +460,6 @@ fn a_full_disk_is_said_and_loses_nothing() {
         })
         .await;
         acknowledged.fill(&mut writer, 20, 1000).await;
-        // After a crash, what was written around the full disk is intact, too.
         cluster.kill(CORRUPTED).await;
         cluster.start(CORRUPTED);
         cluster.ready(CORRUPTED).await;

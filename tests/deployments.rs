@@ -1,4 +1,4 @@
-//! Settings and commands that installers and images use to start etcd.
+//! Settings and commands that etcd's installers use.
 
 mod support;
 
@@ -16,7 +16,6 @@ use support::{run, third_party, until, users};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
 fn jangada(line: &str) -> Command {
@@ -25,7 +24,6 @@ fn jangada(line: &str) -> Command {
     command
 }
 
-/// What a command that must fail prints to standard error.
 #[track_caller]
 fn told(line: &str) -> String {
     let output = jangada(&format!("{line} --timeout 60s")).output().expect("it runs");
@@ -88,7 +86,6 @@ fn a_snapshot_that_breaks_off_is_taken_from_the_next_endpoint() {
         let proxy = listener.local_addr().expect("it is bound");
         let file = cluster.home().join("backup");
         let line = format!("snapshot save {} --endpoints {proxy},{member}", file.display());
-        // Passes on only the first 256 KiB of each connection's responses.
         tokio::spawn(async move {
             while let Ok((mut client, _)) = listener.accept().await {
                 let mut member = TcpStream::connect(&member).await.expect("it runs");
@@ -151,7 +148,6 @@ fn clients_connect_to_unix_sockets_and_to_a_port_for_http() {
         let sockets = ["unix", "unixs"]
             .map(|scheme| format!("{scheme}://{}/{scheme}", cluster.home().display()));
         let listen = format!("--listen-client-urls={},{}", cluster.endpoints(), sockets.join(","));
-        // The second start finds the sockets of the first.
         for _ in 0..2 {
             cluster.start_with(0, &[&listen]);
             cluster.ready(0).await;
@@ -214,7 +210,6 @@ fn the_first_members_at_a_discovery_service_form_the_cluster() {
         cluster.start(2);
         cluster.process(2).logged("cluster is full").await;
 
-        // A member with data no longer needs the service.
         service.kill(0).await;
         cluster.kill(0).await;
         cluster.start(0);
@@ -249,7 +244,6 @@ fn the_gateway_spreads_connections_over_the_members_that_run() {
     });
 }
 
-/// With keys as operators make them. A real etcd checks our signatures.
 #[test]
 fn etcd_accepts_our_tokens_for_each_family_of_signatures() {
     let Some(etcd) = third_party::etcds().pop() else { return third_party::skip("etcd") };

@@ -1,4 +1,4 @@
-//! `jangada dev`: a durable cluster with one command, and the client commands against it.
+//! `jangada dev`, and the client commands against it.
 
 mod support;
 
@@ -84,7 +84,6 @@ impl Dev {
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        // A failed test leaves nothing behind. After an orderly stop, there is no member to kill.
         if self.process.status().is_none() {
             for (pid, _) in self.members() {
                 let _ = kill_process(pid, Signal::KILL);

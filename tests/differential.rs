@@ -1,5 +1,5 @@
-//! The same random requests to each installed etcd and to Jangada. Whole responses must be equal,
-//! except for IDs, terms and the differences in `differential/table.rs`.
+//! Sends the same random requests to etcd and Jangada. `differential/table.rs` lists the known
+//! differences.
 //!
 //! `JANGADA_SEED` runs another sequence.
 
@@ -44,14 +44,12 @@ fn seed() -> u64 {
     given.unwrap_or(20_261)
 }
 
-/// The client's member may be a follower.
 async fn ours() -> (Cluster, Client) {
     let cluster = Cluster::three().await;
     let client = cluster.client(1);
     (cluster, client)
 }
 
-/// This etcd keeps nothing durable, because only its responses matter.
 async fn reference(etcd: &Etcd) -> (Cluster, Client) {
     let cluster = Plan::new(Program::Etcd(etcd.clone()), 1).start().await;
     let client = cluster.client(0);
@@ -110,7 +108,6 @@ async fn compare(seed: u64, etcd: &Etcd, theirs: &mut Client, ours: &mut Client)
     assert!(10 <= refused.len(), "bad requests must be among them: {refused:?}");
 }
 
-/// Everything in the store, at every tenth revision that still exists.
 async fn compare_past(generator: &Generator, theirs: &mut Client, ours: &mut Client) {
     for revision in (generator.compacted.max(1)..=generator.revision).step_by(10) {
         let (key, range_end) = (b"\0".as_slice().into(), b"\0".as_slice().into());

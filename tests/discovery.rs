@@ -1,4 +1,4 @@
-//! Members and endpoints that are found in DNS, with a DNS server that this test provides.
+//! DNS discovery against a test server.
 
 mod support;
 
@@ -22,7 +22,6 @@ const LIMIT: Duration = Duration::from_secs(180);
 
 type Records = BTreeMap<String, Vec<(u16, String)>>;
 
-/// A server that has only SRV records: the ports and hosts of each name.
 #[derive(Clone)]
 struct Server {
     address: SocketAddr,
@@ -103,7 +102,6 @@ fn members_find_one_another_and_clients_find_them() {
         for member in 0..3 {
             cluster.ready(member).await;
         }
-        // Under their own names, as soon as these are published.
         until(async || {
             let members = cluster.client(0).member_list().await.ok()?.members;
             let mut names: Vec<&str> = members.iter().map(|member| &*member.name).collect();
@@ -125,7 +123,6 @@ fn members_find_one_another_and_clients_find_them() {
         assert_eq!(status, Some(1));
         assert!(log.contains("plain text alone"), "{log}");
 
-        // Once a member has data, these identify it.
         server.records.lock().expect("no test panics with it").clear();
         cluster.kill(0).await;
         cluster.start_with(0, &["--initial-cluster="]);

@@ -1,10 +1,8 @@
-//! Checks the texts: the files and items that the documents name exist, and the words are those of the
-//! field. Also checks what the architecture says about imports.
+//! Checks the documents, the wording and the imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// Folders whose files the documents name by their path from the root.
 const FOLDERS: [&str; 7] =
     ["benches/", "crates/", "docs/", "examples/", "fuzz/", "packaging/", "tests/"];
 
@@ -47,7 +45,6 @@ fn documents_name_files_that_exist() {
         let named = quoted(&text).into_iter();
         let paths = named.filter(|path| FOLDERS.iter().any(|folder| path.starts_with(folder)));
         let paths = paths.filter(|path| !path.contains([' ', '*', '<']));
-        // A test is named by its file and its function.
         let (tests, paths): (Vec<_>, Vec<_>) = paths.partition(|path| path.contains("::"));
         for test in tests {
             let (file, function) = test.split_once("::").expect("there are both");
@@ -68,7 +65,6 @@ fn documents_name_files_that_exist() {
     assert!(missing.is_empty(), "documents name files that do not exist: {missing:#?}");
 }
 
-/// A source file without its comments.
 fn code(source: &str) -> String {
     source.lines().flat_map(|line| [line.split("//").next().unwrap_or_default(), "\n"]).collect()
 }
@@ -77,7 +73,6 @@ fn identifiers(code: &str) -> impl Iterator<Item = &str> {
     code.split(|end: char| end != '_' && !end.is_alphanumeric()).filter(|word| !word.is_empty())
 }
 
-/// The code of the files below a crate's `src`, without unit tests.
 fn shipped(sources: &Path) -> Vec<(PathBuf, String)> {
     let mut paths = files(sources, ".rs");
     paths.retain(|path| !path.to_string_lossy().ends_with("tests.rs"));
@@ -88,7 +83,6 @@ fn shipped(sources: &Path) -> Vec<(PathBuf, String)> {
     paths.into_iter().map(with_code).collect()
 }
 
-/// The name and the folder `src` of each crate.
 fn crates() -> impl Iterator<Item = (String, PathBuf)> {
     let entries = std::fs::read_dir(root().join("crates")).expect("the folder can be read");
     let entries = entries.map(|entry| entry.expect("the folder can be read"));
@@ -103,7 +97,6 @@ fn the_architecture_names_items_that_exist() {
         name.contains(char::is_uppercase)
             && name.chars().all(|letter| letter.is_alphanumeric() || "_:".contains(letter))
     });
-    // One file must have all parts of an item's path, in its code or in its own path.
     for (name, sources) in crates() {
         for (path, code) in shipped(&sources) {
             let module = format!("jangada_{name} {}", path.display());
@@ -114,11 +107,9 @@ fn the_architecture_names_items_that_exist() {
     assert!(gone.is_empty(), "docs/architecture.md names items that do not exist: {gone:?}");
 }
 
-/// For each top-level module of a crate, the other ones that it imports from.
 fn imports(sources: &Path) -> BTreeMap<String, BTreeSet<String>> {
     let first = |path: &str| identifiers(path).next().unwrap_or_default().to_owned();
     let files = shipped(sources);
-    // The module of each name in the crate's root: of re-exported items, and of modules themselves.
     let mut modules = BTreeMap::new();
     let lib = files.iter().find(|(path, _)| path == Path::new("lib.rs"));
     let lib = lib.map(|(_, code)| code.replace("crate::", "")).unwrap_or_default();
@@ -163,7 +154,6 @@ fn no_folder_is_part_of_an_import_cycle() {
     assert!(cycles.is_empty(), "move what both sides need to a module below them: {cycles:#?}");
 }
 
-/// Other projects' crates that an application builds for the library, build scripts included.
 const LIBRARY_DEPENDENCIES_MAX: usize = 30;
 
 #[test]
@@ -197,7 +187,6 @@ fn each_published_crate_has_its_readme_licences_and_metadata() {
     }
 }
 
-/// Words that have a clearer substitute: the actor's name, or the term of the field.
 const WORDS: [(&str, &str); 15] = [
     ("whoever", "client, leader, member"),
     ("somebody", "a client, another member"),
@@ -239,7 +228,6 @@ fn texts_use_the_terms_of_the_field_and_fit_100_columns() {
                 .iter()
                 .filter(|(word, _)| format!(" {letters} ").contains(&format!(" {word} ")));
             wrong.extend(found.map(|(word, better)| format!("{place}: {word:?}; say {better}")));
-            // Tables and links cannot be wrapped.
             let text = line.trim_start().trim_start_matches(['/', '!']).trim_start();
             let is_text = is_prose || line.trim_start().starts_with("//");
             let is_fixed = text.starts_with('|') || text.contains("://") || text.contains("](");

@@ -1,7 +1,7 @@
-//! The crate `etcd-client`, unchanged, against three members of Jangada.
+//! The crate `etcd-client` against Jangada.
 //!
-//! Its build needs protoc, so it is a package of its own (`tests/etcd-client`). `.ci/run` builds it
-//! and names the program in `JANGADA_ETCD_CLIENT`; without that the test is skipped.
+//! It needs protoc, so `.ci/run` builds `tests/etcd-client` separately and sets
+//! `JANGADA_ETCD_CLIENT`.
 
 mod support;
 

@@ -1,7 +1,4 @@
-//! `etcdctl`, unchanged, against three members of Jangada.
-//!
-//! Output and exit status must match those with a real etcd, apart from IDs, terms and log lines.
-//! Output with addresses or sizes is compared with the expected text.
+//! `etcdctl` must print the same for Jangada as for etcd.
 
 mod support;
 
@@ -28,7 +25,6 @@ use support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Words are separated by a bar, so that they can be empty or contain blanks.
 const COMMANDS: &[&str] = &[
     "put|a|1",
     "put|ab|2",
@@ -90,11 +86,9 @@ const COMMANDS: &[&str] = &[
     "get||--prefix|-w=fields",
 ];
 
-/// Only in etcdctl 3.5 and later.
 const LATER_COMMANDS: &[&str] =
     &["get||--prefix|--count-only", "get||--prefix|--count-only|-w=fields"];
 
-/// What `txn` reads: compares, the success branch, the failure branch.
 const TXN: &str = "value(\"a\") = \"5\"\nversion(\"a\") > \"1\"\n\nput a from-txn\nget a\nput t 1\n\n\
                    put failed 1\n\n";
 
@@ -109,7 +103,6 @@ fn etcdctl(program: &Etcd, endpoints: &str, words: &[&str]) -> Printed {
     let mut child = Command::new(&program.path)
         .env("ETCDCTL_API", "3")
         .arg(format!("--endpoints={endpoints}"))
-        // Ours may have to wait for an election at first, and the client's default is five seconds.
         .arg("--command-timeout=30s")
         .args(words)
         .stdin(Stdio::piped())
@@ -182,7 +175,6 @@ fn etcdctl_sees_three_members_and_one_leader() {
     });
 }
 
-/// `host:port` of each member, in the form of etcdctl's own default.
 fn addresses(cluster: &Cluster) -> String {
     cluster.endpoints().replace("http://", "")
 }
@@ -235,7 +227,7 @@ fn see_status(program: &Etcd, cluster: &Cluster) {
         leading += usize::from(number(&status["header"], "member_id") == leader);
     }
     assert_eq!(leading, 1, "one of the endpoints leads");
-    // Version 3.4 sends the endpoint as the name of the host, even with a scheme.
+    // 3.4 sends the endpoint as the host name, even with a scheme.
     for endpoints in [addresses(cluster), cluster.endpoints()] {
         let printed = etcdctl(program, &endpoints, &["endpoint", "status"]);
         assert_eq!(printed.out.lines().count(), 3, "{}", printed.out);
@@ -269,8 +261,6 @@ fn etcdctl_changes_members_moves_leaders_and_ends_alarms() {
     });
 }
 
-/// The ID that `member add` prints: `Member <id> added to cluster <id>`, with the IDs padded with
-/// spaces.
 fn added(printed: &Printed) -> String {
     let word = printed.out.lines().find_map(|line| line.strip_prefix("Member "));
     let word = word.and_then(|rest| rest.split_whitespace().next());
@@ -282,7 +272,7 @@ async fn change_members(program: &Etcd, cluster: &Cluster) {
     let etcdctl = |words: &[&str]| etcdctl(program, &endpoints, words);
     let url = format!("http://127.0.0.1:{}", free_port());
     let peer_urls = format!("--peer-urls={url}");
-    // Rejected until the contacted member has been connected to all others for a while.
+    // Rejected until the member has been connected to all others for a while.
     let add = async |words: &[&str]| {
         until(async || {
             let printed = etcdctl(words);

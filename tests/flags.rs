@@ -1,5 +1,4 @@
-//! The flags of the server: `docs/flags.md` lists each of them correctly, and the settings can be
-//! printed.
+//! Checks `docs/flags.md` and the printed settings.
 
 mod support;
 
@@ -9,7 +8,6 @@ use std::process::Command;
 use jangada_server::config::State;
 use jangada_server::config::table;
 
-/// The rows of `docs/flags.md`: the state of each flag, and its description.
 fn documented() -> BTreeMap<String, (String, String)> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/flags.md");
     let text = std::fs::read_to_string(path).expect("the document is there");
@@ -64,8 +62,6 @@ fn the_printed_configuration_names_the_source_of_each_value() {
     assert!(variable.contains('3') && variable.contains("ETCD_MAX_LEARNERS"), "{variable}");
     assert!(line(&text, "name").contains("default"), "{text}");
 
-    // What is printed is a valid configuration file, and is then named as the source of the
-    // settings.
     let path = folder.path().join("settings.yaml");
     std::fs::write(&path, &text).expect("a file can be written");
     let text = print(&["--config-file", &path.display().to_string()], &[]);

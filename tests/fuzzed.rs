@@ -1,5 +1,4 @@
-//! Malformed, oversized, deeply nested and unfinished requests to a running server. Each rejection
-//! has a message, and the server stays up with bounded memory.
+//! Malformed requests to a running server.
 //!
 //! `JANGADA_SEED` runs another sequence.
 
@@ -24,13 +23,11 @@ const REQUESTS: usize = 80;
 
 const UNFINISHED: usize = 50;
 
-/// Covers the idle server and the decoding of the largest request, which can take dozens of times
-/// its size.
+/// Decoding a request can take dozens of times its size.
 const MEMORY_MAX_KIB: u64 = 768 << 10;
 
 const OVERSIZED_BYTES: usize = 6 << 20;
 
-/// When to give up a call that may wait for others.
 const GIVEN_UP: Duration = Duration::from_millis(200);
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -115,14 +112,12 @@ fn json(rng: &mut Rng) -> (String, Vec<u8>) {
                 format!(r#"{{"a":{}1{}}}"#, open.repeat(depth), close.repeat(depth)).into_bytes();
         }
         8 => {
-            // Nested as far as a transaction can be, and further.
             let depth = rng.usize(1..60);
             let nested =
                 r#"{"success":[{"request_txn":"#.repeat(depth) + "{}" + &"}]}".repeat(depth);
             (path, body) = ("/v3/kv/txn".to_owned(), nested.into_bytes());
         }
         9 => {
-            // The smallest parts, as many as fit.
             let many = "{},".repeat((4 << 20) / 3 - 100);
             let name = ["success", "unknown_field"][rng.usize(0..2)];
             (path, body) =
@@ -137,7 +132,6 @@ fn json(rng: &mut Rng) -> (String, Vec<u8>) {
     (path, body)
 }
 
-/// There must be a sentence, whatever it says.
 fn assert_polite(status: u16, kind: &str, body: &[u8], what: &str) {
     let text = String::from_utf8_lossy(body);
     match status {
@@ -153,7 +147,6 @@ fn assert_polite(status: u16, kind: &str, body: &[u8], what: &str) {
     }
 }
 
-/// A client that sends too much may be disconnected before it has read why.
 async fn ask_in_json(url: &str, rng: &mut Rng) {
     let (path, body) = json(rng);
     let what = format!("{path} {}", String::from_utf8_lossy(&body[..body.len().min(300)]));
@@ -176,7 +169,6 @@ async fn ask_in_json(url: &str, rng: &mut Rng) {
     let kind = head.headers.get("content-type").map(|kind| kind.to_str().expect("it is text"));
     let kind = kind.unwrap_or_default().split(';').next().unwrap_or_default().to_owned();
     if path == "/v3/watch" && head.status == 200 {
-        // This response continues as long as a client reads it.
         return;
     }
     match body.collect().await {
@@ -196,7 +188,6 @@ fn frames(rng: &mut Rng) -> Bytes {
             put
         }
         3 => {
-            // Deeper than any decoder goes.
             let mut txn = pb::TxnRequest::default();
             for _ in 0..rng.usize(1..200) {
                 let request = Some(pb::request_op::Request::RequestTxn(txn));
@@ -207,7 +198,6 @@ fn frames(rng: &mut Rng) -> Bytes {
             }
             txn.encode_to_vec()
         }
-        // The smallest parts, as many as fit.
         4 => [0x12, 0].repeat((2 << 20) / 2 - 100),
         _ => vec![b'a'; OVERSIZED_BYTES],
     };
@@ -256,8 +246,6 @@ async fn ask_in_grpc(url: &str, rng: &mut Rng) {
         }
         Ok::<_, hyper::Error>(body.collect().await?.trailers().cloned())
     };
-    // This may be a watch, or another call that waits for more. And a stream may be reset while its
-    // client still sends.
     if let Ok(Ok(trailers)) = tokio::time::timeout(GIVEN_UP, calling).await {
         let trailers = trailers.unwrap_or_else(|| panic!("no status: {what}"));
         let code = trailers.get("grpc-status").expect("there is a status").to_str();
@@ -269,13 +257,12 @@ async fn ask_in_grpc(url: &str, rng: &mut Rng) {
     driver.abort();
 }
 
-/// Sends bytes that are neither JSON nor gRPC.
 async fn ask_in_tongues(url: &str, rng: &mut Rng) {
     let address = url.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address).await.expect("the member listens");
     let bytes: Vec<u8> = match rng.u32(0..6) {
         0 => (0..rng.usize(1..3000)).map(|_| rng.u8(..)).collect(),
-        // The beginning of TLS.
+        // The start of a TLS handshake.
         1 => [&[0x16, 3, 1, 2, 0, 1][..], &[7; 300]].concat(),
         2 => [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &[rng.u8(..); 100]].concat(),
         3 => format!("GET /v3/watch HTTP/1.1\r\nx: {}\r\n\r\n", "y".repeat(1 << 20)).into_bytes(),
@@ -284,7 +271,6 @@ async fn ask_in_tongues(url: &str, rng: &mut Rng) {
         _ => b"POST /v3/kv/put HTTP/1.1\r\nhost: a\r\ncontent-length: 18446744073709551615\r\n\r\n{"
             .to_vec(),
     };
-    // The server may close the connection early, or never respond.
     let _ = stream.write_all(&bytes).await;
     let _ = stream.shutdown().await;
     let _ = stream.read_to_end(&mut Vec::new()).await;

@@ -1,4 +1,4 @@
-//! The JSON gateway: compared with a real etcd's, over websockets, and with third-party clients.
+//! The JSON gateway.
 
 mod support;
 
@@ -56,7 +56,6 @@ fn calls_over_websockets_end_with_a_sentence_and_a_goodbye() {
         let url = &cluster.members[0].client_url;
         let open = async |path| websocket::open(url, path, &[]).await.expect("it is served");
 
-        // A method with a single request.
         let mut socket = open("/v3/kv/put").await;
         socket.send(r#"{"key":"YQ==","value":"MQ=="}"#).await;
         assert_eq!(socket.next().await, Some(json!({"header": {"revision": "2"}})));
@@ -64,7 +63,6 @@ fn calls_over_websockets_end_with_a_sentence_and_a_goodbye() {
 
         websocket::large_responses_arrive_whole(url).await;
 
-        // Events arrive while the client's side is open, and requests are read while events arrive.
         let mut watch = open("/v3/watch").await;
         watch.send(r#"{"create_request":{"key":"YQ==","start_revision":2}}"#).await;
         assert_eq!(watch.next().await.expect("it is made")["result"]["created"], json!(true));
@@ -80,12 +78,10 @@ fn calls_over_websockets_end_with_a_sentence_and_a_goodbye() {
         );
         assert_eq!(watch.next().await, None);
 
-        // Too large a message is rejected before it is complete.
         let mut socket = open("/v3/kv/put").await;
         socket.send_too_much(&format!(r#"{{"key":"{}"}}"#, "YQ==".repeat(2 << 20))).await;
         while socket.next().await.is_some() {}
 
-        // An unknown method, and a request that does not open a websocket.
         let refused = |result: Result<websocket::Socket, _>| result.err().map(|(status, _)| status);
         assert_eq!(refused(websocket::open(url, "/v3/kv/fly", &[]).await), Some(404));
         let version = [("sec-websocket-version", "8")];
@@ -120,7 +116,6 @@ fn a_token_is_shown_by_a_header_or_by_a_websockets_protocol() {
             http.post("/v3/auth/authenticate", r#"{"name":"root","password":"r"}"#).await;
         let answered = answered.json();
         let token = answered["token"].as_str().expect("there is a token");
-        // On another member, which may first have to learn of the user.
         let mut other = Http::connect(&cluster.members[1].client_url).await;
         for header in [token.to_owned(), format!("Bearer {token}")] {
             let headers = [("authorization", &*header)];

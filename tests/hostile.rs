@@ -1,5 +1,4 @@
-//! Hostile clients without credentials: the member does no work for them, keeps within its limits,
-//! and serves others.
+//! Hostile clients without credentials.
 
 mod support;
 
@@ -24,7 +23,6 @@ const LIMIT: Duration = Duration::from_secs(240);
 /// RFC 9113, section 7.
 const ENHANCE_YOUR_CALM: u32 = 11;
 
-/// Unfinished requests send this much of a message that claims to be longer.
 const PART_BYTES: usize = 1 << 20;
 
 const PRIORITY: u8 = 2;
@@ -38,7 +36,6 @@ const OPEN_WEBSOCKET: &str = "GET /v3/kv/put HTTP/1.1\r\nHost: a\r\nConnection: 
                               Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
                               Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
-/// A transaction that takes long to translate and has too many operations.
 fn large_json() -> String {
     let operation = r#"{"request_range":{"key":"YQ==","range_end":"Yg==","limit":"1"}}"#;
     format!(r#"{{"success":[{}]}}"#, [operation; 20_000].join(","))
@@ -65,7 +62,6 @@ fn large_json_holds_up_no_other_client() {
     });
 }
 
-/// Enables authentication, with the password `r` for root.
 async fn enable_auth(http: &mut Http) {
     for (path, body) in [
         ("/v3/auth/user/add", r#"{"name":"root","password":"r"}"#),
@@ -139,7 +135,7 @@ fn a_stream_takes_no_large_message_from_a_stranger() {
             large.len()
         );
         let mut stream = TcpStream::connect(&target.address).await.expect("it accepts");
-        // Little enough that the member has read all of it when it closes the connection.
+        // Small enough to be read before the member closes the connection.
         let sent = [begin.as_bytes(), &large.as_bytes()[..33 << 10]].concat();
         stream.write_all(&sent).await.expect("it reads");
         let mut answer = String::new();
@@ -154,7 +150,6 @@ fn json_is_not_translated_for_a_client_without_credentials() {
         let target = Target::of(Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4)).await;
         let mut http = target.http().await;
         enable_auth(&mut http).await;
-        // A large message over gRPC is rejected before it has arrived completely.
         for (token, code) in [(Some("none.1"), &b"16"[..]), (None, b"3")] {
             let mut raw = Raw::open(&target.address).await;
             let token: Vec<_> = token.iter().map(|token| ("token", token.as_bytes())).collect();
@@ -165,7 +160,6 @@ fn json_is_not_translated_for_a_client_without_credentials() {
             let status = [b"grpc-status", &[code.len() as u8][..], code].concat();
             assert!(refused.windows(status.len()).any(|word| word == status), "{refused:?}");
         }
-        // An error in the JSON is found by translating it.
         let large = format!("{{{}", large_json());
         let known = http.post("/v3/auth/authenticate", r#"{"name":"root","password":"r"}"#).await;
         let known = known.json()["token"].as_str().expect("there is a token").to_owned();
@@ -183,7 +177,6 @@ fn json_is_not_translated_for_a_client_without_credentials() {
     });
 }
 
-/// A call whose message is divided into several frames, all of them within the first window.
 fn long_call(stream: u32, path: &str, content: &[u8]) -> Vec<u8> {
     let length = u32::try_from(content.len()).expect("it is small");
     let mut said = frame(HEADERS, END_HEADERS, stream, &head(path, &[]));
@@ -202,7 +195,7 @@ fn messages_of_very_many_fields_hold_up_no_other_client() {
         for _ in 0..4 {
             attackers.push(Raw::open(&target.address).await);
         }
-        // Field 15 is unknown, and a number; field 2 of a transaction is an operation.
+        // Field 15 is unknown, and field 2 of a transaction is an operation.
         let put = [&b"\x0a\x04junk\x12\x01x"[..], &[15 << 3, 1].repeat(30_000)].concat();
         let txn = [2 << 3 | 2, 0].repeat(30_000);
         let attack = async {
@@ -220,7 +213,6 @@ fn messages_of_very_many_fields_hold_up_no_other_client() {
                     let ends =
                         |frame: &Frame| frame.kind == HEADERS && frame.flags & END_STREAM != 0;
                     let end = raw.until(ends).await.expect("each call is answered");
-                    // The code of a transaction with too many operations.
                     let status = b"grpc-status\x013";
                     match end.payload.windows(status.len()).any(|word| word == status) {
                         true => refused += 1,
@@ -236,7 +228,6 @@ fn messages_of_very_many_fields_hold_up_no_other_client() {
     });
 }
 
-/// Sends until the member reads nothing more for a while, or closes. Returns how much was sent.
 async fn send_until_stuck(stream: &mut TcpStream, bytes: &[u8]) -> usize {
     let mut sent = 0;
     while sent < bytes.len() {
@@ -259,7 +250,7 @@ fn requests_that_never_end_keep_within_the_budget_of_their_client() {
     run(LIMIT, async {
         let mut target = Target::start().await;
 
-        // On one connection, without waiting for windows, as no correct client does.
+        // Ignores flow control.
         let mut raw = Raw::open(&target.address).await;
         target
             .keeps_within_budget("bodies that never end, on many streams", async {
@@ -329,7 +320,7 @@ fn requests_that_never_end_keep_within_the_budget_of_their_client() {
     });
 }
 
-/// A request whose path of 3,900 bytes enters the header table, and the block of further ones.
+/// Header blocks that add a long path to the table, and that refer to it.
 fn long_path() -> [Vec<u8>; 2] {
     // RFC 7541: POST, http, and `:path` with incremental indexing; then the table's first entry.
     let first = [&b"\x83\x86\x44\x7f\xbd\x1d/"[..], &[b'a'; 3899]].concat();
@@ -400,7 +391,6 @@ fn a_websocket_that_reads_no_pongs_is_not_read_either() {
         let target = Target::start().await;
         let mut stream = TcpStream::connect(&target.address).await.expect("it accepts");
         stream.write_all(OPEN_WEBSOCKET.as_bytes()).await.expect("it reads");
-        // The largest ping, masked with zeros; far more of them than the sockets' buffers hold.
         let pings = [&[0x89, 0x80 | 125][..], &[0; 4 + 125]].concat().repeat(500_000);
         assert!(send_until_stuck(&mut stream, &pings).await < pings.len());
     });
@@ -440,8 +430,7 @@ fn frames_that_ask_for_nothing_end_their_connection() {
                 }
             };
             target.serves_during(attack).await;
-            // If a connection is closed while its client still sends, it may be reset before the
-            // client has read the reason.
+            // A reset may overtake the GOAWAY.
             if let Some(end) = raw.until(|frame| frame.kind == GOAWAY).await {
                 assert_eq!(code_of(&end), ENHANCE_YOUR_CALM, "frames of kind {kind}");
             }
@@ -465,7 +454,6 @@ fn floods_on_many_connections_hold_up_no_other_client() {
             let (address, flood) = (target.address.clone(), std::sync::Arc::clone(&flood));
             floods.spawn(async move {
                 for _ in 0..4 {
-                    // Each connection begins with what is left of the client's budget.
                     let mut raw = Raw::open(&address).await;
                     send_until_stuck(&mut raw.stream, &flood).await;
                 }
@@ -480,7 +468,7 @@ fn floods_on_many_connections_hold_up_no_other_client() {
     });
 }
 
-/// Only Linux lets a program connect from any address of the loopback network.
+/// Only Linux has the whole loopback network.
 #[cfg(target_os = "linux")]
 #[test]
 fn strangers_at_the_peer_port_keep_no_member_apart() {
@@ -496,7 +484,6 @@ fn strangers_at_the_peer_port_keep_no_member_apart() {
                     for _ in 0..5 {
                         let socket = TcpSocket::new_v4().expect("there is a socket");
                         socket.bind(([127, 0, 0, 2], 0).into()).expect("loopback is a network");
-                        // The member may be down.
                         open.extend(socket.connect(address).await);
                     }
                     open.drain(..open.len().saturating_sub(200));
@@ -518,7 +505,6 @@ fn strangers_at_the_peer_port_keep_no_member_apart() {
     });
 }
 
-/// Only Linux lets a program connect from any address of the loopback network.
 #[cfg(target_os = "linux")]
 #[test]
 fn strangers_at_the_port_for_metrics_keep_no_probe_out() {
@@ -534,7 +520,6 @@ fn strangers_at_the_port_for_metrics_keep_no_probe_out() {
             socket.bind(([127, 0, 0, 2], 0).into()).expect("loopback is a network");
             let stream = socket.connect(address).await.expect("the kernel accepts");
             let mut raw = Raw { stream };
-            // The member may have closed it.
             raw.send(&[PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()).await;
             open.push(raw);
         }
@@ -546,10 +531,8 @@ fn strangers_at_the_port_for_metrics_keep_no_probe_out() {
     });
 }
 
-/// Handshakes that are abandoned as soon as they have cost the member something.
 async fn shake_hands(dialer: &Dialer, address: &str) {
     let stream = TcpStream::connect(address).await.expect("the member accepts");
-    // It may have been closed in favour of newer ones.
     let _ = dialer.connect("127.0.0.1", stream).await;
 }
 
@@ -595,7 +578,6 @@ fn floods_of_handshakes_cost_no_leader_its_role() {
             }
         };
         target.serves_during(attack).await;
-        // Clients that wait get in.
         let stream = TcpStream::connect(&secured).await.expect("the member accepts");
         dialer.connect("127.0.0.1", stream).await.expect("the handshake succeeds");
     });

@@ -1,5 +1,4 @@
-//! Very many clients that send nothing, read nothing, or send nonsense. The server stays up and
-//! within its limits, and serves others.
+//! Clients that send nothing, read nothing, or send nonsense.
 
 mod support;
 
@@ -20,7 +19,6 @@ const LIMIT: Duration = Duration::from_secs(240);
 
 const IDLE: usize = 1000;
 
-/// 64 KiB for each connection, which is far above what it takes.
 const IDLE_BYTES_MAX: u64 = 64 << 20;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -37,14 +35,12 @@ fn a_crowd_that_does_nothing_costs_little() {
         let mut crowd = Vec::new();
         for number in 0..IDLE {
             crowd.push(match number % 4 {
-                // Half open: it sends nothing, or half of what it should.
                 0 => Raw::connect(&server.address).await,
                 1 => {
                     let mut raw = Raw::connect(&server.address).await;
                     raw.send(&PREFACE[..12]).await;
                     raw
                 }
-                // Only an open connection, or one with a stream.
                 2 => Raw::open(&server.address).await,
                 _ => {
                     let mut raw = Raw::open(&server.address).await;
@@ -53,7 +49,6 @@ fn a_crowd_that_does_nothing_costs_little() {
                 }
             });
         }
-        // A client that has announced HTTP/2 gets a response.
         for raw in crowd.iter_mut().skip(2).step_by(4) {
             let settings = raw.until(|frame| frame.kind == SETTINGS).await;
             assert!(settings.is_some(), "it is served");
@@ -79,12 +74,10 @@ fn a_client_that_reads_nothing_costs_bounded_memory_and_delays_no_other() {
             count_only,
             ..pb::RangeRequest::default()
         };
-        // This first read is not measured, because a response needs memory while it is made.
+        // A warm-up, which is not measured.
         server.client.range(range(false)).await.expect("it serves");
         let before = server.resident_bytes();
-        // The same request, as it is on the wire.
         let asked = message(16, b"\x0a\x06large/\x12\x06large0");
-        // Responses of 1.6 GB are requested, and none is read.
         let mut deaf = Vec::new();
         for _ in 0..2 {
             let mut raw = Raw::open(&server.address).await;
@@ -97,7 +90,6 @@ fn a_client_that_reads_nothing_costs_bounded_memory_and_delays_no_other() {
             server.client.range(range(true)).await.expect("others are served");
         }
         server.assert_well(before, GROWTH_BYTES_MAX, "unread responses").await;
-        // A client that starts to read gets its response.
         let credit = frame(8, 0, 0, &(1_u32 << 30).to_be_bytes());
         let stream = frame(8, 0, 1, &(1_u32 << 30).to_be_bytes());
         let mut raw = deaf.pop().expect("there are two");
@@ -133,14 +125,13 @@ fn unread_previous_values_cost_bounded_memory() {
     });
 }
 
-/// SETTINGS_INITIAL_WINDOW_SIZE: a stream takes only the first bytes of its responses.
+/// Sets SETTINGS_INITIAL_WINDOW_SIZE to 1 KiB.
 async fn with_small_windows(address: &str) -> Raw {
     let mut raw = Raw::open(address).await;
     assert!(raw.send(&frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 4, 0])).await);
     raw
 }
 
-/// Reads frames until the member has nothing more to send.
 async fn until_quiet(raw: &mut Raw) {
     while let Ok(Some(_)) = tokio::time::timeout(Duration::from_secs(1), raw.next()).await {}
 }
@@ -149,7 +140,6 @@ fn framed(request: &impl prost::Message) -> Vec<u8> {
     message(u32::try_from(request.encoded_len()).expect("it is small"), &request.encode_to_vec())
 }
 
-/// Each of 400 calls would take a copy of one large value.
 #[test]
 fn unread_responses_of_any_method_keep_within_the_backlog_of_their_connection() {
     const STREAMS: std::ops::Range<u32> = 0..400;
@@ -192,7 +182,6 @@ fn unread_responses_of_any_method_keep_within_the_backlog_of_their_connection() 
     });
 }
 
-/// Together the watches have received more than their connection's backlog holds.
 #[test]
 fn responses_that_were_read_count_for_no_backlog() {
     const WATCHES: u32 = 24;
@@ -207,7 +196,6 @@ fn responses_that_were_read_count_for_no_backlog() {
             said.extend(frame(DATA, 0, stream, br#"{"create_request":{"key":"YQ=="}}"#));
         }
         assert!(raw.send(&said).await);
-        // The first line of each watch confirms it.
         for _ in 0..3 {
             for _ in 0..WATCHES {
                 let line = raw.until(|frame| frame.kind == DATA && frame.payload.ends_with(b"\n"));
@@ -233,8 +221,7 @@ fn puts_that_keep_their_value_count_for_the_quota() {
 /// Counts a response when it is encoded.
 const SENT_BYTES: &str = "etcd_network_client_grpc_sent_bytes_total ";
 
-/// The memory for one client's unread responses: half of what all clients may take, and as much
-/// while they are made.
+/// One client's half of the total budget, doubled for building the responses.
 const UNREAD_BYTES_MAX: u64 = 512 << 20;
 
 #[test]
@@ -253,7 +240,6 @@ fn unread_responses_have_a_bound_for_all_connections_together() {
             "POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{asked}",
             asked.len()
         );
-        // 1.1 GB of JSON.
         let mut deaf = Vec::new();
         for _ in 0..100 {
             let mut raw = Raw::connect(&server.address).await;
@@ -273,7 +259,6 @@ fn floods_of_invalid_bytes_get_errors_or_a_closed_connection() {
         let before = server.resident_bytes();
         let mut dice = fastrand::Rng::with_seed(7);
 
-        // Bytes of no protocol, and invalid frames.
         for number in 0..200 {
             let mut raw = Raw::connect(&server.address).await;
             if number % 2 == 0 {
@@ -284,7 +269,6 @@ fn floods_of_invalid_bytes_get_errors_or_a_closed_connection() {
         }
         server.assert_well(before, GROWTH_BYTES_MAX, "noise").await;
 
-        // Messages that claim to be gigabytes, are truncated, are compressed, or contain nonsense.
         let mut raw = Raw::open(&server.address).await;
         let mut stream = 1;
         for _ in 0..300 {
@@ -303,14 +287,11 @@ fn floods_of_invalid_bytes_get_errors_or_a_closed_connection() {
             assert!(raw.call(stream, path, &said).await, "it is answered call by call");
             stream += 2;
         }
-        // All of them get a response, with a status in its header or in its trailer. Streams of
-        // watchers stay open.
         raw.call(stream, "/etcdserverpb.Maintenance/Status", &message(0, &[])).await;
         let answered = raw.until(|frame| frame.stream == stream && frame.kind == DATA).await;
         assert!(answered.is_some(), "the connection serves on");
         server.assert_well(before, GROWTH_BYTES_MAX, "malformed messages").await;
 
-        // A message whose length is announced, and far too large.
         for _ in 0..8 {
             let mut raw = Raw::open(&server.address).await;
             raw.send(&frame(HEADERS, END_HEADERS, 1, &head(PUT, &[]))).await;
@@ -320,7 +301,6 @@ fn floods_of_invalid_bytes_get_errors_or_a_closed_connection() {
         }
         server.assert_well(before, GROWTH_BYTES_MAX, "oversized messages").await;
 
-        // Calls that are cancelled as soon as they are made, and endless pings and settings.
         for kind in [RST_STREAM, PING, SETTINGS] {
             let mut raw = Raw::open(&server.address).await;
             for number in 0..20_000_u32 {
@@ -334,7 +314,6 @@ fn floods_of_invalid_bytes_get_errors_or_a_closed_connection() {
                     PING => frame(PING, 0, 0, &[0; 8]),
                     _ => frame(SETTINGS, 0, 0, &[]),
                 };
-                // The server may close it, and need not read while its responses are not read.
                 let sending = tokio::time::timeout(Duration::from_secs(1), raw.send(&said));
                 if sending.await != Ok(true) {
                     break;
@@ -395,7 +374,6 @@ fn floods_of_the_unauthorised_are_refused() {
                 }
             });
         }
-        // A user with permission is served in the meantime.
         let mut kv = pb::kv_client::KvClient::new(server.channel());
         let mut served = 0;
         while !flood.is_empty() {

@@ -1,5 +1,4 @@
-//! The tools around an installation: `jangada cert`, `jangada support` and the Python helper.
-//! `packaging/test` checks the packages themselves.
+//! `jangada cert`, `jangada support` and the Python helper.
 
 mod support;
 
@@ -17,7 +16,7 @@ use tempfile::TempDir;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_jangada-under-test");
 const LIMIT: Duration = Duration::from_secs(240);
-/// A busy machine can exceed the client's fixed connect timeout. Nothing was sent then.
+/// A busy host can exceed the client's fixed connect timeout.
 const ATTEMPTS_MAX: usize = 30;
 
 fn jangada(home: &Path, line: &str) -> Output {
@@ -56,7 +55,6 @@ fn parse(text: &str) -> Value {
     serde_json::from_str(text).expect("it is JSON")
 }
 
-/// The options that connect to the first member with this certificate.
 fn holding(cluster: &Cluster, stem: &str) -> String {
     format!(
         "--endpoints {} --cacert certs/ca.pem --cert certs/{stem}.pem --key certs/{stem}-key.pem",
@@ -64,7 +62,6 @@ fn holding(cluster: &Cluster, stem: &str) -> String {
     )
 }
 
-/// Starts members that require certificates on both ports, and waits until a write commits.
 async fn secured(plan: Plan) -> Cluster {
     let mut cluster = plan.prepare();
     succeeds(cluster.home(), "cert ca");

@@ -1,7 +1,4 @@
 //! Leases, locks and elections with real processes.
-//!
-//! A renewed lease outlives its leader. Others expire with their keys, and never early. No test
-//! asserts how late a lease expires.
 
 mod support;
 
@@ -21,10 +18,9 @@ use tonic::Status;
 use tonic::codegen::tokio_stream;
 use tonic::transport::{Channel, Endpoint};
 
-/// The renewed lease's TTL in seconds: longer than this host may stall.
+/// In seconds; longer than this host may stall.
 const KEPT: i64 = 8;
 
-/// The other lease's TTL in seconds.
 const LEFT: i64 = 3;
 
 const LIMIT: Duration = Duration::from_secs(240);
@@ -39,7 +35,6 @@ pub(crate) fn channel(cluster: &Cluster, member: usize) -> Channel {
     endpoint.connect_timeout(Duration::from_secs(2)).timeout(LIMIT).connect_lazy()
 }
 
-/// Returns the lease's TTL.
 pub(crate) async fn renew(client: &mut LeaseClient<Channel>, id: i64) -> Result<i64, Status> {
     let requests = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
     let mut answers = client.lease_keep_alive(requests).await?.into_inner();
@@ -78,7 +73,6 @@ fn a_lease_lives_while_it_is_kept_alive_through_the_death_of_its_leader() {
         grant(&cluster, other, 2, LEFT).await;
         put(&cluster, kept_by, "kept", 1).await;
         put(&cluster, other, "left", 2).await;
-        // Renewed once, by a follower: it exists until its time to live has passed since then.
         let renewed = Instant::now();
         let seconds = until(async || renew(&mut leases(&cluster, other), 2).await.ok()).await;
         assert_eq!(seconds, LEFT);
@@ -86,7 +80,6 @@ fn a_lease_lives_while_it_is_kept_alive_through_the_death_of_its_leader() {
         let mut client = leases(&cluster, kept_by);
         let (mut killed, mut left_is_gone) = (false, false);
         let begin = Instant::now();
-        // Until the other lease has expired, and this one has outlived its time to live.
         while !left_is_gone || begin.elapsed() < Duration::from_secs(KEPT as u64 + 1) {
             let seconds = until(async || renew(&mut client, 1).await.ok()).await;
             assert_eq!(seconds, KEPT, "the lease that is kept alive is gone");
@@ -108,7 +101,6 @@ fn a_lease_lives_while_it_is_kept_alive_through_the_death_of_its_leader() {
         assert_eq!(told.into_inner().ttl, -1);
         assert_eq!(until(async || renew(&mut client, 2).await.ok()).await, 0);
 
-        // A member that was down has the same leases, from its engine and from the log.
         cluster.start(leader);
         cluster.ready(leader).await;
         let asked = LeaseTimeToLiveRequest { id: 1, keys: true };

@@ -20,7 +20,6 @@ use tokio::net::UnixDatagram;
 use tonic::{Code, Status};
 use workload::Workload;
 
-/// Writes that must be acknowledged between two changes.
 const WRITES_BETWEEN: usize = 100;
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -36,7 +35,6 @@ async fn grow(cluster: &mut Cluster, present: &mut Vec<usize>, workload: &Worklo
     workload.acknowledged(WRITES_BETWEEN).await;
 }
 
-/// Removes a member and waits until its process has ended.
 async fn leave(cluster: &mut Cluster, present: &mut Vec<usize>, member: usize, id: u64) {
     present.retain(|other| *other != member);
     remove(cluster, *present.last().expect("others stay"), id).await;
@@ -48,7 +46,6 @@ async fn leave(cluster: &mut Cluster, present: &mut Vec<usize>, member: usize, i
 async fn remove(cluster: &Cluster, asked: usize, id: u64) {
     until(async || match cluster.client(asked).member_remove(id).await {
         Ok(()) => Some(()),
-        // A response was lost: it is already removed.
         Err(status) if status.code() == Code::NotFound => Some(()),
         Err(_) => None,
     })
@@ -64,7 +61,6 @@ async fn ids(cluster: &Cluster, members: &[usize]) -> Vec<u64> {
     ids
 }
 
-/// All listed members must be voters.
 async fn listed(cluster: &Cluster, asked: usize) -> Vec<u64> {
     let list = until(async || cluster.client(asked).member_list().await.ok()).await;
     assert!(list.members.iter().all(|member| !member.is_learner), "{list:?}");
@@ -91,7 +87,6 @@ fn every_member_is_replaced_under_load_and_nothing_is_lost() {
         }
         assert_eq!(present, [3, 4, 5], "five became three, all of them new");
         assert_eq!(listed(&cluster, 3).await, ids(&cluster, &present).await);
-        // All changes survive a restart of all members.
         for member in [3, 4, 5] {
             cluster.process(member).signal(Signal::KILL);
         }
@@ -130,7 +125,6 @@ fn a_new_member_catches_up_by_a_snapshot_while_writes_go_on() {
         })
         .await;
         cluster.process(member).logged("applied snapshot").await;
-        // After the snapshot, entries are replicated again.
         cluster.client(0).put_key("after", "the snapshot").await.expect("a healthy cluster");
         let mut reader = cluster.client(member);
         let after = reader.get_key("after").await.expect("it serves");
@@ -146,7 +140,6 @@ fn a_new_member_catches_up_by_a_snapshot_while_writes_go_on() {
     });
 }
 
-/// Writes until the log no longer contains its first entries. Returns the number of keys.
 async fn fill(cluster: &Cluster) -> u64 {
     const VALUE_BYTES: usize = 32 << 10;
     let mut client = cluster.client(0);
@@ -180,14 +173,13 @@ async fn count(client: &mut Client, prefix: &str) -> u64 {
     u64::try_from(answer.count).expect("a count is not negative")
 }
 
-/// A metric without labels; the name ends with a blank.
+/// `name` must end with a blank.
 async fn metric(cluster: &Cluster, member: usize, name: &str) -> Option<f64> {
     let address = cluster.members[member].client_url.trim_start_matches("http://");
     let text = get_http(address, "/metrics").await?;
     text.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
 }
 
-/// How often two requests are sent at once, so that they certainly overlap at least once.
 const MEETINGS: usize = 5;
 
 #[test]
@@ -228,7 +220,6 @@ fn a_removed_member_stops_and_does_not_come_back() {
         assert_eq!(status.code(), Some(1), "{log}");
         assert!(log.contains("was removed from the cluster"), "{log}");
         assert!(log.contains("jangada member add"), "it says what to do:\n{log}");
-        // If its data are deleted and it is added again, it is another member.
         std::fs::remove_dir_all(&cluster.members[0].data).expect("a folder can be removed");
         let again = cluster.join(0, 1, false).await;
         assert_ne!(again, id);
@@ -253,7 +244,6 @@ fn a_member_with_a_lost_disk_is_rejected_with_the_remedy() {
         assert_eq!(status.code(), Some(1), "{log}");
         let advice = format!("jangada member remove {id:x}");
         assert!(log.contains("lost its data directory") && log.contains(&advice), "{log}");
-        // What the rejected start has left does no harm.
         until(async || cluster.client(0).member_remove(id).await.ok()).await;
         cluster.join(2, 0, false).await;
         cluster.ready(2).await;
@@ -271,7 +261,6 @@ fn a_removal_that_would_cost_the_quorum_is_refused_by_a_member_that_has_just_sta
         cluster.terminate(0).await;
         cluster.start(0);
         const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
-        // From the first moment at which it responds, and once it knows its leader.
         let first = until(async || match cluster.client(0).member_remove(healthy).await {
             Err(status) if status.message() != UNHEALTHY => None,
             answer => Some(answer),
@@ -322,7 +311,6 @@ fn a_start_with_corrected_flags_succeeds_after_a_failed_first_start() {
         cluster.kill(0).await;
         cluster.start(0);
         cluster.ready(0).await;
-        // From now on it has data, which identify it.
         cluster.client(0).put_key("kept", "yes").await.expect("one is a majority of one");
         cluster.terminate(0).await;
         cluster.start_with(0, &[&anonymous]);
@@ -346,7 +334,7 @@ fn the_last_of_three_goes_on_alone_and_lets_new_members_in() {
         }
         assert_eq!(count(&mut cluster.client(2), "kept ").await, KEYS, "it holds all");
         lose(&mut cluster, 0).await;
-        // Rejected while another member runs: two that continue alone would be two clusters.
+        // Rejected while another member runs, which could form a second cluster.
         cluster.terminate(2).await;
         cluster.start_with(2, FORCE);
         let status = cluster.process(2).ended().await;
@@ -367,7 +355,7 @@ fn the_last_of_three_goes_on_alone_and_lets_new_members_in() {
             present.push(member);
         }
         assert_eq!(listed(&cluster, 4).await, ids(&cluster, &present).await);
-        // A flag that was left in the configuration gives up no new member, even after a power cut.
+        // A flag left in the configuration must not drop the new members.
         cluster.terminate(2).await;
         for member in [3, 4] {
             cluster.kill(member).await;
@@ -381,13 +369,10 @@ fn the_last_of_three_goes_on_alone_and_lets_new_members_in() {
             cluster.ready(member).await;
         }
         assert_eq!(listed(&cluster, 2).await, ids(&cluster, &present).await);
-        // A lost member that starts as before, on an empty disk, learns that it is no member any
-        // more.
         cluster.start(0);
         let status = cluster.process(0).ended().await;
         assert_eq!(status.code(), Some(0), "{}", cluster.process(0).tail());
         assert!(cluster.process(0).log().contains(REMOVED), "{}", cluster.process(0).tail());
-        // The new members have all data, even without its source.
         cluster.kill(2).await;
         for member in [3, 4] {
             let mut client = cluster.client(member);
@@ -461,7 +446,7 @@ fn members_that_all_get_new_peer_urls_find_one_another() {
     });
 }
 
-/// The member has met its peers, but has no entry that names them: the cluster has no leader.
+/// The cluster has no leader, so the member receives no entry that names its peers.
 #[test]
 fn a_new_member_that_moves_before_it_has_received_entries_is_found() {
     run(LIMIT, async {
@@ -585,7 +570,7 @@ fn a_server_that_was_not_added_does_not_join() {
     });
 }
 
-/// Longer than any leadership transfer, and longer than a test waits for anything else.
+/// Longer than any leadership transfer.
 const ELECTION_TIMEOUT_MS: u64 = 5000;
 
 /// Returns the number of acknowledged puts, the slowest one's duration, and the first error.

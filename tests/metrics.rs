@@ -1,5 +1,4 @@
-//! The `/metrics` of a cluster: every name that etcd's dashboard and alerts read, with correct
-//! values, and exactly what `docs/metrics.md` lists.
+//! `/metrics` serves what etcd's dashboard needs and `docs/metrics.md` lists.
 
 mod support;
 
@@ -11,8 +10,7 @@ use support::{run, third_party, until};
 
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// The names that etcd's alerts and dashboard read (`contrib/mixin`), with their least values after
-/// some writes. A histogram's value is its count.
+/// The metrics of etcd's `contrib/mixin`, with their minimum after some writes.
 const MIXIN: &[(&str, f64)] = &[
     ("etcd_disk_backend_commit_duration_seconds", 1.0),
     ("etcd_disk_wal_fsync_duration_seconds", 1.0),
@@ -37,7 +35,6 @@ const MIXIN: &[(&str, f64)] = &[
     ("process_resident_memory_bytes", 1.0),
 ];
 
-/// An exposition: types by name, and sums of samples by name.
 struct Exposition {
     kinds: BTreeMap<String, String>,
     sums: BTreeMap<String, f64>,
@@ -75,7 +72,6 @@ fn body(answer: &str) -> String {
 }
 
 impl Exposition {
-    /// The sum of a metric over its labels; of a histogram, its observations.
     fn sum(&self, name: &str) -> Option<f64> {
         let is_histogram = self.kinds.get(name)? == "histogram";
         let name = if is_histogram { format!("{name}_count") } else { name.to_owned() };
@@ -94,7 +90,6 @@ fn all_that_etcds_dashboard_and_alerts_read_is_served_with_true_values() {
         }
         for member in 0..3 {
             for (name, least) in MIXIN {
-                // Values that are updated only now and then arrive within seconds.
                 until(async || {
                     let sum = exposition(&cluster, member).await.sum(name);
                     let sum = sum.unwrap_or_else(|| panic!("{name} is not served"));
@@ -106,8 +101,6 @@ fn all_that_etcds_dashboard_and_alerts_read_is_served_with_true_values() {
     });
 }
 
-/// The names and types in the tables of `docs/metrics.md`, except for those that only some systems
-/// have.
 fn documented(part: &str) -> BTreeMap<String, String> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
     let text = std::fs::read_to_string(path).expect("the document is there");
@@ -150,7 +143,6 @@ fn metrics_of_etcd_are_served_or_listed_as_omitted() {
             let theirs = Plan::new(Program::Etcd(etcd), 1).flag("metrics", "extensive");
             let theirs = theirs.start().await;
             for (name, kind) in exposition(&theirs, 0).await.kinds {
-                // Metrics of the Go runtime.
                 if name.starts_with("go_") {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! `jangada migrate` between real processes: from each etcd and back, with crashes and mistakes.
+//! `jangada migrate` from each etcd and back.
 
 #[path = "migration/gate.rs"]
 mod gate;
@@ -27,20 +27,16 @@ use support::process::Process;
 use support::third_party::{self, compare_with_etcds};
 use support::{run, until, users};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// A TTL that outlasts every test.
 const LONG_TTL: i64 = 7200;
 
-/// No machine is too slow for this pause.
 const FINISH: &str = "--finish --max-pause=10m";
 
 fn jangada() -> Command {
     Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
 }
 
-/// Starts a command, with its output in the cluster's folder.
 fn start(cluster: &Cluster, line: &str) -> Process {
     let mut command = jangada();
     command.args(line.split_whitespace());
@@ -75,7 +71,6 @@ async fn fails(mut process: Process, text: &str) {
     assert!(process.log().contains(text), "it does not say {text:?}");
 }
 
-/// Restores a target from a snapshot of the source. It is not started yet.
 async fn restored(source: &Cluster, plan: Plan, login: &str) -> Cluster {
     let target = plan.prepare();
     let file = target.home().join("snapshot.db");
@@ -103,7 +98,6 @@ async fn target_of(source: &Cluster, program: Program, members: usize) -> Cluste
 
 fn plan(program: Program, members: usize) -> Plan {
     let plan = Plan::new(program, members);
-    // A single etcd starts sooner with this, and has no election to lose.
     if members == 1 {
         plan.flag("heartbeat-interval", 20).flag("election-timeout", 200)
     } else {
@@ -111,7 +105,6 @@ fn plan(program: Program, members: usize) -> Plan {
     }
 }
 
-/// For tests that do not depend on the version of etcd.
 fn with_one_etcd(test: impl AsyncFnOnce(Program)) {
     match third_party::etcds().pop() {
         Some(etcd) => run(LIMIT, test(Program::Etcd(etcd))),
@@ -149,7 +142,6 @@ async fn compact(cluster: &Cluster, revision: i64) {
     .await;
 }
 
-/// Writes a key, unless the cluster is frozen or a standby.
 async fn accepts_writes(cluster: &Cluster) -> bool {
     until(async || match cluster.client(running(cluster)).put_key("probe", "").await {
         Ok(_) => Some(true),
@@ -177,7 +169,6 @@ async fn renew(cluster: &Cluster, id: i64) -> Result<i64, tonic::Status> {
     response.map(|lease| lease.ttl).ok_or_else(|| tonic::Status::unavailable("no response"))
 }
 
-/// Three members move to three others under load, while both leaders and the command are killed.
 async fn move_under_load(from: Program, to: Program) {
     let is_way_back = matches!(to, Program::Etcd(_));
     let name = format!("{} -> {}", from.name(), to.name());
@@ -275,7 +266,7 @@ fn a_cluster_moves_back_to_each_etcd_under_load() {
     });
 }
 
-/// Kills the command before its next call after `calls`. Returns whether it has succeeded earlier.
+/// Kills the command after `calls` calls. Returns whether it succeeded before that.
 async fn ends_within(calls: usize, source: &Cluster, target: &Cluster, more: &str) -> bool {
     let mut gate = Gate::after(calls);
     let mut command = migrate_through(&mut gate, source, target, more).await;
@@ -286,7 +277,7 @@ async fn ends_within(calls: usize, source: &Cluster, target: &Cluster, more: &st
     command.ended().await.success()
 }
 
-/// Starts `--finish`, and holds it once the source is frozen. The last write is not copied yet.
+/// Holds `--finish` once the source is frozen, before the last write is copied.
 async fn held_in_the_pause(source: &Cluster, target: &Cluster) -> (Gate, Process) {
     let mut gate = Gate::after(0);
     let mut finish = migrate_through(&mut gate, source, target, FINISH).await;
@@ -474,7 +465,7 @@ fn users_move_over_tls_and_later_changes_must_be_repeated() {
     const ROOT: &str = "--user=root:x";
     compare_with_etcds(LIMIT, async |etcd| {
         let home = tempfile::tempdir().expect("a temporary folder can be made");
-        // Each side has its own authority. Returns the options of a client.
+        // Each side has its own CA. Returns the client's options.
         let secure = async |cluster: &mut Cluster, name: &str| {
             let authority = Authority::new(home.path(), name);
             let issued = authority.issue(name, &["127.0.0.1"]);

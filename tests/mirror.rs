@@ -1,4 +1,4 @@
-//! `make-mirror` between clusters of Jangada and of etcd, and etcdctl's between ours.
+//! `make-mirror` between Jangada and etcd.
 
 mod support;
 
@@ -31,7 +31,6 @@ fn mirror(name: &str, from: &Cluster, to: &Cluster, words: &[&str]) -> Process {
     Process::start(name, command, &from.home().join(format!("{name}.log")))
 }
 
-/// Returns the values and modification revisions.
 async fn keys(cluster: &Cluster, prefix: &str) -> BTreeMap<String, (String, i64)> {
     let mut end = prefix.as_bytes().to_vec();
     match end.last_mut() {
@@ -49,7 +48,6 @@ async fn keys(cluster: &Cluster, prefix: &str) -> BTreeMap<String, (String, i64)
     answer.kvs.iter().map(|kv| (text(&kv.key), (text(&kv.value), kv.mod_revision))).collect()
 }
 
-/// The same without revisions, with the names that they have in the destination.
 async fn values(cluster: &Cluster, prefix: &str, to: &str) -> BTreeMap<String, String> {
     let renamed = |key: &str| format!("{to}{}", &key[prefix.len()..]);
     let keys = keys(cluster, prefix).await;
@@ -62,7 +60,6 @@ async fn delete(cluster: &Cluster, key: &str) {
     cluster.client(0).delete_range(request).await.expect("a healthy cluster");
 }
 
-/// Returns the transaction's revision.
 async fn put_together(cluster: &Cluster, keys: &[String], value: &str) -> i64 {
     let put = |key: &String| {
         let (key, value) = (key.clone().into(), value.to_owned().into());
@@ -113,7 +110,6 @@ fn a_cluster_is_mirrored_and_its_mirror_goes_on() {
         mirrored(&mut running, (&from, "a/"), (&to, "copy/a/")).await;
         change(&from).await;
         mirrored(&mut running, (&from, "a/"), (&to, "copy/a/")).await;
-        // One revision of the source becomes one revision of the destination.
         let copied = keys(&to, "copy/a/").await;
         assert_eq!(copied["copy/a/together1"].1, copied["copy/a/together2"].1);
         assert!(copied["copy/a/together1"].1 < copied["copy/a/together0"].1);
@@ -132,8 +128,6 @@ fn a_cluster_is_mirrored_and_its_mirror_goes_on() {
         let reached = last["revision"].as_i64().expect("a revision");
         assert!(7 < reached, "{log}");
 
-        // Deleted and written while no mirror runs: found from the revision that the first one has
-        // printed.
         delete(&from, "a/001").await;
         let late: Vec<String> = (0..5).map(|key| format!("a/late{key}")).collect();
         let revision = put_together(&from, &late, "1").await;
@@ -202,7 +196,6 @@ fn etcd_is_mirrored_and_a_mirror() {
         mirrored(&mut to_etcd, (&ours, "a/"), (&copied, "a/")).await;
         mirrored(&mut from_etcd, (&theirs, "a/"), (&other, "a/")).await;
 
-        // etcdctl's own, between two of our clusters.
         for program in &etcdctls {
             let prefix = format!("by-{}/", program.version);
             let mut command = Command::new(&program.path);

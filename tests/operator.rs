@@ -1,15 +1,11 @@
 //! A random operator runs clusters of real processes while clients write.
 //!
-//! A seed decides what the operator does, and in which order: it kills, stops, restarts and moves
-//! members, fills a disk, restores an older image, clones a machine, changes the members, forces a
-//! new cluster, and restores a snapshot. After each action, these rules hold:
+//! A seed decides the operator's actions. After each one, these rules hold:
 //!
 //! 1. While a quorum of the members runs and has space, each of them completes writes again.
 //! 2. A membership change that the server allows leaves such a quorum.
 //! 3. No member ends by itself, unless the action is a reason.
 //! 4. Every response is correct (`clients.rs`).
-//!
-//! Nothing here measures time: the limits are far above what a busy machine needs.
 //!
 //! ```text
 //! JANGADA_OPERATOR_SEED=7 cargo test --test operator -- --nocapture       the actions of one seed
@@ -35,24 +31,19 @@ use support::disk::SmallDisk;
 use support::{run, until};
 use tempfile::TempDir;
 
-/// The seed of every run in continuous integration. Another one is drawn each time.
+/// CI runs this seed and a random one.
 const SEED: u64 = 1;
 
-/// After this time, the operator of a seed starts no new action.
 const WORKS: Duration = Duration::from_secs(30);
 
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Enough for many elections, reconnections and replays of a log.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The member with a small disk, which the operator can fill.
 const SMALL: usize = 0;
 
-/// Enough for a log, a store, and the copies that a compaction of either makes.
 const SMALL_MEBIBYTES: u32 = 400;
 
-/// A token's lifetime. The operator waits for longer.
 const TOKEN_SECONDS: u64 = 2;
 
 fn variable<T: FromStr>(name: &str) -> Option<T> {
@@ -90,7 +81,6 @@ fn work(seed: u64) {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Role {
     Voter,
-    /// Added as a voter. It votes once it has caught up, which clients cannot see.
     Awaited,
     Learner,
 }
@@ -101,14 +91,13 @@ struct Standing {
     runs: bool,
 }
 
-/// Members are identified by position.
 struct Operator {
     rng: Rng,
     began: Instant,
     clients: Clients,
     members: BTreeMap<usize, Standing>,
     cluster: Cluster,
-    /// `None` if the tests may not mount one. Unmounted after the processes have ended.
+    /// `None` if mounting is not allowed. Dropped after `cluster`.
     disk: Option<SmallDisk>,
     is_full: bool,
     _folder: TempDir,
@@ -161,7 +150,6 @@ impl Operator {
         running.map(|(member, _)| *member).collect()
     }
 
-    /// The members that run and have space.
     fn healthy(&self) -> Vec<usize> {
         let has_space = |member: &usize| !self.is_full || *member != SMALL;
         self.running().into_iter().filter(has_space).collect()
@@ -183,18 +171,15 @@ impl Operator {
         })
     }
 
-    /// Whether the healthy members are certainly a quorum.
     fn serves(&self) -> bool {
         self.are_quorum(&self.healthy()) == [true, true]
     }
 
-    /// Whether all members are voters that run and have space.
     fn is_whole(&self) -> bool {
         let is_voter = |standing: &Standing| standing.role == Role::Voter;
         self.members.values().all(is_voter) && self.healthy().len() == self.members.len()
     }
 
-    /// Waits until the first rule holds.
     async fn rule_holds(&mut self) {
         let since = Instant::now();
         let serves = self.serves();
@@ -229,7 +214,6 @@ impl Operator {
         }
     }
 
-    /// Starts everything that is down. All members must then have the same data.
     async fn finish(&mut self) {
         self.tell("start what is down, and compare all members");
         self.free_disk();
@@ -255,7 +239,6 @@ impl Operator {
         self.tell(format_args!("revision {newest}, the same on {} members", hashes.len()));
     }
 
-    /// The revision of a linearizable read on a member, which then has everything acknowledged.
     async fn newest(&self, member: usize) -> i64 {
         let read = until(async || {
             let request = jangada_server::proto::etcdserverpb::RangeRequest {

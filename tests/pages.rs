@@ -1,6 +1,6 @@
 //! The pages of the binary, in a real Chromium.
 //!
-//! `JANGADA_REWRITE=1` writes the screenshots of the documents to `docs/screenshots`.
+//! `JANGADA_REWRITE=1` updates `docs/screenshots`.
 
 mod support;
 

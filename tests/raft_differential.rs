@@ -1,8 +1,7 @@
 //! Compares the consensus module with the crate `raft`.
 //!
-//! That crate's build needs more than ours, so `tests/raft-differential` is a separate package.
-//! `.ci/run` builds it and sets `JANGADA_RAFT_DIFFERENTIAL`; without that the test is skipped. The
-//! program's argument is the number of schedules.
+//! `.ci/run` builds the separate package `tests/raft-differential` and sets
+//! `JANGADA_RAFT_DIFFERENTIAL`.
 
 mod support;
 

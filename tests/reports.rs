@@ -1,4 +1,4 @@
-//! What an operator sees: log lines that report a problem, and output whose reader stops early.
+//! What an operator sees in logs and output.
 
 mod support;
 
@@ -69,7 +69,7 @@ fn a_frozen_member_is_named_by_the_status_and_is_not_active_in_the_metrics() {
 #[test]
 fn a_follower_whose_election_timeout_is_below_the_leaders_heartbeat_interval_says_so() {
     run(LIMIT, async {
-        // Members look once a second, and so at another point between two heartbeats each time.
+        // Members check once a second, so this interval varies the phase.
         let plan = Plan::new(Program::Jangada, 3).flag("heartbeat-interval", 130);
         let mut cluster = plan.start().await;
         let follower = (cluster.leader().await + 1) % 3;

@@ -15,7 +15,6 @@ use tonic::Status;
 
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// A serializable read of a key, as soon as the member accepts connections.
 async fn read(cluster: &Cluster, member: usize) -> Result<pb::RangeResponse, Status> {
     let request = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     until(async || {
@@ -55,8 +54,7 @@ fn only_a_member_that_may_have_served_more_needs_a_quorum_for_serializable_reads
         for member in 0..3 {
             assert!(cluster.terminate(member).await.success());
         }
-        // A clean shutdown does not make its data doubtful, nor does a crash before anything was
-        // applied.
+        // Neither a clean shutdown nor a crash before applying anything puts its data in doubt.
         for _ in 0..2 {
             cluster.start(0);
             let answer = read(&cluster, 0).await.expect("it has everything that it has served");
@@ -81,7 +79,6 @@ fn only_a_member_that_may_have_served_more_needs_a_quorum_for_serializable_reads
     });
 }
 
-/// A restarted member times its tokens by the cluster's time, not by its last entry.
 #[test]
 fn a_restarted_follower_issues_and_judges_tokens_by_the_cluster_time() {
     run(LIMIT, async {
@@ -92,7 +89,6 @@ fn a_restarted_follower_issues_and_judges_tokens_by_the_cluster_time() {
         let follower = (leader + 1) % 3;
         enable(&mut users(&cluster, leader)).await;
         let old = login(&cluster, leader).await;
-        // Nothing is written for longer than a token is valid.
         tokio::time::sleep(2 * TTL).await;
         cluster.terminate(follower).await;
         cluster.start(follower);

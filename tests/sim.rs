@@ -1,4 +1,4 @@
-//! The simulation as a command: one seed decides everything, in any process.
+//! `jangada sim` is deterministic across processes.
 
 use std::process::{Command, Output};
 
@@ -9,7 +9,6 @@ fn jangada(words: &[&str]) -> Output {
     command.args(words).output().expect("the binary runs")
 }
 
-/// The report of a new process, without what depends on the machine's speed.
 fn simulate(seed: &str, seeds: &str, threads: &str) -> Value {
     let words = ["sim", "--seed", seed, "--seeds", seeds, "--seconds", "1", "--output", "json"];
     let output = jangada(&[&words[..], &["--threads", threads]].concat());

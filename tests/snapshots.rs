@@ -1,5 +1,4 @@
-//! Snapshots between Jangada and real etcds, in both directions: a member restored from the other's
-//! file has every key at every revision.
+//! Restores snapshots between Jangada and etcd, in both directions.
 
 mod support;
 
@@ -20,7 +19,6 @@ const LIMIT: Duration = Duration::from_secs(300);
 
 const COMPACTED: i64 = 150;
 
-/// Makes pages of every kind and long values. Returns the newest revision.
 async fn fill(client: &mut Client) -> i64 {
     let put = |key: String, value: String| PutRequest {
         key: key.into(),
@@ -92,7 +90,6 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("temporary folders have plain names")
 }
 
-/// Restores a member that has not started yet, with the flags with which it will start.
 fn restore(restorer: Command, snapshot: &Path, cluster: &Cluster, member: usize, more: &[&str]) {
     let flags = cluster.restore_flags(member);
     let mut words = vec!["snapshot", "restore", text(snapshot)];
@@ -159,7 +156,6 @@ fn we_start_from_the_snapshot_of_a_real_etcd() {
         compare(&mut client, &mut ours.client(0), newest).await;
         let written = ours.client(2).put_key("after", "restoring").await.expect("it serves");
         assert_eq!(written, newest + 1);
-        // A restart does not change what was restored.
         for member in 0..3 {
             ours.kill(member).await;
         }
@@ -194,14 +190,11 @@ fn a_restored_cluster_is_not_taken_for_the_old_one() {
         assert_eq!(revision, newest + 1_000_000_000);
         let past = client.range(everything(newest)).await.expect_err("it is compacted");
         assert!(past.message().contains("compacted"), "{}", past.message());
-        // A member that is added later gets the same, in a snapshot from its leader or from the
-        // log.
         let added = new.lay_out();
         new.join(added, 0, false).await;
         new.ready(added).await;
         let found = new.client(added).range(everything(0)).await.expect("it serves");
         assert_eq!(found.kvs, of_old.kvs);
-        // A snapshot of the new cluster starts a third.
         let again = save(&new, &new.home().join("again.db"));
         let mut third = Plan::new(Program::Jangada, 1).prepare();
         restore(jangada(), &again, &third, 0, &["--bump-revision=0"]);
@@ -247,7 +240,6 @@ fn an_interrupted_restoration_does_not_keep_the_next_from_its_directory() {
         fill(&mut old.client(0)).await;
         let snapshot = save(&old, &old.home().join("snapshot.db"));
         let mut new = Plan::new(Program::Jangada, 1).prepare();
-        // What is left of a restore that was killed while it filled the store.
         let data = new.members[0].data.clone();
         std::fs::create_dir_all(data.join("wal")).expect("it can be made");
         let log = data.join("wal").canonicalize().expect("it was made");
@@ -260,7 +252,6 @@ fn an_interrupted_restoration_does_not_keep_the_next_from_its_directory() {
         assert!(new.process(0).log().contains("restore it once more"), "{}", new.process(0).tail());
         restore(jangada(), &snapshot, &new, 0, &[]);
         assert!(!data.join("restoring").exists());
-        // What it has created belongs to a member, and no other restore overwrites it.
         let flag = format!("--data-dir={}", data.display());
         let words = ["snapshot", "restore", text(&snapshot), &flag];
         let output = jangada().args(words).output().expect("the program starts");
@@ -324,7 +315,7 @@ fn members_start_from_directories_that_etcdutl_has_restored() {
         for (member, flags) in flags.into_iter().enumerate() {
             restore(third_party::restorer(etcd), &snapshot, &new, member, flags);
         }
-        // A conversion that ends half-way is repeated by the next start.
+        // The next start repeats an interrupted conversion.
         let data = new.members[2].data.clone();
         std::fs::write(data.join("member.imported"), "in the way").expect("there is space");
         new.start(2);
@@ -370,7 +361,6 @@ fn the_database_of_a_stopped_etcd_is_restored_unless_its_log_holds_more() {
             jangada().args(words).args(ours.restore_flags(0)).output().expect("it starts");
         let told = String::from_utf8_lossy(&refused.stderr);
         assert!(!refused.status.success() && told.contains("later requests; start etcd"), "{told}");
-        // The server does not convert such a directory either.
         let mut in_place =
             Plan::new(Program::Jangada, 1).folder(0, &theirs.members[0].data).prepare();
         in_place.start(0);

@@ -1,4 +1,4 @@
-//! TLS with real processes: clients and members, their certificates, and what is rejected.
+//! TLS with real processes.
 
 #[path = "tls/commands.rs"]
 mod commands;
@@ -89,7 +89,6 @@ impl Members {
     }
 }
 
-/// The authority that a client trusts, and the client's own certificate.
 #[derive(Clone)]
 struct Access {
     trusted: PathBuf,
@@ -131,7 +130,6 @@ impl Access {
             .await;
     }
 
-    /// Waits until a put is rejected, and returns the message.
     async fn refused(&self, endpoint: &str) -> String {
         until(async || {
             let output = self.jangada(endpoint, &["put", "--timeout=2s", "refused", "1"]);
@@ -165,8 +163,6 @@ fn clients_are_served_over_tls_when_their_certificates_are_good() {
         access.put(&endpoint, "a", "1").await;
         members.process(0).logged("serving client traffic securely").await;
 
-        // No certificate, one of another authority, a revoked one, and a server that is not
-        // trusted.
         with(None).refused(&endpoint).await;
         members.process(0).logged("peer sent no certificates").await;
         with(Some(&theirs.issue("good", &[]))).refused(&endpoint).await;
@@ -225,12 +221,10 @@ fn changed_certificates_count_without_a_restart() {
         };
         access(&old, &first).put(&endpoint, "a", "1").await;
 
-        // A certificate of another authority, in a new file with the same name.
         new.issue("server", &["127.0.0.1"]).replace(&server);
         access(&new, &first).put(&endpoint, "a", "2").await;
         access(&old, &first).refused(&endpoint).await;
 
-        // The first certificate is revoked, and the second is valid. Open connections end as well.
         let mut watch = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
         watch.args(["watch", "a"]).arg(format!("--endpoints={endpoint}"));
         watch.args(access(&new, &first).arguments());
@@ -247,7 +241,6 @@ fn changed_certificates_count_without_a_restart() {
         access(&new, &first).refused(&endpoint).await;
         access(&new, &second).put(&endpoint, "a", "3").await;
 
-        // An invalid file changes nothing, and is reported.
         std::fs::write(&server.certificate, "nonsense").expect("a file can be written");
         access(&new, &second).put(&endpoint, "a", "4").await;
         members.process(0).logged("the former ones stay").await;
@@ -264,7 +257,6 @@ fn stalled_handshakes_delay_no_client_and_tls_shares_a_port_with_plain_text() {
         members.flag(0, "listen-client-urls", format!("http://{authority},https://{authority}"));
         members.start(0);
         members.process(0).logged("ready to serve client requests").await;
-        // Some send nothing, and some send half of a hello.
         let stalled: Vec<TcpStream> = (0..200)
             .map(|number| {
                 let mut stream = TcpStream::connect(&authority).expect("the port is open");
@@ -291,7 +283,6 @@ fn members_trust_one_another_by_their_certificates() {
         let ours = Authority::new(members.folder(), "ours");
         let theirs = Authority::new(members.folder(), "theirs");
         for member in 0..3 {
-            // At first, the certificate of the third is from another authority.
             let authority = if member == 2 { &theirs } else { &ours };
             let issued = authority.issue("member", &["127.0.0.1", "localhost"]);
             members.pair(member, "peer-", &issued);
@@ -306,7 +297,6 @@ fn members_trust_one_another_by_their_certificates() {
         members.process(0).logged("rejected connection on peer endpoint").await;
         members.process(0).logged("could not be secured").await;
 
-        // Once a valid certificate has replaced it, while the member runs, the member takes part.
         let flags = members.members[2].flags.clone();
         let value = |name: &str| {
             let prefix = format!("--peer-{name}=");
@@ -320,7 +310,6 @@ fn members_trust_one_another_by_their_certificates() {
         }
         let third = members.members[2].client.clone();
         access.put(&third, "a", "2").await;
-        // If the first member is killed, the other two continue, over TLS.
         members.process(0).kill().await;
         access.put(&third, "a", "3").await;
     });
@@ -377,7 +366,6 @@ fn a_member_joins_with_generated_certificates() {
         let mode = std::os::unix::fs::MetadataExt::mode(&key.metadata().expect("it was made"));
         assert_eq!(mode & 0o777, 0o600);
 
-        // A fourth member requests the member list over TLS.
         let peer = format!("https://127.0.0.1:{}", free_port());
         let client = format!("https://127.0.0.1:{}", free_port());
         until(async || {

@@ -1,4 +1,4 @@
-//! A cluster of an earlier build is upgraded member by member, and downgraded again.
+//! A rolling upgrade from an earlier build, and back.
 //!
 //! `JANGADA_EARLIER` names the earlier binary. `.ci/nightly` builds it.
 
@@ -9,7 +9,6 @@ use std::time::Duration;
 use support::cluster::{Cluster, Plan, Program};
 use support::{run, until};
 
-/// Writes through every running member.
 async fn write(cluster: &Cluster, written: &mut Vec<String>) {
     for member in (0..cluster.members.len()).filter(|member| cluster.is_running(*member)) {
         let mut client = cluster.client(member);
@@ -21,7 +20,6 @@ async fn write(cluster: &Cluster, written: &mut Vec<String>) {
     }
 }
 
-/// Restarts each member with the cluster's program, and lets it lead the others.
 async fn roll(cluster: &mut Cluster, flags: &[&str], written: &mut Vec<String>) {
     for member in 0..cluster.members.len() {
         // After a crash, the other build has to replay the log.

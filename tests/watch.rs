@@ -62,13 +62,12 @@ fn a_watch_goes_on_at_another_member_when_its_own_is_killed() {
             let number = number.to_string();
             support::until(async || cluster.client(member).put_key("a", &number).await.ok()).await
         };
-        // From the first write on, whether the watch or the write comes first.
         let mut watching = watch(&cluster, "resumed", &["a", "--rev=2", "--count=4"]);
         put(&cluster, 1, 1).await;
         put(&cluster, 1, 2).await;
         watching.logged("PUT\na\n2\n").await;
         cluster.kill(0).await;
-        // A write may happen twice while a leader is elected. Then it causes two events.
+        // A retried write may cause two events.
         put(&cluster, 1, 3).await;
         put(&cluster, 2, 4).await;
         assert!(watching.ended().await.success(), "{}", watching.log());

@@ -1,4 +1,4 @@
-//! What clients without a gRPC library see: frames, headers and trailers, compared with etcd's.
+//! Compares HTTP/2 frames, headers and trailers with etcd's.
 
 mod support;
 
@@ -13,10 +13,8 @@ use support::cluster::{Cluster, Plan, Program};
 use support::raw::{self, DATA, END_HEADERS, END_STREAM, HEADERS, Raw};
 use support::{run, third_party, until, users};
 
-/// The hang guard.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Calls in an order in which most succeed. `a` is `YQ==`.
 const CALLS: &[(Method, &str)] = &[
     (Method::Put, r#"{"key":"YQ=="}"#),
     (Method::Range, r#"{"key":"YQ=="}"#),
@@ -43,7 +41,6 @@ const CALLS: &[(Method, &str)] = &[
     (Method::UserChangePassword, r#"{"name":"u","password":"q"}"#),
 ];
 
-/// A response: a line for each frame, and the payloads of its DATA frames.
 #[derive(Default)]
 struct Response {
     frames: Vec<String>,
@@ -194,7 +191,7 @@ fn a_write_that_was_never_proposed_gets_the_code_that_clients_retry() {
         cluster.kill(1).await;
         let mut client = cluster.client(0);
         until(async || client.status().await.ok().filter(|status| status.leader == 0)).await;
-        // On a busy machine the timer may win, which is in doubt and safe.
+        // On a busy host the timer may win, which leaves the write in doubt.
         let mut attempt = 0;
         let key = until(async || {
             attempt += 1;

@@ -1,4 +1,4 @@
-//! The codec of entries (`jangada_entry`): entries, their headers, and configurations.
+//! The entry codec.
 
 use bytes::{Bytes, BytesMut};
 use jangada_entry::{
@@ -9,7 +9,6 @@ use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 
 use crate::{Input, sentence};
 
-/// Decodes the input, also with corrected checksums, and encodes an entry made from it.
 pub(crate) fn check(data: &[u8]) {
     frames(data);
     let mut sealed = data.to_vec();
@@ -19,8 +18,6 @@ pub(crate) fn check(data: &[u8]) {
     made(data);
 }
 
-/// Corrects the checksums of the consecutive entries in `bytes`, as far as their lengths are
-/// plausible.
 pub(crate) fn seal(bytes: &mut [u8]) {
     let mut rest = bytes;
     while HEADER_BYTES <= rest.len() {
@@ -34,7 +31,6 @@ pub(crate) fn seal(bytes: &mut [u8]) {
     }
 }
 
-/// Whatever decodes consists of the bytes from which it came, and shares their memory.
 fn frames(data: &[u8]) {
     let whole = Bytes::copy_from_slice(data);
     let mut bytes = whole.clone();
@@ -62,7 +58,6 @@ fn frames(data: &[u8]) {
     }
 }
 
-/// Whatever decodes as a configuration encodes to the same bytes.
 fn configuration(data: &[u8]) {
     match decode_configuration(data) {
         Ok(configuration) => assert_eq!(encode_configuration(&configuration), data),
@@ -70,7 +65,6 @@ fn configuration(data: &[u8]) {
     }
 }
 
-/// Whatever is encoded decodes to the same value.
 fn made(data: &[u8]) {
     let mut input = Input::new(data);
     let kind = EntryType::of(input.byte() % 3).expect("there are three kinds");

@@ -1,5 +1,4 @@
-//! gRPC requests of clients. Every member must be able to apply an accepted command and respond to
-//! it.
+//! gRPC requests. Every accepted command must be applicable.
 
 use std::collections::VecDeque;
 
@@ -18,8 +17,7 @@ const TXN_OPS_MAX: usize = 8;
 const METHODS: [Method; 5] =
     [Method::Range, Method::Put, Method::DeleteRange, Method::Txn, Method::Compact];
 
-/// Reads the input as one framed message, in pieces of any size, or as a client's consecutive
-/// requests, each of which begins with its method and its length.
+/// Reads the input as one framed message or a sequence of requests.
 ///
 /// # Panics
 /// If a check fails.
@@ -102,13 +100,12 @@ fn requests(data: &[u8]) {
     }
 }
 
-/// A response is one message with its prefix.
 fn whole(answer: &Bytes) {
     let message = read_message(VecDeque::from([answer.clone()]), answer.len());
     assert_eq!(message.map(|message| message.len() + 5).ok(), Some(answer.len()));
 }
 
-/// One framed request of each kind, and all of them as a client's sequence.
+/// One request of each kind.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};

@@ -1,7 +1,6 @@
-//! Reads decisions from the beginning of an input.
+//! Reads decisions from an input.
 
-/// The rest of an input. Once it is used up, every number is zero. So a short input is a short run,
-/// and not an error.
+/// The rest of an input. Once it is empty, every number is zero.
 #[derive(Clone, Copy, Debug)]
 pub struct Input<'a> {
     rest: &'a [u8],
@@ -33,17 +32,17 @@ impl<'a> Input<'a> {
         *first
     }
 
-    /// The next two bytes as a number.
+    /// The next two bytes.
     pub fn word(&mut self) -> u16 {
         u16::from_le_bytes([self.byte(), self.byte()])
     }
 
-    /// The next eight bytes as a number.
+    /// The next eight bytes.
     pub fn number(&mut self) -> u64 {
         (0..8).fold(0, |number, at| number | u64::from(self.byte()) << (8 * at))
     }
 
-    /// A number: mostly small, sometimes any up to 2^63 - 1.
+    /// Mostly small, but up to 2^63 - 1.
     pub fn small(&mut self) -> u64 {
         match self.byte() {
             0xff => self.number() >> 1,
@@ -58,7 +57,7 @@ impl<'a> Input<'a> {
         taken
     }
 
-    /// Some bytes, at most 255, which follow their number.
+    /// Up to 255 length-prefixed bytes.
     pub fn piece(&mut self) -> &'a [u8] {
         let count = usize::from(self.byte());
         self.bytes(count)

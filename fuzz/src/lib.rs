@@ -1,10 +1,8 @@
-//! The fuzz targets. Each has a function `check`, which accepts any bytes and panics if a check
-//! fails.
+//! The fuzz targets.
 //!
-//! Codecs must round-trip in both directions. Errors must be sentences. Memory must depend on the
-//! bytes in the input, never on a number that they claim.
+//! Codecs must round-trip, errors must be sentences, and memory must not depend on claimed lengths.
 //!
-//! Checksums would keep a fuzzer out of most code, so inputs are also tried with corrected ones.
+//! Inputs are also tried with corrected checksums, to reach the code that these guard.
 
 pub mod config;
 pub mod core_schedule;
@@ -25,14 +23,14 @@ mod wal_header;
 
 pub use input::Input;
 
-/// A target: its name, its check, and the inputs that a corpus starts with.
+/// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// The name, as `cargo fuzz` knows it.
+    /// The name for `cargo fuzz`.
     pub name: &'static str,
-    /// Accepts any bytes, and panics if a check fails.
+    /// Panics if a check fails.
     pub check: fn(&[u8]),
-    /// Valid inputs, made by the code under test.
+    /// Valid inputs.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
@@ -51,10 +49,9 @@ pub const TARGETS: [Target; 11] = [
     Target { name: "world_schedule", check: world_schedule::check, seeds: world_schedule::seeds },
 ];
 
-/// A few times the size of a libFuzzer input, because an error may quote it.
 const SENTENCE_BYTES_MAX: usize = 16 << 10;
 
-/// Checks that an error reads as a sentence, whatever the input was.
+/// Checks that an error reads as a sentence.
 ///
 /// # Panics
 /// If it does not.

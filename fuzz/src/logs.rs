@@ -1,5 +1,4 @@
-//! Logs that the shipped code has made, with everything that they ever contained, and their
-//! corruption.
+//! Real logs, their histories, and their corruption.
 
 use std::sync::OnceLock;
 
@@ -13,7 +12,6 @@ use crate::entry::{GROUP, entry};
 
 pub(crate) const SECTOR: usize = 512;
 
-/// Small segments, so that short histories fill them.
 pub(crate) fn options(seed: u64) -> Options {
     Options { segment_bytes_min: 4096, segment_bytes_max: 8192, spares: 1, seed: Some(seed) }
 }
@@ -23,18 +21,14 @@ pub(crate) struct Moment {
     pub(crate) hard_state: HardState,
     pub(crate) note: Bytes,
     pub(crate) configuration: Configuration,
-    /// All entries, from index 1 on.
     pub(crate) entries: Vec<Entry>,
     pub(crate) disk: MemoryDisk,
 }
 
 #[derive(Debug)]
 pub(crate) struct History {
-    /// After each batch.
     pub(crate) moments: Vec<Moment>,
-    /// For each batch, the log as its segment's header describes it: truncated and with the
-    /// metadata, but without the batch's entries. A crash in the middle of the batch leaves this
-    /// state.
+    /// The state after a crash between each segment header and its batch.
     pub(crate) beginnings: Vec<Moment>,
 }
 
@@ -52,14 +46,12 @@ impl History {
     }
 }
 
-/// Two histories. One only grows; in the other, a new leader overwrites what an old one has left.
 pub(crate) fn histories() -> &'static [History; 2] {
     static HISTORIES: OnceLock<[History; 2]> = OnceLock::new();
     HISTORIES.get_or_init(|| [history(&GROWS), history(&OVERWRITTEN)])
 }
 
-/// A batch: the index that it follows, its last index, its term, and the bytes of each payload. A
-/// batch without entries changes the vote.
+/// Previous index, last index, term and payload size of a batch.
 type Plan = (u64, u64, u64, usize);
 
 const GROWS: [Plan; 8] = [
@@ -112,7 +104,6 @@ fn history(plans: &[Plan]) -> History {
         let mut entries = Vec::new();
         for index in after + 1..=last {
             entries.push(if at == 0 && index == 2 {
-                // The second of all entries changes the membership.
                 configuration = Configuration::of_voters([1, 2, 3, 4].map(NodeId));
                 entry(EntryType::Configuration, index, term, &encode_configuration(&configuration))
             } else {
@@ -140,7 +131,6 @@ fn history(plans: &[Plan]) -> History {
     History { moments, beginnings }
 }
 
-/// A payload that no other entry has, without a zero in it.
 fn payload(index: u64, term: u64, bytes: usize) -> Vec<u8> {
     let mut state = index.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ term << 32;
     (0..bytes)
@@ -158,7 +148,6 @@ pub(crate) enum Corruption {
     Any,
 }
 
-/// Stale contents come from `history`.
 pub(crate) fn corrupt(disk: &MemoryDisk, history: &History, input: &mut Input<'_>) -> Corruption {
     let mut done = Corruption::None;
     while !input.is_empty() {
@@ -187,7 +176,6 @@ pub(crate) fn corrupt(disk: &MemoryDisk, history: &History, input: &mut Input<'_
             }
             4 => contents.truncate(place),
             5 => {
-                // A write that went to the wrong place.
                 let from = usize::from(value) * SECTOR % contents.len().max(1);
                 let end = (from + SECTOR).min(contents.len());
                 let moved = contents[from..end].to_vec();
@@ -202,15 +190,12 @@ pub(crate) fn corrupt(disk: &MemoryDisk, history: &History, input: &mut Input<'_
                 continue;
             }
             8 => {
-                // Another name: that of a segment or a spare, which may exist or not.
                 let number = u64::from(value & 0x0f);
                 let prefix = if value & 0x80 == 0 { "segment" } else { "spare" };
                 disk.rename(&name, &format!("{prefix}-{number:016x}")).expect("the file is there");
                 continue;
             }
             _ => {
-                // Writes that never reached the disk: the file, or a sector of it, as it was
-                // earlier.
                 let moment = &history.moments[usize::from(value) % history.moments.len()];
                 if moment.disk.open(&name).is_err() {
                     continue;

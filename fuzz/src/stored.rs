@@ -1,5 +1,4 @@
-//! Entries, commands, rows and metadata. Commands are also applied: they come from peers, and none
-//! may make a member stop or diverge.
+//! Stored formats. No command may make a member stop or diverge.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada::{AppliedState, Index, MemberMetadata, PeerIncarnations, Quarantine};
@@ -12,7 +11,7 @@ use jangada_kv::{
 
 use crate::{Input, sentence};
 
-/// Reads the input as one of these. Its first byte decides which.
+/// The first byte selects the format.
 ///
 /// # Panics
 /// If a check fails.
@@ -39,7 +38,6 @@ fn command(data: &[u8]) {
     sentence(&error.expect_err("an unknown version is rejected"));
 }
 
-/// Applying commands one by one and together must give the same results and state.
 fn commands(data: &[u8]) {
     let mut input = Input::new(data);
     let open = || WriteHandle::open(None, Options::default()).expect("memory opens");
@@ -97,7 +95,6 @@ fn rows(data: &[u8]) {
 
 fn notes(data: &[u8]) {
     match AppliedState::decode(data) {
-        // Version 1 can be read, and is written as version 2.
         Ok(applied_state) if data.starts_with(&[1, 0]) => {
             assert_eq!(
                 AppliedState::decode(&applied_state.encode()),
@@ -172,7 +169,7 @@ fn examples() -> Vec<Command> {
     ]
 }
 
-/// Commands alone and in sequence, rows, members, metadata, entries.
+/// Examples of each format.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();

@@ -1,5 +1,4 @@
-//! Opens and dumps corrupt logs: whatever opens is what the log contained at some moment, never an
-//! invented entry.
+//! A corrupt log that opens must match some earlier state.
 
 use jangada_entry::{Entry, EntryType};
 use jangada_raft::{HardState, Index, LogId};
@@ -10,7 +9,7 @@ use crate::entry::entry;
 use crate::logs::{Corruption, History, corrupt, folder, histories, options};
 use crate::{Input, sentence};
 
-/// The input: which history, what the state machine has applied, and then the corruption.
+/// The input selects the history, the applied index and the corruption.
 ///
 /// # Panics
 /// If a check fails.
@@ -55,8 +54,6 @@ pub fn check(data: &[u8]) {
     goes_on(disk, wal, &recovered, applied);
 }
 
-/// Opens the log with its state machine. Nothing is invented, corrupt entries are known by their
-/// log IDs, and the mark of a loss stays until it is cleared.
 fn progress(disk: MemoryDisk, history: &History, applied: Index, corruption: Corruption) {
     let newest = history.newest();
     let held = applied.0.checked_sub(1).map(|at| newest.entries.get(at as usize));
@@ -81,14 +78,12 @@ fn progress(disk: MemoryDisk, history: &History, applied: Index, corruption: Cor
         }
     };
     let range = &recovered.range;
-    // An empty state machine next to a purged log has lost its state, and receives a snapshot.
     let is_lost = applied == Index(0);
     assert!(is_lost || range.prev.index <= applied, "the machine is followed");
     assert!(applied <= range.last, "the machine is followed");
     assert!(range.last_log_id().term <= recovered.hard_state.term, "no entry is ahead of its term");
     if recovered.recovering && corruption != Corruption::Any {
-        // The second of all entries changes the membership. Without it, the other members are
-        // unknown.
+        // Without entry 2, a configuration, the other members are unknown.
         let from_the_machine = range.last < Index(2) || recovered.report.reset.is_some();
         assert!(corruption == Corruption::Bit && from_the_machine, "a bit takes no other name");
     } else if corruption != Corruption::Any {
@@ -152,7 +147,6 @@ fn dump(disk: &MemoryDisk, history: &History) {
     }
 }
 
-/// The log is what it was at one moment, from its first entry on.
 fn held_once(history: &History, recovered: &Recovered, wal: &Wal<MemoryDisk>) {
     let (base, last) = (recovered.range.prev, recovered.range.last);
     let read = if base.index < last {
@@ -178,7 +172,6 @@ fn held_once(history: &History, recovered: &Recovered, wal: &Wal<MemoryDisk>) {
     assert!(fits, "the log is what it was at some moment: {recovered:?}");
 }
 
-/// A log that opens opens again with the same content, and accepts another entry.
 fn goes_on(disk: MemoryDisk, wal: Wal<MemoryDisk>, recovered: &Recovered, applied: Index) {
     drop(wal);
     let again = Wal::open(disk.clone(), options(3), applied);
@@ -208,7 +201,7 @@ fn goes_on(disk: MemoryDisk, wal: Wal<MemoryDisk>, recovered: &Recovered, applie
     assert_eq!(read, [added]);
 }
 
-/// No corruption, and corruption of each kind.
+/// Each kind of corruption.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![vec![0, 0], vec![1, 200]];

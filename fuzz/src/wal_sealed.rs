@@ -1,5 +1,4 @@
-//! Changed headers with correct checksums, as in a file of unknown origin. Opening and dumping
-//! never panic. A rejected log is unchanged, and an accepted log opens again with the same content.
+//! Changed headers with correct checksums.
 
 use jangada_raft::Index;
 use jangada_wal::inspect::inspect;
@@ -8,8 +7,7 @@ use jangada_wal::{MemoryDisk, Wal};
 use crate::logs::{corrupt, folder, histories, options, replace};
 use crate::{Input, sentence};
 
-/// The input: which history, what the state machine has applied, and then the changes; or the
-/// content of a segment; or a single header.
+/// Reads the input as changes to a log, a segment, or a header.
 ///
 /// # Panics
 /// If a check fails.
@@ -61,7 +59,7 @@ pub fn check(data: &[u8]) {
     }
 }
 
-/// Changes to fields of headers, a single segment, and headers.
+/// Inputs for each mode.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();

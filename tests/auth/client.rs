@@ -1,4 +1,4 @@
-//! Requests about users and keys in a few words, and the client that sends them.
+//! A client for requests written as words.
 
 use jangada_server::proto::authpb::{Permission, permission::Type};
 use jangada_server::proto::etcdserverpb as pb;
@@ -9,7 +9,6 @@ use pb::maintenance_client::MaintenanceClient;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// A request: its kind and its words. A password is the user's name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Request(Vec<String>);
 
@@ -18,13 +17,12 @@ impl Request {
         Request(line.split(' ').map(str::to_owned).collect())
     }
 
-    /// Any request, with few names and keys, so that most of them have an effect.
     pub(crate) fn random(dice: &mut fastrand::Rng) -> Request {
         let mut pick = |from: &[&str]| from[dice.usize(..from.len())].to_owned();
         let user = pick(&["u1", "u1", "u2", "u2", "u3", "ghost", "root", ""]);
         let role = pick(&["r1", "r1", "r2", "r2", "r3", "none", "root"]);
         let key = pick(&["a", "b", "c", "d", "e"]);
-        // One end for each key: etcd treats two permissions with the same first key in its own way.
+        // One end per key: etcd treats permissions with the same first key specially.
         let permitted = pick(&["a c", "b", "c e", "d END", "e f"]);
         let range = pick(&["", "", "b", "c", "d", "f", "END"]);
         let kind = pick(&["read", "write", "readwrite"]);
@@ -102,7 +100,6 @@ impl Asker {
         Asker { channel: endpoint.connect_lazy() }
     }
 
-    /// The password is the user's name.
     pub(crate) async fn login(&mut self, user: &str) -> Result<String, Status> {
         self.try_password(user, user).await
     }
@@ -118,7 +115,6 @@ impl Asker {
         Ok(answer.into_inner().token)
     }
 
-    /// Returns the part of the response that two clusters must have in common.
     pub(crate) async fn ask(
         &mut self,
         request: &Request,
@@ -264,19 +260,17 @@ pub(crate) fn known(
     let denied = found.contains("permission denied")
         || found.contains("user name is empty")
         || found.contains("user name not found");
-    // Compaction is for root since 3.6.
     if kind == "compact" && before_3_6 && denied && expected.contains("future revision") {
         return Some("compaction is for root");
     }
-    // Nested transactions were not checked before CVE-2026-33343 was fixed.
+    // etcd did not check nested transactions before the fix of CVE-2026-33343.
     if kind == "txn-nested" && denied && !expected.starts_with("refused") {
         return Some("nested transactions are judged");
     }
     if kind == "hash-kv" && before_3_6 && denied && expected.contains("Unknown auth: ") {
         return Some("refusals of maintenance have a code");
     }
-    // etcd lets all users read themselves, and treats a caller without a login as a user without a
-    // name.
+    // etcd treats an anonymous caller as a user without a name.
     if kind == "user-get"
         && request.word(1).is_empty()
         && found.ends_with("user name is empty")

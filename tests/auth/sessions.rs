@@ -1,5 +1,4 @@
-//! A session of `etcdctl` about users, unchanged, against Jangada and a real etcd, and the same
-//! session with `jangada`.
+//! The auth commands of `etcdctl` and `jangada`.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -8,7 +7,6 @@ use super::{COST, LIMIT};
 use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::{run, third_party};
 
-/// The commands, in order; words are separated by a bar.
 const SESSION: &[&str] = &[
     "auth|enable",
     "user|add|root:root",
@@ -66,7 +64,6 @@ const SESSION: &[&str] = &[
 struct Printed {
     success: bool,
     out: String,
-    /// The server's own text.
     error: String,
 }
 

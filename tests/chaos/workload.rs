@@ -1,4 +1,4 @@
-//! Clients that read and write through all members at the same time, and record what they see.
+//! Concurrent clients that record their history.
 
 #![allow(dead_code, reason = "every test uses another part of this")]
 
@@ -26,15 +26,14 @@ use crate::support::client::Client;
 use crate::support::cluster::Cluster;
 use crate::support::until;
 
-/// Pairs of keys. Transactions use both keys of a pair. The search examines each pair separately.
+/// Transactions stay within a pair of keys, so each pair is checked separately.
 const PAIRS: u32 = 8;
 
 const CLIENTS_PER_MEMBER: u32 = 3;
 
-/// The client timeout: longer than any failover, and shorter than a member's pause.
+/// Longer than a failover, and shorter than a pause.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The pause after a response which says that the member cannot serve.
 const PAUSE: Duration = Duration::from_millis(10);
 
 struct Shared {
@@ -56,12 +55,11 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    /// The store must be empty. Each client stays with its member.
+    /// The store must be empty.
     pub(crate) fn start(cluster: &Cluster, seed: u64) -> Workload {
         Workload::begin(cluster, seed, Habit::Stays)
     }
 
-    /// Clients leave members that do not respond, or that [`Workload::ask`] no longer names.
     pub(crate) fn roaming(cluster: &Cluster, seed: u64) -> Workload {
         Workload::begin(cluster, seed, Habit::Roams)
     }
@@ -100,7 +98,6 @@ impl Workload {
         Workload { shared, clients }
     }
 
-    /// Waits until `count` writes that were invoked from now on are acknowledged.
     pub(crate) async fn acknowledged(&self, count: usize) {
         let from = self.shared.now();
         until(|| {
@@ -112,7 +109,7 @@ impl Workload {
         .await;
     }
 
-    /// Stops the clients, reads the store and checks the history. All running members must serve.
+    /// All running members must serve.
     pub(crate) async fn judge(self, cluster: &Cluster) -> Approval {
         self.shared.stopped.store(true, std::sync::atomic::Ordering::SeqCst);
         for client in self.clients {
@@ -127,8 +124,6 @@ impl Workload {
         let revision = history.contents.revision;
         for member in running {
             let mut reader = cluster.client(member);
-            // The linearizable read brings the member up to date. The other one reads the member's
-            // own store.
             contents(&mut reader, revision, false).await;
             let own = contents(&mut reader, revision, true).await;
             assert_eq!(own.keys, history.contents.keys, "member {member} at revision {revision}");
@@ -166,7 +161,6 @@ fn explain(history: &History, fault: &linearizability::Fault) -> String {
         .collect()
 }
 
-/// All keys at a revision; 0 for the present.
 async fn contents(client: &mut Client, revision: i64, serializable: bool) -> Contents {
     let request = RangeRequest {
         key: Bytes::from_static(b"\0"),
@@ -218,7 +212,6 @@ struct Worker {
     number: u32,
     serial: u64,
     rng: Rng,
-    /// The last value read of each key, which a compare expects.
     seen: Vec<[Option<Bytes>; 2]>,
 }
 
@@ -264,7 +257,7 @@ impl Worker {
         record(&mut self.shared.history.lock().expect("no client panics while it holds this"))
     }
 
-    /// The time is taken under the lock, so that the history is in the order of invocation.
+    /// Takes the time under the lock, to keep the history ordered.
     fn begin(&self, action: Action) -> OperationId {
         self.history(|history| history.invoked(self.number, self.shared.now(), action))
     }
@@ -407,8 +400,7 @@ fn revision(header: &Option<ResponseHeader>) -> i64 {
     header.as_ref().expect("every answer has a header").revision
 }
 
-/// If no connection was made, nothing was sent. After any other failure, the request may have
-/// arrived. An error about the request itself would be a bug of this test.
+/// Only a refused connection proves that nothing was sent.
 fn outcome_of(status: &Status) -> Outcome {
     let mut source = status.source();
     while let Some(error) = source {

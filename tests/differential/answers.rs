@@ -1,4 +1,4 @@
-//! Sends requests, and makes responses comparable: IDs and terms differ between clusters.
+//! Strips IDs and terms from responses.
 
 use jangada_server::proto::etcdserverpb::{
     CompactionResponse, DeleteRangeResponse, PutResponse, RangeResponse, ResponseHeader,
@@ -16,9 +16,8 @@ pub(crate) enum ComparableResponse {
     DeleteRange(DeleteRangeResponse),
     Txn(TxnResponse),
     Compact(CompactionResponse),
-    /// The code and the text.
     Refused(i32, String),
-    /// The request would have ended the process.
+    /// The request would crash etcd.
     NotAsked,
 }
 

@@ -1,5 +1,4 @@
-//! The same requests as JSON over the gateway, in each form that it accepts. Responses that differ
-//! are converted to messages for the table of known differences.
+//! The same requests over the JSON gateway.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -54,7 +53,6 @@ fn read<M: Message + Default>(name: &str, value: &Value) -> M {
     message.transcode_to().expect("both are made of the same description")
 }
 
-/// Returns the status, the comparable JSON, and its message.
 fn heard(request: &Request, answered: &Answered) -> (u16, Value, ComparableResponse) {
     let mut value = answered.json();
     strip(&mut value);
@@ -81,7 +79,6 @@ fn heard(request: &Request, answered: &Answered) -> (u16, Value, ComparableRespo
     (answered.status, value, answer)
 }
 
-/// Removes IDs and terms from the header. Responses within a transaction have none.
 fn strip(value: &mut Value) {
     if let Some(header) = value.get_mut("header").and_then(Value::as_object_mut) {
         for own in ["cluster_id", "member_id", "raft_term"] {

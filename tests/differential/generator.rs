@@ -1,5 +1,4 @@
-//! Random KV requests, valid and invalid. The seed and the revisions in the responses decide
-//! everything.
+//! Random KV requests, valid and invalid.
 
 use bytes::Bytes;
 use fastrand::Rng;
@@ -9,8 +8,6 @@ use jangada_server::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// Few keys, so that requests affect each other. They include prefixes, extreme bytes and invalid
-/// text.
 const KEYS: [&[u8]; 12] = [
     b"a",
     b"aa",
@@ -117,7 +114,6 @@ impl Generator {
         if self.one_in(6) { self.revision() } else { 0 }
     }
 
-    /// Sometimes outside the enum's `count` members.
     fn choice(&mut self, count: i32) -> i32 {
         if self.one_in(40) {
             return [count, -1, 77, i32::MAX][self.rng.usize(0..4)];
@@ -154,7 +150,7 @@ impl Generator {
         }
     }
 
-    /// Never sent in a transaction, where it would make the stores of etcd's versions diverge.
+    /// Not for transactions, where etcd's versions would diverge.
     fn unknown_sort(&mut self) -> RangeRequest {
         let unknown = [3, 5, -1, i32::MAX][self.rng.usize(0..4)];
         let range = self.range();
@@ -177,7 +173,6 @@ impl Generator {
     }
 
     fn delete_range(&mut self) -> DeleteRangeRequest {
-        // Mostly of one key: otherwise, the store would be almost empty all the time.
         let key = self.key();
         let range_end = if self.one_in(3) { self.range_end(&key) } else { Bytes::new() };
         DeleteRangeRequest { range_end, key, prev_kv: self.rng.bool() }
@@ -189,7 +184,6 @@ impl Generator {
             1 => self.revision,
             2 => self.compacted,
             3 => self.revision + 1,
-            // Not too close to the present, so that there is a past to read.
             _ => self.compacted + (self.revision - self.compacted) / 4,
         };
         CompactionRequest { revision, physical: self.rng.bool() }
@@ -234,7 +228,6 @@ impl Generator {
         RequestOp { request }
     }
 
-    /// Mostly at the present, because one invalid revision makes the whole transaction fail.
     fn range_in_txn(&mut self) -> RangeRequest {
         let range = self.range();
         if self.one_in(5) { range } else { RangeRequest { revision: 0, ..range } }
@@ -265,7 +258,6 @@ impl Generator {
         PutRequest { key, value: Bytes::from(vec![b'x'; bytes]), ..PutRequest::default() }
     }
 
-    /// Around the limit of operations, flat or in two levels.
     fn crowded_txn(&mut self) -> TxnRequest {
         let count = TXN_OPS_MAX - 1 + self.rng.usize(0..3);
         let range = |key: Bytes| RequestOp {
@@ -288,9 +280,8 @@ impl Generator {
     }
 }
 
-/// Removes flags that would crash etcd. A put that keeps a value or a lease must find its key,
-/// which etcd checks only before the transaction. Its rule against writing a key twice overlooks
-/// deletions without an end, which can remove the key first.
+/// Removes flags that crash etcd: `ignore_value` or `ignore_lease` on a key that an open-ended
+/// deletion removes first.
 fn sparing(mut txn: TxnRequest) -> TxnRequest {
     fn deletes_without_end(txn: &TxnRequest) -> bool {
         txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {

@@ -1,4 +1,4 @@
-//! HashKV of both: the same rows must have the same hash, compacted or not.
+//! Compares HashKV.
 
 use tonic::Status;
 
@@ -6,7 +6,7 @@ use jangada_server::proto::etcdserverpb::HashKvResponse;
 
 use crate::support::client::Client;
 
-/// The hashed revision, the compacted one, and the hash; or the error.
+/// Hashed revision, compacted revision and hash.
 type Hashed = Result<(i64, i64, u32), String>;
 
 fn hashed(answer: Result<HashKvResponse, Status>) -> Hashed {
@@ -15,8 +15,7 @@ fn hashed(answer: Result<HashKvResponse, Status>) -> Hashed {
     Ok((revision, answer.compact_revision, answer.hash))
 }
 
-/// Skips recently compacted revisions, for which etcd 3.4 and 3.5.1 return an error and later
-/// versions a hash.
+/// Skips recently compacted revisions, for which etcd's versions differ.
 pub(crate) async fn compare(compacted: i64, newest: i64, theirs: &mut Client, ours: &mut Client) {
     let mut revisions = vec![0, newest + 1000];
     revisions.extend((1 < compacted).then_some(1));

@@ -1,5 +1,4 @@
-//! Compares responses about members, leaders and alarms with etcd's. The known differences are in
-//! `table.rs`.
+//! Compares responses about members, leaders and alarms.
 
 use std::fmt::Write as _;
 
@@ -12,7 +11,6 @@ use crate::support::until;
 
 const NO_MEMBER: u64 = 4711;
 
-/// Needs a single-member cluster. Each line is a request and its response.
 pub(crate) async fn transcript(cluster: &Cluster) -> String {
     let mut recorder = Recorder::of(cluster).await;
     for bad in [&[][..], &["127.0.0.1:1"], &["http://127.0.0.1"], &["x"], &["ftp://a:1"]] {
@@ -32,7 +30,7 @@ pub(crate) async fn transcript(cluster: &Cluster) -> String {
     let learner = recorder.add(&["http://127.0.0.1:1"], true).await.expect("a learner may come");
     recorder.list().await;
     recorder.add(&["http://127.0.0.1:2"], true).await;
-    // With another URL: etcd makes the ID from the URLs and the current second.
+    // Another URL, because etcd derives the ID from the URLs and the current second.
     recorder.add(&["http://127.0.0.1:8", "http://127.0.0.1:1"], false).await;
     recorder.promote("the learner that does not run", learner).await;
     recorder.move_leader("the learner", learner).await;
@@ -78,7 +76,6 @@ pub(crate) async fn transcript(cluster: &Cluster) -> String {
     recorder.transcript
 }
 
-/// Sends requests to a follower that only a leader can serve.
 pub(crate) async fn ask_a_follower(cluster: &Cluster) -> String {
     let leader = cluster.leader().await;
     let follower = (leader + 1) % cluster.members.len();
@@ -102,7 +99,6 @@ struct Recorder<'c> {
 impl<'c> Recorder<'c> {
     async fn of(cluster: &'c Cluster) -> Recorder<'c> {
         let own = cluster.id(0).await;
-        // A member does not count as started before it has published its name.
         until(async || {
             let listed = cluster.client(0).member_list().await.ok()?;
             listed.members.iter().all(|member| !member.name.is_empty()).then_some(())
@@ -112,8 +108,8 @@ impl<'c> Recorder<'c> {
         Recorder { cluster, own, own_url, transcript: String::new() }
     }
 
-    /// Adds an entry between membership changes. etcd drops a change that comes before the last one
-    /// is applied, even if that was rejected.
+    /// Adds a put, because etcd drops a membership change that arrives before the previous one is
+    /// applied.
     async fn note_change(&mut self, question: &str, answer: &str) {
         self.note(question, answer);
         let put = self.cluster.client(0).put_key("between two changes", "").await;
@@ -204,7 +200,6 @@ fn shown(member: &Member) -> String {
     format!("{name:?} at {peer_ur_ls:?}, learner {is_learner}")
 }
 
-/// Members in an order that does not depend on their IDs.
 fn all(members: &[Member]) -> String {
     let mut members: Vec<String> = members.iter().map(shown).collect();
     members.sort();

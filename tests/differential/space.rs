@@ -1,5 +1,4 @@
-//! The same random requests under a NOSPACE alarm, and with a quota that is used up from the
-//! beginning.
+//! Requests under a NOSPACE alarm or an exhausted quota.
 
 use fastrand::Rng;
 use jangada_server::proto::etcdserverpb as pb;
@@ -21,7 +20,7 @@ const WITHOUT_SPACE: usize = 250;
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// This member does not exist, so it cannot clear its alarm.
+/// Does not exist, so it cannot clear its alarm.
 const MEMBER: u64 = 7;
 
 struct Side {
@@ -89,7 +88,6 @@ impl Side {
                 Lease::List => {
                     let listed = leases.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner();
                     let mut ids: Vec<i64> = listed.leases.iter().map(|lease| lease.id).collect();
-                    // A known difference: etcd lists them by their remaining time.
                     ids.sort_unstable();
                     format!("{ids:?}")
                 }
@@ -104,7 +102,7 @@ fn refused(status: &Status) -> String {
     format!("refused: {:?} {}", status.code(), status.message())
 }
 
-/// etcd accepts a write in a nested transaction without space, so the stores would differ.
+/// etcd accepts a nested put without space.
 fn hides_a_put(request: &Request) -> bool {
     fn hides(txn: &pb::TxnRequest, depth: usize) -> bool {
         txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
@@ -116,16 +114,15 @@ fn hides_a_put(request: &Request) -> bool {
     matches!(request, Request::Txn(txn) if hides(txn, 0))
 }
 
-/// etcd checks the quota before anything else in a request. Jangada reports what is wrong with a
-/// request that could never be executed.
+/// etcd checks the quota before it validates a request.
 fn looks_at_the_quota_first(etcd: &ComparableResponse, ours: &ComparableResponse) -> bool {
     let invalid = Code::InvalidArgument as i32;
     let bad = matches!(ours, ComparableResponse::Refused(code, _) if *code == invalid);
     bad && etcd.is_refused_with(NO_SPACE)
 }
 
-/// etcd 3.5.1 rejects every transaction once the quota is used up. There is nothing to delete then,
-/// so the stores stay equal.
+/// etcd 3.5.1 rejects every transaction without space. There is nothing to delete then, so the
+/// stores stay equal.
 fn refuses_every_transaction(version: &str, request: &Request, etcd: &ComparableResponse) -> bool {
     version == "3.5.1" && matches!(request, Request::Txn(_)) && etcd.is_refused_with(NO_SPACE)
 }

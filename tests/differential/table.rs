@@ -1,4 +1,4 @@
-//! The known differences, each with its name and its reason. Everything else must be equal.
+//! The known differences from etcd.
 
 use jangada_server::proto::etcdserverpb::range_request::SortTarget;
 use jangada_server::proto::etcdserverpb::{
@@ -69,8 +69,6 @@ const TIES: Difference = Difference {
     },
 };
 
-/// Whether two responses to a sorted range have the same sort values in the same order and, if no
-/// limit divides equal ones, the same keys.
 fn is_equal_but_for_ties(
     request: &RangeRequest,
     etcd: &RangeResponse,
@@ -93,7 +91,6 @@ fn is_equal_but_for_ties(
     theirs_by == ours_by && whole && rest
 }
 
-/// The value by which a key is sorted; `None` if the order is that of the keys, which has no ties.
 fn sort_value(request: &RangeRequest, kv: &KeyValue) -> Option<Vec<u8>> {
     let number = |number: i64| Some(number.to_be_bytes().to_vec());
     match SortTarget::try_from(request.sort_target).ok()? {
@@ -129,7 +126,6 @@ fn is_txn_equal_but_for_ties(request: &TxnRequest, etcd: &TxnResponse, ours: &Tx
     })
 }
 
-/// Whether the request would crash this version of etcd.
 pub(crate) fn is_deadly(version: &str, request: &Request) -> bool {
     let unknown_target =
         matches!(request, Request::Range(range) if !(0..5).contains(&range.sort_target));
@@ -147,16 +143,16 @@ fn is_before(version: &str, major: u32, minor: u32) -> bool {
     found < (major, minor)
 }
 
-/// The known differences in responses about members and alarms: etcd's line, and Jangada's.
+/// etcd's line, and Jangada's.
 const KNOWN_OF_MEMBERS: [(&str, &str); 4] = [
-    // etcd sorts the URLs of a member that is added, but not those of an update.
+    // etcd does not sort the URLs of an update.
     (
         "list: [\"\" at [\"http://127.0.0.1:3\", \"http://127.0.0.1:2\"], ",
         "list: [\"\" at [\"http://127.0.0.1:2\", \"http://127.0.0.1:3\"], ",
     ),
-    // etcd forgets that a member is a learner when its URLs are updated (#13196 and others).
+    // etcd clears the learner flag on an update (#13196).
     ("127.0.0.1:3\"], learner false; ", "127.0.0.1:3\"], learner true; "),
-    // etcd 3.4 and 3.5 raise an alarm without a kind; later ones do not.
+    // etcd 3.4 and 3.5 raise an alarm without a kind.
     ("alarm Activate 7 None: [NONE of 7]", "alarm Activate 7 None: []"),
     ("alarm Deactivate 7 None: [NONE of 7]", "alarm Deactivate 7 None: []"),
 ];

@@ -1,16 +1,10 @@
-//! Watchers on a real etcd and on Jangada must receive the same reports and events.
+//! Compares watches with etcd's.
 //!
-//! How events are divided into responses does not matter. But those of one revision come together,
-//! and those of an ending lease are in key order.
-//!
-//! Four differences are known:
-//! - When a compaction ends a watcher, our header contains the newest revision, and etcd's contains
-//!   none.
-//! - Such a watcher is gone from our stream. In etcd, the client must cancel it, too.
-//! - etcd serves watchers that start in the past every 100 ms, and reports progress before that
-//!   ([`Side::settle`] waits for it).
-//! - If a compaction comes first, etcd ends such a watcher, even if there was nothing to send. Ours
-//!   has already received everything.
+//! Known differences:
+//! - When a compaction ends a watcher, etcd's header has no revision.
+//! - In etcd, the client must still cancel such a watcher.
+//! - etcd serves watchers of past revisions every 100 ms, and reports progress before that.
+//! - A compaction in between ends them, even if there was nothing to send.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -36,10 +30,8 @@ const WRITES: usize = 600;
 
 const WATCHERS_MAX: usize = 24;
 
-/// Few IDs, so that requests affect each other.
 const LEASES: std::ops::Range<i64> = 1..5;
 
-/// The lease that expires by itself.
 const LEFT: i64 = 9;
 
 /// A watcher that is created and cancelled at once.
@@ -54,10 +46,8 @@ pub(crate) struct Side {
     address: String,
     requests: mpsc::UnboundedSender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,
-    /// What was reported about watchers, in response to requests and when they were ended.
     said: Vec<String>,
     events: BTreeMap<i64, Vec<String>>,
-    /// The last revision of each watcher's events.
     last: BTreeMap<i64, i64>,
     progress: i64,
 }
@@ -80,8 +70,7 @@ impl Side {
         let leases = LeaseClient::new(channel.clone());
         let mut client = WatchClient::new(channel);
         let (requests, receiver) = mpsc::unbounded_channel();
-        // A watcher that is never ended, so that there is always one with progress. etcd does not
-        // open the stream before it has something to send.
+        // A permanent watcher: etcd opens the stream only when it has something to send.
         let request = pb::WatchCreateRequest {
             key: Bytes::from_static(b"nothing"),
             watch_id: 99,
@@ -117,7 +106,6 @@ impl Side {
         let response = response.expect("the stream does not end");
         let (id, header) = (response.watch_id, response.header.expect("it has a header"));
         if response.created || response.canceled {
-            // etcd reports no revision when a compaction ends a watcher.
             let of_compaction = response.compact_revision != 0;
             let revision = if of_compaction { 0 } else { header.revision };
             self.said.push(format!(
@@ -143,7 +131,6 @@ impl Side {
         assert!(last < Some(first), "the events of a revision come together, and in order");
     }
 
-    /// Sends a request and waits until something is reported about a watcher.
     async fn asked(&mut self, request: RequestUnion) {
         let before = self.said.len();
         self.ask(request);
@@ -152,7 +139,6 @@ impl Side {
         }
     }
 
-    /// Waits until the server has served every watcher that starts in the past.
     async fn settle(&self) {
         until(async || {
             let metrics = get_http(&self.address, "/metrics").await?;
@@ -170,7 +156,6 @@ impl Side {
         last.is_some_and(|said| said.contains("created false canceled true"))
     }
 
-    /// Cancels a watcher, and removes this from what is compared.
     async fn cancel_quietly(&mut self, watch_id: i64) {
         self.asked(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id })).await;
         let said = self.said.pop().expect("something was said");
@@ -211,11 +196,9 @@ impl Side {
         answer.unwrap_or_else(|status| refused(&status))
     }
 
-    /// Waits until every watcher has received everything up to a revision.
     async fn sync(&mut self, revision: i64) {
         while self.progress < revision {
             self.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-            // Takes whatever arrives in the meantime.
             let _ = tokio::time::timeout(ASK_AGAIN, async {
                 while self.progress < revision {
                     self.take().await;
@@ -255,14 +238,11 @@ fn shown(event: &Event) -> String {
 struct Generator {
     rng: Rng,
     revision: i64,
-    /// Watchers that were created and not ended by a request.
     watching: Vec<i64>,
-    /// Those that etcd may not have served yet: their IDs, and where they start.
+    /// ID and start of the watchers that etcd may not have served yet.
     fresh: Vec<(i64, i64)>,
     compacted: i64,
-    /// Watchers that etcd has ended because of a compaction before it had served them.
     ended_unseen: usize,
-    /// Watchers that both have ended because of a compaction, and that had to be cancelled in etcd.
     ended: usize,
     chosen: i64,
 }
@@ -274,7 +254,6 @@ impl Generator {
 
     fn put(&mut self) -> pb::PutRequest {
         let value = Bytes::from("v".repeat(self.rng.usize(0..40)));
-        // If the lease does not exist, the whole write is rejected.
         let lease = if self.rng.u8(0..6) == 0 { self.rng.i64(LEASES) } else { 0 };
         pb::PutRequest { key: self.key(), value, lease, ..pb::PutRequest::default() }
     }
@@ -434,7 +413,6 @@ async fn create(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
     }
 }
 
-/// Half of the time, does not wait for etcd to serve every watcher first.
 async fn compact(generator: &mut Generator, theirs: &mut Side, ours: &mut Side, at: &str) {
     if generator.rng.bool() {
         theirs.settle().await;
@@ -459,8 +437,7 @@ async fn compact(generator: &mut Generator, theirs: &mut Side, ours: &mut Side, 
     }
     generator.compacted = revision;
     theirs.settle().await;
-    // Everything about watchers has been sent by now. The response to a request comes after that,
-    // but not always in etcd, which chooses between the two at random.
+    // Twice, because etcd may send a response before earlier reports.
     for _ in 0..2 {
         tokio::join!(theirs.fence(), ours.fence());
     }
@@ -479,14 +456,12 @@ async fn compact(generator: &mut Generator, theirs: &mut Side, ours: &mut Side, 
         theirs.cancel_quietly(id).await;
         ours.cancel_quietly(id).await;
         generator.watching.retain(|other| *other != id);
-        // What etcd had sent until then was correct.
         let (told, all) = (theirs.events.remove(&id), ours.events.remove(&id));
         let (told, all) = (told.unwrap_or_default(), all.unwrap_or_default());
         assert!(all.starts_with(&told), "{at}: {told:?}\n{all:?}");
     }
 }
 
-/// Creates a lease with some keys, and lets it expire.
 async fn leave(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
     let request = LeaseRequest::Grant { id: LEFT, ttl: 1 };
     let (expected, found) = tokio::join!(theirs.lease(&request), ours.lease(&request));
@@ -499,7 +474,6 @@ async fn leave(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
         let answer = both.1.expect("it is written");
         generator.revision = answer.header.expect("it has a header").revision;
     }
-    // All of its keys are deleted in one revision.
     generator.revision += 1;
     for side in [&mut *theirs, &mut *ours] {
         until(async || {
@@ -514,7 +488,6 @@ async fn leave(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
 }
 
 async fn sync(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
-    // Every watcher starts within this many more writes.
     for _ in 0..4 {
         let (key, value) = (Bytes::from_static(b"k3"), Bytes::from_static(b"fence"));
         let put = pb::PutRequest { key, value, ..pb::PutRequest::default() };
@@ -533,7 +506,6 @@ async fn sync(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {
     }
     assert_eq!(ours.events, theirs.events);
     let (mut said, mut expected) = (ours.said.clone(), theirs.said.clone());
-    // Reports about two different watchers come in any order.
     said.sort();
     expected.sort();
     assert_eq!(said, expected);

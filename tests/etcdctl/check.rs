@@ -1,4 +1,4 @@
-//! etcdctl's checks of a cluster's performance.
+//! `etcdctl check`.
 
 use crate::support::cluster::Cluster;
 use crate::support::{run, third_party};
@@ -12,7 +12,6 @@ fn etcdctl_measures_what_data_takes_by_the_metrics() {
         let cluster = Cluster::three().await;
         let endpoints = addresses(&cluster);
         let first = endpoints.split(',').next().expect("there are three");
-        // Longer than for other commands, because it writes ten thousand keys.
         let words = ["check", "datascale", "--load=s", "--prefix=check/", "--command-timeout=120s"];
         let printed = etcdctl(program, first, &words);
         let text = format!("{}{}", printed.out, printed.error);
@@ -22,7 +21,6 @@ fn etcdctl_measures_what_data_takes_by_the_metrics() {
     });
 }
 
-/// Speed does not matter here, so a check may report FAIL, but not an error.
 #[test]
 fn etcdctl_measures_puts_for_a_minute() {
     let etcdctls = third_party::etcdctls();

@@ -1,4 +1,4 @@
-//! etcdctl's commands about hashes and space.
+//! `etcdctl` hashes and defragmentation.
 
 use serde_json::Value;
 
@@ -6,7 +6,6 @@ use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::{run, third_party};
 use crate::{LIMIT, addresses, etcdctl};
 
-/// The hash of each endpoint, and the revision that was hashed.
 fn hashes(program: &third_party::Etcd, cluster: &Cluster) -> Vec<(u64, i64)> {
     let printed = etcdctl(program, &addresses(cluster), &["endpoint", "hashkv", "-w=json"]);
     assert!(printed.success, "{printed:?}");
@@ -38,7 +37,6 @@ fn etcdctl_hashes_and_defragments_members_as_those_of_etcd() {
                     assert!(printed.success, "{words:?}: {printed:?}");
                 }
             }
-            // After a linearizable read, a member has applied the last entry.
             for member in 0..3 {
                 ours.client(member).get_key("b").await.expect("it serves");
             }

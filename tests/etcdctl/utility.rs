@@ -1,4 +1,4 @@
-//! `etcdutl`, etcd's program for files, on our snapshots.
+//! `etcdutl` on our snapshots.
 
 use std::path::Path;
 use std::process::Command;
@@ -18,7 +18,6 @@ fn etcdutl(path: &Path, words: &[&str]) -> String {
 
 #[test]
 fn etcdutl_examines_and_restores_our_snapshots() {
-    // It is in the folder of an etcdctl of version 3.5 or later.
     let other = |etcdctl: &third_party::Etcd| {
         let path = etcdctl.path.with_file_name("etcdutl");
         path.exists().then(|| (etcdctl.clone(), path))

@@ -1,4 +1,4 @@
-//! `etcdctl watch` in all its forms: it must print the same as against a real etcd.
+//! `etcdctl watch`, compared with etcd.
 
 use std::process::Command;
 
@@ -10,7 +10,6 @@ use crate::support::process::Process;
 use crate::support::third_party::Etcd;
 use crate::support::until;
 
-/// What is watched, with words separated by a bar. Each of these receives the last write.
 const WATCHES: &[&str] = &[
     "w/a|--rev=2",
     "w/a|--rev=2|--prev-kv",
@@ -34,7 +33,6 @@ async fn write(cluster: &Cluster) {
     client.delete_range(delete).await.expect("a healthy cluster");
 }
 
-/// Writes keys once all watchers have started. The last write marks the end for each of them.
 async fn write_the_end(cluster: &Cluster) {
     for (key, value) in [("w/a", ""), ("w/b", "8"), ("w/a", "the end"), ("w/b", "the end")] {
         cluster.client(0).put_key(key, value).await.expect("a healthy cluster");
@@ -53,8 +51,6 @@ fn start(program: &Etcd, cluster: &Cluster, watch: &str, number: usize) -> Proce
     Process::start(&name, command, &log)
 }
 
-/// What was printed, without what differs between clusters, or depends on how events are divided
-/// into responses.
 fn printed(process: &Process) -> Vec<String> {
     let mut lines = Vec::new();
     for line in process.log().lines() {
@@ -69,8 +65,6 @@ fn printed(process: &Process) -> Vec<String> {
     lines
 }
 
-/// Whether the last event was printed: in plain text, in base64 or in hexadecimal digits. Where
-/// commands run for events, the last one prints it in quotes.
 fn has_ended(form: &str, process: &Process) -> bool {
     let log = process.log();
     if form.contains("printenv") {
@@ -92,12 +86,9 @@ pub(crate) async fn watch(program: &Etcd, theirs: &Cluster, ours: &Cluster) {
             (*form, theirs, ours)
         })
         .collect();
-    // Programs that watch from now on have created their watcher. The others may still do so,
-    // because they start in the past.
     tokio::join!(write_the_end(theirs), write_the_end(ours));
     for (form, theirs, ours) in &running {
         until(async || (has_ended(form, theirs) && has_ended(form, ours)).then_some(())).await;
-        // If two keys are watched, there are two last events.
         until(async || (printed(ours).len() == printed(theirs).len()).then_some(())).await;
         let (mut ours, mut theirs) = (printed(ours), printed(theirs));
         if form.contains("printenv") {

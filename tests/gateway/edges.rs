@@ -1,10 +1,9 @@
-//! Which requests `--host-whitelist` and `--cors` accept, compared with a real etcd.
+//! `--host-whitelist` and `--cors`, compared with etcd.
 
 use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::http::Http;
 use crate::websocket;
 
-/// A member that accepts one name in addition to its address, and one origin.
 pub(crate) async fn start(program: Program) -> Cluster {
     let plan = Plan::new(program, 1).flag("host-whitelist", "db.example,127.0.0.1");
     plan.flag("cors", "https://a.example:443").start().await
@@ -13,13 +12,10 @@ pub(crate) async fn start(program: Program) -> Cluster {
 const CORS: [&str; 3] =
     ["access-control-allow-origin", "access-control-allow-methods", "access-control-allow-headers"];
 
-/// Each path with each method, host and origin: the status and the headers for browsers must be
-/// equal, except that calls from other origins are refused.
 pub(crate) async fn compare(version: &str, theirs: &Cluster, ours: &Cluster) {
     let urls = [&theirs.members[0].client_url, &ours.members[0].client_url];
     let [mut theirs, mut ours] = [Http::connect(urls[0]).await, Http::connect(urls[1]).await];
-    // A page whose host name points to this machine's address sends requests with that name
-    // (CVE-2018-5702).
+    // DNS rebinding (CVE-2018-5702).
     let hosts =
         ["db.example", "db.example:2379", "127.0.0.1:1", "evil.example", "evil.example:2379"];
     let origins = ["https://a.example:443", "https://b.example:443", "null", ""];
@@ -41,7 +37,7 @@ pub(crate) async fn compare(version: &str, theirs: &Cluster, ours: &Cluster) {
                 let etcd = theirs.ask(method, path, &headers, body).await;
                 let found = ours.ask(method, path, &headers, body).await;
                 let what = format!("{method} {path} {headers:?} compared with etcd {version}");
-                // etcd carries out such a call, and only keeps the page from reading the response.
+                // etcd executes such a call, and only hides the response from the page.
                 let is_blind =
                     method == "POST" && ["https://b.example:443", "null"].contains(&origin);
                 let status = if is_blind && etcd.status == 200 { 403 } else { etcd.status };
@@ -55,7 +51,7 @@ pub(crate) async fn compare(version: &str, theirs: &Cluster, ours: &Cluster) {
     }
 }
 
-/// A browser does not ask before a page opens a websocket, so the server must check. etcd does not.
+/// Websockets have no preflight, so the server must check. etcd does not.
 pub(crate) async fn pages_open_no_websocket_from_elsewhere(ours: &Cluster) {
     let url = &ours.members[0].client_url;
     let open = async |origin| {

@@ -1,4 +1,4 @@
-//! Unchanged clients from PyPI, and a client that needs only Python's standard library.
+//! Python clients.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -23,7 +23,6 @@ fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("third_party").join(name)
 }
 
-/// The script receives a member's host and port, and prints `passed` on success.
 fn drive(module: &str, name: &str) {
     let Some(python) = python(module) else {
         return third_party::skip(&format!("Python with the module {module}"));

@@ -1,4 +1,4 @@
-//! Compares the responses of a real etcd's gateway with ours.
+//! Compares the gateway's responses with etcd's.
 
 use serde_json::Value;
 
@@ -8,13 +8,13 @@ use crate::support::http::{Answered, Http};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Known {
     Equal,
-    /// Equal to the response of 3.5, but not to that of 3.4, for this reason.
+    /// Equal from 3.5 on.
     Newer(&'static str),
-    /// As the given one up to 3.5. From 3.6 on, etcd differs for this reason.
+    /// As given up to 3.5, and different from 3.6 on.
     Older(&'static Known, &'static str),
-    /// The text of an error: what Go's library reports about JSON that it cannot decode.
+    /// Only the error text differs.
     Text,
-    /// The whole response. Ours has this status, for this reason.
+    /// The whole response differs. Ours has this status.
     ComparableResponse(u16, &'static str),
 }
 
@@ -25,9 +25,8 @@ const AS_3_6: &str =
 
 const UNKNOWN_NAME: &str = "it takes an unknown name for the default";
 
-/// `a` is `YQ==`, `b` is `Yg==`. A word with `@` stands for a value that differs between the sides.
-/// A put separates membership changes: etcd drops a change that comes before the last one is
-/// applied, even if that was rejected.
+/// `@name` stands for a value that differs between the sides. Puts separate membership changes,
+/// which etcd could otherwise drop.
 const STEPS: &[(&str, &str, Known)] = &[
     ("kv/put", r#"{"key":"YQ==","value":"MQ=="}"#, Equal),
     ("kv/range", r#"{"key":"YQ=="}"#, Equal),
@@ -159,7 +158,6 @@ const STEPS: &[(&str, &str, Known)] = &[
     ("kv/put/", "{}", Equal),
 ];
 
-/// Methods other than POST, and headers: path, method, header, known difference.
 const OTHERS: &[(&str, &str, (&str, &str), Known)] = &[
     ("/v3/kv/range", "GET", ("accept", "*/*"), Equal),
     ("/v3/kv/range", "PUT", ("accept", "*/*"), Equal),
@@ -173,7 +171,6 @@ const OTHERS: &[(&str, &str, (&str, &str), Known)] = &[
     ("/v3alpha/kv/range", "POST", ("accept", "*/*"), Equal),
 ];
 
-/// A status, a type, and each line of the body.
 type Heard = (u16, String, Vec<Value>);
 
 fn heard(answered: &Answered) -> Heard {
@@ -186,7 +183,6 @@ fn heard(answered: &Answered) -> Heard {
 
 struct Side {
     http: Http,
-    /// The values that only this side has, after the names that stand for them.
     own: Vec<(&'static str, String)>,
 }
 
@@ -199,8 +195,6 @@ impl Side {
         Side { http, own: [("@member", id)].into_iter().chain(urls).collect() }
     }
 
-    /// Sends a request with this side's values in place of the names. Returns the response with the
-    /// names.
     async fn post(&mut self, path: &str, body: &str) -> Answered {
         let replace = |body: String, (name, own): &(_, String)| body.replace(name, own);
         let body = self.own.iter().fold(body.to_owned(), replace);
@@ -217,8 +211,6 @@ impl Side {
     }
 }
 
-/// Removes IDs and terms from every header, and makes the order of members independent of their
-/// IDs.
 pub(crate) fn strip(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -248,7 +240,6 @@ fn compare(what: &str, version: &str, known: Known, etcd: &Answered, ours: &Answ
     };
     let (mut etcd, mut ours) = (heard(etcd), heard(ours));
     if version.starts_with("3.4.") && etcd.0 == 412 {
-        // Later versions return 400 if a request does not fit the present state.
         etcd.0 = 400;
     }
     match known {

@@ -1,4 +1,4 @@
-//! Calls over websockets, compared with a real etcd.
+//! Calls over websockets.
 
 use futures_util::{SinkExt, StreamExt};
 use serde_json::Value;
@@ -14,7 +14,6 @@ pub(crate) struct Socket {
     pub(crate) protocol: Option<String>,
 }
 
-/// A rejection returns its status and message.
 pub(crate) async fn open(
     url: &str,
     path: &str,
@@ -46,12 +45,10 @@ impl Socket {
         self.stream.send(Message::text(text)).await.expect("the member listens");
     }
 
-    /// Sends more than the member accepts, which may close the connection before the end.
     pub(crate) async fn send_too_much(&mut self, text: &str) {
         let _ = self.stream.send(Message::text(text)).await;
     }
 
-    /// The next message, without what differs between clusters; `None` after the last one.
     pub(crate) async fn next(&mut self) -> Option<Value> {
         loop {
             match self.stream.next().await? {
@@ -77,7 +74,7 @@ impl Socket {
     }
 }
 
-/// A path, what is sent, and how many messages follow.
+/// Path, requests, and the number of responses.
 const CALLS: &[(&str, &[&str], usize)] = &[
     ("/v3/watch", &[r#"{"create_request":{"key":"YQ=="}}"#], 1),
     ("/v3beta/watch?method=POST", &[r#"{"create_request":{"key":"YQ=="}}"#], 1),
@@ -110,7 +107,6 @@ pub(crate) async fn compare(version: &str, etcd: &str, ours: &str) {
     }
 }
 
-/// Each takes several fragments.
 pub(crate) async fn large_responses_arrive_whole(url: &str) {
     let (key, value) = ("bGFyZ2U=", "AAAA".repeat(30_000));
     let mut watch = open(url, "/v3/watch", &[]).await.expect("it is served");

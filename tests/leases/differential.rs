@@ -1,4 +1,4 @@
-//! The same random requests about leases to a real etcd and to Jangada.
+//! Compares random lease requests with etcd.
 
 use fastrand::Rng;
 use jangada_server::proto::etcdserverpb as pb;
@@ -30,7 +30,6 @@ enum Request {
 }
 
 fn next(rng: &mut Rng) -> Request {
-    // Few IDs, so that requests affect each other.
     let id = match rng.u32(0..12) {
         0 => 0,
         1 => -7,
@@ -43,8 +42,6 @@ fn next(rng: &mut Rng) -> Request {
                 0 => 9_000_000_000,
                 1 => 9_000_000_001,
                 2 => i64::MAX,
-                // Raised to the minimum, which would soon be over. So only longer ones are
-                // compared.
                 _ => rng.i64(1_000..2_000),
             };
             // etcd chooses another ID than Jangada.
@@ -82,7 +79,6 @@ impl Clients {
         Clients { leases: leases(cluster, member), kv: cluster.client(member) }
     }
 
-    /// The response without what differs between clusters, and without what depends only on time.
     async fn ask(&mut self, request: &Request) -> String {
         self.answer(request).await.unwrap_or_else(|status| refused(&status))
     }
@@ -113,7 +109,6 @@ impl Clients {
                 let listed: Response<_> = leases.lease_leases(LeaseLeasesRequest {}).await?;
                 let mut ids: Vec<i64> =
                     listed.into_inner().leases.iter().map(|lease| lease.id).collect();
-                // The order depends on when each cluster received its requests.
                 ids.sort_unstable();
                 format!("{ids:?}")
             }

@@ -1,4 +1,4 @@
-//! etcdctl and `jangada`, about leases, locks and elections.
+//! The lease, lock and election commands.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Output, Stdio};
@@ -140,7 +140,6 @@ fn waiting(cluster: &Cluster, name: &str) -> usize {
     keys.lines().filter(|line| !line.is_empty()).count()
 }
 
-/// The last word, which is the create revision.
 fn token(line: &str) -> i64 {
     let word = line.split_whitespace().last().expect("key and revision");
     word.parse().unwrap_or_else(|_| panic!("no revision: {line}"))
@@ -190,8 +189,6 @@ fn jangada_holds_locks_and_stands_for_election_one_after_the_other() {
     });
 }
 
-/// If the member that a client uses restarts, the client loses its place in the queue, and nothing
-/// else.
 #[test]
 fn locks_and_elections_go_on_while_members_start_again() {
     run(LIMIT, async {
@@ -254,7 +251,6 @@ fn a_listener_leaves_a_frozen_member() {
     });
 }
 
-/// A signal to `lock` goes to its command, and the lock is held until the command has ended.
 #[test]
 fn a_lock_is_held_until_its_command_ends() {
     run(LIMIT, async {
@@ -396,7 +392,6 @@ fn etcdctl_and_jangada_wait_for_one_another() {
         let cluster = Cluster::three().await;
         let mut ours = Running::start(jangada(&cluster, &["lock", "name"]));
         let held = ours.line();
-        // An interrupted `lock` without a command releases the lock.
         ours.interrupt();
         let printed = ran(jangada(&cluster, &["lock", "name", "--", "true"]));
         assert_eq!(printed, "");

@@ -1,5 +1,4 @@
-//! A proxy that lets a number of gRPC calls pass and holds back the rest. It stops the command
-//! between any two of its requests, without a hook in the binary.
+//! A proxy that holds back gRPC calls, to stop the command between any two requests.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +22,6 @@ pub(crate) struct Gate {
 
 struct Shared {
     calls: Semaphore,
-    /// A permit for each call that was held back.
     held: Semaphore,
 }
 
@@ -33,7 +31,6 @@ impl Gate {
         Gate { shared, listeners: JoinSet::new() }
     }
 
-    /// An endpoint that leads through the gate to the cluster's first member.
     pub(crate) async fn to(&mut self, cluster: &Cluster) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let endpoint = listener.local_addr().expect("it is bound").to_string();
@@ -48,12 +45,10 @@ impl Gate {
         endpoint
     }
 
-    /// Waits until one more call is held back.
     pub(crate) async fn holds(&self) {
         self.shared.held.acquire().await.expect("it is never closed").forget();
     }
 
-    /// Lets more calls pass.
     pub(crate) fn admit(&self, calls: usize) {
         self.shared.calls.add_permits(calls);
     }

@@ -1,4 +1,4 @@
-//! Clients that keep working while their address moves: random writers, and a watcher.
+//! Writers and a watcher that keep working while their address moves.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -20,7 +20,6 @@ use crate::support::until;
 
 const WRITERS: u64 = 4;
 
-/// A writer's pause, which leaves the processors to the migration.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Revision, key and value.
@@ -30,11 +29,10 @@ pub(crate) type Puts = BTreeSet<(i64, Bytes, Bytes)>;
 pub(crate) struct Load {
     members: RefCell<Vec<Channel>>,
     moved: tokio::sync::Notify,
-    /// Writers wait once they have reached this revision, so that a slow machine can keep up.
+    /// Writers wait at this revision, so that a slow host can keep up.
     pub(crate) revision_max: Cell<i64>,
     pub(crate) acknowledged: RefCell<Puts>,
     pub(crate) watched: RefCell<Puts>,
-    /// The last revision that the watcher has received.
     pub(crate) revision: Cell<i64>,
 }
 
@@ -44,20 +42,18 @@ pub(crate) fn channel(cluster: &Cluster, member: usize) -> Channel {
 }
 
 impl Load {
-    /// Moves the clients' address.
     pub(crate) fn move_to(&self, cluster: &Cluster) {
         self.members.replace((0..cluster.members.len()).map(|m| channel(cluster, m)).collect());
         self.moved.notify_waiters();
     }
 
-    /// Waits for this many more revisions. The writers continue for some more.
     pub(crate) async fn advance(&self, revisions: i64) -> i64 {
         let wanted = self.revision.get() + revisions;
         self.revision_max.set(wanted + 150);
         until(async || (wanted <= self.revision.get()).then_some(wanted)).await
     }
 
-    /// Runs on a new cluster until it is dropped. Leases get `ttl` seconds, and are not renewed.
+    /// Needs a new cluster. Leases get `ttl` seconds, and are not renewed.
     pub(crate) async fn run(&self, ttl: i64) {
         let seed = std::env::var("JANGADA_SEED").ok().and_then(|seed| seed.parse().ok());
         let seed = seed.unwrap_or_else(|| fastrand::u64(..));
@@ -68,7 +64,6 @@ impl Load {
                 tokio::time::sleep(PAUSE).await;
                 if self.revision.get() < self.revision_max.get() {
                     let write = self.write(&mut rng, &mut lease, ttl);
-                    // Refusals and killed members are part of the test.
                     let _ = tokio::time::timeout(Duration::from_secs(1), write).await;
                 }
             }
@@ -137,7 +132,6 @@ impl Load {
         Ok(())
     }
 
-    /// Resumes the watch, as etcd's clients do, and checks that no revision is missing.
     async fn watch(&self) -> Result<(), Status> {
         let (key, range_end, start_revision) = ("\0".into(), "\0".into(), self.revision.get() + 1);
         let create =

@@ -17,7 +17,6 @@ const MEMBERS_MAX: usize = 5;
 
 const COPIED: &str = "runs on a cloned or an older copy of its data directory";
 
-/// Flags that an operator tries. A restart without one of them resets it.
 const FLAGS: [&str; 4] = [
     "--election-timeout=500",
     "--heartbeat-interval=50",
@@ -48,7 +47,6 @@ enum Action {
     RenewTokens,
 }
 
-/// Actions that combine well are repeated, so that they are chosen more often.
 const ACTIONS: [Action; 26] = {
     use Action as A;
     [
@@ -82,8 +80,7 @@ const ACTIONS: [Action; 26] = {
 };
 
 impl Operator {
-    /// A copy of a disk may run only while the others are a quorum that knows the member
-    /// (`docs/operations.md`).
+    /// A disk's copy may run only while a quorum knows the member (`docs/operations.md`).
     fn may(&self, action: Action) -> bool {
         let count = self.members.len();
         let learns = self.members.values().any(|standing| standing.role == Role::Learner);
@@ -114,7 +111,6 @@ impl Operator {
     }
 
     pub(crate) async fn act(&mut self) {
-        // Clients write in the meantime.
         tokio::time::sleep(Duration::from_millis(self.rng.u64(..500))).await;
         let action = loop {
             let action = ACTIONS[self.rng.usize(..ACTIONS.len())];
@@ -270,7 +266,6 @@ impl Operator {
         }
     }
 
-    /// Replaces a member's disk with an older image. It catches up, or ends and is replaced.
     async fn roll_back(&mut self, member: usize) {
         self.end(member).await;
         let data = self.cluster.members[member].data.clone();
@@ -287,7 +282,6 @@ impl Operator {
         self.settle_copied(member).await;
     }
 
-    /// Waits until a member serves, or has detected that it runs on a copy. Then it is replaced.
     async fn settle_copied(&mut self, member: usize) {
         let since = Instant::now();
         let settles = until(async || {
@@ -306,7 +300,6 @@ impl Operator {
         self.join(member, Role::Awaited).await;
     }
 
-    /// Two machines run as one member until one of them ends.
     async fn clone_machine(&mut self, member: usize) {
         self.end(member).await;
         let clone = self.cluster.lay_out();
@@ -353,7 +346,6 @@ impl Operator {
         let urls = [self.cluster.members[member].peer_url.clone()];
         let added = until(async || {
             let mut client = self.cluster.client(asked);
-            // A response may have been lost, but the list has every member.
             let _ = client.member_add(&urls, role == Role::Learner).await;
             let listed = client.member_list().await.ok()?.members;
             let added = listed.iter().find(|listed| listed.peer_ur_ls == urls)?.id;
@@ -389,7 +381,6 @@ impl Operator {
         self.members.get_mut(&learner).expect("it is a member").role = Role::Awaited;
     }
 
-    /// The server may refuse the single request, and the member may have just restarted.
     async fn remove(&mut self) {
         let member = self.any(|_| true);
         let asked = self.other_than(member);
@@ -404,7 +395,6 @@ impl Operator {
             };
             let refusals = [ApiError::Unhealthy, ApiError::MemberNotEnoughStarted];
             match status.code() {
-                // The first response was lost.
                 Code::NotFound => Some(None),
                 _ if refusals.iter().any(|it| it.text() == status.message()) => Some(Some(status)),
                 _ => None,
@@ -432,7 +422,6 @@ impl Operator {
         self.left(member).await;
     }
 
-    /// A member was removed: its process must end.
     async fn left(&mut self, member: usize) {
         let standing = self.members.remove(&member).expect("it was a member");
         self.clients.forget(member);
@@ -445,8 +434,6 @@ impl Operator {
         }
     }
 
-    /// A member starts on an empty disk, is rejected, and becomes a new member with what the
-    /// rejected start has left.
     async fn lose_disk(&mut self, member: usize) {
         self.end(member).await;
         self.tell(format_args!("member {member} loses its disk"));
@@ -459,12 +446,11 @@ impl Operator {
         self.join(member, Role::Awaited).await;
     }
 
-    /// All members but one are lost. It continues alone, and new ones join.
     async fn force_new_cluster(&mut self) {
         let mut voters = self.serving();
         voters.retain(|member| self.members[member].role == Role::Voter);
         let last = self.rng.choice(voters).expect("the cluster serves");
-        // What only the lost members have is lost, so the last one gets time to receive everything.
+        // The survivor must first receive every write.
         let quiet = self.clients.quiet().await;
         self.newest(last).await;
         self.terminate(last).await;
@@ -536,8 +522,6 @@ impl Operator {
         drop(quiet);
     }
 
-    /// Nothing is written for longer than a token is valid. Then a member restarts, and its tokens
-    /// must be valid on every other member.
     async fn renew_tokens(&mut self) {
         let _quiet = self.clients.quiet().await;
         let serving = self.serving();

@@ -1,12 +1,11 @@
 //! Clients that write and read all the time, and check every response.
 //!
-//! Invariants, of which the first violation is kept for the operator:
-//! 1. No acknowledged write is lost. Each writer has one key that only it writes. Each write
-//!    compares the key with the last acknowledged value.
-//! 2. No revision goes back: that of writes and linearizable reads across all members, and that of
-//!    serializable reads and `Status` on each member.
-//! 3. A member serves a serializable read, or rejects it with a reason. It does not keep the client
-//!    waiting, with or without a quorum.
+//! Invariants:
+//! 1. No acknowledged write is lost. Each writer owns one key, and compares it with the last
+//!    acknowledged value.
+//! 2. Revisions never decrease: across members for writes and linearizable reads, and per member
+//!    for serializable reads and `Status`.
+//! 3. A member serves or rejects a serializable read, even without a quorum.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -29,21 +28,19 @@ use crate::support::client::Client;
 
 const ROAMING: u32 = 3;
 
-/// After this time a write is in doubt, and the next one begins.
 const IN_DOUBT: Duration = Duration::from_secs(5);
 
-/// For serializable reads: twice the server's own limit, and less than the client's.
+/// Twice the server's own limit, and less than the client's.
 const HANGS: Duration = Duration::from_secs(14);
 
-/// Leaves the host time for other work.
 const PAUSE: Duration = Duration::from_millis(20);
 
 struct Known {
     url: String,
-    /// When the client sent the last write that the member has acknowledged.
+    /// When the last acknowledged write was sent.
     acknowledged: Option<Instant>,
     revision: i64,
-    /// How often its data were replaced, after which it may return lower revisions.
+    /// Counts replacements of its data, which may lower its revision.
     data: u32,
 }
 
@@ -51,7 +48,6 @@ struct Shared {
     members: Mutex<BTreeMap<usize, Known>>,
     /// Writers hold it while they wait for a response.
     writing: Arc<RwLock<()>>,
-    /// The highest revision that a write or a linearizable read has returned.
     revision: AtomicI64,
     fault: Mutex<Option<String>>,
 }
@@ -73,12 +69,10 @@ impl Shared {
     }
 }
 
-/// The clients end when this is dropped.
 pub(crate) struct Clients {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
     rng: Rng,
-    /// How many writers there have been. No two of them have the same key.
     writers: u32,
 }
 
@@ -105,7 +99,6 @@ impl Clients {
         self.tasks.spawn(writer.work());
     }
 
-    /// Sets the address of a member. A new one gets a writer and a reader that use no other member.
     pub(crate) fn ask(&mut self, member: usize, url: &str) {
         let url = url.to_owned();
         if let Some(known) = self.shared.members().get_mut(&member) {
@@ -122,7 +115,6 @@ impl Clients {
         self.shared.members().remove(&member);
     }
 
-    /// The member gets other data, and may return lower revisions.
     pub(crate) fn data_replaced(&mut self, member: usize) {
         if let Some(known) = self.shared.members().get_mut(&member) {
             (known.revision, known.data) = (0, known.data + 1);
@@ -134,7 +126,6 @@ impl Clients {
         members.get(&member).is_some_and(|it| it.acknowledged.is_some_and(|asked| since <= asked))
     }
 
-    /// Waits until no write is in progress. Writers continue when the guard is dropped.
     pub(crate) async fn quiet(&self) -> OwnedRwLockWriteGuard<()> {
         self.shared.writing.clone().write_owned().await
     }
@@ -144,7 +135,6 @@ impl Clients {
     }
 }
 
-/// Writes rising numbers to one key.
 struct Writer {
     shared: Arc<Shared>,
     key: String,
@@ -156,7 +146,6 @@ struct Writer {
     last: u64,
 }
 
-/// A value that sorts like the number.
 fn value(number: u64) -> Bytes {
     format!("{number:016}").into()
 }
@@ -189,13 +178,12 @@ impl Writer {
                     self.judge(member, asked, floor, answer);
                 }
                 Ok(Err(status)) => judge_refusal(&self.shared, member, &status),
-                // The first rule limits how long this may go on.
                 Err(_) => {}
             }
         }
     }
 
-    /// A member to use, the pinned one or any, with its URL and the count of its data.
+    /// Returns a member, its URL and its `data` count.
     fn choose(&mut self) -> Option<(usize, String, u32)> {
         let members = self.shared.members();
         let member = match self.pinned {
@@ -206,8 +194,7 @@ impl Writer {
         Some((member, known.url.clone(), known.data))
     }
 
-    /// Creates the key, or writes the next number if the key has the last acknowledged one, or one
-    /// in doubt. A write that arrives late changes nothing.
+    /// The compares make a write that arrives late change nothing.
     fn next(&mut self) -> TxnRequest {
         let key = Bytes::from(self.key.clone());
         let compare = |result: CompareResult, target, union| Compare {
@@ -228,7 +215,6 @@ impl Writer {
             Some(acknowledged) => {
                 self.last += 1;
                 let mut guards = vec![by_value(CompareResult::Less, self.last)];
-                // The first value is the lowest.
                 let below = acknowledged.checked_sub(1);
                 guards.extend(below.map(|below| by_value(CompareResult::Greater, below)));
                 guards
@@ -272,7 +258,6 @@ fn revision(header: &Option<ResponseHeader>) -> i64 {
     header.as_ref().expect("every answer has a header").revision
 }
 
-/// Every rejection must have a reason.
 fn judge_refusal(shared: &Shared, member: usize, status: &Status) {
     let is_expected = !matches!(status.code(), Code::Internal | Code::DataLoss | Code::Unimplemented)
         // This error comes from a connection that has ended.

@@ -19,13 +19,12 @@ use crate::support::process::Process;
 use crate::support::third_party::skip;
 use crate::support::until;
 
-/// Only guards against hangs, so that a failure can show the text of the page.
 const WAIT_LIMIT: Duration = Duration::from_secs(90);
 
-/// The field that identifies an element (WebDriver §12).
+/// WebDriver §12.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
-/// Keys without a character (WebDriver §17.4.2), for [`Browser::press`] and [`Browser::fill`].
+/// WebDriver §17.4.2.
 pub(crate) mod key {
     pub(crate) const TAB: &str = "\u{e004}";
     pub(crate) const ENTER: &str = "\u{e007}";
@@ -36,7 +35,6 @@ pub(crate) mod key {
     pub(crate) const DOWN: &str = "\u{e015}";
 }
 
-/// One window. The browser ends when this is dropped.
 pub(crate) struct Browser {
     driver: Process,
     driver_url: String,
@@ -45,8 +43,6 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Starts with a light window of 1280 by 800 pixels. Reports a skipped test and returns `None`
-    /// if Chromium or its driver is not on the path.
     pub(crate) async fn start() -> Option<Browser> {
         let (Some(chromium), Some(driver)) = (on_path("chromium"), on_path("chromedriver")) else {
             skip("chromium or chromedriver");
@@ -55,7 +51,7 @@ impl Browser {
         let profile = TempDir::new().expect("a temporary folder can be made");
         let port = free_port();
         let mut command = Command::new(driver);
-        // The browser inherits the process group, so one signal ends all of its processes.
+        // Lets one signal end all of the browser's processes.
         command.arg(format!("--port={port}")).env("TMPDIR", profile.path()).process_group(0);
         let driver = Process::start("chromedriver", command, &profile.path().join("driver.log"));
         until(async || TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
@@ -89,18 +85,14 @@ impl Browser {
         Some(browser)
     }
 
-    /// Returns once the page has loaded.
     pub(crate) async fn open(&self, url: &str) {
         self.command("/url", json!({"url": url})).await;
     }
 
-    /// Runs the body of a function in the page. Returns its result, and awaits it if it is a
-    /// promise.
     pub(crate) async fn run(&self, script: &str) -> Value {
         self.command("/execute/sync", json!({"script": script, "args": []})).await
     }
 
-    /// Waits until a JavaScript expression is truthy, and returns its value.
     pub(crate) async fn wait_for(&self, expression: &str) -> Value {
         let started = Instant::now();
         let script = format!("return ({expression}) || null");
@@ -115,7 +107,6 @@ impl Browser {
         .await
     }
 
-    /// The rendered text of all elements that match a CSS selector, one after the other.
     pub(crate) async fn text(&self, selector: &str) -> String {
         let text = self.run(&format!("return {}", text_of(selector))).await;
         text.as_str().expect("the script returns text").to_owned()
@@ -125,39 +116,33 @@ impl Browser {
         self.wait_for(&format!("{}.includes({})", text_of(selector), json!(text))).await;
     }
 
-    /// Waits for an element, and clicks it as a user would: it must be visible and uncovered.
     pub(crate) async fn click(&self, selector: &str) {
         self.act(selector, "click", json!({})).await;
     }
 
-    /// Waits for an input field, and replaces its text.
     pub(crate) async fn fill(&self, selector: &str, text: &str) {
         self.act(selector, "clear", json!({})).await;
         self.act(selector, "value", json!({"text": text})).await;
     }
 
-    /// Presses a key on the element that has the focus.
     pub(crate) async fn press(&self, key: &str) {
         let actions = ["keyDown", "keyUp"].map(|action| json!({"type": action, "value": key}));
         let keyboard = json!({"type": "key", "id": "keyboard", "actions": actions});
         self.command("/actions", json!({"actions": [keyboard]})).await;
     }
 
-    /// Sets the size of the viewport, in CSS pixels.
     pub(crate) async fn resize(&self, width: u32, height: u32) {
         let size =
             json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
         self.devtools("Emulation.setDeviceMetricsOverride", size).await;
     }
 
-    /// Sets the user's colour scheme: `light` or `dark`.
     pub(crate) async fn prefer(&self, scheme: &str) {
         let features = json!([{"name": "prefers-color-scheme", "value": scheme}]);
         self.devtools("Emulation.setEmulatedMedia", json!({"features": features})).await;
     }
 
-    /// Saves the viewport as `NAME.png`: in `docs/screenshots` if `JANGADA_REWRITE` is set, and
-    /// otherwise in `target/tmp/screenshots`.
+    /// Saves to `target/tmp/screenshots`, or with `JANGADA_REWRITE` to `docs/screenshots`.
     pub(crate) async fn screenshot(&self, name: &str) {
         let folder = match std::env::var_os("JANGADA_REWRITE") {
             Some(_) => Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/screenshots"),
@@ -170,15 +155,12 @@ impl Browser {
             .expect("the screenshot can be written");
     }
 
-    /// Errors and warnings in the console since the last call. They include exceptions, failed
-    /// requests and violations of the Content-Security-Policy.
     pub(crate) async fn errors(&self) -> Vec<String> {
         let mut entries = self.log("browser").await;
         entries.retain(|entry| entry["level"] == "SEVERE" || entry["level"] == "WARNING");
         entries.iter().filter_map(|entry| entry["message"].as_str()).map(Into::into).collect()
     }
 
-    /// The URLs of all requests and WebSockets since the last call.
     pub(crate) async fn requests(&self) -> Vec<String> {
         let url = |entry: &Value| {
             let event: Value = serde_json::from_str(entry["message"].as_str()?).ok()?;
@@ -187,15 +169,12 @@ impl Browser {
                 "Network.webSocketCreated" => &event["message"]["params"]["url"],
                 _ => return None,
             };
-            // The browser's own first page, and images in a style sheet, need no host.
             let is_local = |url: &str| url.starts_with("data:") || url.starts_with("chrome");
             url.as_str().filter(|url| !is_local(url)).map(Into::into)
         };
         self.log("performance").await.iter().filter_map(url).collect()
     }
 
-    /// Asserts that the page has sent requests, all of them to `origin`, such as
-    /// `http://127.0.0.1:2379`, and that its console has no error.
     pub(crate) async fn assert_clean(&self, origin: &str) {
         assert_eq!(self.errors().await, Vec::<String>::new(), "the console has errors");
         let mut requests = self.requests().await;
@@ -205,8 +184,6 @@ impl Browser {
         assert_eq!(requests, Vec::<String>::new(), "the page has called other hosts");
     }
 
-    /// Asserts that the page needs no horizontal scrolling, and that a screen reader finds a name
-    /// for each control and each image.
     pub(crate) async fn assert_accessible(&self) {
         let excess = "return document.documentElement.scrollWidth - window.innerWidth";
         assert!(self.run(excess).await.as_i64() <= Some(0), "the page is wider than the window");
@@ -219,7 +196,6 @@ impl Browser {
         }
     }
 
-    /// Sends a command of the Chrome DevTools Protocol.
     pub(crate) async fn devtools(&self, method: &str, parameters: Value) -> Value {
         self.command("/goog/cdp/execute", json!({"cmd": method, "params": parameters})).await
     }
@@ -231,7 +207,6 @@ impl Browser {
             let id = element[ELEMENT].as_str().expect("the script returns an element");
             match self.try_command(&format!("/element/{id}/{action}"), body.clone()).await {
                 Ok(_) => return,
-                // The page has replaced the element meanwhile.
                 Err(error) if error["error"] == "stale element reference" => {}
                 Err(error) => panic!("{action} on {selector}: {}", error["message"]),
             }
@@ -258,7 +233,6 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // Fails only if all of its processes have ended.
         let _ = kill_process_group(self.driver.pid(), Signal::KILL);
     }
 }

@@ -29,7 +29,6 @@ fn base64(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
-/// The JSON gateway of one member, as a user or without one.
 #[derive(Clone)]
 struct Api {
     url: String,
@@ -46,7 +45,6 @@ impl Api {
         Api { url: self.url.clone(), token: response["token"].as_str().map(Into::into) }
     }
 
-    /// Sends a request as the page's script does.
     async fn ask(&self, method: &str, path: &str, body: String) -> Answered {
         let token = self.token.iter().map(|token| ("authorization", token.as_str()));
         let headers: Vec<_> = token.chain([PAGE_HEADER]).collect();
@@ -72,13 +70,12 @@ impl Api {
         self.call("lease/grant", json!({"ID": lease, "TTL": 900})).await;
     }
 
-    /// Joins the queue of a lock or, with a value, of an election. Returns once its key exists.
+    /// Joins a lock's queue or, with a value, an election's.
     async fn queue(&self, name: &str, lease: i64, value: &str) {
         let path = if value.is_empty() { "/v3/lock/lock" } else { "/v3/election/campaign" };
         let request = json!({"name": base64(name), "lease": lease, "value": base64(value)});
         let api = self.clone();
         tokio::spawn(async move {
-            // The member may end before the call does.
             let mut http = Http::connect(&api.url).await;
             let _ = http.begin("POST", path, &[], request.to_string()).await;
         });
@@ -95,13 +92,11 @@ async fn wait_for_role(browser: &Browser, cluster: &Cluster, member: usize, role
     browser.wait_for_text(&format!("{} .badge", card(cluster, member)), role).await;
 }
 
-/// Goes to another address of the open page, and waits until it shows `text`.
 async fn visit(browser: &Browser, fragment: &str, text: &str) {
     browser.run(&format!("location.hash = {}", json!(fragment))).await;
     browser.wait_for_text("main", text).await;
 }
 
-/// Writes the keys `load/000000` and following, a hundred in each transaction.
 async fn fill(client: &mut Client, keys: usize) {
     let put = |number: usize| {
         let (key, value) = (format!("load/{number:06}").into(), "v".repeat(256).into());
@@ -116,8 +111,6 @@ async fn fill(client: &mut Client, keys: usize) {
     }
 }
 
-/// Puts and reads keys of [`fill`] until the task is aborted. Each client waits `interval` between
-/// the starts of its puts.
 fn keep_busy(client: &Client, clients: usize, interval: Duration) -> tokio::task::JoinSet<()> {
     let work = |_| {
         let mut client = client.clone();
@@ -127,7 +120,6 @@ fn keep_busy(client: &Client, clients: usize, interval: Duration) -> tokio::task
             loop {
                 ticks.tick().await;
                 let key = format!("load/{:06}", fastrand::usize(..1000));
-                // A failure is part of the scene: the tests kill members.
                 let _ = client.put_key(&key, &"w".repeat(256)).await;
                 if fastrand::bool() {
                     let _ = client.get_key(&key).await;
@@ -194,7 +186,6 @@ fn the_page_of_a_follower_shows_the_cluster_while_its_members_die() {
         cluster.kill(other).await;
         let mut client = cluster.client(own);
         until(async || client.status().await.ok().filter(|status| status.leader == 0)).await;
-        // A running page would have asked several times by then.
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(browser.text("h1").await, headline, "a paused page stays as it is");
         browser.click("#pause").await;
@@ -255,7 +246,7 @@ async fn see_what_etcdctl_writes(browser: &Browser, api: &Api) {
 
 async fn see_locks_and_leases(browser: &Browser, api: &Api) {
     visit(browser, "locks", "No lock or election").await;
-    // The holder has the highest ID, so the order of the keys is not that of the queue.
+    // The holder has the highest ID, so key order differs from queue order.
     let leases = [0x694d_8c0c_f1e4_a2b3, 0x32f1_77a0_9be2_0c41, 0x1b07_5d3e_44c8_91fa];
     for (lease, worker) in leases.into_iter().zip(["ada", "bob", "eve"]) {
         api.grant(lease).await;
@@ -296,7 +287,6 @@ async fn see_tree_and_history(browser: &Browser, api: &Api) {
     api.put("config/search", "shards: 4\n", 0).await;
     visit(browser, "keys", "config/").await;
     browser.wait_for_text("[data-id='load/']", "3,000").await;
-    // With the keyboard alone.
     browser.run("document.querySelector('[data-id=\"config/\"] button').focus()").await;
     browser.press(key::ENTER).await;
     browser.wait_for_text(".tree", "shop").await;
@@ -357,7 +347,7 @@ async fn change_a_key(browser: &Browser, cluster: &Cluster) {
     browser.wait_for_text(".value", "another's").await;
     browser.click(".detail button.danger").await;
     until(async || client.get_key("café").await.ok().filter(Option::is_none)).await;
-    // The page returns to the list once it has the response, which may come after the next visit.
+    // The page returns to the list on the response, which must precede the next visit.
     browser.wait_for_text("main", "Choose a key to see its value").await;
 }
 
@@ -372,8 +362,7 @@ async fn see_an_alarm_and_the_samples(browser: &Browser, api: &Api) {
     until(async || has_sizes(&api.get("/ui/data/history").await.json()[0]).then_some(())).await;
 }
 
-/// One member with authentication. `ada` may read `app/`. Each of the prefixes `app/` and `secret/`
-/// has a key, a lease and a lock, and a third lease has no key.
+/// `ada` may read `app/`, but not `secret/`.
 async fn with_users() -> (Cluster, Api) {
     let cluster = Plan::new(Program::Jangada, 1).flag("bcrypt-cost", 4).start().await;
     let api = Api::of(&cluster, 0);
@@ -518,8 +507,8 @@ fn the_page_is_read_only_closed_to_other_origins_and_can_be_switched_off() {
     });
 }
 
-/// Prints what `docs/ui.md` explains. `JANGADA_BINARY` is the absolute path of the build to
-/// measure, and `JANGADA_SECONDS` the duration of each measurement of processor time.
+/// The numbers for `docs/ui.md`. `JANGADA_BINARY` is the build's absolute path, and
+/// `JANGADA_SECONDS` the duration of each measurement.
 #[test]
 #[ignore = "a benchmark"]
 fn benchmark() {
@@ -608,7 +597,7 @@ async fn measure_cost(browser: &Browser, cluster: &mut Cluster, period: Duration
         for (view, percents) in views.iter().zip(&mut percents) {
             let url = format!("{}/#{view}", api.url);
             browser.open(if view.is_empty() { "about:blank" } else { &url }).await;
-            // Longer than members report frequently after a page is closed.
+            // Members keep reporting frequently for a while after a page closes.
             tokio::time::sleep(Duration::from_secs(if view.is_empty() { 10 } else { 2 })).await;
             let (first, cpu_before, began) = (revision().await, cpu(), Instant::now());
             tokio::time::sleep(period).await;

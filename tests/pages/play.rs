@@ -16,7 +16,6 @@ const LIMIT: Duration = Duration::from_secs(600);
 
 const BINARY: &str = env!("CARGO_BIN_EXE_jangada-under-test");
 
-/// A running `jangada play` or `jangada sim --play`.
 struct Page {
     _process: Process,
     origin: String,
@@ -41,13 +40,11 @@ impl Page {
     }
 }
 
-/// Clicks, and waits until the page has shown the server's response.
 async fn click(browser: &Browser, selector: &str) {
     browser.click(selector).await;
     browser.wait_for("document.body.ariaBusy === 'false'").await;
 }
 
-/// Drags the slider by this many simulated milliseconds.
 async fn advance(browser: &Browser, milliseconds: i64) {
     let script = format!(
         "const time = document.getElementById('time');
@@ -57,12 +54,10 @@ async fn advance(browser: &Browser, milliseconds: i64) {
     browser.run(&script).await;
 }
 
-/// Goes to the next caption without waiting for the animation.
 async fn skip(browser: &Browser) {
     browser.run("const it = document.getElementById('continue'); it.click(); it.click()").await;
 }
 
-/// What a screen reader says about a member.
 async fn member(browser: &Browser, id: u64) -> String {
     let label = format!("document.querySelector('#logs [data-member=\"{id}\"]')?.ariaLabel");
     browser.wait_for(&label).await.as_str().expect("a label is text").to_owned()
@@ -158,7 +153,7 @@ async fn a_known_bug_is_compared_with_the_shipped_code(page: &Page, browser: &Br
 }
 
 async fn clicks_change_the_cluster_and_are_saved_as_a_test(page: &Page, browser: &Browser) {
-    // Time now passes only by the slider, so each action happens at the same instant in every run.
+    // Time now passes only by the slider, so runs are repeatable.
     let calm = json!({"features": [{"name": "prefers-reduced-motion", "value": "reduce"}]});
     browser.devtools("Emulation.setEmulatedMedia", calm).await;
     // Member 1 leads. The first action takes over from the story.
@@ -195,7 +190,6 @@ async fn clicks_change_the_cluster_and_are_saved_as_a_test(page: &Page, browser:
     advance(browser, 200).await;
     assert!(member(browser, 2).await.starts_with("Member 2: removed"));
 
-    // An action in the past replaces the future.
     browser.click("#logs [data-member='4']").await;
     act("kill").await;
     advance(browser, 100).await;

@@ -1,4 +1,4 @@
-//! The store's file on a real disk: its space, and the values that only it holds.
+//! The store's file on a real disk.
 
 use jangada_server::proto::etcdserverpb as pb;
 
@@ -13,7 +13,6 @@ fn key(at: usize) -> String {
     format!("k{at:03}")
 }
 
-/// 400 kB that differ from key to key.
 fn value(at: usize) -> String {
     format!("{at:04}").repeat(100_000)
 }

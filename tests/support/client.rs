@@ -1,4 +1,4 @@
-//! A client of one member, with the generated messages.
+//! A client of one member.
 
 use std::time::Duration;
 
@@ -15,13 +15,11 @@ use jangada_server::proto::etcdserverpb::{
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// Above the server's own time limit for a request (7 s), so that its response is seen.
+/// Above the server's own limit of 7 s.
 const REQUEST_LIMIT: Duration = Duration::from_secs(15);
 
-/// Responses with a whole store are larger than the default of 4 MiB.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// Reconnects when its member comes back.
 #[derive(Clone)]
 pub(crate) struct Client {
     kv: KvClient<Channel>,
@@ -30,7 +28,6 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects with the first request.
     pub(crate) fn new(url: &str) -> Client {
         let channel = Endpoint::from_shared(url.to_owned())
             .expect("a URL that this test made")

@@ -1,4 +1,4 @@
-//! A cluster of real processes on the loopback interface: Jangada or etcd, with the same flags.
+//! A cluster of Jangada or etcd processes.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
@@ -16,13 +16,11 @@ use super::process::Process;
 use super::third_party::Etcd;
 use super::until;
 
-/// Longer than any single response takes. Afterwards, the request is repeated.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Program {
     Jangada,
-    /// An earlier build of Jangada.
     Earlier(PathBuf),
     Etcd(Etcd),
 }
@@ -63,7 +61,6 @@ impl Plan {
         Plan { program, members, flags: Vec::new(), folders: vec![None; members], token }
     }
 
-    /// Members of the binary under test that report the version of this etcd.
     pub(crate) fn like(etcd: &Etcd, members: usize) -> Plan {
         Plan::new(Program::Jangada, members).flag("reported-version", &etcd.version)
     }
@@ -120,7 +117,6 @@ pub(crate) struct Member {
     process: Option<Process>,
 }
 
-/// Members are identified by position, from 0.
 pub(crate) struct Cluster {
     pub(crate) program: Program,
     flags: Vec<String>,
@@ -169,7 +165,6 @@ impl Cluster {
         command
     }
 
-    /// The flags of `snapshot restore` for a member that has not started yet.
     pub(crate) fn restore_flags(&self, member: usize) -> Vec<String> {
         let wanted = [
             "--name=",
@@ -186,7 +181,6 @@ impl Cluster {
             .collect()
     }
 
-    /// Prepares another server, which is not a member yet. Returns its position.
     pub(crate) fn lay_out(&mut self) -> usize {
         let name = format!("m{}", self.members.len() + 1);
         self.members.push(Member {
@@ -201,12 +195,11 @@ impl Cluster {
         self.members.len() - 1
     }
 
-    /// Makes a prepared server start as if the members that `initial` names had added it.
     pub(crate) fn claim(&mut self, member: usize, initial: &str) {
         self.members[member].joins = Some(initial.to_owned());
     }
 
-    /// Adds a prepared server through `asked`, and starts it. Returns its ID.
+    /// Adds and starts a prepared server. Returns its ID.
     pub(crate) async fn join(&mut self, member: usize, asked: usize, is_learner: bool) -> u64 {
         let urls = [self.members[member].peer_url.clone()];
         let added =
@@ -262,7 +255,6 @@ impl Cluster {
         self.members[member].process.as_mut().expect("the member was started")
     }
 
-    /// Waits until the member reports that it is healthy, which includes a linearizable read.
     pub(crate) async fn ready(&self, member: usize) {
         let member = &self.members[member];
         let address = member.client_url.trim_start_matches("http://").to_owned();
@@ -294,7 +286,6 @@ impl Cluster {
         Client::new(&self.members[member].client_url)
     }
 
-    /// Waits until a running member knows a running leader. Returns the leader's position.
     pub(crate) async fn leader(&self) -> usize {
         until(|| async {
             for member in (0..self.members.len()).filter(|member| self.is_running(*member)) {
@@ -312,7 +303,6 @@ impl Cluster {
     }
 }
 
-/// Returns the whole response, or `None` if there is none.
 pub(crate) async fn get_http(address: &str, path: &str) -> Option<String> {
     let ask = async {
         let mut stream = TcpStream::connect(address).await.ok()?;

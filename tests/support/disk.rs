@@ -1,11 +1,10 @@
-//! A small file system in memory, to run a real process out of space.
+//! A small tmpfs, to run a process out of space.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Unmounted when dropped.
 pub(crate) struct SmallDisk {
     folder: PathBuf,
 }
@@ -35,7 +34,6 @@ impl SmallDisk {
     pub(crate) fn fill(&self) {
         let mut file = File::create(self.ballast()).expect("a file can be made");
         let piece = [0; 64 << 10];
-        // The file takes as much of the last piece as fits.
         while file.write_all(&piece).is_ok() {}
     }
 

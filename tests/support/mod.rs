@@ -1,7 +1,6 @@
 //! Helpers for tests with real processes.
 //!
-//! Every process ends with its test, and every test has a time limit. No test asserts how fast
-//! anything is.
+//! No test asserts how fast anything is.
 
 #![allow(dead_code, reason = "every test uses another part of this")]
 
@@ -20,7 +19,7 @@ pub(crate) mod users;
 use std::future::Future;
 use std::time::Duration;
 
-/// Runs a test on one thread. `limit` only guards against hangs.
+/// `limit` only guards against hangs.
 pub(crate) fn run<F: Future>(limit: Duration, test: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -34,7 +33,6 @@ pub(crate) fn run<F: Future>(limit: Duration, test: F) -> F::Output {
     })
 }
 
-/// Retries with growing pauses. The caller's [`run`] limits the time.
 pub(crate) async fn until<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let mut pause = Duration::from_millis(2);
     loop {

@@ -6,8 +6,7 @@ use std::sync::Mutex;
 
 use socket2::{Domain, Socket, Type};
 
-/// Below the kernel's ephemeral ports, so that a killed member's port is still free when it
-/// restarts.
+/// Below the ephemeral ports, so that a killed member's port stays free.
 const LOWEST: u16 = 12_000;
 const HIGHEST: u16 = 31_000;
 
@@ -25,8 +24,8 @@ pub(crate) fn free_port() -> u16 {
     }
 }
 
-/// The socket never listens. A process that another test is starting may briefly hold a copy, and a
-/// listening copy would keep the port from its member.
+/// Never listens: a process that another test is starting may briefly inherit the socket and block
+/// the port.
 pub(crate) fn is_free(port: u16) -> bool {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     let bind = |socket: Socket| {
@@ -36,11 +35,9 @@ pub(crate) fn is_free(port: u16) -> bool {
     Socket::new(Domain::IPV4, Type::STREAM, None).and_then(bind).is_ok()
 }
 
-/// The members' ports lie 20,000 and 30,000 above the first's, and all six must be below the range
-/// of outgoing connections (32,768).
+/// Ports up to 30,001 above the base must stay below the ephemeral range (32,768).
 const BASE_PORTS: std::ops::Range<u16> = 1100..2700;
 
-/// A base for the ports of three members, of which all are free.
 pub(crate) fn free_base_port() -> u16 {
     loop {
         let base = fastrand::u16(BASE_PORTS);

@@ -1,4 +1,4 @@
-//! One child process: its log file, its signals, its end.
+//! A child process.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,6 @@ use tokio::sync::watch;
 
 const SHOWN_LINES: usize = 60;
 
-/// Killed when dropped.
 pub(crate) struct Process {
     name: String,
     pid: Pid,
@@ -46,7 +45,6 @@ impl Process {
 
     pub(crate) fn signal(&self, signal: Signal) {
         if self.status().is_none() {
-            // It may end at this very moment. Then there is nothing to signal.
             let _ = kill_process(self.pid, signal);
         }
     }
@@ -65,7 +63,6 @@ impl Process {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// Waits until its log contains `text`. If the process ends before that, the log is shown.
     pub(crate) async fn logged(&mut self, text: &str) {
         super::until(|| {
             let ended = self.status().is_some();
@@ -93,7 +90,6 @@ impl Drop for Process {
         if std::thread::panicking() {
             eprintln!("--- {} ({:?}), end of its log:\n{}", self.name, self.status(), self.tail());
         }
-        // A stopped process takes SIGKILL too.
         self.signal(Signal::KILL);
         if let Some(waiter) = self.waiter.take() {
             let _ = waiter.join();

@@ -20,7 +20,6 @@ pub(crate) const ACK: u8 = 1;
 pub(crate) const END_STREAM: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 
-/// The largest frame that a peer accepts, unless it has announced another limit.
 pub(crate) const FRAME_BYTES_MAX: usize = 16 << 10;
 
 const HANG: Duration = Duration::from_secs(60);
@@ -42,11 +41,10 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     bytes
 }
 
-/// A header field that is neither indexed nor compressed (RFC 7541, section 6.2.2).
+/// A literal field without indexing (RFC 7541, section 6.2.2).
 fn header(block: &mut Vec<u8>, name: &str, value: &[u8]) {
     block.push(0);
     for text in [name.as_bytes(), value] {
-        // An integer with a prefix of seven bits.
         if text.len() < 127 {
             block.push(text.len() as u8);
         } else {
@@ -81,7 +79,6 @@ pub(crate) fn head(path: &str, more: &[(&str, &[u8])]) -> Vec<u8> {
     block
 }
 
-/// The header block of a plain request, as the web page sends it.
 pub(crate) fn head_of_get(path: &str) -> Vec<u8> {
     let mut block = Vec::new();
     let pseudo = [(":method", "GET"), (":scheme", "http"), (":path", path), (":authority", "a")];
@@ -91,7 +88,6 @@ pub(crate) fn head_of_get(path: &str) -> Vec<u8> {
     block
 }
 
-/// The header block of a call through the JSON gateway.
 pub(crate) fn head_of_json(path: &str) -> Vec<u8> {
     let mut block = Vec::new();
     let pseudo = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "a")];
@@ -112,12 +108,10 @@ pub(crate) struct Raw {
 }
 
 impl Raw {
-    /// Connects and sends nothing yet. `address` is `host:port`.
     pub(crate) async fn connect(address: &str) -> Raw {
         Raw { stream: TcpStream::connect(address).await.expect("the server accepts") }
     }
 
-    /// Connects and announces HTTP/2, as every client does.
     pub(crate) async fn open(address: &str) -> Raw {
         let mut raw = Raw::connect(address).await;
         let begin = [PREFACE, &frame(SETTINGS, 0, 0, &[]), &frame(SETTINGS, ACK, 0, &[])].concat();

@@ -1,5 +1,4 @@
-//! Every group of etcdctl's commands over TLS, with a client certificate, and how the names in a
-//! certificate are used.
+//! etcdctl's commands over TLS.
 
 use std::process::Command;
 
@@ -9,7 +8,6 @@ use crate::support::process::Process;
 use crate::support::third_party::{self, Etcd};
 use crate::support::{run, until};
 
-/// Commands that end by themselves, with words separated by bars, and what each of them prints.
 const COMMANDS: &[(&str, &str)] = &[
     ("put|a|1", "OK"),
     ("get|a", "a\n1"),
@@ -44,7 +42,6 @@ fn secured(members: &mut Members, ours: &Authority) -> Access {
     Access { trusted: ours.file.clone(), own: Some(ours.issue("client", &["client.test"])) }
 }
 
-/// A command that runs until it is ended.
 fn standing(program: &Etcd, members: &Members, access: &Access, words: &[&str]) -> Process {
     let mut command = Command::new(&program.path);
     command
@@ -176,7 +173,6 @@ fn benchmarks_and_checks_use_tls_and_credentials() {
         let words = ["bench", "put", "--total=2", "--clients=1", "--no-baseline"];
         let output = access.jangada(&endpoint, &words);
         assert!(!output.status.success(), "{}", text(&output));
-        // The certificate names the caller, and there is no user of that name with permission.
         assert!(text(&output).contains("permission denied"), "{}", text(&output));
     });
 }

@@ -1,4 +1,4 @@
-//! Clients that put one value after the other.
+//! Sequential put clients.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,31 +9,26 @@ use jangada_measure::{Metric, cpu};
 
 use crate::store::{Put, put_of};
 
-/// A cluster that takes puts.
+/// A cluster under test.
 pub trait Cluster: Send + Sync + 'static {
-    /// Puts a value. Returns the revision once the leader has applied the put.
+    /// Returns the revision once the leader has applied the put.
     fn put(&self, put: Put) -> impl Future<Output = u64> + Send;
 
-    /// Ends everything that runs for the cluster.
+    /// Stops the cluster.
     fn stop(&self) -> impl Future<Output = ()> + Send;
 }
 
-/// The phases of the clients.
 const WARM_UP: u8 = 0;
 const MEASURE: u8 = 1;
 const STOP: u8 = 2;
 
-/// The warm-up takes the measured time divided by this. It elects a leader and fills the
-/// buffers.
 const WARM_UP_PART: u32 = 4;
 
-/// How long a client waits for its last put. After that, no response will come.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Makes this many clients put for the given time.
+/// Runs the clients and measures them.
 pub async fn drive<C: Cluster>(cluster: C, proposers: usize, time: Duration) -> Vec<Metric> {
     let cluster = Arc::new(cluster);
-    // A response means that there is a leader.
     cluster.put(put_of(0, 0)).await;
     let phase = Arc::new(AtomicU8::new(WARM_UP));
     let clients: Vec<_> = (0..proposers)
@@ -58,7 +53,6 @@ pub async fn drive<C: Cluster>(cluster: C, proposers: usize, time: Duration) -> 
     ]
 }
 
-/// Returns how many of the client's puts completed during the measurement.
 async fn put_on<C: Cluster>(cluster: Arc<C>, client: usize, phase: Arc<AtomicU8>) -> u64 {
     let mut counted = 0;
     for number in 0.. {

@@ -1,19 +1,11 @@
-//! Compares libraries that replicate a state machine: three nodes in memory in one process. Clients
-//! put one value after the other, and a put completes once the leader has applied it.
+//! Compares replication libraries, with three in-memory nodes in one process.
 //!
 //! ```text
 //! cargo run --release --manifest-path benches/library/Cargo.toml -- [--runs N] [--only TEXT]
 //! ```
 //!
-//! Every library is used as its documentation says, with its own in-memory storage if it has one,
-//! and without serialization between nodes. The state machine, the clients, the allocator and the
-//! runtime (tokio, two worker threads) are the same for all. A run starts a new cluster, lets it
-//! warm up, and measures. The log is never compacted.
-//!
-//! Jangada's state machines run inline, except in the subjects named "workers".
-//!
-//! The baseline is a task that directly applies what clients send to it, with the same state
-//! machine and without replication.
+//! Each library is used as documented, without serialization or log compaction. All share the same
+//! state machine, clients, allocator and runtime.
 
 mod clients;
 mod peers;
@@ -35,9 +27,8 @@ use peers::{
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// Members of each cluster.
+/// The cluster size.
 pub const MEMBERS: u64 = 3;
-/// Worker threads of the runtime that clients and nodes share.
 const WORKERS: usize = 2;
 
 /// Three nodes in memory: puts per second, and what they cost.
@@ -84,7 +75,6 @@ fn main() {
     suite.finish();
 }
 
-/// One run, on its own runtime.
 fn run<C: Cluster>(
     start: impl Future<Output = C>,
     proposers: usize,

@@ -1,4 +1,4 @@
-//! The state machine that every library replicates: a map.
+//! The replicated map.
 
 use std::collections::HashMap;
 
@@ -11,11 +11,11 @@ pub struct Put {
     pub value: [u8; 16],
 }
 
-/// A put as bytes: key, then value.
+/// The encoded length.
 pub const PUT_BYTES: usize = 32;
 
 impl Put {
-    /// As bytes, for libraries that replicate bytes.
+    /// Encodes the key and value.
     pub fn encode(&self) -> [u8; PUT_BYTES] {
         let mut bytes = [0; PUT_BYTES];
         bytes[..16].copy_from_slice(&self.key);
@@ -23,7 +23,7 @@ impl Put {
         bytes
     }
 
-    /// Reads what [`Put::encode`] wrote.
+    /// Reverses [`Put::encode`].
     pub fn decode(bytes: &[u8]) -> Put {
         let (key, value) = bytes.split_at(16);
         Put {
@@ -33,7 +33,7 @@ impl Put {
     }
 }
 
-/// The puts of a client: 16 keys for each, one after the other.
+/// Cycles through 16 keys per client.
 pub fn put_of(client: usize, number: u64) -> Put {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&(client as u64).to_be_bytes());
@@ -51,7 +51,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Applies a command and returns its revision.
+    /// Returns the put's revision.
     pub fn apply(&mut self, put: Put) -> u64 {
         self.values.insert(put.key, put.value);
         self.revision += 1;

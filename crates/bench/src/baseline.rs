@@ -1,4 +1,4 @@
-//! Baselines: the best that any server can reach on this host.
+//! The host's disk and loopback latencies.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -12,24 +12,21 @@ use crate::error::BenchError;
 use crate::latency::{Latency, Recorder};
 
 const BLOCK_BYTES: usize = 4096;
-/// The file is overwritten again and again, so that no write makes it grow.
 const FILE_BYTES: usize = 4 << 20;
-/// Enough for a p99; about 60 ms on a fast disk.
 const WRITES: usize = 500;
 const PING_BYTES: usize = 64;
-/// Enough for a p99; about 40 ms.
 const PINGS: usize = 3000;
 
 /// Both baselines.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Baseline {
-    /// Write 4 KiB into a file that is already written, then fdatasync.
+    /// Overwriting and syncing 4 KiB.
     pub fdatasync: Latency,
-    /// 64 bytes there and back over loopback TCP.
+    /// A 64-byte TCP round trip.
     pub ping_pong: Latency,
 }
 
-/// Measures both baselines, the disk's in a file made and removed in `folder`.
+/// Measures both, with a temporary file in `folder`.
 ///
 /// # Errors
 ///
@@ -83,7 +80,6 @@ fn ping_pong() -> io::Result<Latency> {
         recorder.record(begin.elapsed());
     }
     drop(client);
-    // The echo thread ends when its client has gone.
     let _ = echo.join();
     Ok(recorder.latency())
 }

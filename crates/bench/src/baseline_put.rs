@@ -1,9 +1,7 @@
-//! The baseline of a put: only the work that no put can avoid. An empty gRPC call reaches the first
-//! of three minimal processes, which informs the other two over loopback. The call completes once
-//! the first and one other have synced a record to their own files.
+//! The least that a put can cost: a gRPC call that waits until two of three minimal processes have
+//! synced a record.
 //!
-//! The processes run [`follow`] and [`lead`], without batching. Each syncs on the thread that
-//! serves, so that no hand-off adds to the latency.
+//! Each syncs on its serving thread, to avoid a hand-off.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -36,22 +34,20 @@ use crate::operation;
 use crate::runtime;
 
 const RECORD_BYTES: usize = 512;
-/// The file is overwritten again and again, so that no write makes it grow.
 const FILE_BYTES: usize = 4 << 20;
 const WARM_UP: usize = 200;
-/// How long a process may take to report its address.
 const READY: Duration = Duration::from_secs(10);
 
 /// The measured latencies.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct PutBaseline {
-    /// A call that completes when a majority has written and synced.
+    /// A call that waits until a majority has synced.
     pub put: Latency,
-    /// A call to the same process that completes at once.
+    /// An empty call.
     pub call: Latency,
 }
 
-/// The processes. They end when this is dropped.
+/// The processes, killed on drop.
 #[derive(Debug)]
 pub struct Cluster {
     processes: Vec<Child>,
@@ -62,7 +58,6 @@ pub struct Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for process in &mut self.processes {
-            // They hold nothing that needs an orderly shutdown.
             let _ = process.kill();
             let _ = process.wait();
         }
@@ -71,8 +66,8 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    /// Starts three processes that write to a new folder in `folder`. `program`, with the arguments
-    /// `follower` or `leader`, must run [`follow`] or [`lead`].
+    /// Starts three processes. With the arguments `follower` or `leader`, `program` must run
+    /// [`follow`] or [`lead`].
     ///
     /// # Errors
     ///
@@ -100,7 +95,6 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts a process and returns its address.
     fn spawn(&mut self, mut command: Command) -> io::Result<String> {
         let mut process = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
         let output = process.stdout.take().expect("it was asked for");
@@ -109,7 +103,6 @@ impl Cluster {
         std::thread::spawn(move || {
             let mut line = String::new();
             let read = BufReader::new(output).read_line(&mut line).map(|_| line);
-            // The receiver is gone only if the wait has timed out.
             let _ = sender.send(read);
         });
         let line = receiver.recv_timeout(READY).map_err(|_| io::ErrorKind::TimedOut)??;
@@ -119,14 +112,13 @@ impl Cluster {
         }
     }
 
-    /// The address of the leader. It answers every call at once: a read with as many bytes as a key
-    /// and its value take, any other call with an empty message.
+    /// The leader's address.
     #[must_use]
     pub fn endpoint(&self) -> &str {
         &self.leader
     }
 
-    /// Makes one call after the other, each kind for half of the time.
+    /// Measures each kind of call for half of `duration`.
     ///
     /// # Errors
     ///
@@ -160,10 +152,8 @@ impl Cluster {
 }
 
 const PUT: &str = "/baseline/Put";
-/// Answered at once, with an empty message.
 pub(crate) const CALL: &str = "/baseline/Call";
 
-/// The framed response to a read of a key of 16 bytes with a value of 256, encoded only once.
 fn read_answer() -> Bytes {
     let kv = KeyValue {
         key: vec![b'k'; 16].into(),
@@ -203,11 +193,11 @@ impl Log {
     }
 }
 
-/// Runs a follower until its leader has gone: it writes and syncs each record, and confirms it.
+/// Runs a follower until its leader disconnects.
 ///
 /// # Errors
 ///
-/// The system's error.
+/// I/O fails.
 pub fn follow(file: &Path) -> io::Result<()> {
     let mut log = Log::create(file)?;
     let listener = TcpListener::bind(("127.0.0.1", 0))?;
@@ -228,15 +218,15 @@ pub fn follow(file: &Path) -> io::Result<()> {
 struct Leader {
     log: Log,
     followers: Vec<tokio::net::TcpStream>,
-    /// How many confirmations each of them still owes.
+    /// Outstanding confirmations, by follower.
     owed: Vec<u64>,
 }
 
-/// Runs a leader until it is killed: it serves gRPC.
+/// Runs a leader until it is killed.
 ///
 /// # Errors
 ///
-/// The system's error.
+/// I/O fails.
 pub fn lead(file: &Path, followers: &[SocketAddr]) -> io::Result<()> {
     let log = Log::create(file)?;
     let mut links = Vec::new();
@@ -258,14 +248,12 @@ pub fn lead(file: &Path, followers: &[SocketAddr]) -> io::Result<()> {
             client.set_nodelay(true)?;
             let leader = Rc::clone(&leader);
             tokio::task::spawn_local(async move {
-                // It does not matter how a client ends its connection.
                 let _ = serve(leader, client).await;
             });
         }
     })
 }
 
-/// No client of the benchmark comes near these limits.
 const LIMITS: Limits = Limits {
     streams_max: 10_000,
     stream_window_bytes: 1 << 20,
@@ -277,7 +265,6 @@ const LIMITS: Limits = Limits {
     client_ping_interval_min: Duration::ZERO,
 };
 
-/// Serves a client like the server does, without the work for a response.
 async fn serve(leader: Rc<Mutex<Leader>>, mut client: tokio::net::TcpStream) -> io::Result<()> {
     client.read_exact(&mut [0; PREFACE.len()]).await?;
     let read = read_answer();
@@ -297,7 +284,6 @@ async fn serve(leader: Rc<Mutex<Leader>>, mut client: tokio::net::TcpStream) -> 
             ServerResponse::Call(Bytes::from_static(&[0; 5]))
         }
     };
-    // More than any client asks for.
     let budget = Budget::new(1 << 30, 1 << 30);
     jangada_http2::serve(client, &[], LIMITS, budget, std::future::pending(), service).await
 }
@@ -310,7 +296,7 @@ impl Leader {
             *owed += 1;
         }
         log.append()?;
-        // Waits for a follower that owes nothing: a confirmation may belong to an earlier record.
+        // A confirmation may belong to an earlier record.
         let [one, other] = &mut followers[..] else {
             return Err(io::Error::other("a leader has two followers"));
         };
@@ -325,7 +311,6 @@ impl Leader {
     }
 }
 
-/// The number of confirmations that arrived. No bytes mean the end of the connection.
 fn count(read: usize) -> io::Result<u64> {
     if read == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(read as u64) }
 }

@@ -1,7 +1,6 @@
-//! One HTTP/2 connection that the caller uses directly, and replaces if it is lost.
+//! A bare HTTP/2 connection.
 //!
-//! A tonic channel would add a queue, a worker task and a reconnecting layer, and each costs a
-//! wake-up per request.
+//! A tonic channel would add wake-ups to every request.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -20,20 +19,18 @@ use tower::Service;
 
 /// etcdctl's dial timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Large enough that no response of a benchmark waits for flow control.
 const WINDOW_BYTES: u32 = 8 << 20;
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// How to reach the members, and the credentials of the requests.
+/// TLS and credentials.
 #[derive(Clone, Default)]
 pub struct Access {
-    /// Secures the connections to endpoints that begin with `https://`.
+    /// For `https://` endpoints.
     pub dialer: Option<Arc<Dialer>>,
-    /// The token of the user that makes the requests.
+    /// The auth token.
     pub token: Option<HeaderValue>,
 }
 
-/// Does not print the token.
 impl std::fmt::Debug for Access {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (secured, token) = (self.dialer.is_some(), self.token.is_some());
@@ -72,7 +69,6 @@ impl Service<Request<Body>> for Connection {
     }
 }
 
-/// `host:port` of an endpoint, which may be written as a URL.
 pub(crate) fn authority(endpoint: &str) -> Result<&str, String> {
     let schemes = ["http://", "https://"];
     let rest = schemes.iter().find_map(|scheme| endpoint.strip_prefix(scheme));
@@ -151,7 +147,6 @@ async fn begin(socket: Socket) -> Result<http2::SendRequest<Body>, String> {
         .handshake(TokioIo::new(socket))
         .await
         .map_err(|error| error.to_string())?;
-    // Requests report the end of the connection, so its own result is not needed.
     tokio::spawn(async move {
         let _ = connection.await;
     });

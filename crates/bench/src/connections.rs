@@ -1,6 +1,4 @@
-//! Measures what many idle connections cost the servers, and how they affect a client that writes.
-//!
-//! Every connection has made one request, and can also have a watch stream.
+//! Measures the cost of idle connections.
 
 use std::time::{Duration, Instant};
 
@@ -20,55 +18,55 @@ use crate::writers::{Writers, Written};
 
 const OPENING_MAX: usize = 64;
 
-/// The parameters of a run.
+/// The run's parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of each member; connections take them in turn.
+    /// Each member's `host:port`.
     pub endpoints: Vec<String>,
-    /// How to reach the members.
+    /// TLS and credentials.
     pub access: Access,
     /// The number of connections.
     pub count: usize,
-    /// Whether each has a stream with a watcher, of a key that is never written.
+    /// Whether each has an idle watch.
     pub watchers: bool,
-    /// Clients that write, before and while the connections are open.
+    /// Concurrent writers.
     pub writers: usize,
-    /// How long they write, each time.
+    /// The length of each phase.
     pub duration: Duration,
-    /// Bytes of a value.
+    /// The value size.
     pub value_bytes: usize,
-    /// The servers' processes, to report the resources that they use.
+    /// Server processes to monitor.
     pub pids: Vec<u32>,
 }
 
-/// The result of a run.
+/// The run's result.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Connections that were opened and have received a response.
+    /// Connections opened.
     pub connections: usize,
-    /// Whether each has a stream with a watcher.
+    /// Whether each had a watch.
     pub watchers: bool,
-    /// Connections that could not be opened.
+    /// Failed connection attempts.
     pub refused: usize,
-    /// Connections that were closed by the end.
+    /// Connections closed early.
     pub lost: usize,
-    /// How long it took to open them.
+    /// The time to open them.
     pub opening_seconds: f64,
-    /// By how much each connection increased the servers' memory, if their processes are known.
+    /// Added server memory, if known.
     pub bytes_per_connection: Option<f64>,
-    /// The servers' memory at the end, in bytes.
+    /// The servers' final memory.
     pub resident_bytes: Option<u64>,
-    /// The servers' CPU time while they served only these connections, in milliseconds per second.
+    /// Server CPU time without writers.
     pub idle_cpu_ms_per_second: Option<f64>,
-    /// The latency of writes before.
+    /// Write latency without the connections.
     pub latency_before: Latency,
-    /// The latency of writes while the connections were open.
+    /// Write latency with the connections.
     pub latency: Latency,
-    /// Writes that failed.
+    /// Failed writes.
     pub failed_writes: u64,
 }
 
-/// Opens the connections and measures, on its own runtime with one thread.
+/// Runs the benchmark.
 ///
 /// # Errors
 ///
@@ -128,7 +126,6 @@ async fn written(options: &Options) -> Result<Written, BenchError> {
     Ok(writers.stop().await)
 }
 
-/// Returns the open connections and the number of failures.
 async fn open(options: &Options) -> (Vec<Held>, usize) {
     let (mut held, mut refused) = (Vec::with_capacity(options.count), 0);
     let mut opening = JoinSet::new();

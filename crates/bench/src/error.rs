@@ -1,8 +1,8 @@
-//! Why a benchmark failed.
+//! Benchmark errors.
 
 use std::fmt;
 
-/// Each variant's [`fmt::Display`] is a sentence.
+/// Why a benchmark failed.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum BenchError {
@@ -11,34 +11,34 @@ pub enum BenchError {
         /// Which one, and why.
         problem: String,
     },
-    /// None of the endpoints responds.
+    /// No endpoint responds.
     Unreachable {
         /// The last endpoint tried.
         endpoint: String,
-        /// What went wrong.
+        /// The cause.
         problem: String,
     },
-    /// None of the members that responded is the leader.
+    /// No responding member leads.
     NoLeader,
-    /// The process to kill does not exist, or belongs to another user.
+    /// The process cannot be killed.
     Process {
         /// Its ID.
         pid: u32,
-        /// The system's error.
+        /// The cause.
         problem: String,
     },
-    /// A baseline could not be measured.
+    /// A baseline failed.
     Baseline {
-        /// What was measured.
+        /// Which one.
         what: &'static str,
-        /// The system's error.
+        /// The cause.
         error: std::io::Error,
     },
-    /// No write was acknowledged before the leader was to be killed.
+    /// No write succeeded before the kill.
     NothingAcknowledged,
-    /// The cluster did not accept writes again in time.
+    /// Writes did not resume in time.
     NotBack {
-        /// How long it had.
+        /// The timeout.
         seconds: u64,
     },
 }

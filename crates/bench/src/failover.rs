@@ -1,9 +1,8 @@
-//! Kills a leader with SIGKILL and measures the time without an acknowledged write. At the end,
-//! every acknowledged write must be there, with its value.
+//! Kills the leader, measures the outage, and checks that no acknowledged write is lost.
 //!
 //! Invariants:
-//! 1. No key is written twice, so that each acknowledged write can be identified.
-//! 2. Only a successful response counts as an acknowledgement. Any other outcome is unknown.
+//! 1. No key is written twice.
+//! 2. Any outcome but success counts as unknown.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,69 +20,66 @@ use crate::process;
 use crate::runtime;
 
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
-/// Keys that one request reads back.
 const PAGE: i64 = 1000;
-/// Attempts to read one page back, over all endpoints in turn.
 const READ_ATTEMPTS: usize = 50;
 const READ_PAUSE: Duration = Duration::from_millis(100);
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The parameters of a run.
+/// The run's parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of each member.
+    /// Each member's `host:port`.
     pub endpoints: Vec<String>,
-    /// How to reach the members, and the credentials of the requests.
+    /// TLS and credentials.
     pub access: Access,
     /// The leader's process.
     pub pid: u32,
-    /// The number of concurrent writers.
+    /// Concurrent writers.
     pub writers: usize,
-    /// How long one write may take before its outcome counts as unknown.
+    /// The timeout of one write.
     pub deadline: Duration,
     /// How long to write before the kill.
     pub before: Duration,
-    /// How long to write after the cluster accepts writes again.
+    /// How long to write after recovery.
     pub after: Duration,
-    /// How long the cluster may take to accept writes again.
+    /// How long recovery may take.
     pub patience: Duration,
-    /// Bytes of a value.
+    /// The value size.
     pub value_bytes: usize,
 }
 
-/// The result of a run.
+/// The run's result.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// The process that was killed.
+    /// The killed process.
     pub pid: u32,
-    /// The number of writers.
+    /// Concurrent writers.
     pub writers: usize,
-    /// The deadline of one write, in milliseconds.
+    /// The timeout of one write.
     pub deadline_ms: f64,
-    /// The longest time without an acknowledged write that ends after the kill, in milliseconds.
+    /// The longest gap between acknowledgements that ends after the kill.
     pub gap_ms: f64,
-    /// From the kill to the first acknowledgement of a write that began after it, in milliseconds.
+    /// From the kill until a write begun after it succeeds.
     pub first_write_ms: f64,
-    /// The longest time without an acknowledged write before the kill, in milliseconds.
+    /// The longest gap before the kill.
     pub gap_before_ms: f64,
     /// Writes acknowledged before the kill.
     pub acknowledged_before: u64,
     /// Writes acknowledged after the kill.
     pub acknowledged_after: u64,
-    /// Writes with an unknown outcome: no response in time, or an error.
+    /// Writes that failed or timed out.
     pub unknown: u64,
-    /// The errors of these writes.
+    /// Their errors.
     pub errors: BTreeMap<String, u64>,
-    /// Acknowledged writes that were missing at the end, or had another value. Any of them is a
-    /// bug.
+    /// Acknowledged writes that are missing or altered.
     pub lost: Vec<String>,
 }
 
-/// Writes, kills, waits, and reads everything back.
+/// Runs the benchmark.
 ///
 /// # Errors
 ///
-/// No endpoint responds, the process cannot be killed, or no write is acknowledged again.
+/// No endpoint responds, the kill fails, or writes do not resume.
 pub fn run(options: &Options, tell: impl Fn(&str)) -> Result<Report, BenchError> {
     if options.writers == 0 || options.endpoints.is_empty() {
         let problem = "there must be at least one writer and one endpoint".to_owned();
@@ -129,7 +125,6 @@ struct Acknowledged {
     answered: Instant,
 }
 
-/// All writers run on one thread, so nothing is locked.
 struct Run {
     prefix: String,
     value: Bytes,
@@ -211,8 +206,7 @@ fn milliseconds(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// The longest times between acknowledgements that end before the kill and after it. The times
-/// are in order.
+/// The longest gaps in the sorted `times`, before and after the kill.
 fn gaps(times: &[Instant], killed_at: Instant) -> (Duration, Duration) {
     let mut before = Duration::ZERO;
     let mut after = Duration::ZERO;
@@ -261,7 +255,6 @@ async fn writer(run: Rc<Run>, options: Options, number: usize) {
         run.lose_sight(problem);
         client = None;
         member = (member + 1) % options.endpoints.len();
-        // A member that refuses connections must not be called in a busy loop.
         tokio::time::sleep(REFUSED_PAUSE).await;
     }
 }

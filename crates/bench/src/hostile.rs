@@ -1,6 +1,6 @@
-//! Measures how hostile connections without credentials affect a client that writes.
+//! Measures how unauthenticated, hostile connections affect writes.
 //!
-//! They run on their own thread, so that they do not slow down the writers in this process.
+//! They have their own thread, so that they do not delay the writers here.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,33 +21,30 @@ use crate::error::BenchError;
 use crate::runtime;
 use crate::writers::{Writers, Written};
 
-/// How long a connection waits for a server that does not read, before it reconnects.
 const STUCK: Duration = Duration::from_secs(1);
-/// The pause after a failed connection, because the server may have reached its limit.
 const REFUSED_PAUSE: Duration = Duration::from_millis(1);
 const RECONNECT_PAUSE: Duration = Duration::from_millis(5);
-/// Streams or frames that are sent at a time.
 const AT_ONCE: usize = 100;
-/// Operations of one transaction: a megabyte of JSON, rejected because they are too many.
+/// A megabyte of JSON, over the operation limit.
 const OPERATIONS: usize = 16_000;
-/// The history that watches read: more than a member keeps in memory (16 MiB).
+/// More than a member keeps in memory (16 MiB).
 const HISTORY_BYTES: usize = 48 << 20;
 const HISTORY_VALUE_BYTES: usize = 256;
-/// Puts of one transaction: etcd's default limit.
+/// etcd's default limit.
 const HISTORY_PUTS: usize = 128;
 
 /// What a hostile connection does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Attack {
-    /// It posts large JSON.
+    /// Posts large JSON.
     Json,
-    /// It begins requests that never end.
+    /// Never ends its requests.
     Requests,
-    /// It sends useless frames.
+    /// Sends useless frames.
     Frames,
-    /// It reconnects again and again.
+    /// Reconnects repeatedly.
     Reconnects,
-    /// It watches from an old revision until it has most events, and begins again.
+    /// Repeatedly watches from an old revision.
     Watches,
 }
 
@@ -57,43 +54,43 @@ impl Attack {
         [Attack::Json, Attack::Requests, Attack::Frames, Attack::Reconnects, Attack::Watches];
 }
 
-/// The parameters of a run.
+/// The run's parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of each member; connections take them in turn.
+    /// Each member's `host:port`.
     pub endpoints: Vec<String>,
-    /// How to reach the members.
+    /// TLS and credentials.
     pub access: Access,
-    /// What the hostile connections do; they take these in turn.
+    /// Assigned to connections in turn.
     pub attacks: Vec<Attack>,
-    /// The numbers of hostile connections to measure.
+    /// The connection counts to measure.
     pub connections: Vec<usize>,
-    /// Clients that write.
+    /// Concurrent writers.
     pub writers: usize,
-    /// How long they write, each time.
+    /// The length of each phase.
     pub duration: Duration,
-    /// Bytes of a value.
+    /// The value size.
     pub value_bytes: usize,
 }
 
-/// The latency of writes with a number of hostile connections.
+/// Write latency under attack.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Hostile connections.
     pub connections: usize,
-    /// The median latency just before, in microseconds.
+    /// The median before the attack.
     pub quiet_p50_us: u64,
-    /// The median latency, in microseconds.
+    /// The median.
     pub p50_us: u64,
-    /// The 99th percentile of the latency, in microseconds.
+    /// The 99th percentile.
     pub p99_us: u64,
-    /// Writes that succeeded.
+    /// Successful writes.
     pub written: u64,
-    /// Writes that failed.
+    /// Failed writes.
     pub failed: u64,
 }
 
-/// Measures each number of hostile connections, each after a quiet time.
+/// Runs the benchmark.
 ///
 /// # Errors
 ///
@@ -111,7 +108,6 @@ pub fn run(options: &Options) -> Result<Vec<Report>, BenchError> {
     options.connections.iter().map(measured).collect()
 }
 
-/// Writes what watches read. Returns its first revision.
 async fn write_history(options: &Options) -> Result<i64, BenchError> {
     let endpoint = &options.endpoints[0];
     let unreachable = |problem| BenchError::Unreachable { endpoint: endpoint.clone(), problem };
@@ -184,7 +180,7 @@ async fn attack(options: &Options, connections: usize, revision: i64, is_over: &
                     Attack::Json => post_json(&mut socket, is_over).await,
                     Attack::Requests => begin_requests(&mut socket, is_over).await,
                     Attack::Frames => flood(&mut socket, is_over).await,
-                    // Some 1,500 connections a second leave enough ports for others.
+                    // The pause avoids port exhaustion.
                     Attack::Reconnects => tokio::time::sleep(RECONNECT_PAUSE).await,
                     Attack::Watches => watch_history(&mut socket, revision, is_over).await,
                 }
@@ -216,7 +212,6 @@ async fn post_json(socket: &mut Socket, is_over: impl Fn() -> bool) {
     }
 }
 
-/// The header fields of a gRPC call, uncompressed.
 fn call(path: &str) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in [
@@ -241,7 +236,7 @@ async fn begin(socket: &mut Socket) -> bool {
 
 async fn begin_requests(socket: &mut Socket, is_over: impl Fn() -> bool) {
     let put = call("/etcdserverpb.KV/Put");
-    // The beginning of a message of one megabyte.
+    // The start of a 1 MiB message.
     let mut part = vec![b'x'; PAYLOAD_MAX];
     part[..5].copy_from_slice(&[0, 0, 16, 0, 0]);
     let mut stream = 1;
@@ -266,7 +261,6 @@ async fn watch_history(socket: &mut Socket, revision: i64, is_over: impl Fn() ->
     let length = u8::try_from(create.encoded_len()).expect("it is small");
     let message = [&[0, 0, 0, 0, length], &create.encode_to_vec()[..]].concat();
     let watch = call("/etcdserverpb.Watch/Watch");
-    // No window fills, so that the server never waits for this client.
     let mut said = PREFACE.to_vec();
     frames::write_settings(&mut said, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)]);
     let more = WINDOW_MAX - frames::WINDOW_DEFAULT as u32;

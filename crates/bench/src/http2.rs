@@ -1,11 +1,8 @@
-//! An HTTP/2 client for unary gRPC calls (RFC 9113, RFC 7541). It is minimal, because it shares the
-//! host with the servers that it measures.
-//!
-//! One task drives a connection. All calls that are made while it works go out in one write.
+//! A minimal HTTP/2 client for unary gRPC calls (RFC 9113, RFC 7541).
 //!
 //! Invariants:
-//! 1. There are never more open streams than the server allows.
-//! 2. The windows of the connection and of the stream limit the data that is sent.
+//! 1. Open streams never exceed the server's limit.
+//! 2. Sending respects the connection and stream windows.
 //! 3. A call completes once.
 
 mod headers;
@@ -29,19 +26,16 @@ use crate::connection::{self, Access, Socket};
 
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 const READ_BYTES: usize = 64 << 10;
-/// After this many bytes, the server is allowed to send as many again.
 const WINDOW_STEP: u32 = WINDOW_MAX / 2;
-/// The prefix of each gRPC message: a flag for compression, and its length.
+/// gRPC's compression flag and message length.
 const PREFIX_BYTES: usize = 5;
 
-/// A connection. Clones share it, and it ends with the last one.
 #[derive(Clone)]
 pub(crate) struct Channel {
     shared: Rc<RefCell<Shared>>,
     _handle: Rc<Handle>,
 }
 
-/// Dropping the last handle ends the task that drives the connection.
 struct Handle(Rc<RefCell<Shared>>);
 
 impl Drop for Handle {
@@ -52,7 +46,6 @@ impl Drop for Handle {
     }
 }
 
-/// The state that callers and the driver share. They all run on one thread.
 struct Shared {
     requests: Requests,
     answers: Answers,
@@ -61,12 +54,9 @@ struct Shared {
     calls: HashMap<u32, Call>,
     next: u32,
     streams_max: u32,
-    /// Calls that wait until they may open a stream.
     queue: VecDeque<Waker>,
-    /// The send window of the connection, and that of a new stream.
     window: i64,
     window_of_stream: i64,
-    /// Messages that did not fit into the windows, in order.
     unsent: VecDeque<Unsent>,
     received: u32,
     settled: bool,
@@ -86,7 +76,6 @@ struct Unsent {
 }
 
 impl Channel {
-    /// Waits for the server's settings.
     pub(crate) async fn open(endpoint: &str, access: &Access) -> Result<Channel, String> {
         let opening = async {
             let socket = connection::dial(endpoint, access).await?;
@@ -127,7 +116,6 @@ impl Channel {
     }
 }
 
-/// The stream of a call. It ends with the call.
 struct StreamGuard {
     shared: Rc<RefCell<Shared>>,
     stream: u32,
@@ -198,7 +186,6 @@ impl Shared {
         }
     }
 
-    /// Returns the new stream's ID.
     fn poll_begin(
         &mut self,
         path: &'static str,
@@ -232,8 +219,7 @@ impl Shared {
         Poll::Ready(Ok(stream))
     }
 
-    /// A message that has filled its stream's window delays later ones, but not for long: servers
-    /// extend the windows as they read.
+    /// A message blocked by its stream's window briefly delays later ones.
     fn send(&mut self) {
         while let Some(unsent) = self.unsent.front_mut() {
             let length = unsent.message.len();
@@ -357,7 +343,7 @@ impl Shared {
                         unsent.window += change;
                     }
                 }
-                // This comes in the first frame, before any call, and does not change later.
+                // This setting arrives before any call and never changes.
                 setting::HEADER_TABLE_SIZE if !self.settled => self.requests.shrink(value),
                 _ => {}
             }
@@ -412,9 +398,7 @@ async fn begin(
 struct Driver {
     socket: Socket,
     shared: Rc<RefCell<Shared>>,
-    /// The beginning of an incomplete frame.
     input: Vec<u8>,
-    /// The header of a HEADERS frame that continues in others, and its content so far.
     fragments: Option<(FrameHeader, Vec<u8>)>,
     output: Vec<u8>,
     written: usize,
@@ -431,7 +415,6 @@ impl Driver {
         Poll::Ready(())
     }
 
-    /// Completes when the connection ends, with the reason.
     fn poll_both(&mut self, context: &mut Context<'_>) -> Poll<String> {
         {
             let mut shared = self.shared.borrow_mut();
@@ -498,7 +481,6 @@ impl Driver {
         Ok(())
     }
 
-    /// Joins header fields that are divided into several frames.
     fn take_frame(&mut self, mut header: FrameHeader, payload: &[u8]) -> Result<(), String> {
         let (mut first, mut block) = match self.fragments.take() {
             Some(fragments) if header.kind == kind::CONTINUATION => fragments,

@@ -5,9 +5,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// The longest latency that is recorded. Longer ones count as this.
 const LONGEST_US: u64 = 600_000_000;
-/// Three significant digits: an error below a thousandth.
 const DIGITS: u8 = 3;
 
 /// Collects latencies.
@@ -31,7 +29,7 @@ impl Recorder {
         self.histogram.saturating_record(microseconds);
     }
 
-    /// The distribution of the recorded latencies.
+    /// The distribution so far.
     #[must_use]
     pub fn latency(&self) -> Latency {
         let at = |quantile| self.histogram.value_at_quantile(quantile);
@@ -47,10 +45,10 @@ impl Recorder {
     }
 }
 
-/// A distribution of latencies, in microseconds.
+/// A latency distribution.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Latency {
-    /// The number of recorded latencies.
+    /// The number of samples.
     pub count: u64,
     /// The mean.
     pub mean_us: f64,

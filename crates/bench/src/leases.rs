@@ -1,5 +1,4 @@
-//! Measures how long many leases, with a key each, take to expire together, and how this affects
-//! clients that write.
+//! Measures the simultaneous expiry of many leases, and its effect on writes.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -22,58 +21,57 @@ const PREFIX: &str = "leased/";
 const PREFIX_END: &str = "leased0";
 const GRANTERS: usize = 128;
 const CONNECTIONS: usize = 16;
-/// The interval at which the remaining keys are counted.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The parameters of a run.
+/// The run's parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of each member.
+    /// Each member's `host:port`.
     pub endpoints: Vec<String>,
-    /// How to reach the members.
+    /// TLS and credentials.
     pub access: Access,
     /// The number of leases.
     pub leases: u64,
-    /// How long after the start of the run all leases expire.
+    /// From the first grant until all leases expire.
     pub end_after: Duration,
-    /// Clients that write.
+    /// Concurrent writers.
     pub writers: usize,
-    /// How long they write before the first lease is granted.
+    /// How long they write beforehand.
     pub before: Duration,
-    /// Bytes of a value.
+    /// The value size.
     pub value_bytes: usize,
-    /// How long it may take until all leases are gone.
+    /// How long the deletion may take.
     pub patience: Duration,
-    /// The servers' processes, to report the resources that they use.
+    /// Server processes to monitor.
     pub pids: Vec<u32>,
 }
 
-/// The result of a run.
+/// The run's result.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// The number of leases that expired.
+    /// Leases that expired.
     pub leases: u64,
-    /// Leases granted per second, each with a key.
+    /// Leases granted per second.
     pub granted_per_second: f64,
-    /// From the time when the leases expired until the last key was gone.
+    /// From the expiry until the last key was gone.
     pub ending_seconds: f64,
-    /// Leases that still existed when the time was up.
+    /// Leases left at the timeout.
     pub left: u64,
-    /// The latency of writes before.
+    /// Write latency beforehand.
     pub latency_before: Latency,
-    /// The latency of writes while leases expired.
+    /// Write latency during expiry.
     pub latency: Latency,
-    /// Writes that failed.
+    /// Failed writes.
     pub failed_writes: u64,
-    /// The servers' memory at the end, in bytes, if their processes are known.
+    /// The servers' final memory, if known.
     pub resident_bytes: Option<u64>,
 }
 
-/// Grants the leases and measures their expiry, on its own runtime with one thread.
+/// Runs the benchmark.
 ///
 /// # Errors
 ///
-/// An option is invalid, no endpoint responds, or the leases could not be granted in time.
+/// An option is invalid, no endpoint responds, or granting takes too long.
 pub fn run(options: &Options) -> Result<Report, BenchError> {
     if options.leases == 0 || options.writers == 0 || options.endpoints.is_empty() {
         let problem = "there must be a lease, a writer and an endpoint at least";
@@ -92,7 +90,6 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     let end = begin + options.end_after;
     grant(options, end).await?;
     let granted_per_second = options.leases as f64 / begin.elapsed().as_secs_f64();
-    // Times to live have a resolution of one second.
     tokio::time::sleep_until((end - Duration::from_secs(1)).into()).await;
 
     let running = Writers::start(endpoints, access, *writers, *value_bytes).await?;
@@ -126,7 +123,6 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     })
 }
 
-/// Grants all leases, each for the remaining time until they expire.
 async fn grant(options: &Options, end: Instant) -> Result<(), BenchError> {
     let mut links = Vec::new();
     for number in 0..CONNECTIONS {
@@ -147,7 +143,7 @@ async fn grant(options: &Options, end: Instant) -> Result<(), BenchError> {
                 }
                 next.set(number + 1);
                 let rest = end.saturating_duration_since(Instant::now()).as_secs();
-                // The shortest time to live that servers grant by default.
+                // The servers' default minimum TTL.
                 if rest < 2 {
                     let problem = format!(
                         "only {number} leases could be granted before they were to end; give them \

@@ -1,8 +1,7 @@
-//! A load generator for any etcd v3 server, and baselines for comparison. Starting servers and
-//! printing results is up to the caller.
+//! A load generator for any etcd v3 server, and baselines for comparison.
 //!
-//! The generator shares the host with the servers that it measures, so it takes few resources: one
-//! current-thread runtime, requests directly on HTTP/2 connections, no timer per request.
+//! It shares the host with the servers, so it uses a single-threaded runtime and bare HTTP/2
+//! connections.
 
 pub mod baseline;
 pub mod baseline_put;

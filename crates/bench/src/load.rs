@@ -1,5 +1,4 @@
-//! Load from a number of clients, each with one request in flight. They send the next request as
-//! soon as a response arrives (closed loop), or at a given rate (open loop).
+//! Closed-loop or open-loop load, with one request in flight per client.
 //!
 //! Invariants:
 //! 1. A request is counted once, as done or as an error.
@@ -28,24 +27,20 @@ use crate::process::{self, Usage};
 use crate::renewal;
 use crate::runtime;
 
-/// How often progress is reported and a stall is looked for.
 const TICK: Duration = Duration::from_millis(200);
-/// Keeps a client from calling a dead server in a busy loop.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
-/// The text of etcd's error `ErrTooManyRequests`.
+/// etcd's `ErrTooManyRequests`.
 const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
-/// Lets a busy server work through a part of its queue.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// In requests per second; far above what one thread can send.
 const RATE_MAX: f64 = 1e7;
 const ERROR_KINDS_MAX: usize = 32;
 
-/// What happens to a request that a server rejects as busy.
+/// How to treat "too many requests".
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Busy {
-    /// It has failed.
+    /// The request fails.
     Fails,
-    /// It is repeated after a pause, as often as necessary. The rejections are counted separately.
+    /// The request is retried after a pause.
     AskedAgain,
 }
 
@@ -54,104 +49,102 @@ pub enum Busy {
 pub enum Stop {
     /// After this many requests.
     Total(u64),
-    /// After this time. Requests in flight may still complete.
+    /// After this time.
     Duration(Duration),
 }
 
-/// The parameters of a run.
+/// The run's parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of each member; connections take them in turn.
+    /// Each member's `host:port`.
     pub endpoints: Vec<String>,
-    /// How to reach the members, and the credentials of the requests.
+    /// TLS and credentials.
     pub access: Access,
     /// What each request does.
     pub operation: Operation,
-    /// Clients, each with one request in flight.
+    /// Concurrent clients.
     pub clients: usize,
     /// Connections that the clients share.
     pub connections: usize,
     /// When to stop.
     pub stop: Stop,
-    /// Requests per second; `None` to send the next one as soon as a response arrives. If all
-    /// clients wait for responses when a request is due, it begins late, and its latency counts
-    /// from when it was due.
+    /// Requests per second; `None` for a closed loop. Latency counts from when a request was due.
     pub rate: Option<f64>,
-    /// The number of different keys.
+    /// The number of keys.
     pub key_space: u64,
-    /// The order in which they are used.
+    /// How keys are picked.
     pub key_order: KeyOrder,
-    /// Bytes of a value.
+    /// The value size.
     pub value_bytes: usize,
-    /// What happens to a request that is rejected as busy.
+    /// How to treat "too many requests".
     pub busy: Busy,
-    /// After this time without a response, the run ends, and requests in flight count as errors.
+    /// The run ends after this long without a response.
     pub stall: Duration,
-    /// The servers' processes, to report the resources that they use.
+    /// Server processes to monitor.
     pub pids: Vec<u32>,
-    /// A folder on the servers' disk, to report how much the whole host has written to that disk.
+    /// A folder on the disk to monitor.
     pub disk: Option<PathBuf>,
     /// The seed for keys and values.
     pub seed: u64,
 }
 
-/// The progress of a run.
+/// A run's progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
     /// Requests answered or failed.
     pub done: u64,
     /// Requests failed.
     pub errors: u64,
-    /// The time since the run began.
+    /// The time so far.
     pub elapsed: Duration,
 }
 
-/// The result of a run.
+/// The run's result.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// What each request did.
+    /// The operation's name.
     pub operation: String,
     /// Clients.
     pub clients: usize,
     /// Connections.
     pub connections: usize,
-    /// Bytes of a value.
+    /// The value size.
     pub value_bytes: usize,
-    /// How many different keys there were, or leases.
+    /// The number of keys or leases.
     pub key_space: u64,
     /// From the first request to the last response.
     pub seconds: f64,
     /// Responses per second.
     pub rate: f64,
-    /// The requested rate, if there was one.
+    /// The requested rate.
     pub rate_asked: Option<f64>,
     /// The latency of successful requests.
     pub latency: Latency,
     /// Failed requests by kind.
     pub errors: BTreeMap<String, u64>,
-    /// How often a request was rejected as busy and repeated.
+    /// Retries after "too many requests".
     pub busy: u64,
-    /// The events that the load's watches received, if it has any.
+    /// Watch events received.
     pub watch_events: Option<u64>,
-    /// CPU time of this process per request, in microseconds.
+    /// This process's CPU time.
     pub client_cpu_us_per_request: f64,
-    /// The resources that the servers used, if their processes are known.
+    /// The servers' usage, if known.
     pub servers: Option<ServerReport>,
-    /// Bytes written to the disk per request, if the disk is known and the system reports them.
+    /// The host's disk writes, if known.
     pub disk_bytes_per_request: Option<f64>,
 }
 
-/// The resources that all servers together used during a run.
+/// The servers' combined resource usage.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct ServerReport {
-    /// CPU time per request, in microseconds.
+    /// CPU time per request.
     pub cpu_us_per_request: f64,
-    /// Memory in use at the end, in bytes.
+    /// Memory at the end.
     pub resident_bytes: u64,
-    /// The highest memory usage of each server since it started, in bytes, summed.
+    /// The sum of the servers' peaks since they started.
     pub resident_peak_bytes: u64,
-    /// The highest [anonymous memory](Usage::anonymous_bytes) of all servers together, in bytes. A
-    /// load samples it five times a second, other runs only at their start and end.
+    /// The peak of [anonymous memory](Usage::anonymous_bytes), sampled five times a second during a
+    /// load, otherwise only at start and end.
     pub anonymous_peak_bytes: u64,
 }
 
@@ -175,7 +168,7 @@ impl Report {
         self.errors.values().sum()
     }
 
-    /// The failed requests as text: how many of each kind, the most frequent first.
+    /// Failures by kind, most frequent first.
     #[must_use]
     pub fn errors_text(&self) -> String {
         let mut kinds: Vec<_> = self.errors.iter().collect();
@@ -185,11 +178,11 @@ impl Report {
     }
 }
 
-/// Generates the load and measures it, on its own runtime with one thread.
+/// Runs the benchmark.
 ///
 /// # Errors
 ///
-/// An option is invalid, or no endpoint responds. Failed requests are part of the report.
+/// An option is invalid, or no endpoint responds.
 pub fn run(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report, BenchError> {
     check(options)?;
     runtime::block_on(drive(options, progress))
@@ -252,7 +245,6 @@ async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report,
     let servers = before.zip(after);
     let written = disk_before.zip(disk()).map(|(before, after)| after.saturating_sub(before));
     if renews {
-        // Leases that remain will expire.
         let _ = renewal::revoke(&links[0].channel(), run.subjects.clone()).await;
     }
     let latency = run.recorder.borrow().latency();
@@ -276,7 +268,6 @@ async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report,
     })
 }
 
-/// Creates the objects, and starts the tasks next to the clients. Each ends only with an error.
 async fn start_kubernetes(
     options: &Options,
     channel: Channel,
@@ -305,7 +296,7 @@ fn unprepared(options: &Options, status: &Status) -> BenchError {
     }
 }
 
-/// Returns the highest anonymous memory of the servers meanwhile.
+/// Returns the servers' peak anonymous memory.
 async fn wait(
     options: &Options,
     run: &Run,
@@ -346,14 +337,12 @@ async fn wait(
     anonymous_peak
 }
 
-/// All clients run on one thread, so nothing is locked.
 struct Run {
     operation: Operation,
     begun: Cell<u64>,
     total: u64,
     end: Option<Instant>,
     schedule: Option<OpenLoop>,
-    /// The numbers of the keys, or of the leases, that requests use.
     subjects: Range<u64>,
     key_order: KeyOrder,
     value: Bytes,
@@ -399,8 +388,7 @@ impl Run {
         }
     }
 
-    /// Waits until the next request is due. Returns its number and the time from which its latency
-    /// counts; `None` if no more may begin.
+    /// Waits for the next request's number and start time; `None` at the end.
     async fn begin(&self) -> Option<(u64, Instant)> {
         if let Some(schedule) = &self.schedule
             && !schedule.wait().await
@@ -425,7 +413,6 @@ impl Run {
         self.recorder.borrow_mut().record(end - begin);
     }
 
-    /// Whether a request with this status must be repeated; counts it.
     fn asks_again(&self, status: &Status) -> bool {
         let again = self.busy == Busy::AskedAgain && status.message() == TOO_MANY_REQUESTS;
         self.busy_count.set(self.busy_count.get() + u64::from(again));
@@ -448,7 +435,6 @@ impl Run {
     }
 }
 
-/// A connection that many clients share. It is opened again if it breaks.
 struct Link {
     endpoints: Vec<String>,
     access: Access,
@@ -458,7 +444,6 @@ struct Link {
 }
 
 impl Link {
-    /// Falls back to the next endpoints.
     async fn open(
         endpoints: &[String],
         access: &Access,
@@ -478,7 +463,6 @@ impl Link {
         self.current.borrow().clone()
     }
 
-    /// One of the connection's clients does this for all.
     async fn reopen(&self) {
         let _guard = self.reopening.lock().await;
         if !self.current.borrow().is_closed() {

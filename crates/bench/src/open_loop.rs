@@ -1,7 +1,4 @@
-//! Starts requests at a fixed rate, and counts the delay of a late request.
-//!
-//! A client that waits for each response sends fewer requests while a server is slow. Its results
-//! then lack the time that other clients would have waited ("coordinated omission").
+//! Starts requests at a fixed rate, to avoid coordinated omission.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,11 +7,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-/// The shortest interval at which requests are started. Short compared with a disk's sync, and long
-/// enough to cost little. A runtime's own timers have a resolution of milliseconds.
+/// The shortest sleep. The runtime's timers only resolve milliseconds.
 const STEP: Duration = Duration::from_micros(200);
 
-/// How long the thread may take to stop.
 const STOP_WITHIN: Duration = Duration::from_millis(100);
 
 pub(crate) struct OpenLoop {
@@ -44,7 +39,6 @@ impl OpenLoop {
         OpenLoop { begin, per_second, due, stop, thread: Some(thread) }
     }
 
-    /// Returns `false` if there are no more requests.
     pub(crate) async fn wait(&self) -> bool {
         self.due.acquire().await.map(|permit| permit.forget()).is_ok()
     }
@@ -62,7 +56,6 @@ impl Drop for OpenLoop {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // It does nothing that could panic.
             let _ = thread.join();
         }
     }

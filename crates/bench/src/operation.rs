@@ -1,4 +1,4 @@
-//! The operations of a load, and the keys that they use.
+//! A load's operations and keys.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 /// What each request does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Operation {
-    /// Writes a value to a key.
+    /// Writes a key.
     Put,
     /// Reads a key linearizably.
     GetLinearizable,
     /// Reads a key serializably.
     GetSerializable,
-    /// Writes a value to a key in a transaction with one condition, which holds.
+    /// Writes a key under a condition that holds.
     Txn,
     /// Reads a key linearizably, or writes it.
     Mixed {
@@ -42,21 +42,19 @@ pub enum Operation {
         /// The number of keys.
         keys: u64,
     },
-    /// Makes an empty call to a minimal process (see [`crate::baseline_put`]).
+    /// Makes an empty call to [`crate::baseline_put`].
     Nothing,
-    /// Renews a lease, on its own stream. There are as many leases as clients. They are granted
-    /// before the first request and revoked after the last.
+    /// Renews a lease. There are as many leases as clients.
     KeepAlive,
-    /// Makes the requests of Kubernetes. Its objects have their own sizes, and are created before
-    /// the first request. Each endpoint has a watch on all of them.
+    /// Imitates Kubernetes, with its own value sizes.
     Kubernetes {
-        /// The time between two compactions.
+        /// The time between compactions.
         compact_interval: Duration,
     },
 }
 
 impl Operation {
-    /// The operation's name in reports.
+    /// The name in reports.
     #[must_use]
     pub fn name(self) -> String {
         match self {
@@ -122,14 +120,14 @@ impl Operation {
     }
 }
 
-/// The order in which keys are used.
+/// How keys are picked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyOrder {
-    /// Random keys, all of them equally likely.
+    /// Uniformly at random.
     Random,
-    /// Random keys, the n-th with a probability proportional to 1/n (Zipf's law).
+    /// The n-th key in proportion to 1/n (Zipf's law).
     Skewed,
-    /// All keys in order. After the last comes the first again.
+    /// In order, wrapping around.
     Sequential,
 }
 
@@ -138,7 +136,6 @@ impl KeyOrder {
         match self {
             KeyOrder::Random => random.u64(..key_space),
             KeyOrder::Skewed => {
-                // The integer part of a number whose logarithm is uniformly distributed.
                 let spread = (key_space as f64 + 1.0).powf(random.f64());
                 (spread as u64 - 1).min(key_space - 1)
             }
@@ -147,7 +144,6 @@ impl KeyOrder {
     }
 }
 
-/// A key always has 16 bytes.
 pub(crate) fn key(number: u64) -> Bytes {
     Bytes::from(format!("bench/{number:010}"))
 }

@@ -1,4 +1,4 @@
-//! The resources that other processes use, read from `/proc`.
+//! Process resource usage, from `/proc`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,21 +6,20 @@ use std::time::Duration;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, setrlimit};
 use serde::Serialize;
 
-/// What a process has used since it started.
+/// A process's usage since it started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Usage {
     /// User and system time.
     pub cpu: Duration,
-    /// Memory in use, in bytes.
+    /// Current memory.
     pub resident_bytes: u64,
-    /// The highest memory usage, in bytes.
+    /// Peak memory.
     pub resident_peak_bytes: u64,
-    /// Memory in use that the system cannot reclaim (`RssAnon`), in bytes. It excludes mapped
-    /// files, such as etcd's database.
+    /// `RssAnon`, which excludes mapped files such as etcd's database.
     pub anonymous_bytes: u64,
 }
 
-/// The usage of a process; `None` if there is no such process, or no `/proc`.
+/// `None` without such a process, or without `/proc`.
 #[must_use]
 pub fn usage(pid: u32) -> Option<Usage> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -31,7 +30,7 @@ pub fn usage(pid: u32) -> Option<Usage> {
     Some(Usage { cpu: cpu_of(&stat)?, resident_bytes, resident_peak_bytes, anonymous_bytes })
 }
 
-/// The usage of all these processes together; `None` without any, or if one has ended.
+/// The total usage; `None` if `pids` is empty or a process has ended.
 #[must_use]
 pub fn usage_of_all(pids: &[u32]) -> Option<Usage> {
     let all: Option<Vec<Usage>> = pids.iter().map(|pid| usage(*pid)).collect();
@@ -44,9 +43,8 @@ pub fn usage_of_all(pids: &[u32]) -> Option<Usage> {
     }))
 }
 
-/// The bytes that the machine has written to the disk of this folder; `None` if the system does not
-/// report them. Those of a process (`write_bytes` in `/proc/<pid>/io`) are useless: they count a
-/// whole folio of a file, up to megabytes, whenever one byte of it changes.
+/// Bytes that the host has written to this folder's disk. A process's `write_bytes` is useless: it
+/// counts a whole folio when one byte changes.
 #[must_use]
 pub fn written_bytes(folder: &Path) -> Option<u64> {
     let device = rustix::fs::stat(folder).ok()?.st_dev;
@@ -54,7 +52,7 @@ pub fn written_bytes(folder: &Path) -> Option<u64> {
     written_of(&std::fs::read_to_string("/proc/diskstats").ok()?, numbers)
 }
 
-/// The tenth field of a device's line, in units of 512 bytes.
+/// The tenth field counts 512-byte sectors.
 fn written_of(diskstats: &str, (major, minor): (u32, u32)) -> Option<u64> {
     diskstats.lines().find_map(|line| {
         let mut fields = line.split_ascii_whitespace();
@@ -64,15 +62,13 @@ fn written_of(diskstats: &str, (major, minor): (u32, u32)) -> Option<u64> {
     })
 }
 
-/// Raises this process's limit of open files as far as the system allows.
+/// Raises the open file limit to its maximum.
 pub fn raise_files_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    // If this fails, some connections cannot be opened, which is reported.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// Fields 14 and 15 of `/proc/<pid>/stat`, in clock ticks. The second field is the program's name
-/// in parentheses and may contain blanks, so the count begins after the last parenthesis.
+/// Fields 14 and 15 of `/proc/<pid>/stat`. The name before them may contain blanks and parentheses.
 fn cpu_of(stat: &str) -> Option<Duration> {
     let (_, behind_name) = stat.rsplit_once(')')?;
     let mut fields = behind_name.split_ascii_whitespace().skip(11);
@@ -91,14 +87,14 @@ fn labelled(text: &str, label: &str) -> Option<u64> {
 ///
 /// # Errors
 ///
-/// The system's error: there is no such process, or it belongs to another user.
+/// The process does not exist, or belongs to another user.
 pub fn kill(pid: u32) -> Result<(), String> {
     let raw = i32::try_from(pid).ok().filter(|raw| 1 < *raw);
     let pid = raw.and_then(Pid::from_raw).ok_or("that is no process id".to_owned())?;
     rustix::process::kill_process(pid, Signal::KILL).map_err(|error| error.to_string())
 }
 
-/// Whether a process is running. A process that has ended and was not waited for does not count.
+/// Whether a process exists and is not a zombie.
 #[must_use]
 pub fn runs(pid: u32) -> bool {
     let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };

@@ -1,4 +1,4 @@
-//! Finds the leader of the cluster under test.
+//! Finds the cluster's leader.
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use crate::error::BenchError;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a member reports about itself.
+/// A member's status.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Standing {
     /// Its ID.
     pub member_id: u64,
-    /// The ID of the leader that the member knows; 0 for none.
+    /// The leader's ID; 0 for none.
     pub leader: u64,
     /// The member's term.
     pub term: u64,
 }
 
-/// Requests the status of one member.
+/// Requests a member's status.
 ///
 /// # Errors
 ///
@@ -53,8 +53,7 @@ pub async fn standing(endpoint: &str, access: &Access) -> Result<Standing, Bench
 ///
 /// # Errors
 ///
-/// [`BenchError::NoLeader`] if none of the members that respond is the leader, or the last error if
-/// none responds.
+/// [`BenchError::NoLeader`], or no member responds.
 pub async fn leader(endpoints: &[String], access: &Access) -> Result<String, BenchError> {
     let mut failure = None;
     let mut highest: Option<(u64, &String)> = None;

@@ -1,9 +1,8 @@
-//! Measures watchers while clients write. Each write causes one event for every watcher.
+//! Measures watch throughput. Each write causes an event for every watcher.
 //!
 //! Invariants:
-//! 1. The run ends when every watcher that reads has seen every write, or when no more events
-//!    arrive.
-//! 2. Events are counted and not decoded, because decoding would measure this program.
+//! 1. The run ends when every reading watcher has seen every write, or events stop.
+//! 2. Events are only counted, because decoding would measure this program.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -34,42 +33,41 @@ use crate::runtime;
 const PREFIX: &str = "watched/";
 const PREFIX_END: &str = "watched0";
 const HEAD_BYTES: usize = 5;
-/// The fields of a response that are evaluated.
 const CREATED_TAG: u8 = 3 << 3;
 const EVENTS_TAG: u8 = 11 << 3 | 2;
 
-/// The parameters of a run.
+/// The run's parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of each member; connections take them in turn.
+    /// Each member's `host:port`.
     pub endpoints: Vec<String>,
-    /// How to reach the members, and the credentials of the requests.
+    /// TLS and credentials.
     pub access: Access,
-    /// The number of watchers on all streams together.
+    /// Watchers on all streams together.
     pub watchers: usize,
     /// Streams that the watchers share.
     pub streams: usize,
     /// Connections that the streams share.
     pub connections: usize,
-    /// Additional streams that are never read, with as many watchers each as the others.
+    /// Additional streams that are never read.
     pub stalled: usize,
-    /// Clients that write, each with one request in flight.
+    /// Concurrent writers.
     pub writers: usize,
     /// How long they write.
     pub duration: Duration,
-    /// The number of different keys.
+    /// The number of keys.
     pub key_space: u64,
-    /// Bytes of a value.
+    /// The value size.
     pub value_bytes: usize,
-    /// After this time without an event, the run ends, even if some are missing.
+    /// The run ends after this long without an event.
     pub stall: Duration,
-    /// The servers' processes, to report the resources that they use.
+    /// Server processes to monitor.
     pub pids: Vec<u32>,
     /// The seed for the keys.
     pub seed: u64,
 }
 
-/// The result of a run.
+/// The run's result.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Watchers that read.
@@ -78,29 +76,29 @@ pub struct Report {
     pub streams: usize,
     /// Streams that were not read.
     pub stalled: usize,
-    /// Clients that wrote.
+    /// Concurrent writers.
     pub writers: usize,
-    /// Bytes of a value.
+    /// The value size.
     pub value_bytes: usize,
     /// From the first write to the last event.
     pub seconds: f64,
-    /// Events that arrived.
+    /// Events received.
     pub events: u64,
-    /// Events that were missing at the end.
+    /// Events never received.
     pub missing: u64,
     /// Events per second.
     pub events_per_second: f64,
-    /// Writes per second, while clients were writing.
+    /// Writes per second.
     pub writes_per_second: f64,
-    /// The latency of writes.
+    /// Write latency.
     pub latency: Latency,
-    /// Failed writes. It is unknown whether they took effect.
+    /// Failed writes.
     pub failed_writes: u64,
-    /// The resources that the servers used per event, if their processes are known.
+    /// The servers' usage per event, if known.
     pub servers: Option<ServerReport>,
 }
 
-/// Generates the load and measures it, on its own runtime with one thread.
+/// Runs the benchmark.
 ///
 /// # Errors
 ///
@@ -118,7 +116,6 @@ pub fn run(options: &Options) -> Result<Report, BenchError> {
     runtime::block_on(drive(options))
 }
 
-/// All tasks run on one thread, so nothing is locked.
 struct Run {
     created: Cell<usize>,
     events: Cell<u64>,
@@ -145,7 +142,6 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
         links.push(open(options, number).await?);
     }
     for number in 0..options.streams {
-        // If the watchers cannot be divided evenly, the first streams have one more.
         let watchers = (options.watchers + options.streams - 1 - number) / options.streams;
         let (endpoint, connection) = &links[number % links.len()];
         let body = open_all(connection, endpoint, watchers).await?;
@@ -156,7 +152,7 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     }
     let mut stalled = Vec::new();
     for number in 0..options.stalled {
-        // On its own connection: an unread stream closes the window for all others on it.
+        // An unread stream would block a shared connection.
         let (endpoint, connection) = open(options, number).await?;
         let watchers = options.watchers.div_ceil(options.streams);
         stalled.push((open_all(&connection, &endpoint, watchers).await?, connection));
@@ -177,7 +173,7 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     let writing = begin.elapsed().as_secs_f64();
     let latency = run.recorder.borrow().latency();
     let expected = latency.count * options.watchers as u64;
-    // A failed write may have taken effect, so there may be more events.
+    // Failed writes may add events.
     while run.events.get() < expected
         && run.last_event.get().elapsed() < options.stall
         && run.broken.borrow().is_none()
@@ -225,7 +221,6 @@ fn unreachable(endpoint: &str, problem: String) -> BenchError {
     BenchError::Unreachable { endpoint: endpoint.to_owned(), problem }
 }
 
-/// The requests of a stream. They are sent at once, and then the client's side stays open.
 struct Requests(Option<Bytes>);
 
 impl http_body::Body for Requests {
@@ -324,7 +319,7 @@ fn broken(run: &Run, problem: String) {
     run.changed.notify_one();
 }
 
-/// Removes the complete messages, and counts the created watchers and the events in them.
+/// Consumes complete messages. Returns the watchers created and the events.
 pub(crate) fn count(gathered: &mut BytesMut) -> Option<(usize, u64)> {
     let (mut created, mut events) = (0, 0);
     while HEAD_BYTES <= gathered.len() {

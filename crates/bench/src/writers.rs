@@ -1,4 +1,4 @@
-//! Clients that write all the time, to measure how something else affects them.
+//! Background writers.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -69,13 +69,11 @@ impl Writers {
         Ok(Writers { run, tasks })
     }
 
-    /// The result since the last call.
     pub(crate) fn take(&self) -> Written {
         let latency = self.run.recorder.take().latency();
         Written { latency, failed: self.run.failed.take() }
     }
 
-    /// Stops the writers, and returns the result since [`Writers::take`].
     pub(crate) async fn stop(mut self) -> Written {
         self.run.stop.set(true);
         while let Some(ended) = self.tasks.join_next().await {

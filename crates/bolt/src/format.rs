@@ -1,19 +1,16 @@
 //! Constants of the file format, page headers and meta pages.
 
-/// The page size of files written here, in bytes. etcd uses the system's page size, which is nearly
-/// always the same. Each file contains its own.
+/// The page size of the files that this crate writes.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Length of a page's header: ID (u64), flags (u16), count (u16), overflow (u32).
+/// Page header: ID (u64), flags (u16), count (u16), overflow (u32).
 pub(crate) const PAGE_HEADER_BYTES: usize = 16;
 
-/// Length of an element. In a leaf: flags, position, length of the key and of the value (u32 each).
-/// In a branch: position, length of the key (u32 each), page ID (u64). Positions are relative to
-/// the element's first byte.
+/// Leaf element: flags, position, key length, value length (u32 each). Branch element: position,
+/// key length (u32 each), page ID (u64). Positions are relative to the element.
 pub(crate) const ELEMENT_BYTES: usize = 16;
 
-/// Length of the header in a bucket's value: its root page (u64, 0 for an inline bucket, whose only
-/// page follows) and a sequence (u64).
+/// Bucket header: root page (u64; 0 if an inline page follows), sequence (u64).
 pub(crate) const BUCKET_BYTES: usize = 16;
 
 pub(crate) const BRANCH: u16 = 0x01;
@@ -26,7 +23,7 @@ pub(crate) const IS_BUCKET: u32 = 0x01;
 pub(crate) const MAGIC: u32 = 0xED0C_DAED;
 pub(crate) const VERSION: u32 = 2;
 
-/// Length of a meta page's content, after its header.
+/// Excludes the page header.
 pub(crate) const META_BYTES: usize = 64;
 
 const META_SUM_AT: usize = 56;
@@ -34,10 +31,10 @@ const META_SUM_AT: usize = 56;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Meta {
     pub(crate) page_bytes: u32,
-    /// The root page of the tree that contains all buckets.
+    /// The root page of the tree of buckets.
     pub(crate) root: u64,
     pub(crate) freelist: u64,
-    /// The number of pages, including free ones.
+    /// Includes free pages.
     pub(crate) pages: u64,
     pub(crate) transaction: u64,
 }
@@ -81,14 +78,12 @@ pub(crate) fn page_header(id: u64, flags: u16, count: u16, overflow: u32) -> [u8
     bytes
 }
 
-/// FNV-1a in 64 bits, the checksum of meta pages.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
 }
 
-/// The number at this offset, which the caller has checked.
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(bytes[at..at + 2].try_into().expect("two bytes"))
 }

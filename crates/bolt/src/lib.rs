@@ -1,10 +1,8 @@
 //! The file format of bbolt, etcd's storage engine, as far as snapshots need it.
 //!
-//! [`plan`] and [`write()`] create a file, and [`Reader`] reads an untrusted one. The crate neither
-//! interprets buckets nor changes existing files.
+//! [`plan`] and [`write()`] create a file, and [`Reader`] reads an untrusted one.
 //!
-//! `docs/snapshot-file.md` describes the format. All numbers are little-endian, as on every
-//! platform that etcd supports.
+//! `docs/snapshot-file.md` describes the format. All numbers are little-endian.
 
 mod format;
 mod read;

@@ -1,10 +1,9 @@
-//! Reads an untrusted file. Every number is checked against the file before it is used.
+//! Reads an untrusted file.
 //!
 //! Invariants:
 //! 1. The reader neither reads nor allocates more bytes than the file has.
-//! 2. No page is read twice, and no byte belongs to two entries. So the work is bounded by the
-//!    file's size.
-//! 3. The keys of a bucket are in ascending order.
+//! 2. No page is read twice and no entries overlap, so the file's size bounds the work.
+//! 3. A bucket's keys ascend.
 
 use std::io;
 use std::ops::Range;
@@ -14,18 +13,17 @@ use crate::format::{
     PAGE_HEADER_BYTES, u16_at, u32_at, u64_at,
 };
 
-/// The valid page sizes: those of operating systems.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=1 << 16;
 
-/// A deeper tree, with two entries per page, would not fit on any disk.
+/// No valid deeper tree fits on a disk.
 const DEPTH_MAX: usize = 48;
 
-/// Random access to a file's content.
+/// Random access to a file.
 pub trait Source {
-    /// Fills `out` with the bytes from `offset` on.
+    /// Fills `out` from `offset` on.
     ///
     /// # Errors
-    /// The bytes cannot be read, or the file ends before.
+    /// Reading fails, or the file is too short.
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 }
 
@@ -51,7 +49,7 @@ impl Source for std::fs::File {
 pub enum ReadError {
     /// Reading failed.
     Io(io::Error),
-    /// Neither of the first two pages is a valid meta page.
+    /// Neither meta page is valid.
     NoDatabase,
     /// A page is corrupted.
     Page {
@@ -96,12 +94,12 @@ impl From<io::Error> for ReadError {
     }
 }
 
-/// Why [`Reader::walk`] stopped early.
+/// Why [`Reader::walk`] failed.
 #[derive(Debug)]
 pub enum WalkError<E> {
     /// The file cannot be read.
     Read(ReadError),
-    /// The visitor's own error.
+    /// The visitor failed.
     Visit(E),
 }
 
@@ -129,10 +127,10 @@ impl<E> From<ReadError> for WalkError<E> {
     }
 }
 
-/// What [`Reader::walk`] passes to its visitor.
+/// What [`Reader::walk`] visits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Item<'a> {
-    /// The beginning of a bucket; its entries follow.
+    /// A bucket's name. Its entries follow.
     Bucket(&'a [u8]),
     /// An entry of the current bucket.
     Entry {
@@ -175,8 +173,7 @@ impl<'s, S: Source + ?Sized> Reader<'s, S> {
             };
             Ok(Meta::decode(body).filter(sizes).filter(|_| u16_at(&bytes, 8) == META))
         };
-        // If the first meta page is corrupted, the page size is unknown, and so is the position of
-        // the second one.
+        // Without a valid first meta page, the page size must be guessed.
         let first = meta_at(0)?;
         let mut sizes: Vec<u32> = first.iter().map(|meta| meta.page_bytes).collect();
         if sizes.is_empty() {
@@ -195,7 +192,7 @@ impl<'s, S: Source + ?Sized> Reader<'s, S> {
         Ok(Reader { source, length, meta })
     }
 
-    /// The size of all pages, including free ones, in bytes. The file may be longer.
+    /// The size of all pages, including free ones.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.meta.pages.saturating_mul(u64::from(self.meta.page_bytes))
@@ -216,7 +213,6 @@ impl<'s, S: Source + ?Sized> Reader<'s, S> {
     }
 }
 
-/// Whether a tree contains buckets or entries, and the last key.
 enum Level {
     Buckets { last: Option<Vec<u8>> },
     Entries { last: Option<Vec<u8>> },
@@ -224,7 +220,7 @@ enum Level {
 
 struct Walk<'w, 's, S: ?Sized, E> {
     reader: &'w Reader<'s, S>,
-    /// A bit for each page that was read.
+    /// A bitmap of the pages read.
     seen: Vec<u64>,
     pages: u64,
     visit: &'w mut dyn FnMut(Item<'_>) -> Result<(), E>,
@@ -304,7 +300,6 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
         }
     }
 
-    /// Reads a page, including its overflow pages.
     fn page(&mut self, id: u64) -> Result<Vec<u8>, ReadError> {
         let bad = |what| ReadError::Page { id, what };
         if self.pages <= id {
@@ -340,7 +335,7 @@ fn elements(page: &[u8]) -> Result<impl Iterator<Item = &[u8]>, &'static str> {
     Ok(all.ok_or("it counts more elements than it has room for")?.chunks_exact(ELEMENT_BYTES))
 }
 
-/// The ranges of a leaf element's key and value in the page. The element begins at `at`.
+/// `at` is the element's offset in the page.
 fn key_and_value(
     page: &[u8],
     at: usize,
@@ -352,7 +347,6 @@ fn key_and_value(
     if (page.len() as u64) < end {
         return Err("an entry exceeds it");
     }
-    // Both lie within the page.
     let [start, middle, end] = [start, middle, end].map(|place| place as usize);
     Ok((start..middle, middle..end))
 }

@@ -1,26 +1,23 @@
 //! Writes a file sequentially.
 //!
-//! Entries arrive in order, so each page of a B+ tree is written once, when it is full, and memory
-//! holds about one page per level. The first pages contain the root and the number of pages, which
-//! are known only at the end. So the same content is processed twice: [`plan`] counts, and
-//! [`write()`] writes.
+//! Each B+ tree page is written once it is full. The meta pages come first but need the root and
+//! page count, so there are two passes: [`plan`] and [`write()`].
 //!
 //! Invariants:
-//! 1. Buckets are in ascending order by name, and the entries of a bucket by key.
-//! 2. Every page is in use: the freelist is empty.
+//! 1. Bucket names and keys ascend.
+//! 2. The freelist is empty.
 //! 3. The second pass creates the same pages as the first.
-//! 4. A branch page has at least two children. bbolt reports any other as corrupted when it changes
-//!    it.
+//! 4. A branch page has at least two children, as bbolt requires.
 
 use crate::format::{
     BRANCH, BUCKET_BYTES, ELEMENT_BYTES, FREELIST, IS_BUCKET, LEAF, META, Meta, PAGE_BYTES,
     PAGE_HEADER_BYTES, page_header,
 };
 
-/// The pages before the trees: two meta pages and the freelist.
+/// Two meta pages and the freelist.
 const FIRST_PAGES: u64 = 3;
 
-/// The largest bucket that is stored inline in its parent's page, as in bbolt, in bytes.
+/// As in bbolt.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 
 /// The layout of a file.
@@ -31,33 +28,32 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The length of the file, in bytes.
+    /// The file's length.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
 }
 
-/// Processes the content to compute the file's layout.
+/// Computes the file's layout.
 ///
 /// # Errors
 /// Those of `content`.
 ///
 /// # Panics
-/// If names or keys are not in ascending order (write invariant 1).
+/// If names or keys do not ascend.
 pub fn plan<E>(content: impl FnOnce(&mut Content<'_, E>) -> Result<(), E>) -> Result<Plan, E> {
     let mut discard = |_: &[u8]| Ok(());
     run(&mut discard, content)
 }
 
-/// Writes a file: passes its bytes to `out` in order, in pieces of whole pages.
+/// Passes the file to `out` in order, in whole pages.
 ///
 /// # Errors
 /// Those of `out` and `content`.
 ///
 /// # Panics
-/// If names or keys are not in ascending order (write invariant 1), or the content differs from the
-/// plan's (3).
+/// If names or keys do not ascend, or the content differs from the plan's.
 pub fn write<E>(
     plan: &Plan,
     out: &mut dyn FnMut(&[u8]) -> Result<(), E>,
@@ -117,7 +113,7 @@ impl<E> Content<'_, E> {
     /// Those of the output.
     ///
     /// # Panics
-    /// If the name is not after the previous one (write invariant 1).
+    /// If names do not ascend.
     pub fn bucket(&mut self, name: &[u8]) -> Result<(), E> {
         self.end_bucket()?;
         self.bucket = Some((name.to_vec(), Tree::default()));
@@ -130,7 +126,7 @@ impl<E> Content<'_, E> {
     /// Those of the output.
     ///
     /// # Panics
-    /// If there is no bucket, or the key is not after the previous one (write invariant 1).
+    /// If there is no bucket, or keys do not ascend.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), E> {
         let (_, tree) = self.bucket.as_mut().expect("an entry belongs to a bucket");
         tree.push(&mut self.pages, Element { flags: 0, key, value })
@@ -156,7 +152,6 @@ struct Pages<'o, E> {
 }
 
 impl<E> Pages<'_, E> {
-    /// Writes a page and returns its ID.
     fn add(&mut self, open: &mut OpenPage, kind: u16) -> Result<u64, E> {
         let id = self.next;
         let bytes = open.take(id, kind);
@@ -173,7 +168,6 @@ struct Element<'a> {
     value: &'a [u8],
 }
 
-/// A B+ tree that grows at its right edge.
 #[derive(Default)]
 struct Tree {
     /// The incomplete page of each level, the leaf first.
@@ -200,9 +194,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Writes the page of a level and adds it to the one above. Unless it is the last of its level,
-    /// a branch page leaves its last child to the next branch page, which may get no other (write
-    /// invariant 4).
+    /// Writes a level's page and links it into the level above. Unless `is_last`, a branch leaves
+    /// its last child to the next branch (write invariant 4).
     fn raise<E>(&mut self, pages: &mut Pages<'_, E>, level: usize, is_last: bool) -> Result<(), E> {
         let kind = if level == 0 { LEAF } else { BRANCH };
         let open = &mut self.levels[level];
@@ -229,7 +222,6 @@ impl Tree {
             return pages.add(&mut OpenPage::default(), LEAF);
         }
         let mut level = 0;
-        // The tree may gain a level meanwhile.
         while level + 1 < self.levels.len() {
             self.raise(pages, level, true)?;
             level += 1;
@@ -237,13 +229,11 @@ impl Tree {
         let top = &mut self.levels[level];
         match (level, top.elements.len()) {
             (0, _) => pages.add(top, LEAF),
-            // A single child is itself the root.
             (_, 1) => Ok(top.take_child().1),
             _ => pages.add(top, BRANCH),
         }
     }
 
-    /// The only page of a tree that is small enough to be stored inline.
     fn inline(&self) -> Option<Vec<u8>> {
         match self.levels.as_slice() {
             [] => Some(page_header(0, LEAF, 0, 0).to_vec()),
@@ -255,8 +245,7 @@ impl Tree {
 
 #[derive(Default)]
 struct OpenPage {
-    /// The offset of each element's key in `data`, and the element's words. The position is missing
-    /// until the page is complete.
+    /// Each element's offset in `data`, and its words without the position.
     elements: Vec<(usize, [u32; 4])>,
     data: Vec<u8>,
     first_key: Vec<u8>,
@@ -267,7 +256,6 @@ impl OpenPage {
         PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
     }
 
-    /// An element that is longer than a page gets a page of its own.
     fn has_room_for(&self, bytes: usize) -> bool {
         self.elements.is_empty() || self.bytes() + ELEMENT_BYTES + bytes <= PAGE_BYTES
     }
@@ -281,7 +269,7 @@ impl OpenPage {
         self.data.extend_from_slice(value);
     }
 
-    /// A branch page must keep two children after it has left one to the next page.
+    /// Two children must remain after one moves to the next page.
     fn has_room_for_child(&self, key: &[u8]) -> bool {
         self.elements.len() < 3 || self.has_room_for(key.len())
     }
@@ -311,7 +299,6 @@ impl OpenPage {
         bytes
     }
 
-    /// Encodes the page and resets it.
     fn take(&mut self, id: u64, kind: u16) -> Vec<u8> {
         let mut bytes = self.encode(id, kind);
         bytes.resize(bytes.len().div_ceil(PAGE_BYTES) * PAGE_BYTES, 0);

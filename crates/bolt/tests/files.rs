@@ -1,4 +1,4 @@
-//! Files are read back as they were written, and corruption is detected.
+//! Round trips and corruption detection.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -75,7 +75,7 @@ fn trees_of_any_height_come_back() {
     }
 }
 
-/// Write invariant 4, with one page more and one less on each level.
+/// Write invariant 4.
 #[test]
 fn no_branch_names_a_single_page() {
     const BRANCH: u16 = 1;
@@ -131,7 +131,6 @@ fn page_cycles_and_invalid_page_numbers_are_errors() {
     let flags = |page: usize| file[page * PAGE_BYTES + 8];
     let branch = (3..pages).find(|page| flags(*page) == 1).expect("there is a branch");
     let leaf = (3..pages).find(|page| flags(*page) == 2).expect("there is a leaf");
-    // A position in a page, the bytes to write there, and a part of the expected error.
     let cases: [(usize, usize, &[u8], &str); 10] = [
         (leaf, 36, &file[leaf * PAGE_BYTES + 20..][..4], "overlap"),
         (branch, 24, &(branch as u64).to_le_bytes(), "two places"),

@@ -1,34 +1,26 @@
 //! Tunes glibc's allocator for a member (`docs/performance.md`).
 //!
-//! The allocator reads its settings from an environment variable before the program starts. So the
-//! program executes itself once more.
+//! The allocator reads its settings before the program starts, so the program re-executes itself.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// glibc's tunables, as `name=value` separated by colons.
 const VARIABLE: &str = "GLIBC_TUNABLES";
 
-/// Versions of glibc that lack one of these ignore it.
 const TUNABLES: [(&str, &str); 3] = [
-    // Huge pages. With pages of 4 KiB, nearly every access to a key misses the TLB, which costs a
-    // fifth to a third of a request.
+    // Huge pages: TLB misses otherwise cost a fifth to a third of a request.
     ("glibc.malloc.hugetlb", "1"),
-    // No fast bins. The next large allocation merges them again, long after their memory has left
-    // the processor's cache.
+    // No fast bins: they are merged long after their memory has left the CPU cache.
     ("glibc.malloc.mxfast", "0"),
-    // Calls begin and end in batches, which overflow a thread's usual cache of 7 blocks of each
-    // size. This saves a twentieth of a call's CPU time, for a few megabytes.
+    // Batches of calls overflow the default cache of 7 blocks per size.
     ("glibc.malloc.tcache_count", "256"),
 ];
 
-/// Marks the second start. The system removes [`VARIABLE`] for programs with elevated privileges,
-/// which would otherwise restart forever.
+/// Prevents endless restarts of privileged programs, for which the system removes [`VARIABLE`].
 const STARTED_AGAIN: &str = "JANGADA_STARTED_AGAIN";
 
-/// Executes the program once more with [`TUNABLES`]. If that fails, it continues without them.
 pub(crate) fn tune() {
     if std::env::var_os(STARTED_AGAIN).is_some() {
         return take_the_name();
@@ -43,31 +35,26 @@ pub(crate) fn tune() {
     }
     let mut words = std::env::args_os();
     let name = words.next().unwrap_or_else(|| program.clone().into());
-    // Returns only if the program could not be executed.
     let mut again = Command::new(program);
     again.arg0(name).args(words).env(VARIABLE, tunables).env(STARTED_AGAIN, "1");
     let _ = again.exec();
 }
 
-/// Sets the process's name for `pgrep` and the like to the name with which the program was called,
-/// which may be a link's. The second start uses the file's own name.
+/// Restores the process name for `pgrep`: the second start loses a link's name.
 fn take_the_name() {
     let called = std::env::args_os().next().unwrap_or_default();
     let name = Path::new(&called).file_name().unwrap_or_default().as_encoded_bytes();
     if let Ok(name) = CString::new(name) {
-        // Without this, the process only has another name.
         let _ = rustix::thread::set_name(&name);
     }
 }
 
-/// Whether the program was started through the system's dynamic loader, which would parse the
-/// arguments itself.
+/// The dynamic loader would parse the arguments itself.
 fn is_loader(program: &Path) -> bool {
     let name = program.file_name().unwrap_or_default().as_encoded_bytes();
     name.starts_with(b"ld-") || name.starts_with(b"ld.")
 }
 
-/// The variable's new value; `None` if it contains all of [`TUNABLES`] already.
 fn with_ours(tunables: Option<&OsStr>) -> Option<OsString> {
     let tunables = tunables.unwrap_or_default();
     let mut next = OsString::from(tunables);

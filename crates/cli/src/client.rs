@@ -1,8 +1,8 @@
-//! Sends requests to a cluster: tries its members in turn, within one deadline.
+//! Tries a cluster's members in turn, within one deadline.
 //!
 //! Invariants:
-//! 1. If a member fails, a read is retried on the next one.
-//! 2. A write that may have been sent is never repeated, since it may have taken effect.
+//! 1. A failed read is retried on the next member.
+//! 2. A write that may have been sent is never repeated.
 
 #[cfg(feature = "lab")]
 mod access;
@@ -35,9 +35,9 @@ use crate::failure::Failure;
 
 /// etcdctl's dial timeout.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pings end a watch on a frozen member. Servers allow one in five seconds by default.
+/// Detects a frozen member. Servers allow a ping every five seconds by default.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
-/// Errors after which nothing was proposed, although their gRPC code leaves that open.
+/// Nothing was proposed, although the gRPC code leaves that open.
 const REFUSALS: &[&str] = &[
     "etcdserver: no leader",
     "etcdserver: too many requests",
@@ -45,13 +45,11 @@ const REFUSALS: &[&str] = &[
     "etcdserver: re-configuration failed due to not enough started members",
 ];
 
-/// Words in the errors of a connection that the member has closed. They have no common type.
+/// Errors of a closed connection have no common type.
 const CLOSED: &[&str] = &["closed", "alert", "reset", "broken pipe", "canceled"];
 
-/// A connection to a member that adds the user's token to every request.
 pub(crate) type Channel = InterceptedService<transport::Channel, Token>;
 
-/// `None` for a command without a user.
 #[derive(Clone, Default)]
 pub(crate) struct Token(Option<AsciiMetadataValue>);
 
@@ -65,25 +63,21 @@ impl Interceptor for Token {
 }
 
 pub(crate) struct Client {
-    /// User name and password.
     user: Option<(String, String)>,
-    /// The user's token, which is valid on every member.
+    /// Valid on every member.
     token: OnceLock<Token>,
     endpoints: Vec<String>,
     tls: arguments::Tls,
-    /// Created for the first endpoint that needs it.
     dialer: OnceLock<Result<Arc<Dialer>, String>>,
     timeout: Duration,
     deadline: Instant,
 }
 
-/// Why an attempt failed, and whether it may be retried on another member.
 enum Attempt {
-    /// The connection could not be opened: nothing was sent.
+    /// Nothing was sent.
     NotSent(String),
-    /// There was no response, or the response leaves the outcome in doubt.
+    /// The outcome is unknown.
     Open(String),
-    /// The cluster has rejected the request.
     Refused(Status),
 }
 
@@ -114,7 +108,6 @@ impl Client {
         &self.endpoints
     }
 
-    /// The same client, which tries this member last.
     pub(crate) fn avoiding(mut self, endpoint: &str) -> Client {
         if let Some(at) = self.endpoints.iter().position(|other| other == endpoint) {
             self.endpoints.rotate_left(at + 1);
@@ -130,7 +123,6 @@ impl Client {
             .block_on(future)
     }
 
-    /// Tries the members in turn until one responds.
     pub(crate) async fn read<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<T, Status>,
@@ -155,8 +147,7 @@ impl Client {
         Err(refusal.map_or_else(|| self.unreachable(&problems), |status| refused(&status)))
     }
 
-    /// Sends a write once: to the first member that has responded to a status request. A member
-    /// without a leader may be cut off from the others, so it is tried last.
+    /// Sends a write once. A member without a leader may be cut off, so it is tried last.
     pub(crate) async fn write<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<T, Status>,
@@ -190,8 +181,8 @@ impl Client {
         Err(refusal.map_or_else(|| self.unreachable(&problems), |status| refused(&status)))
     }
 
-    /// Connects, logs in and waits for a response, since a frozen process accepts connections.
-    /// `members` are left to try, including this one. Also returns whether it may have a leader.
+    /// Waits for a response, since a frozen process accepts connections. Also returns whether the
+    /// member may have a leader.
     async fn reach(&self, endpoint: &str, members: usize) -> Result<(Channel, bool), Attempt> {
         let greeted = async |channel: Channel| Ok((channel.clone(), greet(channel).await?));
         self.attempt(endpoint, self.share(members), &greeted).await.map_err(|failed| match failed {
@@ -200,8 +191,6 @@ impl Client {
         })
     }
 
-    /// Sends a request to one member only. It may take the command's whole time limit, since a slow
-    /// member does not affect the others.
     pub(crate) async fn ask<T>(
         &self,
         endpoint: &str,
@@ -210,14 +199,12 @@ impl Client {
         self.attempt(endpoint, self.timeout, &call).await.map_err(Attempt::problem)
     }
 
-    /// Tries the endpoints beginning with another one in each `round`.
     pub(crate) fn rotated(mut self, round: usize) -> Client {
         let first = round.checked_rem(self.endpoints.len()).unwrap_or(0);
         self.endpoints.rotate_left(first);
         self
     }
 
-    /// Connects to the first reachable member. Also returns its endpoint.
     pub(crate) async fn connect_any(&self) -> Result<(String, Channel), Failure> {
         let mut problems = Vec::new();
         for (number, endpoint) in self.endpoints.iter().enumerate() {
@@ -230,8 +217,7 @@ impl Client {
         Err(self.unreachable(&problems))
     }
 
-    /// Divides the remaining time among the remaining members, so that a stalled one leaves time
-    /// for the others.
+    /// Splits the remaining time, so that a stalled member cannot use it all.
     fn share(&self, members: usize) -> Duration {
         let left = self.deadline.saturating_duration_since(Instant::now());
         left / u32::try_from(members.max(1)).unwrap_or(u32::MAX)
@@ -292,7 +278,7 @@ impl Client {
                         let value = AsciiMetadataValue::try_from(text);
                         Token(Some(value.map_err(|_| Status::internal("the token is no header"))?))
                     }
-                    // Authentication is disabled. Like etcd's clients, continues without a token.
+                    // Like etcd's clients, continues without a token.
                     Err(status) if status.message() == ApiError::AuthNotEnabled.text() => {
                         Token::default()
                     }
@@ -304,7 +290,7 @@ impl Client {
         Ok(InterceptedService::new(channel, token))
     }
 
-    /// Opens the connection explicitly, so that a failure to connect is known to have sent nothing.
+    /// Connects eagerly, so that a failure is known to have sent nothing.
     pub(crate) async fn connect(
         &self,
         endpoint: &str,
@@ -348,7 +334,7 @@ impl Client {
     }
 }
 
-/// Whether the error guarantees that nothing was proposed.
+/// Whether nothing was proposed.
 pub(crate) fn is_refusal(status: &Status) -> bool {
     REFUSALS.contains(&status.message())
         || matches!(
@@ -357,7 +343,6 @@ pub(crate) fn is_refusal(status: &Status) -> bool {
         )
 }
 
-/// Whether another member, a new token or a later attempt may succeed.
 pub(crate) fn is_transient(status: &Status) -> bool {
     use ApiError::{AuthOldRevision, InvalidAuthToken, NotSupportedForLearner};
     let error = ApiError::of_text(status.message());
@@ -367,7 +352,7 @@ pub(crate) fn is_transient(status: &Status) -> bool {
         || is_refusal(status)
 }
 
-/// Refused calls of locks and elections have the code `Unknown`, so the text decides.
+/// Lock and election errors have the code `Unknown`, so the text decides.
 fn code_of(status: &Status) -> Code {
     ApiError::of_text(status.message()).map_or(status.code(), ApiError::code)
 }
@@ -376,7 +361,6 @@ fn is_in_doubt(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown)
 }
 
-/// Whether the rejection concerns only this member, so that another one may accept the request.
 pub(crate) fn concerns_member(status: &Status) -> bool {
     use ApiError::{Corrupt, DiskFull, NotProposed, NotSupportedForLearner};
     let own = [NotSupportedForLearner, Corrupt, DiskFull, NotProposed];
@@ -399,7 +383,6 @@ fn classify(status: Status) -> Attempt {
     if is_refusal(&status) || !is_in_doubt(code_of(&status)) {
         return Attempt::Refused(status);
     }
-    // The underlying error says more than the status.
     let broke = std::error::Error::source(&status).map(root_cause);
     if status.message() == ApiError::TimeoutWaitingApplied.text() {
         let cause = "the member lags, or its disk is full; see 'jangada status'";
@@ -408,8 +391,7 @@ fn classify(status: Status) -> Attempt {
     Attempt::Open(broke.unwrap_or_else(|| status.message().to_owned()))
 }
 
-/// Detects a broken connection, such as one with the wrong TLS settings, before a write that must
-/// not be repeated. Every member answers a status request. Returns false if it has no leader.
+/// Detects a broken connection before a write is sent. Returns false if the member has no leader.
 async fn greet(channel: Channel) -> Result<bool, Status> {
     match MaintenanceClient::new(channel).status(StatusRequest {}).await {
         Err(status) if matches!(classify(status.clone()), Attempt::Open(_)) => Err(status),
@@ -436,7 +418,6 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Connects to the Unix socket at `path` if there is one, and otherwise over TCP.
 async fn open(
     uri: Uri,
     path: Option<String>,
@@ -458,7 +439,6 @@ async fn open(
     }))
 }
 
-/// The HTTP authority of an endpoint, and its path if it is a Unix socket.
 fn target_of(endpoint: &str) -> (&str, Option<String>) {
     match endpoint.parse::<Url>().ok().as_ref().and_then(Url::socket_path) {
         Some(path) => ("localhost", Some(path.to_owned())),
@@ -466,7 +446,6 @@ fn target_of(endpoint: &str) -> (&str, Option<String>) {
     }
 }
 
-/// `host:port` of an endpoint, which may have a scheme.
 pub(crate) fn authority_of(endpoint: &str) -> &str {
     endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest).trim_end_matches('/')
 }
@@ -479,7 +458,6 @@ fn root_cause(error: &dyn std::error::Error) -> String {
     without_unix_times(cause.to_string())
 }
 
-/// Keeps "certificate expired (5 seconds ago)" of a TLS error, and drops the two Unix times.
 fn without_unix_times(text: String) -> String {
     match (text.split_once(": verification time "), text.rsplit_once(" (")) {
         (Some((problem, _)), Some((_, age))) => format!("{problem} ({age} by this host's clock"),
@@ -499,7 +477,6 @@ mod tests {
         assert_eq!(without_unix_times(text.to_owned()), expect);
     }
 
-    /// A member whose store hangs gives this error at once.
     #[test]
     fn a_write_that_a_member_has_not_proposed_goes_to_the_next_member() {
         let status = Status::deadline_exceeded(ApiError::NotProposed.text());

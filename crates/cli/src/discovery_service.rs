@@ -1,8 +1,7 @@
-//! etcd's v3 discovery protocol: the initial members find each other through another cluster.
+//! etcd's v3 discovery protocol.
 //!
-//! The operator writes their number to `/_etcd/registry/TOKEN/_config/size`. Each server registers
-//! below `members/`, and the earliest registrations form the cluster. The token grants a place in
-//! it, so it is never logged.
+//! The earliest registrations below `/_etcd/registry/TOKEN/members/`, up to `_config/size`, form
+//! the cluster. The token grants membership, so it is never logged.
 
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use crate::arguments::{self, Login, Tls};
 use crate::client::{Client, is_refusal};
 use crate::failure::Failure;
 
-/// A cluster is created once, so polling costs nothing, and it survives any failure of the service.
+/// Polling survives any failure of the service.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Registration {
@@ -30,7 +29,7 @@ enum Progress {
     Waiting { found: usize, size: usize },
 }
 
-/// Registers this member and waits for the others. Returns the value of `--initial-cluster`.
+/// Waits for all members. Returns `--initial-cluster`.
 pub(crate) fn members(config: &Config, service: DiscoveryService) -> Result<String, Failure> {
     let options = arguments::Client {
         login: Login::alone(service.user, service.password),
@@ -91,13 +90,13 @@ impl Registration {
         Ok(Progress::Waiting { found: members.len(), size })
     }
 
-    /// Like a read, it may be repeated: a key keeps the revision of its first put.
+    /// Safe to repeat: a key keeps its create revision.
     async fn register(&self, client: &Client) -> Result<(), Failure> {
         let (key, value) = (self.key.clone().into(), self.value.clone().into());
         let put = PutRequest { key, value, ..PutRequest::default() };
         let sent =
             client.read(async |channel| match KvClient::new(channel).put(put.clone()).await {
-                // The service has no leader at the moment. The next poll tries again.
+                // The next poll retries.
                 Err(status) if is_refusal(&status) => Ok(()),
                 result => result.map(drop),
             });

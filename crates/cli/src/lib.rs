@@ -1,12 +1,10 @@
-//! The command line `jangada`: the server, a development cluster, a client, benchmarks and the
-//! simulator.
+//! The `jangada` command line.
 //!
-//! Responsible for parsing the command line and for output. If the program is called `etcd`, or has
-//! server flags and no command, it runs the server. So a link can replace etcd's binary.
+//! If the program is called `etcd`, or given only server flags, it runs the server. So a link can
+//! replace etcd's binary.
 //!
-//! Exit status: 0 for success, 1 for a failure, 2 for an invalid command line; `lock` returns its
-//! command's status. Results go to standard output, everything else to standard error. If the
-//! reader closes the output early, as `| head -1` does, the command ends silently.
+//! The exit status is 1 for a failure and 2 for an invalid command line. Only results go to
+//! standard output.
 
 #[macro_use]
 mod output;
@@ -29,7 +27,7 @@ use clap::Parser;
 use arguments::{Arguments, CLIENT_FLAGS, Command};
 use failure::Failure;
 
-/// Runs the command in the process's arguments.
+/// Runs the command line.
 pub fn main() -> ExitCode {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_else(|| OsString::from("jangada"));
@@ -38,7 +36,7 @@ pub fn main() -> ExitCode {
         Err(failure) => {
             if !matches!(failure, Failure::Unread | Failure::AlreadyReported | Failure::Command(_))
             {
-                // Some of the server's errors begin with the program's name, as etcd's do.
+                // Some server errors already begin with the program's name.
                 let sentence = failure.to_string();
                 tell!("{}: {}", name_of(&program), sentence.trim_start_matches("jangada: "));
             }
@@ -105,14 +103,11 @@ fn run(program: &OsString, words: Vec<OsString>) -> Result<(), Failure> {
     }
 }
 
-/// The program's name without its path.
 fn name_of(program: &OsString) -> String {
     let name = Path::new(program).file_name().unwrap_or(program.as_os_str());
     name.to_string_lossy().into_owned()
 }
 
-/// The server's flags, if the command line is for the server: the program is called `etcd`, the
-/// first word is `server`, or it is a flag that the client does not have.
 fn server_flags<'a>(program: &OsString, words: &'a [OsString]) -> Option<&'a [OsString]> {
     if name_of(program) == "etcd" && words.first().is_none_or(|word| word != "gateway") {
         return Some(words);

@@ -1,4 +1,4 @@
-//! Prints results: plain, as tables, or as JSON in etcdctl's format.
+//! Prints results as text, tables or JSON.
 
 use std::io::{self, Write};
 
@@ -7,7 +7,7 @@ use jangada_server::proto::etcdserverpb::ResponseHeader;
 use jangada_server::proto::mvccpb::KeyValue;
 use serde_json::{Map, Value, json};
 
-/// Prints a line to standard error. Unlike `eprintln!`, does not panic if that is closed.
+/// Like `eprintln!`, but does not panic if standard error is closed.
 macro_rules! tell {
     ($($arguments:tt)*) => {{
         use std::io::Write as _;
@@ -15,8 +15,6 @@ macro_rules! tell {
     }};
 }
 
-/// The width of tables if the terminal's is unknown: pagers, mails and tickets show this many
-/// columns.
 const COLUMNS: u16 = 80;
 
 pub(crate) fn print_json(value: &Value) -> io::Result<()> {
@@ -37,8 +35,7 @@ pub(crate) fn print_table(heading: &[&str], rows: &[Vec<String>]) -> io::Result<
     writeln!(io::stdout().lock(), "{table}")
 }
 
-/// Prints a table without its `optional` columns, first to last, for as long as its cells would
-/// wrap. An endpoint or an ID that wraps cannot be copied.
+/// Drops `optional` columns, in order, until no cell wraps: a wrapped ID cannot be copied.
 pub(crate) fn print_narrowed(
     heading: &[&str],
     rows: &[Vec<String>],
@@ -107,7 +104,7 @@ pub(crate) fn key_value_json(kv: &KeyValue) -> Value {
 pub(crate) const KEY_HEADING: &[&str] =
     &["key", "value", "created", "modified", "version", "lease"];
 
-/// Wrapping a cell takes quadratic time, and a longer one cannot be read in a table anyway.
+/// Wrapping a cell takes quadratic time.
 const CELL_BYTES_MAX: usize = 1024;
 
 fn cell(bytes: &[u8]) -> String {
@@ -142,7 +139,6 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
     if unit == "B" { format!("{bytes} B") } else { format!("{value:.1} {unit}") }
 }
 
-/// Standard base64 with padding.
 pub(crate) fn base64(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);

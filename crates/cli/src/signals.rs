@@ -15,11 +15,9 @@ pub(crate) struct Signals {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Wake {
-    /// Ctrl-C, which a terminal also sends to child processes.
+    /// Ctrl-C, which also reaches child processes.
     Interrupt,
-    /// SIGTERM, from `kill` or a service manager.
     Terminate,
-    /// SIGHUP; only after [`Signals::with_hangup`].
     Hangup,
     Child,
 }
@@ -43,8 +41,8 @@ impl Signals {
         })
     }
 
-    /// Also receives SIGHUP, unless it may be ignored: a handler would undo `nohup`, for child
-    /// processes too. Only Linux tells that without `unsafe`.
+    /// Also handles SIGHUP, unless it may be ignored: a handler would undo `nohup`. Only Linux
+    /// reveals that without `unsafe`.
     pub(crate) fn with_hangup(mut self) -> Signals {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -64,7 +62,6 @@ impl Signals {
         }
     }
 
-    /// `None` after the timeout.
     pub(crate) async fn within(&mut self, time: Duration) -> Option<Wake> {
         tokio::time::timeout(time, self.next()).await.ok()
     }

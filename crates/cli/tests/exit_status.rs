@@ -52,7 +52,6 @@ fn failures_exit_with_1() {
 
 #[test]
 fn a_cluster_that_is_not_there_is_1_and_every_endpoint_is_named() {
-    // Bound and closed again, so no server listens there.
     let closed = |_| {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         listener.local_addr().expect("a bound socket").to_string()
@@ -64,7 +63,6 @@ fn a_cluster_that_is_not_there_is_1_and_every_endpoint_is_named() {
         fails(&words, 1, &a);
         fails(&words, 1, &b);
     }
-    // A server that accepts connections and never responds must not block a command.
     let silent = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
     let address = silent.local_addr().expect("a bound socket").to_string();
     let words = ["--timeout", "200ms", "--endpoints", &address, "put", "k", "v"];

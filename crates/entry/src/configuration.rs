@@ -1,5 +1,4 @@
-//! The encoding of a cluster configuration, in entries of type [`crate::EntryType::Configuration`]
-//! and in the WAL's segment headers. `docs/log-format.md` describes the layout.
+//! The encoding of a cluster configuration (`docs/log-format.md`).
 //!
 //! Invariants: (1) Decoded bytes encode to themselves. (2) Each list is sorted and without
 //! duplicates. (3) No list is longer than [`CONFIGURATION_MEMBERS_MAX`].
@@ -8,48 +7,45 @@ use std::collections::BTreeMap;
 
 use jangada_raft::{Configuration, NodeId};
 
-/// The most members in one list. The limit bounds the memory for a corrupt count, and keeps a
-/// segment header within a few sectors.
+/// The most members in one list. Bounds the memory for a corrupt count, and the size of a segment
+/// header.
 pub const CONFIGURATION_MEMBERS_MAX: usize = 256;
 
-/// The newest version of the encoding. Each configuration has a single encoding. Without target and
-/// addresses it uses version 1, which has no fields for them. A forced configuration always uses
-/// version 3.
+/// The newest encoding version. A configuration uses version 3 if forced, else 2 if it has pending
+/// voters or addresses, else 1.
 pub const CONFIGURATION_VERSION: u16 = 3;
 
-/// The version of a configuration with target or addresses that was not forced.
 const NOT_FORCED: u16 = 2;
 
 /// The most addresses per member.
 pub const MEMBER_ADDRESSES_MAX: usize = 16;
 
-/// The longest address in bytes. A host name has up to 253, plus scheme and port.
+/// The longest address.
 pub const ADDRESS_BYTES_MAX: usize = 512;
 
-/// The size of the version and of the list lengths: three in version 1, otherwise also for target
-/// and addresses.
+/// The size of the version and counts: in version 1, and in later ones.
 const FIXED_BYTES: [usize; 2] = [8, 12];
 
 /// Why bytes are not a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ConfigurationError {
-    /// Written by a version of Jangada that this one does not support.
+    /// An unsupported version.
     Version(u16),
     /// A list is longer than [`CONFIGURATION_MEMBERS_MAX`].
     Members(u16),
-    /// There are fewer or more bytes than the counts require.
+    /// The length does not match the counts.
     Length {
-        /// The required number of bytes.
+        /// The bytes required.
         expected: usize,
-        /// The actual number of bytes.
+        /// The bytes found.
         actual: usize,
     },
-    /// A list is not sorted, or lists a member twice.
+    /// A list is unsorted or has duplicates.
     Order,
-    /// Uses version 2, though version 1 would be enough.
+    /// Version 2 where version 1 would do.
     Needless,
-    /// An address is not UTF-8 or too long, or a member has too many.
+    /// An address is invalid, or there are too many.
     Address,
 }
 
@@ -88,8 +84,7 @@ impl std::error::Error for ConfigurationError {}
 /// Encodes a configuration.
 ///
 /// # Panics
-/// If a list is longer than [`CONFIGURATION_MEMBERS_MAX`], not sorted or has duplicates, or an
-/// address exceeds its limits. Callers check this before they change the membership.
+/// If a list is too long, unsorted or has duplicates, or addresses exceed their limits.
 #[must_use]
 pub fn encode_configuration(configuration: &Configuration) -> Vec<u8> {
     let Configuration { voters, outgoing, learners, pending_voters, addresses, forced } =
@@ -125,10 +120,10 @@ pub fn encode_configuration(configuration: &Configuration) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a configuration, which must use all of `bytes`.
+/// Decodes a configuration from all of `bytes`.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// The bytes are invalid.
 pub fn decode_configuration(bytes: &[u8]) -> Result<Configuration, ConfigurationError> {
     let mut rest = Rest { bytes, length: bytes.len() };
     let version = rest.word()?;
@@ -144,7 +139,6 @@ pub fn decode_configuration(bytes: &[u8]) -> Result<Configuration, Configuration
     if let Some(count) = counts.iter().find(|c| CONFIGURATION_MEMBERS_MAX < usize::from(**c)) {
         return Err(ConfigurationError::Members(*count));
     }
-    // Without addresses, the counts determine the length.
     if counts[4] == 0 {
         let members = counts.iter().map(|c| usize::from(*c)).sum::<usize>();
         let expected = FIXED_BYTES[usize::from(with_addresses)] + 8 * members;

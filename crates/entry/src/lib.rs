@@ -1,7 +1,7 @@
-//! The codec of log entries. `docs/log-format.md` describes the layout.
+//! The codec of log entries (`docs/log-format.md`).
 //!
-//! Memory, disk, network and state machine all use the same bytes, which are encoded once, when the
-//! command is proposed. [`Entry::decode`] checks them whenever they come from a disk or a peer.
+//! An entry is encoded once, and memory, disk and network use the same bytes. [`Entry::decode`]
+//! verifies those from a disk or a peer.
 
 mod configuration;
 
@@ -13,14 +13,14 @@ pub use configuration::{
 use bytes::{Bytes, BytesMut};
 use jangada_raft::{Index, LogId, Term};
 
-/// The size of an entry's header in bytes.
+/// The size of a header.
 pub const HEADER_BYTES: usize = 64;
 
-/// The largest entry, including its header. A greater length means corruption.
+/// The largest entry, including its header.
 pub const ENTRY_BYTES_MAX: usize = 64 << 20;
 
-/// The type of an entry. An unknown type stops the process, because skipping an entry would make
-/// state machines diverge.
+/// An entry's type. An unknown one stops the process, because skipping an entry would make state
+/// machines diverge.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
 pub enum EntryType {
@@ -34,9 +34,8 @@ pub enum EntryType {
     Version = 3,
 }
 
-/// Identifies a proposal in the cluster: by the boot ID of the member that received it, and a
-/// sequence number. The member uses it to notify the waiting client. Both are zero if no client
-/// waits for the entry.
+/// Identifies a proposal, so that its member can notify the client. Both fields are zero if no
+/// client waits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct ProposalId {
     /// Identifies one run of a member's process.
@@ -49,17 +48,17 @@ pub struct ProposalId {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum EntryError {
-    /// Fewer bytes than a header, or than the header requires.
+    /// The entry is truncated.
     Short,
     /// The length field is impossible.
     Length(u32),
-    /// The header's checksum does not match.
+    /// The header is corrupt.
     HeaderChecksum,
-    /// The payload's checksum does not match.
+    /// The payload is corrupt.
     PayloadChecksum,
-    /// A type that this version does not know.
+    /// An unknown type.
     Kind(u8),
-    /// A reserved byte is not zero, so a later version wrote the entry.
+    /// A later version has set a reserved byte.
     Reserved,
 }
 
@@ -85,25 +84,25 @@ impl std::error::Error for EntryError {}
 /// A decoded entry header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// The entry's length in bytes, including the header.
+    /// In bytes, including the header.
     pub length: u32,
     /// CRC-32C of the payload.
     pub payload_crc: u32,
     /// The entry's type.
     pub kind: EntryType,
-    /// The version of the command's encoding.
+    /// The command's encoding version.
     pub version: u16,
-    /// The group whose log the entry belongs to.
+    /// The Raft group.
     pub group: u64,
-    /// The entry's log ID.
+    /// Its index and term.
     pub log_id: LogId,
-    /// Milliseconds since the Unix epoch, set by the leader. Never decreases along a log.
+    /// The leader's Unix time. Never decreases along a log.
     pub time_ms: u64,
-    /// The proposal that created the entry.
+    /// The originating proposal.
     pub proposal_id: ProposalId,
 }
 
-/// An entry without a log ID: the payload, with room for the header in front.
+/// An entry that has no log ID yet.
 #[derive(Debug)]
 pub struct EntryBuilder {
     buffer: BytesMut,
@@ -114,7 +113,7 @@ pub struct EntryBuilder {
     payload_crc: u32,
 }
 
-/// An entry: header and payload in one shared, immutable buffer.
+/// Header and payload in one shared, immutable buffer.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Entry {
     bytes: Bytes,
@@ -130,7 +129,6 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
-/// CRC-32C of a header, except for the checksum field.
 fn header_crc(header: &[u8]) -> u32 {
     let crc = crc32c::crc32c(&header[0..4]);
     crc32c::crc32c_append(crc, &header[8..HEADER_BYTES])
@@ -140,7 +138,7 @@ impl EntryType {
     /// The type with this number.
     ///
     /// # Errors
-    /// A number that this version does not know.
+    /// The number is unknown.
     #[inline]
     pub fn of(number: u8) -> Result<EntryType, EntryError> {
         match number {
@@ -153,23 +151,23 @@ impl EntryType {
     }
 }
 
-/// The payload of an entry of type [`EntryType::Version`]: the cluster version from there on.
+/// Encodes the payload of [`EntryType::Version`].
 #[must_use]
 pub fn encode_version(version: u16) -> [u8; 2] {
     version.to_le_bytes()
 }
 
-/// Decodes the payload of an entry of type [`EntryType::Version`]; `None` if it is invalid.
+/// Decodes the payload of [`EntryType::Version`], if valid.
 #[must_use]
 pub fn decode_version(payload: &[u8]) -> Option<u16> {
     payload.try_into().ok().map(u16::from_le_bytes)
 }
 
 impl Header {
-    /// Decodes and verifies a header, but not the payload.
+    /// Decodes and verifies a header.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// The bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Header, EntryError> {
         if bytes.len() < HEADER_BYTES {
             return Err(EntryError::Short);
@@ -223,8 +221,7 @@ impl Header {
 }
 
 impl EntryBuilder {
-    /// A buffer for a payload of about `capacity` bytes, with room for the header in front. Append
-    /// the payload to it and pass it to [`EntryBuilder::new`].
+    /// A buffer with room for the header. Append the payload and pass it to [`EntryBuilder::new`].
     #[must_use]
     #[inline]
     pub fn buffer(capacity: usize) -> BytesMut {
@@ -233,7 +230,7 @@ impl EntryBuilder {
         buffer
     }
 
-    /// A builder for the payload in `buffer`, which must come from [`EntryBuilder::buffer`].
+    /// `buffer` must come from [`EntryBuilder::buffer`].
     ///
     /// # Panics
     /// If the buffer is shorter than a header.
@@ -250,14 +247,14 @@ impl EntryBuilder {
         EntryBuilder { buffer, kind, version, group, proposal_id, payload_crc }
     }
 
-    /// The same entry for another proposal, without computing the payload's checksum again.
+    /// Replaces the proposal ID.
     #[must_use]
     #[inline]
     pub fn with_proposal_id(self, proposal_id: ProposalId) -> EntryBuilder {
         EntryBuilder { proposal_id, ..self }
     }
 
-    /// The size of the future entry in bytes.
+    /// The finished entry's size.
     #[must_use]
     #[inline]
     pub fn entry_bytes(&self) -> usize {
@@ -270,7 +267,7 @@ impl EntryBuilder {
         &self.buffer[HEADER_BYTES..]
     }
 
-    /// The proposal that creates the entry.
+    /// The originating proposal.
     #[must_use]
     #[inline]
     pub fn proposal_id(&self) -> ProposalId {
@@ -283,7 +280,7 @@ impl EntryBuilder {
         self.kind
     }
 
-    /// The version of the command's encoding.
+    /// The command's encoding version.
     #[must_use]
     pub fn version(&self) -> u16 {
         self.version
@@ -295,7 +292,7 @@ impl EntryBuilder {
         self.buffer.freeze().slice(HEADER_BYTES..)
     }
 
-    /// Completes the entry with the log ID and time from the leader, without copying the payload.
+    /// Completes the entry, without copying the payload.
     #[must_use]
     pub fn stamp(mut self, log_id: LogId, time_ms: u64) -> Entry {
         let length = u32::try_from(self.buffer.len()).expect("the size of a proposal is limited");
@@ -315,10 +312,10 @@ impl EntryBuilder {
 }
 
 impl Entry {
-    /// Splits the first entry off `bytes`, after verifying both checksums. Nothing is copied.
+    /// Verifies the first entry and splits it off `bytes`, without copying.
     ///
     /// # Errors
-    /// What is wrong with the bytes, which then stay unchanged.
+    /// The bytes are invalid. They stay unchanged.
     pub fn decode(bytes: &mut Bytes) -> Result<Entry, EntryError> {
         let header = Header::decode(bytes)?;
         let length = header.length as usize;
@@ -338,7 +335,7 @@ impl Entry {
         Header::read(&self.bytes, self.kind())
     }
 
-    /// The entry's log ID.
+    /// Its index and term.
     #[must_use]
     #[inline]
     pub fn log_id(&self) -> LogId {
@@ -352,7 +349,7 @@ impl Entry {
         EntryType::of(self.bytes[12]).expect("an entry is verified when it is decoded")
     }
 
-    /// The whole entry, as encoded.
+    /// The encoded entry.
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> &Bytes {

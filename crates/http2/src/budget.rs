@@ -1,15 +1,13 @@
 //! Memory budget for incomplete requests.
 //!
-//! A client that begins requests and never completes them must not use unbounded memory. Beyond a
-//! small reserve of its own, a connection takes memory from its client's budget, which is part of a
-//! budget for all clients.
+//! Beyond a small reserve, a connection takes memory from its client's budget, which is part of a
+//! global one.
 //!
 //! Invariants:
-//! 1. A connection always has [`OWN_BYTES`], whatever others hold. So small requests, and requests
-//!    sent one at a time, never wait.
-//! 2. Memory without which a connection cannot continue comes first, in the order of the requests
-//!    for it. Large messages get what is left.
-//! 3. All clients that are not [trusted](Budget::trust) together get as much as one client.
+//! 1. A connection always has [`OWN_BYTES`], so small requests never wait.
+//! 2. Memory that a connection needs to continue is granted first, in request order. Large messages
+//!    get the rest.
+//! 3. All clients that are not [trusted](Budget::trust) share one client's limit.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,33 +20,27 @@ use tokio::time::Sleep;
 
 use crate::pace::Fairness;
 
-/// A connection's own reserve, in bytes: the part of a body that a client may send before it reads
-/// the server's settings (64 KiB), and some calls.
+/// Covers what a client may send before it reads the settings (64 KiB), and some calls.
 pub(crate) const OWN_BYTES: usize = 80 << 10;
 
-/// Connections take memory from the budget in steps of this size, so that few calls have to.
 const STEP_BYTES: usize = 64 << 10;
 
-/// Unused steps that a connection keeps, so that it does not take and return memory all the time.
+/// Unused steps that a connection keeps, to avoid churn.
 const SPARE_STEPS_MAX: usize = 4;
 
-/// How long a connection waits for memory before it is closed. Complete requests release theirs
-/// within milliseconds.
+/// A connection that waits longer for memory is closed.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Short compared with the time that a large message takes to arrive.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// How many connections of one client may have a large send buffer, and how many of all clients. A
-/// connection has one only until its socket has taken the content.
+/// The most large send buffers, per client and in total.
 const SEND_BUFFERS_MAX: [usize; 2] = [32, 128];
 
 pub(crate) type SendBuffer = [OwnedSemaphorePermit; 2];
 
 const UNIT_BYTES: usize = 1 << 10;
 
-/// One client's part of the memory budget, shared by clones. Connections with the same budget also
-/// share their thread's time (`pace.rs`).
+/// One client's share of memory and thread time, shared by clones.
 #[derive(Clone, Debug)]
 pub struct Budget {
     client: Arc<Semaphore>,
@@ -56,9 +48,7 @@ pub struct Budget {
     all: Arc<Semaphore>,
     strangers: Arc<Semaphore>,
     is_trusted: Arc<AtomicBool>,
-    /// Only the first of a client's waiting messages polls for memory.
     polling: Arc<tokio::sync::Mutex<()>>,
-    /// See [`SEND_BUFFERS_MAX`].
     send_buffers: [Arc<Semaphore>; 2],
     pub(crate) fairness: Fairness,
 }
@@ -68,13 +58,13 @@ pub struct Budget {
 pub struct Taken {
     client: OwnedSemaphorePermit,
     all: OwnedSemaphorePermit,
-    /// The part that was taken while the client was not trusted.
+    /// The part taken while untrusted.
     strangers: OwnedSemaphorePermit,
 }
 
 impl Budget {
-    /// A budget of `bytes` for all clients, of which one client may use `client_bytes`: a multiple
-    /// of 64 KiB, and at most `bytes`.
+    /// `bytes` is for all clients. `client_bytes` must be a multiple of 64 KiB, and at most
+    /// `bytes`.
     #[must_use]
     pub fn new(bytes: usize, client_bytes: usize) -> Budget {
         let semaphore = |bytes| Arc::new(Semaphore::new(bytes / UNIT_BYTES));
@@ -90,7 +80,7 @@ impl Budget {
         }
     }
 
-    /// The budget of another client, within the same total. The client is not trusted yet.
+    /// A new, untrusted client's budget within the same total.
     #[must_use]
     pub fn for_client(&self) -> Budget {
         let send_buffers = Arc::new(Semaphore::new(SEND_BUFFERS_MAX[0]));
@@ -104,26 +94,24 @@ impl Budget {
         }
     }
 
-    /// Lets the client use memory that strangers cannot take, for example once it has shown
-    /// credentials (invariant 3).
+    /// Exempts the client from the limit that untrusted clients share (invariant 3).
     pub fn trust(&self) {
         self.is_trusted.store(true, Ordering::Relaxed);
     }
 
-    /// Whether [`Budget::trust`] was called for this client.
+    /// Whether [`Budget::trust`] was called.
     #[must_use]
     pub fn is_trusted(&self) -> bool {
         self.is_trusted.load(Ordering::Relaxed)
     }
 
-    /// Whether the client's connections are read slowly at the moment, because of idle frames.
+    /// Whether the client is throttled for idle frames.
     #[must_use]
     pub fn is_delayed(&self) -> bool {
         self.fairness.is_delayed()
     }
 
-    /// Takes memory for a large message as soon as no connection needs it more (invariant 2). Takes
-    /// at most the client's limit.
+    /// Waits for memory for a large message, at most the client's limit (invariant 2).
     pub async fn take(&self, bytes: usize) -> Taken {
         let mut polling = None;
         loop {
@@ -146,13 +134,12 @@ impl Budget {
         })
     }
 
-    /// Waits for memory in the order of the calls.
     async fn take_in_turn(&self, bytes: usize) -> Taken {
         let acquire = async |semaphore: &Arc<Semaphore>, bytes| {
             let permit = Arc::clone(semaphore).acquire_many_owned(units(bytes)).await;
             permit.expect("the semaphore is never closed")
         };
-        // The narrowest limit first, so that a client at its limit does not block others.
+        // The narrowest limit comes first, so that a client at its limit blocks no others.
         let client = acquire(&self.client, bytes).await;
         let strangers = acquire(&self.strangers, self.as_stranger(bytes)).await;
         Taken { client, strangers, all: acquire(&self.all, bytes).await }
@@ -189,9 +176,7 @@ pub(crate) struct Room {
     budget: Budget,
     taken: Option<Taken>,
     reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
-    /// When a large body checks for free memory again.
     retry: Option<Pin<Box<Sleep>>>,
-    /// When the connection is closed for lack of memory.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -219,19 +204,18 @@ impl Room {
         }
     }
 
-    /// Whether there is room for `bytes` without waiting.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
         self.has(bytes)
             || self.budget.try_take(self.missing(bytes)).map(|it| self.add(it)).is_some()
     }
 
-    /// Permission for a large send buffer; `None` if the client, or all clients, have too many.
+    /// `None` if too many are in use.
     pub(crate) fn try_send_buffer(&self) -> Option<SendBuffer> {
         let [of_client, of_all] = self.budget.send_buffers.clone();
         Some([of_client.try_acquire_owned().ok()?, of_all.try_acquire_owned().ok()?])
     }
 
-    /// Ready once there is room for `bytes`, without which the connection cannot continue.
+    /// Waits for `bytes` that the connection needs to continue.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<()> {
         while !self.has(bytes) {
             let (budget, missing) = (&self.budget, self.missing(bytes));
@@ -257,7 +241,6 @@ impl Room {
         Poll::Ready(())
     }
 
-    /// As [`Room::poll`], but fails once the connection has waited for [`WAIT_MAX`].
     pub(crate) fn poll_in_time(
         &mut self,
         context: &mut Context<'_>,
@@ -271,7 +254,6 @@ impl Room {
         deadline.as_mut().poll(context).map(Err)
     }
 
-    /// Returns memory that a total of `bytes` does not need.
     pub(crate) fn shrink(&mut self, bytes: usize) {
         if bytes <= OWN_BYTES {
             self.taken = None;

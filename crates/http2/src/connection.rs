@@ -1,12 +1,11 @@
 //! The server side of one HTTP/2 connection, without I/O or timeouts (RFC 9113).
 //!
 //! Invariants:
-//! 1. The number of open streams never exceeds the advertised maximum, and the buffered part of a
-//!    body never exceeds the stream's window. [`Connection::used`] is the memory that all of it
-//!    takes; `server.rs` reads only while there is room for that.
+//! 1. Open streams never exceed the advertised maximum, nor a buffered body its stream's window.
+//!    `server.rs` reads only while there is room for [`Connection::used`].
 //! 2. The server never sends more than the client's windows allow.
-//! 3. A protocol error resets the stream that it concerns. It closes the connection where the two
-//!    sides may no longer agree on shared state, such as the header table.
+//! 3. A protocol error resets its stream, or closes the connection if shared state such as the
+//!    header table may differ.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -26,38 +25,34 @@ use crate::incoming::{BodyChannel, Incoming, RequestAborted};
 use crate::limits::Limits;
 use crate::ready_queue::ReadyQueue;
 
-/// Bounds the memory for reset streams. The server must ignore frames that were in flight when it
-/// sent `RST_STREAM` (RFC 9113, section 5.4.2). For a stream that it no longer remembers, it sends
-/// `RST_STREAM` again.
+/// Bounds the reset streams whose in-flight frames are ignored (RFC 9113, section 5.4.2). A
+/// forgotten stream is reset again.
 const RESET_STREAMS_MAX: usize = 64;
 
-/// The most requests that wait because the client does not read its responses. Further requests are
-/// rejected with `REFUSED_STREAM`, which lets clients retry them.
+/// The most requests that wait while the client leaves responses unread. Further ones get
+/// `REFUSED_STREAM`.
 const WAITING_MAX: usize = 1 << 14;
 
-/// The most memory that a call and its stream take, with gRPC's usual headers, while the call waits
-/// for its message.
+/// The most memory of a typical call that awaits its message.
 const STREAM_BYTES: usize = 6 << 10;
 
-/// The largest usual header list, measured as in RFC 9113, section 6.5.2, in bytes.
+/// The largest usual header list (RFC 9113, section 6.5.2).
 const FIELDS_BYTES_USUAL: usize = 1 << 10;
 
-/// Ratio of a header list's memory to its measured size: a map has more overhead for short fields.
+/// A header list's memory, relative to its measured size.
 const FIELDS_FACTOR: usize = 4;
 
-/// How many idle frames each frame of a response allows. Clients send two `WINDOW_UPDATE` frames
-/// for what they have read, a ping to measure the round trip, and perhaps a `PRIORITY` frame.
+/// Per response frame, clients send two `WINDOW_UPDATE` frames, a ping and perhaps a `PRIORITY`
+/// frame.
 pub(crate) const IDLE_FRAMES_PER_ANSWER: u32 = 4;
 
-/// Shorter `DATA` frames count as idle frames, in bytes. Some clients send the length prefix of a
-/// message by itself. Nearly all messages are longer than their frame's header.
+/// Shorter `DATA` frames count as idle.
 const DATA_BYTES_MIN: usize = 32;
 
-/// How often a client may change the initial window size within one read: each change visits all
-/// streams.
+/// Initial window changes allowed per read, since each visits all streams.
 const RESIZES_MAX: u32 = 8;
 
-/// A protocol error that closes the connection (RFC 9113, section 5.4.1).
+/// Closes the connection (RFC 9113, section 5.4.1).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ConnectionError {
     pub(crate) code: ErrorCode,
@@ -87,89 +82,72 @@ pub(crate) struct Connection {
     ready: Arc<ReadyQueue>,
     decoder: RequestDecoder,
     encoder: ResponseEncoder,
-    /// A frame that has not arrived completely, or the frames that wait for memory.
+    /// An incomplete frame, or frames that wait for memory.
     input: Vec<u8>,
-    /// Whether frames wait for memory.
     pub(crate) is_stalled: bool,
-    /// The header of a `HEADERS` frame that continues in `CONTINUATION` frames, and the block so
-    /// far.
     fragments: Option<(FrameHeader, Vec<u8>)>,
     pub(crate) out: Vec<u8>,
     streams: Streams,
-    /// Streams whose requests no call has taken yet, in order.
+    /// Streams without a call yet.
     begun: VecDeque<u32>,
     reset_streams: VecDeque<u32>,
-    /// The highest stream ID that the client has opened.
     last: u32,
     /// Slots of calls whose streams were reset.
     pub(crate) gone: Vec<usize>,
     /// Slots of calls that may send again.
     pub(crate) open: Vec<usize>,
-    /// Streams whose responses wait for the connection's window, in order.
     waiting: VecDeque<u32>,
-    /// Changes of the initial window size since the last read.
     resizes: u32,
-    /// The client's window for the connection, and the initial one for a stream, in bytes.
+    /// The client's connection window.
     window: i64,
     window_of_stream: i64,
-    /// The server's window for the connection, and the bytes received since the last
-    /// `WINDOW_UPDATE`. The connection's window opens again even if no body is read: one unread
-    /// body must not block the bodies of other streams.
+    /// The server's connection window. It reopens even if no body is read, so that one body cannot
+    /// block other streams.
     granted: i64,
     received: u32,
-    /// Memory of open streams, with the bodies that their calls received whole, in bytes.
+    /// Memory of open streams in bytes, including bodies received whole.
     costs: usize,
-    /// Bytes of bodies that were received and not read.
     unread: usize,
-    /// Bytes that the extended windows of large bodies still allow.
+    /// Bytes that extended windows still allow.
     promised: usize,
-    /// Streams whose readers need more than the stream's window, in order.
     pub(crate) asking: VecDeque<u32>,
-    /// Whether the client has answered the last ping.
     pub(crate) answered: bool,
-    /// Pings of the client that the enforcement policy has not checked yet.
+    /// Pings not yet checked by the enforcement policy.
     pub(crate) pings: u32,
-    /// Received frames that cause no work, less [`IDLE_FRAMES_PER_ANSWER`] for each frame of a
-    /// response.
+    /// Frames that cause no work, less [`IDLE_FRAMES_PER_ANSWER`] per response frame.
     pub(crate) idle_frames: u32,
-    /// After the final `GOAWAY`: the highest stream ID that is still served.
+    /// The last stream served after the final `GOAWAY`.
     ends_behind: Option<u32>,
 }
 
 type Streams = HashMap<u32, Stream, BuildHasherDefault<Number>>;
 
-/// A stream that is open in at least one direction.
 struct Stream {
-    /// The slot of its call, once it has one.
     place: usize,
-    /// The client's window, in bytes.
+    /// The client's window.
     window: i64,
     /// Whether a response waits for this window.
     waits: bool,
-    /// Whether the stream is in [`Connection::waiting`].
     is_queued: bool,
-    /// The server's window, in bytes.
+    /// The server's window.
     granted: i64,
-    /// Bytes that the extended window still allows; see [`Connection::promised`].
     promised: usize,
-    /// How much the window was extended, in bytes. The next bytes read do not open the window until
-    /// they have made up for it.
+    /// The window's extension, which reads repay before they reopen it.
     lent: u32,
     cost: usize,
-    /// How much of the announced `content-length` has not arrived yet.
+    /// The rest of the announced `content-length`.
     missing: Option<u64>,
     receiving: Receiving,
 }
 
 enum Receiving {
-    /// No call has taken the request yet. Holds the headers, the body so far, and whether that is
-    /// complete.
+    /// Not yet taken by a call: headers, body so far, and whether it is complete.
     New(Arc<Parts>, Vec<u8>, bool),
     Coming(Arc<BodyChannel>),
     Ended,
 }
 
-/// Needs no protection from collisions, because a client chooses only its own stream IDs.
+/// Needs no collision resistance: a client chooses only its own stream IDs.
 #[derive(Default)]
 struct Number(u64);
 
@@ -191,7 +169,6 @@ impl Hasher for Number {
 }
 
 impl Connection {
-    /// Starts a connection after the client's preface.
     pub(crate) fn new(limits: Limits, ready: Arc<ReadyQueue>) -> Connection {
         let mut out = Vec::with_capacity(64);
         let settings = [
@@ -246,14 +223,13 @@ impl Connection {
         self.streams.len()
     }
 
-    /// Memory of requests that are incomplete or not answered yet, in bytes.
+    /// Bytes held by unfinished requests.
     pub(crate) fn used(&self) -> usize {
         let fragments = self.fragments.as_ref().map_or(0, |(_, block)| block.len());
         self.costs + self.unread + self.promised + self.input.len() + fragments
     }
 
-    /// Stops at a request unless there is room for the memory in use: compressed headers can take a
-    /// thousand times their size.
+    /// Stalls at a request if memory is short: headers can decompress a thousandfold.
     pub(crate) fn receive(
         &mut self,
         bytes: &[u8],
@@ -285,11 +261,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Takes the next request, whose call gets the slot `place`.
     pub(crate) fn next_request(&mut self, place: usize) -> Option<Request> {
         loop {
             let number = self.begun.pop_front()?;
-            // The stream was reset meanwhile, or its request has been taken.
             let Some(stream) = self.streams.get_mut(&number) else { continue };
             let receiving = std::mem::replace(&mut stream.receiving, Receiving::Ended);
             let Receiving::New(head, body, all) = receiving else {
@@ -313,7 +287,7 @@ impl Connection {
         }
     }
 
-    /// Opens the stream's window by `bytes`, less what it was extended by.
+    /// Opens the stream's window, after repaying any extension.
     pub(crate) fn was_read_of(&mut self, number: u32, bytes: u32) {
         if let Some(stream) = self.streams.get_mut(&number)
             && !stream.is_ended()
@@ -328,7 +302,7 @@ impl Connection {
         self.unread -= bytes;
     }
 
-    /// The next stream whose reader needs more than the window, and how many bytes are missing.
+    /// The next stream that needs a larger window, and its missing bytes.
     pub(crate) fn next_asking(&mut self) -> Option<(u32, usize)> {
         loop {
             let number = *self.asking.front()?;
@@ -343,7 +317,7 @@ impl Connection {
         }
     }
 
-    /// Extends a stream's window to `missing` bytes. The caller must have memory for them.
+    /// Extends a stream's window. The caller must have reserved the memory.
     pub(crate) fn lend(&mut self, number: u32, missing: usize) {
         self.asking.pop_front();
         let stream = self.streams.get_mut(&number).expect("it was found before");
@@ -354,7 +328,6 @@ impl Connection {
         stream.open(&mut self.out, number, more);
     }
 
-    /// Opens the connection's window when half of it is used.
     fn was_received(&mut self, bytes: u32) {
         self.received += bytes;
         if self.limits.connection_window_bytes / 2 <= self.received {
@@ -435,7 +408,7 @@ impl Connection {
                 }
                 Ok(())
             }
-            // The server ignores priorities (section 5.3.2).
+            // Priorities are ignored (section 5.3.2).
             kind::PRIORITY if payload.len() == 5 => Ok(()),
             kind::PRIORITY => {
                 self.reset(header.stream, ErrorCode::FrameSizeError);
@@ -447,13 +420,11 @@ impl Connection {
             kind::CONTINUATION => {
                 fault(ErrorCode::ProtocolError, "a CONTINUATION frame does not follow HEADERS")
             }
-            // `GOAWAY` needs no reaction from a server, and unknown frame types are ignored
-            // (section 4.1).
+            // `GOAWAY` and unknown frame types are ignored (section 4.1).
             _ => Ok(()),
         }
     }
 
-    /// Whether the client has not opened the stream yet.
     fn is_idle(&self, number: u32) -> bool {
         self.last < number || number.is_multiple_of(2)
     }
@@ -499,7 +470,6 @@ impl Connection {
     fn take_headers(&mut self, header: FrameHeader, payload: &[u8]) -> Taken {
         let (number, all) = (header.stream, header.has(flag::END_STREAM));
         let block = self.content(header, payload)?;
-        // Nearly every request opens a stream above all earlier ones.
         let may_be_known = number <= self.last || !self.reset_streams.is_empty();
         if may_be_known && let Some(stream) = self.streams.get_mut(&number) {
             // Trailers must end the body.
@@ -611,7 +581,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Changes the windows of all streams to a new initial size (section 6.9.2).
+    /// Section 6.9.2.
     fn resize_windows(&mut self, value: u32) -> Taken {
         let change = i64::from(value) - self.window_of_stream;
         self.resizes += 1;
@@ -672,7 +642,7 @@ impl Connection {
     }
 
     fn reset_stream(&mut self, number: u32, code: ErrorCode) {
-        // Counts as an idle frame, because a client can also reset calls by sending invalid frames.
+        // A client can also reset calls with invalid frames.
         self.idle_frames += 1;
         frames::write(&mut self.out, kind::RST_STREAM, 0, number, &(code as u32).to_be_bytes());
         if self.reset_streams.len() == RESET_STREAMS_MAX {
@@ -702,7 +672,7 @@ impl Connection {
         if is_ended {
             return;
         }
-        // Asks the client to stop sending a request whose response is complete (section 8.1).
+        // Stops a request whose response is complete (section 8.1).
         self.reset_stream(number, ErrorCode::NoError);
     }
 
@@ -753,9 +723,8 @@ impl Connection {
         self.finish(number);
     }
 
-    /// Sends at most `most` bytes of a response, as far as the windows allow (invariant 2). Returns
-    /// whether the windows held some back. In that case, the call's slot appears in `open` or
-    /// `next_waiting` once they allow more.
+    /// Returns whether the windows held data back (invariant 2). If so, the slot later appears in
+    /// `open` or `next_waiting`.
     pub(crate) fn send_data(&mut self, number: u32, data: &mut Bytes, most: usize) -> bool {
         let stream = self.streams.get_mut(&number).expect("a call's stream is open");
         let most = most.min(data.len());
@@ -775,15 +744,13 @@ impl Connection {
         is_held
     }
 
-    /// The slot of the next response that waits for the connection's window, if that is open. A
-    /// small `WINDOW_UPDATE` must not wake all of them.
+    /// One slot at a time, so that a small `WINDOW_UPDATE` does not wake all responses.
     pub(crate) fn next_waiting(&mut self) -> Option<usize> {
         if self.window <= 0 {
             return None;
         }
         loop {
             let number = self.waiting.pop_front()?;
-            // The stream may have been reset meanwhile.
             if let Some(stream) = self.streams.get_mut(&number) {
                 stream.is_queued = false;
                 return Some(stream.place);
@@ -796,21 +763,18 @@ impl Connection {
         self.finish(number);
     }
 
-    /// Begins a graceful shutdown: a first `GOAWAY`, which rejects no request. The ping's answer
-    /// shows that the client has received it.
+    /// Sends the first `GOAWAY`, which rejects nothing. The ping's answer confirms its receipt.
     pub(crate) fn announce_end(&mut self) {
         self.write_goaway(STREAM_MAX, ErrorCode::NoError, "");
         self.answered = false;
         frames::write(&mut self.out, kind::PING, 0, 0, b"the end.");
     }
 
-    /// Sends the final `GOAWAY`: later requests are rejected.
     pub(crate) fn begin_end(&mut self) {
         self.ends_behind = Some(self.last);
         self.write_goaway(self.last, ErrorCode::NoError, "");
     }
 
-    /// Reports a protocol error with `GOAWAY`.
     pub(crate) fn break_off(&mut self, error: ConnectionError) {
         self.write_goaway(self.last, error.code, error.problem);
     }
@@ -827,8 +791,6 @@ impl Connection {
         self.out.extend_from_slice(problem.as_bytes());
     }
 
-    /// Closes at most `streams_max` streams after the client has disconnected: readers of request
-    /// bodies receive an error.
     pub(crate) fn close(&mut self, streams_max: usize) {
         for (_, stream) in self.streams.extract_if(|_, _| true).take(streams_max) {
             stream.close(Err(RequestAborted));
@@ -837,7 +799,7 @@ impl Connection {
 }
 
 impl Stream {
-    /// Returns whether the content is kept for a reader. An error resets the stream.
+    /// Returns whether the content is kept.
     fn take(&mut self, content: &[u8], all: bool) -> Result<bool, ErrorCode> {
         if self.is_ended() {
             return Err(ErrorCode::StreamClosed);
@@ -866,7 +828,6 @@ impl Stream {
         }
     }
 
-    /// Whether the client has ended its side of the stream.
     fn is_ended(&self) -> bool {
         match &self.receiving {
             Receiving::New(_, _, all) => *all,
@@ -882,7 +843,7 @@ impl Stream {
         }
     }
 
-    /// Ends the body. Returns how much of it was not read, in bytes.
+    /// Returns the unread bytes.
     fn close(&self, end: Result<(), RequestAborted>) -> usize {
         match &self.receiving {
             Receiving::New(_, body, _) => body.len(),
@@ -911,7 +872,6 @@ fn write_block(out: &mut Vec<u8>, number: u32, flags: u8, block: &[u8]) {
     frames::write(out, kind, flags | flag::END_HEADERS, number, rest);
 }
 
-/// Begins a short header block that is encoded in place; [`end_block`] sets its length.
 fn begin_block(out: &mut Vec<u8>, number: u32, flags: u8) -> usize {
     frames::write_head(out, kind::HEADERS, flags | flag::END_HEADERS, number, 0);
     out.len()

@@ -2,13 +2,13 @@
 
 /// The client's connection preface (section 3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Length of a frame's header, in bytes.
+/// The length of a frame header.
 pub const HEADER_BYTES: usize = 9;
-/// The longest payload that a peer must accept, in bytes. Neither side here allows more.
+/// The longest payload that a peer must accept, and the longest allowed here.
 pub const PAYLOAD_MAX: usize = 16_384;
-/// The largest flow-control window (section 6.9.1), in bytes.
+/// The largest window (section 6.9.1).
 pub const WINDOW_MAX: u32 = (1 << 31) - 1;
-/// The initial window of a connection and, unless the settings differ, of a stream, in bytes.
+/// The default initial window.
 pub const WINDOW_DEFAULT: i64 = 65_535;
 /// The highest stream ID.
 pub const STREAM_MAX: u32 = (1 << 31) - 1;
@@ -49,7 +49,7 @@ pub mod setting {
     pub const MAX_HEADER_LIST_SIZE: u16 = 6;
 }
 
-/// Error codes of streams and connections (section 7).
+/// Error codes (section 7).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "each is named as in the standard")]
 #[repr(u32)]
@@ -69,9 +69,9 @@ pub enum ErrorCode {
 /// A frame's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameHeader {
-    /// The length of the payload.
+    /// The payload's length.
     pub length: usize,
-    /// The frame type: see [`kind`].
+    /// See [`kind`].
     pub kind: u8,
     /// See [`flag`].
     pub flags: u8,
@@ -80,7 +80,7 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Decodes the header at the beginning of `bytes`; `None` if it is incomplete.
+    /// Decodes a header; `None` if it is incomplete.
     #[must_use]
     pub fn read(bytes: &[u8]) -> Option<FrameHeader> {
         let [a, b, c, kind, flags, s, t, u, v] = *bytes.first_chunk::<HEADER_BYTES>()?;
@@ -98,8 +98,7 @@ impl FrameHeader {
         self.flags & flag != 0
     }
 
-    /// The payload without padding and priority fields (sections 6.1 and 6.2); `None` if it is too
-    /// short for them.
+    /// Strips padding and priority (sections 6.1 and 6.2); `None` if the payload is too short.
     #[must_use]
     pub fn content(self, payload: &[u8]) -> Option<&[u8]> {
         let mut content = payload;
@@ -121,10 +120,10 @@ pub fn write(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]
     out.extend_from_slice(payload);
 }
 
-/// Appends the header of a frame whose payload has `length` bytes.
+/// Appends a frame header.
 ///
 /// # Panics
-/// If the payload is longer than [`PAYLOAD_MAX`].
+/// If `length` exceeds [`PAYLOAD_MAX`].
 pub fn write_head(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, length: usize) {
     assert!(length <= PAYLOAD_MAX, "a frame is no longer than every peer takes");
     let [_, a, b, c] = (length as u32).to_be_bytes();
@@ -141,7 +140,7 @@ pub fn write_settings(out: &mut Vec<u8>, settings: &[(u16, u32)]) {
     }
 }
 
-/// The settings in a `SETTINGS` frame's payload.
+/// Parses a `SETTINGS` payload.
 pub fn settings(payload: &[u8]) -> impl Iterator<Item = (u16, u32)> + '_ {
     let (settings, _) = payload.as_chunks::<6>();
     settings.iter().map(|[a, b, s, t, u, v]| {
@@ -149,7 +148,7 @@ pub fn settings(payload: &[u8]) -> impl Iterator<Item = (u16, u32)> + '_ {
     })
 }
 
-/// The first four bytes of a payload as a big-endian number.
+/// The leading big-endian number.
 #[must_use]
 pub fn number(payload: &[u8]) -> Option<u32> {
     payload.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))

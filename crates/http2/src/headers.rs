@@ -1,4 +1,4 @@
-//! Headers and trailers, and the validation of a request's fields (RFC 9113, section 8.3).
+//! Encodes and validates headers (RFC 9113, section 8.3).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,14 +14,12 @@ use crate::hpack::{
 
 const REMEMBERED_MAX: usize = 32;
 
-/// Each byte of a cached block is one field, and clients send about ten.
 const REMEMBERED_BYTES: usize = 32;
 
-/// The cached header lists together, which an idle connection keeps: some methods with a long
-/// token.
+/// Bounds the cache that an idle connection keeps.
 const REMEMBERED_FIELDS_BYTES: usize = 8 << 10;
 
-/// Connection-specific fields, which are malformed in HTTP/2 (section 8.2.2).
+/// Connection-specific fields are malformed (section 8.2.2).
 const FOREIGN: [HeaderName; 5] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
@@ -32,7 +30,7 @@ const FOREIGN: [HeaderName; 5] = [
 
 #[derive(Clone, Debug)]
 pub(crate) enum DecodedRequest {
-    /// A request's headers, its `content-length`, and the header list's size in bytes.
+    /// The headers, `content-length` and header list size.
     Request(Arc<Parts>, Option<u64>, usize),
     Malformed,
     TooLarge,
@@ -41,9 +39,8 @@ pub(crate) enum DecodedRequest {
 #[derive(Debug)]
 pub(crate) struct RequestDecoder {
     decoder: Decoder,
-    /// The largest header list, measured as in section 6.5.2, in bytes.
     bytes_max: usize,
-    /// Caches blocks that consist of table references only. Valid until the table changes.
+    /// Fully indexed blocks, valid until the table changes.
     remembered: HashMap<Box<[u8]>, DecodedRequest>,
 }
 
@@ -53,7 +50,7 @@ impl RequestDecoder {
     }
 
     pub(crate) fn read(&mut self, block: &[u8]) -> Result<DecodedRequest, DecoderError> {
-        // Each byte is an indexed field (RFC 7541, section 6.1), which does not change the table.
+        // Indexed fields (RFC 7541, section 6.1) leave the table unchanged.
         let indexed = block.iter().all(|byte| (0x80..0xff).contains(byte));
         if !indexed {
             self.remembered.clear();
@@ -91,7 +88,7 @@ impl RequestDecoder {
             && measured + sizes.sum::<usize>() <= REMEMBERED_FIELDS_BYTES
     }
 
-    /// Decodes a header block that is not needed, such as trailers, to keep the table up to date.
+    /// Unneeded blocks must still update the table.
     pub(crate) fn skip(&mut self, block: &[u8]) -> Result<(), DecoderError> {
         self.remembered.clear();
         self.decoder.read(block, |_| ())
@@ -132,7 +129,6 @@ impl RequestBuilder {
         *own = Some(field.value.clone());
     }
 
-    /// Returns `None` if the request is malformed.
     fn finish(mut self, measured: usize) -> Option<DecodedRequest> {
         let (method, path) = (self.method?, self.path?);
         let scheme = self.scheme?;
@@ -143,7 +139,7 @@ impl RequestBuilder {
         let mut uri = http::uri::Parts::default();
         uri.path_and_query = Some(path);
         if let Some(authority) = self.authority {
-            // Some clients send a whole URL there, whose host is still usable.
+            // Some clients send a whole URL here.
             match Authority::try_from(authority.as_bytes()) {
                 Ok(authority) => {
                     uri.scheme = Some(scheme.as_bytes().try_into().ok()?);
@@ -167,36 +163,29 @@ impl RequestBuilder {
     }
 }
 
-/// Fields in every successful gRPC response. The client's header table holds them after their first
-/// use.
 const COMMON: [(&str, &str); 3] =
     [("content-type", "application/grpc"), ("grpc-status", "0"), ("grpc-message", "")];
 
-/// `:status: 200` in the static table, and the index of the name alone.
 const STATUS_OK: u8 = 0x88;
 const STATUS: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct ResponseEncoder {
-    /// The index of each field of [`COMMON`] in the client's table.
+    /// The indexes of [`COMMON`] in the client's table.
     known: [Option<u8>; COMMON.len()],
-    /// Whether the client's table is too small to use, and whether the client still has to receive
-    /// that size.
+    /// Whether the table is off, and whether that must still be announced.
     without: bool,
     to_tell: bool,
 }
 
 impl ResponseEncoder {
     pub(crate) fn resize(&mut self, table_bytes: u32) {
-        // The next block must acknowledge a table smaller than the initial one (RFC 9113, section
-        // 4.3.1).
+        // The next block must acknowledge a smaller table (RFC 9113, section 4.3.1).
         let without = table_bytes < TABLE_BYTES as u32;
         if without && !self.without {
             self.known.fill(None);
             self.to_tell = true;
         }
-        // Stays off for good: a client that reduces its table once gains nothing from a later
-        // increase.
         self.without |= without;
     }
 
@@ -265,7 +254,6 @@ impl ResponseEncoder {
     }
 }
 
-/// Encodes a literal field; `bits` says whether it is added to the table.
 fn literal(bits: u8, name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.push(bits);
     write_string(name, out);
@@ -279,7 +267,6 @@ mod tests {
     #[test]
     fn few_large_header_lists_are_cached() {
         let mut decoder = RequestDecoder::new(16 << 10);
-        // A path of 3,900 bytes enters the table. Each further block adds `accept-encoding`.
         let first = [&b"\x83\x86\x44\x7f\xbd\x1d/"[..], &[b'a'; 3899]].concat();
         decoder.read(&first).expect("it is valid");
         for count in 0..20 {

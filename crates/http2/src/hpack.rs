@@ -1,10 +1,10 @@
 //! Header compression (HPACK, RFC 7541).
 //!
-//! The table holds parsed HTTP types, so that a repeated field costs only a reference.
+//! The table holds parsed types, so a repeated field costs only a reference.
 //!
 //! Invariants:
-//! 1. The dynamic table never exceeds its maximum size, measured as in section 4.1.
-//! 2. A malformed field is added to the table, too: both sides must have the same table.
+//! 1. The dynamic table never exceeds its maximum size.
+//! 2. Malformed fields enter the table too, so that both sides agree.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;
@@ -14,11 +14,11 @@ use http::{HeaderName, HeaderValue};
 
 use crate::huffman;
 
-/// The default size of the dynamic table (section 4.2), in bytes.
+/// The dynamic table's default size (section 4.2).
 pub const TABLE_BYTES: usize = 4096;
-/// Overhead of a table entry beyond its name and value (section 4.1), in bytes.
+/// A table entry's overhead (section 4.1).
 pub const ENTRY_BYTES: usize = 32;
-/// Number of entries in the static table (appendix A).
+/// The static table's length (appendix A).
 pub const STATIC_ENTRIES: usize = 61;
 
 /// The name of a field.
@@ -47,7 +47,7 @@ pub struct Field {
 }
 
 impl Field {
-    /// Its size in the table (RFC 7541, section 4.1), in bytes.
+    /// Its size in the table (section 4.1).
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -76,7 +76,6 @@ impl Name {
     }
 }
 
-/// The static table (appendix A).
 static STATIC: LazyLock<Vec<Field>> = LazyLock::new(|| {
     let field = |(name, value): &(&'static str, &'static str)| {
         Field::new(Name::of(name.as_bytes()), name.len(), Bytes::from_static(value.as_bytes()))
@@ -148,8 +147,7 @@ const STATIC_TABLE: [(&str, &str); STATIC_ENTRIES] = [
     ("www-authenticate", ""),
 ];
 
-/// The block is malformed, so the two sides' tables may differ. The connection must be closed (RFC
-/// 9113, section 4.3).
+/// A malformed block. The connection must be closed (RFC 9113, section 4.3).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DecoderError;
 
@@ -164,15 +162,15 @@ impl std::error::Error for DecoderError {}
 /// Decodes the header blocks of one connection.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// The dynamic table, newest entry first.
+    /// Newest entry first.
     table: VecDeque<Field>,
     bytes: usize,
-    /// How much the encoder has reduced the table below its maximum, in bytes.
+    /// Bytes by which the encoder has shrunk the table.
     given_up: usize,
 }
 
 impl Decoder {
-    /// Decodes a block and passes its fields to `take`, in order.
+    /// Passes a block's fields to `take`, in order.
     ///
     /// # Errors
     /// See [`DecoderError`].
@@ -190,7 +188,7 @@ impl Decoder {
                     take(&field);
                     self.add(field);
                 }
-                // Allowed only at the beginning of a block (section 4.2).
+                // Allowed only at a block's start (section 4.2).
                 0x20..0x40 if begun => return Err(DecoderError),
                 0x20..0x40 => {
                     let size = integer(5, &mut rest)?;
@@ -231,7 +229,6 @@ impl Decoder {
         self.shrink();
     }
 
-    /// Evicts entries until the table fits (invariant 1).
     fn shrink(&mut self) {
         while TABLE_BYTES - self.given_up < self.bytes {
             let oldest = self.table.pop_back().expect("what takes space is there");
@@ -240,13 +237,13 @@ impl Decoder {
     }
 }
 
-/// Decodes an integer after the prefix bits of its first byte (section 5.1).
+/// Section 5.1.
 fn integer(prefix: u32, rest: &mut &[u8]) -> Result<usize, DecoderError> {
     let most = (1 << prefix) - 1;
     let (first, mut bytes) = rest.split_first().ok_or(DecoderError)?;
     let mut value = usize::from(*first) & most;
     if value == most {
-        // No length or index here needs more than four further bytes.
+        // No valid value needs more than four further bytes.
         for place in 0.. {
             let (byte, others) = bytes.split_first().ok_or(DecoderError)?;
             bytes = others;
@@ -263,7 +260,7 @@ fn integer(prefix: u32, rest: &mut &[u8]) -> Result<usize, DecoderError> {
     Ok(value)
 }
 
-/// Decodes a string (section 5.2).
+/// Section 5.2.
 fn string(rest: &mut &[u8]) -> Result<Bytes, DecoderError> {
     let coded = rest.first().is_some_and(|first| 128 <= *first);
     let length = integer(7, rest)?;
@@ -278,7 +275,7 @@ fn string(rest: &mut &[u8]) -> Result<Bytes, DecoderError> {
     Ok(decoded.into())
 }
 
-/// Appends an integer after the prefix bits of its first byte (section 5.1).
+/// Appends a prefixed integer (section 5.1).
 pub fn write_integer(bits: u8, prefix: u32, value: usize, out: &mut Vec<u8>) {
     let most = (1 << prefix) - 1;
     if value < most {
@@ -316,7 +313,7 @@ mod tests {
         Name::Header(HeaderName::from_static(name))
     }
 
-    /// RFC 7541, appendix C.4: three requests of one connection.
+    /// RFC 7541, appendix C.4.
     #[test]
     fn the_standards_examples_are_read() {
         let blocks: [&[u8]; 3] = [

@@ -1,12 +1,11 @@
 //! HPACK's Huffman code (RFC 7541, section 5.2 and appendix B).
 //!
-//! The code is canonical, so the lengths of its codes define it. The decoder reads four bits at a
-//! time. Its states are the inner nodes of the code tree.
+//! The code is canonical, so the code lengths define it. The decoder's states are the tree's inner
+//! nodes.
 
-/// The end-of-string symbol, which must not appear in a string (section 5.2).
 const END: usize = 256;
 
-/// The length of each symbol's code, in bits.
+/// Code lengths in bits, by symbol.
 const LENGTHS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28,
     28, 28, 28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5,
@@ -20,10 +19,8 @@ const LENGTHS: [u8; 257] = [
     22, 25, 25, 24, 24, 26, 23, 26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26, 30,
 ];
 
-/// The longest code, in bits.
 const LENGTH_MAX: u8 = 30;
 
-/// Inner nodes of the tree: one less than its leaves.
 const NODES: usize = 256;
 
 /// The transition for four bits of input.
@@ -31,20 +28,17 @@ const NODES: usize = 256;
 struct Step {
     next: u8,
     symbol: u8,
-    /// Whether the input completes a symbol. It completes at most one: no code is shorter than five
-    /// bits.
+    /// At most one symbol completes, since codes have at least five bits.
     complete: bool,
-    /// Whether the input contains the end-of-string symbol.
     ended: bool,
 }
 
 static STEPS: [[Step; 16]; NODES] = steps(&tree());
 
-/// The states in which a string may end: after a symbol, or after up to seven bits of padding,
-/// which are ones.
+/// Padding is at most seven bits, all ones.
 static MAY_END: [bool; NODES] = may_end(&tree());
 
-/// The children of each inner node: another inner node, or [`NODES`] plus a symbol.
+/// A child is an inner node, or [`NODES`] plus a symbol.
 const fn tree() -> [[u16; 2]; NODES] {
     let mut tree = [[0; 2]; NODES];
     let mut nodes = 1;
@@ -119,7 +113,6 @@ const fn may_end(tree: &[[u16; 2]; NODES]) -> [bool; NODES] {
     may
 }
 
-/// `None` if `coded` is malformed.
 pub(crate) fn decode(coded: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let mut state = 0;
     for byte in coded {

@@ -1,7 +1,4 @@
 //! The body of a request.
-//!
-//! A body that arrives after its headers is buffered, so that the reader gets one piece, however
-//! small the frames were.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -30,20 +27,18 @@ pub struct Incoming(Parts);
 
 #[derive(Debug)]
 enum Parts {
-    /// The complete body, which may be empty.
     Whole(Bytes),
     Coming(Reader),
 }
 
-/// The reading end of a body. Dropping it counts as reading the rest.
+/// Dropping it counts as reading the rest.
 #[derive(Debug)]
 struct Reader(Arc<BodyChannel>);
 
-/// A body that is still arriving, shared by the connection and its reader.
 #[derive(Debug)]
 pub(crate) struct BodyChannel {
     stream: u32,
-    /// The stream's window, in bytes. It opens again once half of it was read.
+    /// The stream's window, reopened once half is read.
     window_bytes: u32,
     ready: Arc<ReadyQueue>,
     state: Mutex<State>,
@@ -54,16 +49,12 @@ struct State {
     gathered: BytesMut,
     end: Option<Result<(), RequestAborted>>,
     reader: Option<Waker>,
-    /// How many bytes the reader waits for.
     wanted: usize,
-    /// Whether the reader has requested a larger window.
     has_asked: bool,
-    /// Bytes read and not yet reported for the stream's window.
     read: u32,
-    /// Bytes that were split off the allocation of `gathered`, which the rest keeps alive.
+    /// Bytes split off `gathered`, whose allocation the rest keeps alive.
     spent: usize,
-    /// Bytes read after the body had ended. They count until the stream ends, as a body that
-    /// arrived whole does, since the call may keep them.
+    /// Bytes read after the body ended. They still count, since the call may keep them.
     kept: usize,
     abandoned: bool,
 }
@@ -84,19 +75,18 @@ impl Incoming {
         (Incoming(Parts::Coming(Reader(Arc::clone(&flow)))), flow)
     }
 
-    /// Takes `bytes` of the body in one piece, or the rest if that is shorter.
+    /// Takes `bytes` in one piece, or the rest if shorter.
     ///
     /// # Errors
-    /// The client disconnected or reset the stream first.
+    /// The client aborted the request.
     pub async fn take(&mut self, bytes: usize) -> Result<Bytes, RequestAborted> {
         std::future::poll_fn(|context| self.poll_take(context, bytes)).await
     }
 
-    /// As [`Incoming::take`], for a caller that polls. Until these bytes have arrived, they count
-    /// towards the connection's memory.
+    /// Polls [`Incoming::take`]. Awaited bytes count towards the connection's memory.
     ///
     /// # Errors
-    /// As of [`Incoming::take`].
+    /// The client aborted the request.
     pub fn poll_take(
         &mut self,
         context: &mut Context<'_>,
@@ -114,14 +104,14 @@ impl BodyChannel {
         self.state.lock().expect("nothing panics under the lock")
     }
 
-    /// Returns whether the part is kept for a reader.
+    /// Returns whether the part is kept.
     pub(crate) fn push(&self, part: &[u8]) -> bool {
         let mut state = self.lock();
         if state.abandoned {
             return false;
         }
         if state.gathered.capacity() - state.gathered.len() < part.len() {
-            // Reserves all missing bytes at once: untouched pages take no memory.
+            // Untouched pages take no memory.
             let missing = state.wanted.saturating_sub(state.gathered.len());
             state.gathered.reserve(missing.max(part.len()));
         }
@@ -144,7 +134,6 @@ impl BodyChannel {
         }
     }
 
-    /// How many bytes the reader still waits for; 0 if it does not wait.
     pub(crate) fn missing(&self) -> usize {
         let state = self.lock();
         if state.end.is_some() || state.abandoned {
@@ -153,7 +142,7 @@ impl BodyChannel {
         state.wanted.saturating_sub(state.gathered.len())
     }
 
-    /// Returns how many bytes still count. Later reads are no longer reported.
+    /// Returns the bytes that still count, and stops reporting reads.
     pub(crate) fn settle(&self) -> usize {
         let mut state = self.lock();
         let was_abandoned = std::mem::replace(&mut state.abandoned, true);

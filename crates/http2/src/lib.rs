@@ -1,8 +1,6 @@
-//! HTTP/2 (RFC 9113, RFC 7541) for a server with many small calls, and the parts that a client
-//! needs too.
+//! HTTP/2 (RFC 9113, RFC 7541) for a server with many small calls.
 //!
-//! The caller accepts connections and handles TLS. `docs/adr/004-http2.md` explains why Jangada has
-//! its own implementation.
+//! The caller accepts connections and handles TLS. See `docs/adr/004-http2.md`.
 
 mod budget;
 mod connection;

@@ -1,12 +1,9 @@
-//! Fair scheduling of the connections that share a thread. Clients that send many idle frames,
-//! which cause no work, are read slowly.
+//! Fair scheduling of a thread's connections. *Idle frames*, which cause no work, are throttled.
 //!
 //! Invariants:
-//! 1. Of the connections that have used up their time slice and have more to do, one runs in each
-//!    iteration of the runtime. Clients take turns, and so do one client's connections. Other
-//!    connections never wait for that.
-//! 2. Idle frames beyond a small free number take at most a few percent of the thread, for all
-//!    connections of a client together.
+//! 1. Of the connections that have used up their slice, one runs per runtime iteration. Clients
+//!    take turns, as do their connections. Other connections never wait.
+//! 2. Beyond a free allowance, a client's idle frames take at most a few percent of the thread.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
@@ -19,42 +16,34 @@ use tokio::time::{Instant, Sleep};
 use crate::budget::Budget;
 use crate::connection::IDLE_FRAMES_PER_ANSWER;
 
-/// The time slice of a connection, about as long as ten calls. A small call of another client waits
-/// for a handful of slices.
+/// A time slice: about ten calls.
 const RUN_MAX: Duration = Duration::from_micros(100);
 
-/// A successful call lets its connection exceed later slices by this much: about twice what a small
-/// call takes. Each slice ends with a write and an iteration of the runtime, which would otherwise
-/// take a tenth of a busy member's time.
+/// Each successful call lengthens later slices. Ending slices would otherwise take a tenth of a
+/// busy member's time.
 const CREDIT_PER_CALL: Duration = Duration::from_micros(10);
 
-/// Enough for the calls of one iteration.
 const CREDIT_MAX: Duration = Duration::from_micros(400);
 
 pub(crate) const READ_BYTES_MAX: usize = 64 << 10;
 
-/// The size of the first read, and of reads after too many idle frames, in bytes. It costs less to
-/// process than a new connection. Each read doubles the size.
+/// The first read's size, also used after too many idle frames. Each read doubles it.
 const READ_BYTES_MIN: usize = 1 << 10;
 
-/// Idle frames that a connection may send before it is read more slowly: the frames of a new
-/// connection, and a hundred cancelled calls.
+/// Allows for connection setup and cancelled calls.
 const IDLE_FRAMES_FREE: u32 = 100;
 
-/// How long each further idle frame delays the client's connections that send such frames. One
-/// frame takes the thread 1 to 3 µs.
+/// The delay per idle frame beyond the allowance. One frame costs 1 to 3 µs.
 const IDLE_FRAME_PAUSE: Duration = Duration::from_micros(50);
 
-/// Shorter delays are accumulated, because timers are not precise enough.
+/// Shorter delays accumulate, because timers are imprecise.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 
-/// The shares of one client's connections and of all clients. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Fairness {
-    /// The permits to continue after a used-up slice: one for the client, one for all clients.
+    /// Permits to continue after a used-up slice.
     client: Arc<Semaphore>,
     all: Arc<Semaphore>,
-    /// When the client's idle frames are read again.
     idle_until: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -73,7 +62,7 @@ impl Fairness {
             let permit = Semaphore::acquire_owned(semaphore).await;
             permit.expect("the semaphore is never closed")
         };
-        // The client's own permit first, so that each client has one place in the queue of all.
+        // The client's permit comes first, so that each client queues only once.
         let client = acquire(self.client).await;
         Permits { _client: client, _all: acquire(self.all).await }
     }
@@ -82,7 +71,7 @@ impl Fairness {
         Some(Instant::now()) < *self.idle_until.lock().expect("nothing panics under the lock")
     }
 
-    /// When the server may read `frames` further idle frames.
+    /// Adds the delay for `frames`, and returns its end.
     fn delay(&self, frames: u32) -> Instant {
         let mut idle_until = self.idle_until.lock().expect("nothing panics under the lock");
         let now = Instant::now();
@@ -91,7 +80,6 @@ impl Fairness {
     }
 }
 
-/// Held by the connection that continues.
 struct Permits {
     _client: OwnedSemaphorePermit,
     _all: OwnedSemaphorePermit,
@@ -99,18 +87,14 @@ struct Permits {
 
 pub(crate) struct Pace {
     fairness: Fairness,
-    /// Whether the connection has used up its slice and has more to do.
     goes_on: bool,
     began: Instant,
-    /// When the slice is used up.
     until: Instant,
-    /// By how much the next slice may be longer.
     credit: Duration,
     acquiring: Option<Pin<Box<dyn Future<Output = Permits> + Send>>>,
     held: Option<Permits>,
-    /// Idle frames that have been delayed for.
+    /// Idle frames already charged.
     paid: u32,
-    /// When the delay began, and its timer.
     pause: Option<(Instant, Pin<Box<Sleep>>)>,
     paused: Duration,
     read_bytes: usize,
@@ -134,10 +118,10 @@ impl Pace {
         }
     }
 
-    /// Ready once the connection may run (invariant 1).
+    /// Invariant 1.
     pub(crate) fn poll_run(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.goes_on {
-            // The runtime has polled all other tasks since the last slice.
+            // All other tasks have run since the last slice.
             self.held = None;
             let fairness = &self.fairness;
             let acquiring =
@@ -158,7 +142,6 @@ impl Pace {
         self.until <= Instant::now()
     }
 
-    /// Ends a slice; `goes_on` says whether the connection has more to do.
     pub(crate) fn end_run(&mut self, goes_on: bool) {
         self.goes_on = goes_on;
         self.credit = self.credit.saturating_sub(self.began.elapsed().saturating_sub(RUN_MAX));
@@ -170,15 +153,14 @@ impl Pace {
         }
     }
 
-    /// Ready with the size of the next read, after the delay for idle frames (invariant 2). `calls`
-    /// is the number of open calls.
+    /// Yields the next read's size, after any throttling (invariant 2).
     pub(crate) fn poll_read(
         &mut self,
         context: &mut Context<'_>,
         idle_frames: u32,
         calls: usize,
     ) -> Poll<usize> {
-        // Each open call will have a response, which allows more idle frames.
+        // Open calls will earn idle frames with their responses.
         let calls = u32::try_from(calls).unwrap_or(u32::MAX);
         let free = IDLE_FRAMES_FREE.saturating_add(calls.saturating_mul(IDLE_FRAMES_PER_ANSWER));
         let owed = idle_frames.saturating_sub(free);
@@ -198,7 +180,6 @@ impl Pace {
         Poll::Ready(self.read_bytes)
     }
 
-    /// How long reads were delayed since the last call.
     pub(crate) fn take_paused(&mut self) -> Duration {
         std::mem::take(&mut self.paused)
     }
@@ -208,8 +189,8 @@ impl Pace {
     }
 }
 
-/// Schedules a connection of another protocol together with those that [`serve`](crate::serve)
-/// serves. Each poll of `connection` must be short.
+/// Schedules another protocol's connection together with those of [`serve`](crate::serve). Each
+/// poll must be short.
 pub async fn take_turns<T>(budget: &Budget, connection: impl Future<Output = T>) -> T {
     let mut connection = pin!(connection);
     let mut pace = Pace::new(budget.fairness.clone());
@@ -218,12 +199,11 @@ pub async fn take_turns<T>(budget: &Budget, connection: impl Future<Output = T>)
         ready!(pace.poll_run(context));
         let polled = connection.as_mut().poll(context);
         used += pace.began.elapsed();
-        // Whether the connection has more to do is unknown. So it queues once for each slice that
-        // it has used up.
+        // Whether the connection has more work is unknown, so it queues once per used-up slice.
         let goes_on = polled.is_pending() && RUN_MAX <= used;
         if goes_on {
             used = Duration::ZERO;
-            // Wakes this task after the runtime has polled all others.
+            // Wakes this task after all others have run.
             let _ = pin!(tokio::task::yield_now()).poll(context);
         }
         pace.end_run(goes_on);
@@ -239,7 +219,6 @@ mod tests {
 
     use super::*;
 
-    /// Invariant 1, for connections of other protocols.
     #[tokio::test]
     async fn connections_of_other_protocols_take_turns() {
         const CONNECTIONS: usize = 20;
@@ -260,7 +239,6 @@ mod tests {
             tasks.spawn_local(async move { take_turns(&budget, busy).await });
         }
         let most = tasks.run_until(async {
-            // All run once before the first has used up its slice.
             while runs.get() < CONNECTIONS {
                 tokio::task::yield_now().await;
             }
@@ -281,7 +259,6 @@ mod tests {
         pace.poll_run(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
-    /// Invariant 1.
     #[test]
     fn a_client_with_many_busy_connections_delays_another_by_one() {
         let greedy = Fairness::new();
@@ -318,7 +295,6 @@ mod tests {
         assert_eq!(slice(&mut pace).await, RUN_MAX);
     }
 
-    /// Invariant 2.
     #[tokio::test(start_paused = true)]
     async fn connections_of_a_client_share_the_time_for_frames_that_ask_for_nothing() {
         let fairness = Fairness::new();

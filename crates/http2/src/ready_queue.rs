@@ -1,4 +1,4 @@
-//! Events for a connection from other tasks: calls that can continue, and bodies that were read.
+//! Events that other tasks send to a connection.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,20 +7,17 @@ use std::task::{Wake, Waker};
 
 #[derive(Debug)]
 pub(crate) struct ReadyQueue {
-    /// Reading this much of all bodies together wakes the connection, in bytes.
+    /// Reading this many bytes wakes the connection.
     told_bytes: u32,
     inner: Mutex<Inner>,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Slots of calls that were woken.
     woken: Vec<usize>,
-    /// Stream IDs, and how many bytes of their bodies were read.
+    /// Stream IDs and bytes read.
     read: Vec<(u32, u32)>,
-    /// Bytes read of all bodies since the connection last processed them.
     read_together: u32,
-    /// Streams whose readers need more than the stream's window.
     asking: Vec<u32>,
     connection: Option<Waker>,
 }
@@ -41,21 +38,17 @@ impl ReadyQueue {
         }
     }
 
-    /// Moves the slots of woken calls to an empty list.
     pub(crate) fn take_woken(&self, woken: &mut Vec<usize>) {
         std::mem::swap(&mut self.lock().woken, woken);
     }
 
-    /// Moves the per-stream reads to an empty list, and returns the bytes read of all bodies
-    /// together.
     pub(crate) fn take_read(&self, read: &mut Vec<(u32, u32)>) -> u32 {
         let mut inner = self.lock();
         std::mem::swap(&mut inner.read, read);
         std::mem::take(&mut inner.read_together)
     }
 
-    /// `due` is what the stream's window may open by. All reads count for the connection's memory,
-    /// since a client may send many bodies at once.
+    /// `due` opens the stream's window; `bytes` frees the connection's memory.
     pub(crate) fn read(&self, stream: u32, due: Option<u32>, bytes: u32) {
         self.notice(|inner| {
             inner.read.extend(due.map(|due| (stream, due)));
@@ -68,8 +61,6 @@ impl ReadyQueue {
         asking.extend(self.lock().asking.drain(..));
     }
 
-    /// Requests a larger window for a reader, and reports `read` bytes that were not reported
-    /// before.
     pub(crate) fn ask(&self, stream: u32, read: u32) {
         self.notice(|inner| {
             inner.read.extend((0 < read).then_some((stream, read)));
@@ -78,7 +69,7 @@ impl ReadyQueue {
         });
     }
 
-    /// Records an event, and wakes the connection if `note` returns true.
+    /// `note` returns whether to wake the connection.
     fn notice(&self, note: impl FnOnce(&mut Inner) -> bool) {
         let connection = {
             let mut inner = self.lock();
@@ -90,7 +81,7 @@ impl ReadyQueue {
     }
 }
 
-/// If another call has the slot by now, it is polled without need, which does no harm.
+/// A stale wake-up only causes a harmless poll.
 #[derive(Debug)]
 pub(crate) struct CallWaker {
     place: usize,
@@ -103,7 +94,6 @@ impl CallWaker {
         Arc::new(CallWaker { place, rung: AtomicBool::new(false), ready: Arc::clone(ready) })
     }
 
-    /// The connection has processed the wake-up: the next one is reported again.
     pub(crate) fn heard(&self) {
         self.rung.store(false, Ordering::SeqCst);
     }
@@ -118,7 +108,6 @@ impl Wake for CallWaker {
         if !self.rung.swap(true, Ordering::SeqCst) {
             self.ready.notice(|inner| {
                 inner.woken.push(self.place);
-                // The connection takes all of them once the first has woken it.
                 inner.woken.len() == 1
             });
         }

@@ -1,15 +1,13 @@
-//! Drives one connection in one task: its socket, its calls and its timers.
+//! Drives one connection's socket, calls and timers in one task.
 //!
-//! All requests of one read start together, and all available responses go out with one write.
+//! Requests are batched by read, and responses by write.
 //!
 //! Invariants:
-//! 1. The server does not read from a client that does not read its responses. It starts no call
-//!    for a client whose flow-control windows hold much back.
+//! 1. The server does not read from a client that leaves responses unread. It starts no call while
+//!    flow control holds much back.
 //! 2. A slot has one call at a time.
-//! 3. While the memory budget has no room for the connection's requests, the server neither reads
-//!    nor starts calls ([`crate::Budget`]).
-//! 4. A connection does a bounded amount of work before it yields to others, whatever its client
-//!    sends, also while it closes. `pace.rs` decides how often it runs.
+//! 3. Without room in the [`crate::Budget`], the server neither reads nor starts calls.
+//! 4. A connection does bounded work before it yields, even while closing.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -37,79 +35,69 @@ use crate::pace::{Pace, READ_BYTES_MAX};
 use crate::ready_queue::{CallWaker, ReadyQueue};
 use crate::wake_filter::WakeFilter;
 
-/// Iterations before a connection yields to others on its thread.
 const TURNS_MAX: usize = 8;
 
 /// A single read can contain a thousand calls.
 const CALLS_PER_TURN: usize = 64;
 
-/// Calls that a connection may have whatever memory is free, so that it always makes progress.
+/// Allowed regardless of memory, to guarantee progress.
 const OWN_CALLS: usize = 16;
 
-/// How long a client may take to read the final `GOAWAY`.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads of bodies are reported in the steps in which the connection takes memory from its budget.
+/// Matches the budget's step size.
 const READ_BYTES_NOTED: u32 = 64 << 10;
 
-/// The most idle frames within [`IDLE_FRAMES_INTERVAL`], beyond those that responses allow (RFC
-/// 9113, section 10.5). A client that cancels all its calls when a server hangs sends some
-/// thousands. At this rate, idle frames take less than 1 % of a processor.
+/// Per [`IDLE_FRAMES_INTERVAL`] (RFC 9113, section 10.5). A client that cancels all its calls sends
+/// some thousands.
 const IDLE_FRAMES_MAX: u32 = 20_000;
 
 const IDLE_FRAMES_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What a connection's send buffer holds without a [`SendBuffer`], in bytes.
+/// The limit without a [`SendBuffer`].
 const OWN_UNSENT_BYTES: usize = 32 << 10;
 
-/// The largest send buffer that an idle thread keeps, in bytes.
 const KEPT_BYTES: usize = 256 << 10;
 
 thread_local! {
-    /// The thread's send buffer, lent to a connection while it writes. Thousands of connections
-    /// share it, so that it stays in the processor's cache.
+    /// One send buffer per thread, lent to connections, so that it stays in the CPU cache.
     static KEPT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-    /// What connections read into. On the stack, each poll would touch all of its pages.
+    /// On the stack, each poll would touch all of its pages.
     static READ_SPACE: RefCell<Box<[MaybeUninit<u8>]>> =
         RefCell::new(Box::new_uninit_slice(READ_BYTES_MAX));
 }
 
-/// How many pings may arrive early in a row: as many as grpc-go's server tolerates.
+/// As in grpc-go's server.
 const EARLY_PINGS_MAX: u32 = 2;
 
-/// At this many bytes held back by flow control, the server starts no more calls for the client.
+/// No calls start while flow control holds back this much.
 const HELD_BYTES_MAX: usize = 16 << 20;
 
-/// The most bytes counted per response, so that a single large unread response does not block other
-/// calls.
+/// Caps what each response counts, so that a large one does not block other calls.
 const HELD_BYTES_COUNTED: usize = 64 << 10;
 
-/// The steps of a call between two readings of the clock: more than a unary call takes.
+/// Steps between clock readings: more than a unary call takes.
 const UNTIMED_STEPS: usize = 8;
 
-/// The allocations of finished calls that a connection keeps for new ones while it is idle.
+/// Call allocations that an idle connection keeps for reuse.
 const SPARES_MAX: usize = 16;
 
-/// How many it keeps at most. Each takes about 2 KiB.
 const CROWD_SPARES_MAX: usize = 256;
 
-/// How long it keeps more than [`SPARES_MAX`]. A busy client sends its next calls far sooner, and a
-/// thread ends at most some ten thousand calls in this time.
+/// How long more than [`SPARES_MAX`] are kept.
 const SPARES_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The response to a request.
 #[derive(Debug)]
 pub enum ServerResponse<B> {
-    /// A successful gRPC call with one length-prefixed message. Headers and trailers are the same
-    /// for all such responses. Each lets its connection run a little longer before it yields.
+    /// A successful gRPC call with one length-prefixed message.
     Call(Bytes),
     /// Any other response.
     Http(Response<B>),
 }
 
-/// Serves a client after its preface ([`crate::frames::PREFACE`]); `behind_preface` holds the bytes
-/// already read after it. Once `stop` resolves, the server completes requests in flight and rejects
-/// further ones. Memory for requests comes from `budget`.
+/// Serves a client after its preface. `behind_preface` holds bytes already read. Once `stop`
+/// resolves, requests in flight complete and new ones are rejected.
 ///
 /// # Errors
 /// The socket fails, or the client does not answer pings.
@@ -130,15 +118,14 @@ where
     let served = {
         let mut server = Server::new(&mut socket, limits, budget, service);
         server.receive(behind_preface);
-        // All calls run in this one task. Tokio's cooperative budget would be exhausted in the
-        // middle of them, and is renewed only when the task yields. `TURNS_MAX` makes it yield.
+        // Tokio's cooperative budget would run out in the middle of the calls. `TURNS_MAX` yields
+        // instead.
         let serving = std::future::poll_fn(|context| server.poll(context, stop.as_mut()));
         let served = unconstrained(serving).await;
         server.close().await;
         served
     };
     served?;
-    // The client may have closed the connection already, or may not read the rest.
     let _ = tokio::time::timeout(FAREWELL_TIMEOUT, socket.shutdown()).await;
     Ok(())
 }
@@ -150,54 +137,42 @@ struct Server<'a, IO, S, F, B> {
     room: Room,
     pace: Pace,
     notices: Arc<ReadyQueue>,
-    /// Applies while the connection has a `send_buffer`.
+    /// Applies only with a `send_buffer`.
     unsent_bytes_max: usize,
     send_buffer: Option<SendBuffer>,
     slots: Vec<CallSlot<F, B>>,
     free: Vec<usize>,
     spares: Vec<Pin<Box<Option<F>>>>,
-    /// Runs while there are more than [`SPARES_MAX`].
     spares_timer: Option<Pin<Box<Sleep>>>,
-    /// Slots of calls that can continue, in order. The time slice may end before all of them have
-    /// run.
     ready: VecDeque<usize>,
-    /// Slots of calls whose responses wait until the client has read some.
+    /// Slots that wait for room in the send buffer.
     crowded: VecDeque<usize>,
-    /// Reused buffers, empty between iterations.
     woken: Vec<usize>,
     read: Vec<(u32, u32)>,
-    /// How much of the send buffer was written to the socket.
     written: usize,
-    /// Bytes that flow control holds back, as far as they count ([`HELD_BYTES_COUNTED`]).
     held: usize,
-    /// Whether requests wait for the next iteration. The server does not read before that.
+    /// Whether requests are left over, which pauses reading.
     is_behind: bool,
     end: End,
     keep_alive: KeepAlive,
-    /// For the timer of `keep_alive`, and the signal to stop.
+    /// For `keep_alive` and the stop signal.
     rare: WakeFilter,
     enforcement: EnforcementPolicy,
-    /// When the connection is dropped if the client does not read the final `GOAWAY`.
     farewell: Option<Pin<Box<Sleep>>>,
-    /// When the last count of idle frames began.
     idle_since: Instant,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
     NotYet,
-    /// The client was notified; requests that were in flight meanwhile are still accepted.
     Announced,
-    /// No more requests are accepted.
     Begun,
-    /// The client has violated the protocol.
     Broken,
 }
 
 struct CallSlot<F, B> {
     stream: u32,
     state: State<F, B>,
-    /// Bytes of its response that flow control holds back, as far as they count.
     held: usize,
     bell: Arc<CallWaker>,
     waker: Waker,
@@ -205,11 +180,7 @@ struct CallSlot<F, B> {
 
 enum State<F, B> {
     Free,
-    Working {
-        work: Pin<Box<Option<F>>>,
-        has_body: bool,
-    },
-    /// The current part of the response, and the rest.
+    Working { work: Pin<Box<Option<F>>>, has_body: bool },
     Sending(Bytes, Rest<B>),
 }
 
@@ -242,7 +213,7 @@ impl KeepAlive {
         }
     }
 
-    /// Returns whether the client has failed to answer a ping. Sends the pings when they are due.
+    /// Sends due pings. Returns whether one timed out.
     fn poll(&mut self, context: &mut Context<'_>, connection: &mut Connection) -> bool {
         while self.timer.as_mut().poll(context).is_ready() {
             let heard = std::mem::take(&mut self.heard);
@@ -260,7 +231,6 @@ impl KeepAlive {
     }
 }
 
-/// Limits how often an otherwise idle client may ping.
 struct EnforcementPolicy {
     interval_min: std::time::Duration,
     last: Option<Instant>,
@@ -268,7 +238,7 @@ struct EnforcementPolicy {
 }
 
 impl EnforcementPolicy {
-    /// Returns whether the client has exceeded the limit.
+    /// Returns whether the client pings too often.
     fn is_lost(&mut self, pings: u32) -> bool {
         let now = Instant::now();
         let is_early = self.last.replace(now).is_some_and(|last| now < last + self.interval_min);
@@ -369,31 +339,27 @@ where
             }
             if self.end == End::Broken {
                 self.pace.end_run(false);
-                // A client that does not read the final `GOAWAY` must not keep the memory of its
-                // requests.
+                // A client that never reads the `GOAWAY` must not keep its memory.
                 let farewell = &mut self.farewell;
                 let farewell =
                     farewell.get_or_insert_with(|| Box::pin(tokio::time::sleep(FAREWELL_TIMEOUT)));
                 return farewell.as_mut().poll(context).map(Ok);
             }
-            // Calls may be waiting for the room in the send buffer.
             let has_room = was_full && !self.is_full();
-            // Nothing was read while requests were waiting, so the socket must be polled now.
+            // After a backlog, the socket must be polled again.
             if !received && !went_on && !has_room && !was_behind {
                 self.room.shrink(self.connection.used());
                 self.poll_spares(context);
                 self.pace.end_run(false);
                 return Poll::Pending;
             }
-            // A client that sends without a pause, or causes much work, has used up its iterations
-            // (invariant 4).
+            // Invariant 4.
             if READ_BYTES_MAX <= read || self.pace.is_run_over() {
                 break;
             }
         }
         self.pace.end_run(true);
-        // If the task woke itself, it would run again before the runtime polls its I/O. `yield_now`
-        // wakes it after that.
+        // A self-wake would run this task again before the runtime polls I/O.
         let _ = pin!(tokio::task::yield_now()).poll(context);
         Poll::Pending
     }
@@ -407,9 +373,8 @@ where
         self.end == End::Broken || (self.end == End::Begun && !self.connection.is_busy())
     }
 
-    /// Reads once if there is room in the send buffer and the memory budget (invariants 1 and 3).
-    /// Frames that have waited for memory come first. Returns 0 at the end of the stream, or else
-    /// about the number of bytes.
+    /// Reads once if there is room (invariants 1 and 3). Returns roughly the bytes read, or 0 at
+    /// the end.
     fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if self.end == End::Broken || self.is_full() || self.is_behind {
             return Poll::Pending;
@@ -472,7 +437,7 @@ where
         }
     }
 
-    /// Yields in between, because there may be tens of thousands of calls to drop.
+    /// Yields, because there may be tens of thousands of calls to drop.
     async fn close(&mut self) {
         self.pace.end_run(false);
         while CALLS_PER_TURN < self.slots.len().max(self.connection.streams_open()) {
@@ -486,14 +451,11 @@ where
         self.connection.out.len() - self.written
     }
 
-    /// Whether the client must read some of its responses before more are produced.
     fn is_full(&self) -> bool {
         unsent_max(self.unsent_bytes_max, &self.send_buffer) <= self.unsent()
     }
 
-    /// Starts calls for received requests while there is room for their responses (invariant 1) and
-    /// the time slice lasts (invariant 4). Returns whether requests are left for the next
-    /// iteration.
+    /// Returns whether requests are left for the next iteration.
     fn begin_calls(&mut self, context: &mut Context<'_>) -> bool {
         self.is_behind = false;
         for _ in 0..CALLS_PER_TURN {
@@ -510,7 +472,6 @@ where
             }
             let place = self.free.last().copied().unwrap_or(self.slots.len());
             let Some(request) = self.connection.next_request(place) else { return false };
-            // The response to `HEAD` has no body.
             let has_body = request.head.method != Method::HEAD;
             let call = (self.service)(request.head, request.body);
             let mut work = self.spares.pop().unwrap_or_else(|| Box::pin(None));
@@ -534,8 +495,6 @@ where
         self.is_behind
     }
 
-    /// Extends the windows of bodies whose readers need more, one after the other, once there is
-    /// memory.
     fn lend(&mut self, context: &mut Context<'_>) {
         self.notices.take_asking(&mut self.connection.asking);
         while let Some((stream, missing)) = self.connection.next_asking() {
@@ -556,7 +515,6 @@ where
         self.free.push(place);
     }
 
-    /// Frees what many calls have left behind, after [`SPARES_TIMEOUT`].
     fn poll_spares(&mut self, context: &mut Context<'_>) {
         let has_idle_slots = SPARES_MAX < self.slots.len() && !self.connection.is_busy();
         if !has_idle_slots && self.spares.len() <= SPARES_MAX {
@@ -659,7 +617,7 @@ where
                 self.held += held;
                 self.held -= std::mem::replace(&mut slot.held, held);
                 if rest.is_empty() {
-                    // Even without bytes it keeps its memory, which the next frame may wait for.
+                    // An empty slice keeps its allocation, which the next frame may wait for.
                     *rest = Bytes::new();
                     continue;
                 }
@@ -732,7 +690,6 @@ where
         }
     }
 
-    /// Ready once the send buffer is empty.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let out = &mut self.connection.out;
         while self.written < out.len() {
@@ -740,7 +697,6 @@ where
                 Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 Poll::Ready(count) => self.written += count,
                 Poll::Pending => {
-                    // Frees the memory of written bytes.
                     if out.len() < 2 * self.written {
                         out.drain(..self.written);
                         self.written = 0;

@@ -1,11 +1,10 @@
-//! Spares a busy task the polling of futures that rarely wake it, such as a shutdown signal. Each
-//! such poll takes a lock, and touches memory that is not in the processor's cache.
+//! Spares a busy task from polling futures that rarely wake it, since each poll takes a lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
 
-/// Tells whether the futures behind it have woken their task.
+/// Tracks whether the futures behind it have woken their task.
 #[derive(Debug, Default)]
 pub struct WakeFilter(Option<(Arc<Woken>, Waker)>);
 
@@ -23,8 +22,7 @@ impl Wake for Woken {
 }
 
 impl WakeFilter {
-    /// The context with which to poll the futures. `None` if they have not woken this task since
-    /// they were last polled with it.
+    /// The context for polling the futures; `None` if they have not woken since the last poll.
     #[inline]
     pub fn context(&mut self, task: &Context<'_>) -> Option<Context<'_>> {
         match &self.0 {
@@ -42,7 +40,6 @@ impl WakeFilter {
         self.0.as_ref().map(|(_, waker)| Context::from_waker(waker))
     }
 
-    /// Makes the next call of [`WakeFilter::context`] return one, and wakes the task for it.
     pub(crate) fn wake(&self) {
         self.0.iter().for_each(|(_, waker)| waker.wake_by_ref());
     }

@@ -1,10 +1,8 @@
-//! Measures what applying commands, reading and restarting cost, in memory and with a storage
-//! engine. A plain map is the baseline.
+//! Measures applying, reading and restarting, in memory and on disk, against a plain map.
 //!
-//! Run `cargo run --release -p jangada-kv --example apply [keys] [overwrites]`. With `restart FILE`
-//! after the numbers, it measures only restarts, on a file that it creates if necessary and keeps.
+//! Run `cargo run --release -p jangada-kv --example apply [keys] [overwrites]`. Append `restart
+//! FILE` to measure only restarts.
 
-// A measurement needs a clock; the state machine has none.
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
@@ -17,7 +15,6 @@ use jangada_kv::{
 };
 
 const VALUE_BYTES: usize = 256;
-/// Commands per batch, as on a busy node.
 const BATCH: usize = 256;
 const PAGE: i64 = 1000;
 const RESTARTS: usize = 5;
@@ -48,7 +45,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
 }
 
-/// Runs each part in its own process, so that their memory is measured separately.
 fn run_all(keys: usize, overwrites: usize) -> Result<(), Box<dyn std::error::Error>> {
     println!("{keys} keys, {overwrites} overwrites of each, values of {VALUE_BYTES} bytes\n");
     for part in ["baseline", "memory", "engine"] {
@@ -119,7 +115,6 @@ fn median(seconds: &mut [(f64, f64)]) -> (f64, f64) {
     seconds[seconds.len() / 2]
 }
 
-/// Reads a whole file in pieces that would fit into the engine's cache.
 fn read_whole(path: &std::path::Path) -> std::io::Result<usize> {
     let (mut file, mut buffer) = (std::fs::File::open(path)?, vec![0; 64 << 10]);
     let mut bytes = 0;
@@ -141,7 +136,6 @@ fn file(path: &std::path::Path) -> Result<Box<dyn StorageBackend>, Box<dyn std::
     Ok(Box::new(redb::backends::FileBackend::new(file)?))
 }
 
-/// The keys in an order without pattern: multiplication by an odd number permutes.
 fn key(at: usize, keys: usize) -> String {
     let mixed = (at as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20;
     format!("/registry/pods/default/{:012x}/{}", mixed, at % keys)
@@ -293,7 +287,6 @@ fn flush(
     Ok(())
 }
 
-/// Lets the engine finish. Its clock runs fast here, so that nothing waits.
 fn settle(machine: &mut WriteHandle, start: Watch) -> Result<(), Box<dyn std::error::Error>> {
     let mut fast_ms = elapsed_ms(start);
     while machine.engine_step(fast_ms)? != StepResult::Idle {
@@ -329,7 +322,6 @@ impl Watch {
     }
 }
 
-/// The CPU time of this thread; 0 if the system does not report it.
 fn cpu_nanos() -> u64 {
     let status = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     status.split_whitespace().next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0)
@@ -349,7 +341,6 @@ fn resident_bytes() -> usize {
     status_bytes("VmRSS:")
 }
 
-/// A number from the process's status; 0 if the system does not report it.
 fn status_bytes(name: &str) -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(name));

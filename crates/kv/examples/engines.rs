@@ -1,11 +1,8 @@
-//! Compares two layouts of the rows on disk (`docs/adr/017-values-on-disk.md`): rows in redb, as
-//! the store has them, and values in an append-only segment whose positions redb holds.
+//! Compares rows in redb with values in an append-only segment (`docs/adr/017-values-on-disk.md`).
 //!
-//! Run `cargo run --release -p jangada-kv --example engines [megabytes] [runs]`. The files are in
-//! the temporary directory, and reads come from the page cache. The segment needs no garbage
-//! collection here, so its results are the best that this layout can reach.
+//! Run `cargo run --release -p jangada-kv --example engines [megabytes] [runs]`. Reads come from
+//! the page cache, and the segment needs no garbage collection, so this is its best case.
 
-// A measurement needs a clock; the state machine has none.
 #![allow(clippy::disallowed_methods)]
 
 use std::fs::File;
@@ -24,7 +21,7 @@ const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const COMMIT_BYTES: usize = 2 << 20;
 const CACHE_BYTES: usize = 4 << 20;
 
-/// What a row has in addition to its value: a key of Kubernetes, revisions and a checksum.
+/// A Kubernetes key, revisions and a checksum.
 const ROW_BYTES: usize = 80;
 
 const READS: u64 = 20_000;
@@ -62,7 +59,6 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Returns the columns of the table.
 fn measure(layout: Layout, value_bytes: usize, rows: usize) -> Result<[f64; 5]> {
     let folder = tempfile::tempdir()?;
     let path = folder.path().join("db");
@@ -119,14 +115,12 @@ fn measure(layout: Layout, value_bytes: usize, rows: usize) -> Result<[f64; 5]> 
     Ok([write, cpu * 1e6 / rows as f64, blocks as f64 * 512.0 / bytes, read, scan])
 }
 
-/// As long as the store's, and in the same order.
 fn row_key(number: u64) -> [u8; 17] {
     let mut key = [0; 17];
     key[..8].copy_from_slice(&number.to_be_bytes());
     key
 }
 
-/// The CPU time of this thread; 0 if the system does not report it.
 fn cpu_seconds() -> f64 {
     let status = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     status.split_whitespace().next().and_then(|nanos| nanos.parse().ok()).unwrap_or(0.0) / 1e9

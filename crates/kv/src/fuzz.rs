@@ -1,14 +1,14 @@
-//! Entry points for `jangada-fuzz` into private code. They are not part of the crate's interface.
+//! Entry points for `jangada-fuzz`. Not a public API.
 
 use bytes::{Bytes, BytesMut};
 
 use crate::data::command::{Command, DecodeError, decode_member, member_body, view_put};
 use crate::data::row::{Revision, RowKey, RowView, decode_message, unseal};
 
-/// Decodes a command in each of the available ways.
+/// Decodes a command with every decoder.
 ///
 /// # Panics
-/// If the results differ, or if encoding the command gives other bytes.
+/// If the decoders disagree or the round trip fails.
 ///
 /// # Errors
 /// The bytes are not a command.
@@ -44,10 +44,10 @@ pub fn check_command(payload: &Bytes, version: u16) -> Result<Command, DecodeErr
     Ok(command)
 }
 
-/// Decodes a row's key. Returns whether it is valid.
+/// Whether a row's key is valid.
 ///
 /// # Panics
-/// If encoding it gives other bytes.
+/// If the round trip fails.
 #[must_use]
 pub fn check_row_key(bytes: &[u8]) -> bool {
     let Ok((revision, tombstone)) = RowKey::decode(bytes) else { return false };
@@ -57,11 +57,10 @@ pub fn check_row_key(bytes: &[u8]) -> bool {
     true
 }
 
-/// Decodes a row's value as it is, and then as a message with a correct checksum. Returns whether
-/// the message is valid.
+/// Whether a row's message is valid.
 ///
 /// # Panics
-/// If the message changes when it is encoded and decoded again.
+/// If the round trip fails.
 #[must_use]
 pub fn check_row(row_key: &[u8], value: &[u8]) -> bool {
     if let Ok(message) = unseal(row_key, value) {
@@ -84,10 +83,10 @@ pub fn check_row(row_key: &[u8], value: &[u8]) -> bool {
     true
 }
 
-/// Decodes the row of a member's attributes. Returns whether it is valid.
+/// Whether a member's row is valid.
 ///
 /// # Panics
-/// If encoding it gives other bytes.
+/// If the round trip fails.
 #[must_use]
 pub fn check_member(bytes: &[u8]) -> bool {
     let Ok(member) = decode_member(bytes) else { return false };

@@ -27,8 +27,6 @@
 //! | `lease` | leases and their keys |
 //! | `index` | the keys and their versions in memory |
 //! | `data` | requests, commands, replies and rows: types, encoding, stateless checks |
-//!
-//! The formats of commands and rows are documented in `docs/store-format.md`.
 
 pub mod auth;
 mod data;

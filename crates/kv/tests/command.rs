@@ -162,7 +162,6 @@ proptest! {
     fn encoded_commands_decode_to_themselves(command in command()) {
         let payload = encode(&command);
         prop_assert_eq!(decode(&payload), Ok(command.clone()));
-        // Every proper prefix is rejected, and so is anything longer.
         let cut = payload.len() / 2;
         prop_assert!(decode(&payload[..cut]).is_err());
         prop_assert!(decode(&payload[..payload.len() - 1]).is_err());
@@ -176,7 +175,6 @@ proptest! {
         let at = at % payload.len();
         payload[at] = byte;
         if let Ok(found) = decode(&payload) {
-            // One command has one encoding.
             prop_assert_eq!(encode(&found), payload);
         }
     }
@@ -260,7 +258,7 @@ fn nesting_is_bounded() {
     let deepest = nested(TXN_DEPTH_MAX);
     assert_eq!(decode(&encode(&deepest)), Ok(deepest));
     assert_eq!(decode(&encode(&nested(TXN_DEPTH_MAX + 1))), Err(DecodeError::Depth));
-    // Far deeper than any stack: no compares, one operation, a transaction, and again.
+    // Each level has no compares and one nested transaction.
     let bottomless = [3].into_iter().chain([0, 1, 3].repeat(1 << 20)).collect::<Vec<u8>>();
     assert_eq!(decode(&bottomless), Err(DecodeError::Depth));
 }

@@ -1,4 +1,4 @@
-//! The folders of this crate depend on each other in one direction only.
+//! Checks the layering of this crate's folders.
 
 use std::path::{Path, PathBuf};
 
@@ -15,7 +15,6 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What follows each `crate::` in a line of code: a folder, or an item of the crate's root.
 fn imported(code: &str) -> impl Iterator<Item = &str> {
     let paths = code.split("crate::").skip(1);
     paths.filter_map(|path| path.split(|end: char| end != '_' && !end.is_alphanumeric()).next())
@@ -25,7 +24,7 @@ fn imported(code: &str) -> impl Iterator<Item = &str> {
 fn folders_import_only_from_those_below() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let read = |path: &Path| std::fs::read_to_string(path).expect("the file can be read");
-    // The table in the crate's documentation has a row for each folder, the highest first.
+    // The table in `lib.rs` lists the highest folder first.
     let documentation = read(&root.join("lib.rs"));
     let rows = documentation.lines().filter_map(|line| line.strip_prefix("//! | `"));
     let folders: Vec<&str> = rows.filter_map(|row| row.split('`').next()).collect();

@@ -9,7 +9,6 @@ fn row_key(main: i64, sub: u64, tombstone: bool) -> Vec<u8> {
     [main.to_be_bytes().as_slice(), b"_", &sub.to_be_bytes(), mark].concat()
 }
 
-/// `mvccpb.KeyValue` of a key of one letter, created at this revision.
 fn message(key: u8, main: u8, lease: u8) -> Vec<u8> {
     let mut message = vec![0x0a, 1, key, 0x10, main, 0x18, main, 0x20, 1, 0x2a, 1, b'v'];
     if lease != 0 {
@@ -89,7 +88,6 @@ fn a_store_that_is_there_is_left_alone() {
     assert_eq!(again.err(), Some(ImportError::Exists));
 }
 
-/// A file that outlives the engine over it.
 #[derive(Debug)]
 struct Shared(std::sync::Arc<InMemoryBackend>);
 

@@ -1,4 +1,4 @@
-//! What a server rejects before it proposes: etcd's checks, rule by rule.
+//! etcd's request validation.
 
 use bytes::Bytes;
 use jangada_kv::{
@@ -150,7 +150,6 @@ fn the_costlier_branch_counts() {
     assert_eq!(txn(vec![range("a"), delete("a", "")], vec![]), 0);
 }
 
-/// The duplicate rule over flat branches, as one would check it by hand.
 fn duplicates(ops: &[RequestOp]) -> bool {
     let puts: Vec<&Bytes> = ops
         .iter()

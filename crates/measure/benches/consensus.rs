@@ -1,12 +1,10 @@
-//! The consensus module alone: what all leader inputs for one replicated batch cost, in time and
-//! allocations.
+//! The leader's time and allocations for one replicated batch.
 //!
 //! ```text
 //! cargo bench -p jangada-measure --bench consensus
 //! ```
 //!
-//! The baseline is the bookkeeping that every leader needs: one counter for each member and, with
-//! each response, the counter that a majority has reached.
+//! The baseline only tracks match indexes and the commit index.
 
 mod parts;
 
@@ -17,9 +15,8 @@ use clap::Parser;
 use jangada_measure::{Arguments, Metric, Subject, Suite, cpu};
 use parts::leader::Leader;
 
-/// The size of an entry: a small command with its header. 4096 of them fit into one append.
+/// 4096 entries of this size fit into one append.
 const FRAME_BYTES: u64 = 128;
-/// Batches between two reads of the clock.
 const BATCHES: u64 = 256;
 
 /// Time and allocations of all leader inputs of one replicated batch.
@@ -35,7 +32,6 @@ fn main() {
     for members in [3, 5] {
         for entries in [1, 64, 4096] {
             let mut leader = Leader::elected(members);
-            // Buffers reach their final size.
             (0..BATCHES).for_each(|_| leader.replicate(entries, entries * FRAME_BYTES));
             let mut baseline = Baseline::new(members);
             let ours = Subject::new("jangada-raft", |time| {
@@ -50,7 +46,6 @@ fn main() {
     suite.finish();
 }
 
-/// Time and allocations of one batch.
 fn per_batch(time: Duration, mut batch: impl FnMut()) -> Vec<Metric> {
     let mut batches = 0;
     let (begin, cpu_before) = (Instant::now(), cpu::thread());
@@ -70,7 +65,6 @@ fn per_batch(time: Duration, mut batch: impl FnMut()) -> Vec<Metric> {
     ]
 }
 
-/// One counter for each member.
 struct Baseline {
     holds: Vec<u64>,
     sorted: Vec<u64>,

@@ -1,16 +1,12 @@
-//! How many instructions the hot paths take. Unlike times, these numbers do not depend on how busy
-//! the machine is.
+//! Instruction counts of the hot paths. Unlike times, they do not depend on the host's load.
 //!
 //! ```text
 //! cargo bench -p jangada-measure --bench instructions              # fails if a number has risen
 //! cargo bench -p jangada-measure --bench instructions -- --update  # stores the present numbers
 //! ```
 //!
-//! Each path runs in its own process under valgrind, for a number of rounds and then for three
-//! times as many. The difference is what the rounds take, without the start. Nothing on these paths
-//! depends on time, randomness or addresses. `instructions.json` contains the expected numbers,
-//! with the toolchain and the kind of machine to which they belong, because another compiler
-//! generates other code.
+//! Each path runs under valgrind with two round counts, and the difference removes the start-up
+//! cost. `instructions.json` holds the expected counts for one toolchain and target.
 
 mod parts;
 #[path = "parts/wire.rs"]
@@ -35,24 +31,16 @@ use jangada_server::proto::etcdserverpb::PutRequest;
 use parts::leader::Leader;
 use serde::{Deserialize, Serialize};
 
-/// By how many per cent a number may rise. Now and then, the compiler inlines unchanged code in
-/// another way.
+/// Allows for changes in inlining.
 const RISE_PERCENT_MAX: f64 = 4.0;
-/// Rounds of the first process; the second makes three times as many.
 const ROUNDS: u64 = 100;
-/// Entries in a batch.
 const BATCH: u64 = 64;
-/// The size of a value.
 const VALUE_BYTES: usize = 256;
-/// The keys of the store.
 const KEYS: u64 = 1000;
 
-/// A hot path.
 struct HotPath {
     name: &'static str,
-    /// Runs this many rounds.
     run: fn(u64),
-    /// The number of operations in a round.
     operations: u64,
 }
 
@@ -87,12 +75,9 @@ struct Options {
     bench: bool,
 }
 
-/// The stored numbers.
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
 struct Expected {
-    /// The compiler.
     toolchain: String,
-    /// Processor and operating system.
     target: String,
     /// Instructions per operation, by path.
     instructions: BTreeMap<String, u64>,
@@ -117,7 +102,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Counts, and then compares or stores the numbers. Returns whether none is too high.
+/// Returns whether all counts are within the limit.
 fn count(options: &Options) -> Result<bool, Failure> {
     let mut counted = Expected {
         toolchain: toolchain()?,
@@ -146,7 +131,7 @@ fn expected(file: &Path) -> Result<Expected, Failure> {
     Ok(serde_json::from_str(&text)?)
 }
 
-/// Prints both. Returns whether none is too high.
+/// Returns whether all counts are within the limit.
 fn compare(expected: &Expected, counted: &Expected, quiet: bool) -> Result<bool, Failure> {
     let of_the_file = (&expected.toolchain, &expected.target);
     let of_now = (&counted.toolchain, &counted.target);
@@ -192,7 +177,6 @@ fn toolchain() -> Result<String, Failure> {
     Ok(text.split(' ').take(2).collect::<Vec<_>>().join(" "))
 }
 
-/// The instructions of a process that runs a path for this many rounds.
 fn instructions(place: usize, rounds: u64) -> Result<u64, Failure> {
     let output = Command::new("valgrind")
         .args(["--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null"])
@@ -213,9 +197,6 @@ fn instructions(place: usize, rounds: u64) -> Result<u64, Failure> {
     }
 }
 
-// ---- the paths ----
-
-/// All leader inputs for a replicated batch.
 fn raft(members: u64, rounds: u64) {
     let mut leader = Leader::elected(members);
     for _ in 0..rounds {
@@ -223,7 +204,6 @@ fn raft(members: u64, rounds: u64) {
     }
 }
 
-/// The entry with this index.
 fn frame(index: u64) -> Entry {
     let mut buffer = EntryBuilder::buffer(VALUE_BYTES);
     buffer.resize(buffer.len() + VALUE_BYTES, 7);
@@ -232,7 +212,6 @@ fn frame(index: u64) -> Entry {
     EntryBuilder::new(buffer, EntryType::Command, 1, 0, proposal_id).stamp(log_id, 0)
 }
 
-/// Makes entries, and checks their bytes like a receiver does.
 fn entry(rounds: u64) {
     for index in 1..=rounds * BATCH {
         let mut bytes = Bytes::copy_from_slice(black_box(frame(index)).bytes());
@@ -240,7 +219,6 @@ fn entry(rounds: u64) {
     }
 }
 
-/// Appends batches to a log on a disk in memory.
 fn append(rounds: u64) {
     let options = wal::Options { seed: Some(1), ..wal::Options::default() };
     let identity = Identity { member: 1, incarnation: 1, ..Identity::default() };
@@ -256,12 +234,10 @@ fn append(rounds: u64) {
     }
 }
 
-/// The key with this number.
 fn key(number: u64) -> String {
     format!("/registry/pods/default/{:06}", number % KEYS)
 }
 
-/// Applies one batch of puts.
 fn put(machine: &mut WriteHandle, round: u64) {
     let first = round * BATCH + 1;
     let payloads: Vec<Bytes> = (first..first + BATCH)
@@ -289,20 +265,17 @@ fn machine() -> WriteHandle {
     WriteHandle::open(None, jangada_kv::Options::default()).expect("memory does not fail")
 }
 
-/// Applies puts.
 fn apply(rounds: u64) {
     let mut machine = machine();
     (0..rounds).for_each(|round| put(&mut machine, round));
 }
 
-/// A store that holds all keys.
 fn filled() -> WriteHandle {
     let mut machine = machine();
     (0..4 * KEYS / BATCH).for_each(|round| put(&mut machine, round));
     machine
 }
 
-/// Reads single keys.
 fn get(rounds: u64) {
     let machine = filled();
     let reader = machine.reader();
@@ -313,7 +286,6 @@ fn get(rounds: u64) {
     }
 }
 
-/// Reads pages.
 fn range(rounds: u64) {
     let machine = filled();
     let reader = machine.reader();
@@ -324,7 +296,6 @@ fn range(rounds: u64) {
     }
 }
 
-/// Reads and decodes requests as a client sends them.
 fn call(rounds: u64) {
     let put =
         PutRequest { key: key(7).into(), value: vec![7; VALUE_BYTES].into(), ..Default::default() };

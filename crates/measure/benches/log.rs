@@ -1,13 +1,11 @@
-//! The log alone: entries, bytes and syncs per second, with the node's way of driving it.
+//! The log's entries, bytes and syncs per second.
 //!
 //! ```text
 //! cargo bench -p jangada-measure --bench log -- [--dir DIRECTORY]
 //! ```
 //!
-//! The baseline is a minimal loop on the same disk: it writes the same bytes at once and calls
-//! fdatasync, again and again over a file that is already written. The loop that appends to a
-//! growing file shows a log without preallocation. Only the time within the calls counts, not that
-//! for making entries.
+//! The baseline overwrites a file and calls fdatasync. The growing file shows a log without
+//! preallocation.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -24,18 +22,12 @@ use jangada::{Configuration, Entry, Log, LogBatch, LogPurge, NodeId};
 use jangada_measure::{Arguments, Metric, Subject, Suite};
 use jangada_raft::{HardState, Index, LogId, Term, WriteNumber};
 
-/// The size of an entry's payload.
 const PAYLOAD_BYTES: usize = 256;
-/// Writes of a log are whole sectors.
 const SECTOR: usize = 512;
-/// The baseline's file: as large as a segment of the log becomes.
 const FILE_BYTES: usize = 64 << 20;
-/// What the log retains: some segments, so that it is purged during the measurement.
 const TRAILING_BYTES: u64 = 128 << 20;
-/// How often the log is purged, in batches: as rarely as the node does it, at some thousand syncs
-/// per second.
+/// About as rarely as the node purges.
 const PURGE_BATCHES: u64 = 1024;
-/// Written before the measurement, until segments have reached their final size.
 const WARM_UP_BYTES: u64 = 160 << 20;
 
 /// Entries, bytes and syncs per second that the log makes durable.
@@ -73,7 +65,6 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// What was made durable in a run.
 #[derive(Default)]
 struct Sum {
     syncs: u64,
@@ -93,7 +84,6 @@ impl Sum {
     }
 }
 
-/// The log with its background thread, as the node's log thread runs it.
 struct Driven {
     wal: Wal<FileDisk>,
     preallocations: Option<mpsc::Sender<Preallocation>>,
@@ -138,7 +128,6 @@ impl Driven {
         driven
     }
 
-    /// The bytes of one batch, in whole sectors.
     fn batch_bytes(&self) -> usize {
         let frame = jangada::entry::HEADER_BYTES + PAYLOAD_BYTES;
         (frame * self.frames).next_multiple_of(SECTOR)
@@ -146,7 +135,6 @@ impl Driven {
 
     fn warm_up(&mut self) {
         let mut bytes = 0;
-        // Large batches, so that this takes little time.
         let frames = std::mem::replace(&mut self.frames, 1024);
         while bytes < WARM_UP_BYTES {
             bytes += self.append().bytes;
@@ -165,7 +153,6 @@ impl Driven {
         sum.metrics(self.frames)
     }
 
-    /// Makes one batch durable, and does what the log thread does after each.
     fn append(&mut self) -> Sum {
         let after = self.last.index;
         let entries: Vec<Entry> = (1..=self.frames as u64).map(|at| frame(after.0 + at)).collect();
@@ -220,7 +207,6 @@ impl Drop for Driven {
     }
 }
 
-/// The entry with this index.
 fn frame(index: u64) -> Entry {
     let mut buffer = EntryBuilder::buffer(PAYLOAD_BYTES);
     buffer.resize(buffer.len() + PAYLOAD_BYTES, 7);
@@ -229,17 +215,15 @@ fn frame(index: u64) -> Entry {
     EntryBuilder::new(buffer, EntryType::Command, 1, 0, proposal_id).stamp(log_id, 0)
 }
 
-/// A plain file.
 struct Bare {
     file: File,
     bytes: Vec<u8>,
     offset: usize,
-    /// Where it starts again from the beginning, if it does not grow.
+    /// Where writing wraps around. `None` if the file grows.
     end: Option<usize>,
 }
 
 impl Bare {
-    /// A file that is overwritten again and again.
     fn over(path: &Path, bytes: usize) -> io::Result<Bare> {
         let mut file = OpenOptions::new().write(true).create_new(true).open(path)?;
         file.write_all(&vec![1; FILE_BYTES])?;
@@ -247,7 +231,6 @@ impl Bare {
         Ok(Bare { file, bytes: vec![2; bytes], offset: 0, end: Some(FILE_BYTES) })
     }
 
-    /// A file that grows with every write. Each run has a new one.
     fn growing(path: &Path, bytes: usize) -> io::Result<Bare> {
         let file = OpenOptions::new().write(true).create_new(true).open(path)?;
         Ok(Bare { file, bytes: vec![2; bytes], offset: 0, end: None })

@@ -1,13 +1,11 @@
-//! What a query or a command of five seconds on the leader does to three networked members, on
-//! loopback sockets and real files.
+//! How a five-second query or command on the leader affects three networked members.
 //!
 //! ```text
 //! cargo bench -p jangada-measure --bench slow_machine -- --runs 3
 //! ```
 //!
-//! Clients write one command after the other, for the measured time before the slow call and then
-//! during it. The baselines are the time before, and a state machine that runs inline. The slow
-//! call sleeps, so that the results show what waits for it and not what competes for a processor.
+//! The baselines are the time before the slow call, and an inline state machine. The slow call
+//! sleeps, so the results show blocking and not CPU contention.
 
 use std::net::TcpListener;
 use std::num::NonZeroUsize;
@@ -160,8 +158,8 @@ fn write(handle: &Handle<Counter>, is_over: &AtomicBool) -> Vec<Write> {
     writes
 }
 
-/// The longest time in which a follower received neither a heartbeat nor entries from a leader. The
-/// followers' own clocks measure it. A late look can only make it longer.
+/// The longest time without leader contact, by the followers' clocks. Polling can only overestimate
+/// it.
 fn longest_gap_us(followers: &[&Handle<Counter>], is_over: &AtomicBool) -> u64 {
     let contact_us = |handle: &&Handle<Counter>| {
         handle.with_status(|status| status.leader_contact_us).expect("it knows a leader")

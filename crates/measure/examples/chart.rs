@@ -1,5 +1,4 @@
-//! Draws the result of `jangada bench compare --output json`: how this server compares with the
-//! other one, as an SVG on standard output.
+//! Draws the result of `jangada bench compare --output json` as an SVG.
 //!
 //! ```sh
 //! jangada bench compare --etcd etcd --runs 5 -o json > compare.json
@@ -43,7 +42,7 @@ struct Used {
     cpu_us_per_request: f64,
 }
 
-/// A panel of the chart: its name, where its scale ends, and the value that it shows.
+/// The name, the end of the scale, and the value.
 type Panel = (&'static str, f64, fn(&Report) -> f64);
 
 const PANELS: [Panel; 3] = [
@@ -52,8 +51,7 @@ const PANELS: [Panel; 3] = [
     ("CPU a request", 1.2, |report| report.servers.cpu_us_per_request),
 ];
 
-/// Pixels: the names on the left, a panel, the gap between two, a row, and the space above the
-/// first one.
+/// In pixels.
 const NAMES: f64 = 225.0;
 const PANEL: f64 = 190.0;
 const GAP: f64 = 44.0;

@@ -1,7 +1,5 @@
-//! Shows where the time of a single client's put goes, using the output of `perf trace` for the
-//! leader and one follower. Every system call that a put makes in them is a mark, and the time
-//! between two marks is what the part between them took. Together they are the whole time from one
-//! request to the next.
+//! Breaks down the latency of one client's puts, using the system calls that `perf trace` shows for
+//! the leader and one follower.
 //!
 //! ```sh
 //! jangada dev &         # prints the processes, their endpoints and the leader
@@ -19,12 +17,11 @@ use std::error::Error;
 
 use comfy_table::Table;
 
-/// A completed system call; times in microseconds.
+/// Times are in microseconds.
 #[derive(Clone, Debug)]
 struct Call {
     start: f64,
     end: f64,
-    /// Whether the thread that writes the log made it.
     in_log: bool,
     name: String,
     file: Option<u32>,
@@ -55,7 +52,6 @@ impl Call {
     }
 }
 
-/// The calls of one member, in the order in which they began.
 struct Calls(Vec<Call>);
 
 impl Calls {
@@ -66,7 +62,6 @@ impl Calls {
         Ok(Calls(calls))
     }
 
-    /// The first call with this name that ends after a time.
     fn next(&self, after: f64, name: &str, fits: impl Fn(&Call) -> bool) -> Option<&Call> {
         let from = self.0.partition_point(|call| call.start < after - LONGEST);
         let mut calls = self.0[from..].iter().take_while(|call| call.start < after + LONGEST);
@@ -88,7 +83,6 @@ const PARTS: [&str; 8] = [
     "on the way to the client, the client, and the next request's way back",
 ];
 
-/// The parts of the put whose request was read by this call.
 fn parts(leader: &Calls, follower: &Calls, request: &Call) -> Option<[f64; PARTS.len()]> {
     let on_event_thread = |call: &Call| !call.in_log && 0 < call.result;
     let sent = leader.next(request.end, "writev", on_event_thread)?;

@@ -1,4 +1,4 @@
-//! The arguments that all benchmarks have in common.
+//! Common arguments.
 
 use std::time::Duration;
 
@@ -41,7 +41,6 @@ impl Arguments {
     }
 }
 
-/// Parses the duration of a run.
 fn seconds(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(seconds) if (0.001..=600.0).contains(&seconds) => Ok(seconds),

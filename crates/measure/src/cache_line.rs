@@ -3,18 +3,14 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Round trips in one sample: some microseconds, much shorter than a thread's time slice.
+/// A sample is much shorter than a time slice.
 const ROUND_TRIPS: u32 = 50;
-/// Enough for the median to ignore samples in which a thread lost its core.
 const SAMPLES: usize = 201;
-/// The longest time for all samples, because a busy machine takes the cores away.
 const TIME_MAX: Duration = Duration::from_millis(50);
-/// How often a thread reads the value before it yields the core: much longer than a round trip.
 const LOOKS_MAX: u32 = 500;
 const END: u64 = u64::MAX;
 
-/// How long a cache line takes from one thread to another and back; `None` on a machine with one
-/// core.
+/// The median round trip, or `None` with one core.
 #[must_use]
 pub fn round_trip() -> Option<Duration> {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -26,7 +22,6 @@ pub fn round_trip() -> Option<Duration> {
         scope.spawn(|| {
             let mut number = 1;
             while wait_for(&turn, number) != END {
-                // The asking side does not write before it has a response.
                 turn.store(number + 1, Ordering::Release);
                 number += 2;
             }

@@ -1,16 +1,16 @@
-//! CPU time, which shows what work costs even if others use the cores, too.
+//! CPU time.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// What the calling thread has used since it started.
+/// The calling thread's CPU time.
 #[must_use]
 pub fn thread() -> Duration {
     read(ClockId::ThreadCPUTime)
 }
 
-/// What all threads of this process have used since it started, including those that have ended.
+/// The CPU time of this process.
 #[must_use]
 pub fn process() -> Duration {
     read(ClockId::ProcessCPUTime)

@@ -17,7 +17,6 @@ pub struct Report {
     pub seconds: f64,
     /// The number of cores.
     pub cores: usize,
-    /// The round trip of a cache line between two cores, in nanoseconds, measured in each round;
     /// `None` with one core.
     pub cache_line_round_trip_ns: Option<Spread>,
     /// The results, scenario by scenario.
@@ -45,7 +44,7 @@ pub struct MeasuredMetric {
     pub unit: String,
     /// The values of all runs.
     pub spread: Spread,
-    /// The ratio to the same value of the scenario's first subject, round by round.
+    /// The ratio to the scenario's first subject, by round.
     pub ratio: Option<Spread>,
 }
 
@@ -53,7 +52,7 @@ impl Report {
     /// The report as JSON.
     ///
     /// # Panics
-    /// Never: names and numbers are all that it holds.
+    /// Never.
     #[must_use]
     pub fn json(&self) -> String {
         serde_json::to_string_pretty(self).expect("names and numbers")

@@ -5,7 +5,7 @@ use serde::Serialize;
 /// The values of several runs.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Spread {
-    /// The median; with an even number of runs, the mean of the middle two.
+    /// The median.
     pub median: f64,
     /// The smallest.
     pub least: f64,

@@ -27,7 +27,6 @@ impl Metric {
     }
 }
 
-/// One run, which takes about the given time.
 type Run<'a> = Box<dyn FnMut(Duration) -> Vec<Metric> + 'a>;
 
 /// Something that is compared with others.
@@ -43,7 +42,7 @@ impl std::fmt::Debug for Subject<'_> {
 }
 
 impl<'a> Subject<'a> {
-    /// A subject. `run` takes about the given time, and returns values of the same kinds each time.
+    /// `run` must take about the given time and always return the same metrics.
     pub fn new(
         name: impl Into<String>,
         run: impl FnMut(Duration) -> Vec<Metric> + 'a,
@@ -84,17 +83,16 @@ impl Suite {
         }
     }
 
-    /// Whether the scenario was requested. Preparing one may be expensive.
+    /// Whether the scenario was requested.
     #[must_use]
     pub fn wants(&self, scenario: &str) -> bool {
         self.arguments.only.as_ref().is_none_or(|only| scenario.contains(only))
     }
 
-    /// Measures the subjects in turn, if the scenario was requested. The others are compared with
-    /// the first one. Each round begins with another subject.
+    /// Measures the subjects in turn, if requested, and compares each with the first.
     ///
     /// # Panics
-    /// If a subject returns values of other kinds than in its first run.
+    /// If a subject's metrics change between runs.
     pub fn scenario(&mut self, scenario: &str, mut subjects: Vec<Subject<'_>>) {
         if !self.wants(scenario) {
             return;

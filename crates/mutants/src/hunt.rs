@@ -12,46 +12,38 @@ use std::time::{Duration, Instant};
 use crate::copy::{ACTIVE, Copy};
 use crate::mutant::Mutant;
 
-/// How long each finder first looks for a bug, in seconds.
 const SECONDS_MAX: u64 = 10;
 
 const FOUND_SECONDS_MAX: u64 = 60;
 
-/// How long each finder runs without an active bug, in seconds. It must not find anything.
 const SOUND_SECONDS: u64 = 20;
 
-/// The first seeds. The results are medians over these starts.
+/// Results are medians over these first seeds.
 const STARTS: [u64; 3] = [0, 100_000, 200_000];
 
-/// How many bugs are looked for concurrently.
 const HUNTERS: usize = 2;
 
-/// A finder has a limit of CPU time. On a busy machine, it may take longer by this factor and by
-/// this many seconds, before it counts as hung.
+/// Wall time allowed beyond the CPU limit, before a finder counts as hung.
 const GRACE_FACTOR: u64 = 20;
 const GRACE_SECONDS: u64 = 60;
 
-/// The program of `crates/mutants/finders`, built with the mutants.
 pub(crate) struct Finders {
     program: PathBuf,
     names: Vec<String>,
 }
 
 pub(crate) struct Outcome {
-    /// How many seeds or states it tried.
     pub(crate) tried: u64,
     /// `seeds` or `states`.
     pub(crate) unit: String,
     pub(crate) micros: u64,
-    /// The message of the check; empty if it has found nothing.
+    /// Empty if nothing was found.
     pub(crate) saw: String,
 }
 
 pub(crate) struct Hunt<'a> {
     pub(crate) mutant: &'a Mutant,
-    /// The finder or command that found it, with its outcome from each start.
     pub(crate) found: Option<(&'a str, Vec<Outcome>)>,
-    /// Cheaper finders that have not found it in their time.
     pub(crate) not: Vec<&'a str>,
 }
 
@@ -110,7 +102,6 @@ impl Finders {
         Ok(())
     }
 
-    /// Without an active mutant, the finders must not find anything.
     pub(crate) fn find_nothing(&self) -> bool {
         let mut is_sound = true;
         for finder in &self.names {
@@ -125,7 +116,6 @@ impl Finders {
         is_sound
     }
 
-    /// Tries the finders in turn, first for a short time and then for a long one.
     fn hunt<'a>(&self, mutant: &'a Mutant, quick: bool) -> Hunt<'a> {
         let mut not = Vec::new();
         let times = [SECONDS_MAX, FOUND_SECONDS_MAX].into_iter();
@@ -222,7 +212,6 @@ impl Outcome {
 }
 
 impl Hunt<'_> {
-    /// Whether the bug was found within a minute from every start. A command may take any time.
     pub(crate) fn is_found(&self) -> bool {
         let limit = FOUND_SECONDS_MAX * 1_000_000;
         let in_time = |outcome: &Outcome| self.mutant.find.is_some() || outcome.micros <= limit;

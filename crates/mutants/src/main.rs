@@ -9,10 +9,8 @@
 //! cargo run --release -p jangada-mutants              in a build for release
 //! ```
 //!
-//! A *mutant* is a known bug, described in a file next to the check that finds it (`mutant.rs`).
-//! All mutants are inserted into one copy of the sources and built together (`insert.rs`).
-//! `JANGADA_MUTANT=name` activates one while a program runs. The shipped sources do not contain
-//! any.
+//! A *mutant* is a known bug. All are built into one copy of the sources, and `JANGADA_MUTANT=name`
+//! activates one at run time.
 
 mod copy;
 mod hunt;
@@ -67,7 +65,6 @@ fn main() -> ExitCode {
     }
 }
 
-/// The root of the workspace that this program was built in.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }

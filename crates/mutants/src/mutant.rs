@@ -21,13 +21,11 @@
 //!   edits: ...
 //! ```
 //!
-//! `before` must occur exactly once in the file, whatever its line breaks and indentation, and in
-//! the body of a function. `after` replaces it while the mutant is active. Edits of different
-//! mutants may overlap.
+//! `before` must occur exactly once in the file, ignoring white space, and inside a function body.
+//! Edits of different mutants may overlap.
 //!
-//! *Finders* are the checks in `crates/mutants/finders`, the cheapest first. A mutant that names
-//! none uses those of its file. A mutant with a command is found by that instead. The command can
-//! begin with variables, `NAME=value`, and ends by itself, whatever the bug does.
+//! *Finders* are the checks in `crates/mutants/finders`. A mutant that names none uses its file's.
+//! A `find` command replaces them: it may begin with `NAME=value`, and must always terminate.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -40,9 +38,8 @@ use crate::sources::Sources;
 #[serde(deny_unknown_fields)]
 pub(crate) struct Mutant {
     pub(crate) name: String,
-    /// What goes wrong, in a sentence for `docs/mutants.md`.
     pub(crate) bug: String,
-    /// The systems or papers that had it; empty for a bug of this project's own.
+    /// The systems or papers that had the bug, if any.
     #[serde(default)]
     pub(crate) seen: String,
     #[serde(default)]
@@ -52,7 +49,6 @@ pub(crate) struct Mutant {
     /// A part of the check's message that only this bug causes.
     #[serde(default)]
     pub(crate) prints: String,
-    /// Whether the search takes too long for `--quick`.
     #[serde(default)]
     pub(crate) slow: bool,
     pub(crate) edits: Vec<Edit>,

@@ -32,9 +32,7 @@ fn row(hunt: &Hunt<'_>) -> String {
     let not = if hunt.not.is_empty() { "-".to_owned() } else { hunt.not.join(", ") };
     let seen = if mutant.seen.is_empty() { "-" } else { &mutant.seen };
     let (bug, name) = (&mutant.bug, &mutant.name);
-    format!(
-        "| {bug} | {seen} | `{name}` | {finder} | {tried} {unit} | {seconds:.2} | {not} |\n"
-    )
+    format!("| {bug} | {seen} | `{name}` | {finder} | {tried} {unit} | {seconds:.2} | {not} |\n")
 }
 
 fn command_row(hunt: &Hunt<'_>) -> String {

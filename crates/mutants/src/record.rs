@@ -1,7 +1,4 @@
-//! Records the stories in which `jangada play` shows a known bug.
-//!
-//! Each story in `crates/play/recordings` is named after its mutant. Its recording is the file next
-//! to it, together with the mutant's edits.
+//! Records the `jangada play` stories of known bugs. Each is named after its mutant.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -20,7 +17,7 @@ pub(crate) enum Mode {
     Compare,
 }
 
-/// Returns whether the files now equal what the sources record.
+/// Returns whether the recordings are up to date.
 pub(crate) fn record(mutants: &[Mutant], copy: &Copy, mode: Mode) -> Result<bool, String> {
     let folder = root().join(FOLDER);
     let mut are_equal = true;

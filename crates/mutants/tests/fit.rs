@@ -1,4 +1,4 @@
-//! Each change must keep the texts that the mutants replace, or adapt the mutants.
+//! The mutants must still fit the sources.
 
 use std::process::Command;
 

@@ -1,7 +1,6 @@
-//! Operators' requests that members forward to the leader: membership changes and leadership
-//! transfers.
+//! Admin requests that members forward to the leader.
 //!
-//! A request is sent to one leader, once. If the response is lost, the outcome is in doubt.
+//! Each is sent once. If the response is lost, the outcome is in doubt.
 
 use jangada_entry::encode_configuration;
 use jangada_raft::{Configuration, Index, MemberChange, NodeId};
@@ -9,19 +8,19 @@ use jangada_raft::{Configuration, Index, MemberChange, NodeId};
 /// A request to the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdminRequest {
-    /// Requests another membership, listed completely. Its lists are sorted.
+    /// Requests a new membership, as complete, sorted lists.
     ChangeMembers {
         /// The requested membership.
         change: MemberChange,
         /// The configuration on which the request is based.
         tag: ConfigurationTag,
     },
-    /// Requests a leadership transfer to this voter, or to the voter that holds most of the log.
+    /// Transfers leadership to this voter, or to the most up-to-date one.
     TransferLeadership(Option<NodeId>),
 }
 
-/// Identifies the configuration on which a change is based, by the checksum of its encoding. Of two
-/// changes based on the same configuration, the later one would undo the earlier.
+/// A checksum of the configuration on which a change is based. It keeps concurrent changes from
+/// undoing each other.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ConfigurationTag(pub u32);
 
@@ -35,7 +34,7 @@ impl ConfigurationTag {
         ConfigurationTag(crc32c::crc32c(&encode_configuration(configuration)).max(1))
     }
 
-    /// Whether a change with this tag may be applied to `configuration`.
+    /// Whether this tag matches `configuration`.
     #[must_use]
     pub fn is(self, configuration: &Configuration) -> bool {
         self == ConfigurationTag::ANY || self == ConfigurationTag::of(configuration)
@@ -72,7 +71,7 @@ pub enum AdminError {
     TransferInProgress = 3,
     /// The request has no voter, lists a member twice, or exceeds a limit.
     InvalidMembership = 4,
-    /// A requested member was removed before, and member IDs are not reused.
+    /// The ID of a removed member cannot be reused.
     RemovedBefore = 5,
     /// The target is no voter, or there is no other voter.
     BadTransferee = 6,
@@ -80,11 +79,11 @@ pub enum AdminError {
     TimedOut = 7,
     /// Another transfer replaced this one.
     Replaced = 8,
-    /// The leader lost its leadership meanwhile, so the request may or may not take effect.
+    /// Leadership was lost, so the request may or may not take effect.
     InDoubt = 9,
     /// Too many requests are queued.
     Busy = 10,
-    /// The configuration has changed since the one on which the request is based.
+    /// The configuration has changed meanwhile.
     Conflict = 11,
     /// Too many of the requested voters are recovering.
     Recovering = 12,

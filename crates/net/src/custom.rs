@@ -1,8 +1,7 @@
-//! Carries the messages between members over an application's own connections.
+//! Carries peer messages over an application's own connections.
 //!
-//! The application implements [`PeerTransport`], which only moves bytes. [`CustomTransport`] adds
-//! what the handshake and TCP provide otherwise: identities, order, and the detection of loss and
-//! of failed peers. `docs/wire-format.md` describes the envelope that it puts around each message.
+//! The application's [`PeerTransport`] only moves bytes. [`CustomTransport`] adds identities,
+//! ordering, and the detection of loss and failed peers (`docs/wire-format.md`).
 //!
 //! Invariants:
 //! 1. A message is delivered at most once, and only to the process for which it was sent. A
@@ -34,11 +33,10 @@ use crate::{ConnectionClass, Peer, PeerMessage, PeerStats, SendError, TransportC
 use envelope::Envelope;
 use links::Links;
 
-/// The largest message that [`PeerTransport::send`] receives, in bytes: about 65 MiB. Only a
-/// command or a snapshot chunk of that size makes a message so large. Most have less than 2 MiB.
+/// The largest message for [`PeerTransport::send`]: about 65 MiB. Most are below 2 MiB.
 pub const MESSAGE_BYTES_MAX: usize = envelope::HEADER_BYTES + wire::MESSAGE_BYTES_MAX;
 
-/// The member empties its inbox in each iteration, so this only has to cover one burst.
+/// The member empties its inbox in each iteration, so this covers one burst.
 const INBOX_MESSAGES_MAX: usize = 256;
 
 /// Moves opaque messages between members, over connections that the application owns.
@@ -46,12 +44,11 @@ const INBOX_MESSAGES_MAX: usize = 256;
 /// # Contract
 ///
 /// - Pass each message, whole and unchanged, to the receiver's [`Inbox`].
-/// - Delivery is best effort. Messages may be lost, delayed, repeated or reordered without harm to
-///   safety. Nothing has to be durable, acknowledged or retried.
-/// - Keep the messages of one peer and class in order where possible. A message that another one
-///   has overtaken counts as lost, and a lost proposal ends in doubt.
-/// - Let no class wait for another, or a snapshot delays heartbeats and the leader is deposed. Use
-///   a stream or a connection for each.
+/// - Messages may be lost, delayed, repeated or reordered without harm to safety.
+/// - Keep the messages of one peer and class in order where possible. An overtaken message counts
+///   as lost, and a lost proposal ends in doubt.
+/// - Use a stream or connection for each class, or a snapshot delays heartbeats and the leader is
+///   deposed.
 /// - Authenticate the sender. Every process that can reach an inbox can act as any member.
 ///
 /// All methods run on the member's event thread and must not block. The member drops the transport
@@ -60,19 +57,18 @@ pub trait PeerTransport: Send + 'static {
     /// Receives the inbox for incoming messages. Called once, before any other method.
     ///
     /// # Errors
-    /// If the transport cannot run. The member then stops with this error.
+    /// Any error stops the member.
     fn start(&mut self, inbox: Inbox) -> io::Result<()>;
 
-    /// Queues a message for a peer, and connects to it if necessary. The peer's addresses are those
-    /// of the cluster's configuration, in any form that the application chooses. They may change
-    /// between calls. Drop the message if the peer cannot be reached.
+    /// Queues a message for a peer, connecting if necessary. Drop it if the peer is unreachable.
+    /// Addresses come from the cluster's configuration and may change between calls.
     ///
     /// # Errors
-    /// If the queue is at its limit and the message was dropped. The member then slows down.
+    /// The queue is full and the message was dropped. The member then slows down.
     fn send(&mut self, to: &Peer, class: ConnectionClass, message: Bytes) -> Result<(), QueueFull>;
 
-    /// The member no longer needs its connections to this peer. Messages that are queued should
-    /// still be sent. A later [`PeerTransport::send`] may name the peer again.
+    /// Releases the connections to a peer. Queued messages should still be sent, and more may
+    /// follow later.
     fn disconnect(&mut self, _peer: NodeId) {}
 }
 
@@ -88,15 +84,14 @@ impl std::fmt::Display for QueueFull {
 
 impl std::error::Error for QueueFull {}
 
-/// Where a [`PeerTransport`] puts the messages that arrive. Cheap to clone, and usable from any
-/// thread and any async runtime.
+/// Receives the messages of a [`PeerTransport`]. Cheap to clone, and usable from any thread or
+/// runtime.
 #[derive(Clone, Debug)]
 pub struct Inbox {
     own: Own,
     arrivals: mpsc::Sender<Arrival>,
 }
 
-/// This member, as its envelopes name it.
 #[derive(Clone, Copy, Debug)]
 struct Own {
     cluster: u64,
@@ -114,11 +109,11 @@ enum Arrival {
 }
 
 impl Inbox {
-    /// Verifies a message and passes it to the member. Waits while the inbox is full. If the future
-    /// is dropped before it resolves, the message is lost.
+    /// Verifies a message and passes it to the member, waiting for room. Dropping the future loses
+    /// the message.
     ///
     /// # Errors
-    /// If the message is invalid or for another member, or the member has stopped.
+    /// The message is invalid or misdirected, or the member has stopped.
     pub async fn deliver(&self, message: Bytes) -> Result<(), DeliverError> {
         let arrival = self.decode(message)?;
         self.arrivals.send(arrival).await.map_err(|_| DeliverError::Stopped)
@@ -135,8 +130,8 @@ impl Inbox {
         })
     }
 
-    /// Reports that the connection to a peer broke. If that peer leads, an election begins at once
-    /// instead of after the election timeout. This is an optional hint, and a wrong one is safe.
+    /// Hints that a peer's connection broke. If that peer leads, an election begins at once. A
+    /// wrong hint is safe.
     pub fn report_unreachable(&self, peer: NodeId) {
         // Unanswered pings reveal the same later.
         let _ = self.arrivals.try_send(Arrival::Unreachable(peer));
@@ -152,9 +147,9 @@ impl Inbox {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DeliverError {
-    /// The bytes are corrupted, or are no message of a member.
+    /// The bytes are not a valid message.
     Invalid(DecodeError),
-    /// The message has a protocol version that this program does not support.
+    /// The protocol version is unsupported.
     Version(u16),
     /// The message is for another member or cluster.
     Misdirected {
@@ -204,23 +199,21 @@ impl From<DecodeError> for DeliverError {
     }
 }
 
-/// The counterpart of [`crate::Transport`] on top of a [`PeerTransport`]. It stops when dropped.
+/// Like [`crate::Transport`], on top of a [`PeerTransport`]. Stops when dropped.
 pub struct CustomTransport {
     links: Rc<RefCell<Links>>,
     task: AbortHandle,
 }
 
 impl CustomTransport {
-    /// Starts the application's transport, and pings every peer once per `ping_interval`. A peer is
-    /// down once it has answered no ping for `silence`. Of `config`, only the identity, the
-    /// advertised addresses and the peers count.
+    /// Starts the transport. A peer is down once it has answered no ping for `silence`. Only the
+    /// identity, advertised addresses and peers of `config` are used.
     ///
     /// # Errors
     /// Those of [`PeerTransport::start`].
     ///
     /// # Panics
-    /// If called outside a `LocalSet` on a tokio runtime with time enabled, or with an interval of
-    /// zero.
+    /// Outside a tokio `LocalSet` with time enabled, or if the interval is zero.
     pub fn start(
         config: TransportConfig,
         mut transport: Box<dyn PeerTransport>,
@@ -276,12 +269,12 @@ impl CustomTransport {
         self.links.borrow_mut().set_peers(peers, removed);
     }
 
-    /// Sets the highest accepted term. A message with a higher one is dropped.
+    /// Drops messages with a term above this one.
     pub fn believe_terms_up_to(&self, term: Term) {
         self.links.borrow_mut().term_max = term;
     }
 
-    /// The metrics of every peer, ordered by member ID. Those about connections stay zero.
+    /// Per-peer metrics, ordered by member ID. Connection metrics stay zero.
     #[must_use]
     pub fn stats(&self) -> Vec<PeerStats> {
         self.links.borrow().stats()

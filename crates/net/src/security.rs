@@ -1,8 +1,6 @@
-//! The interface between the transport and TLS. Without a [`Security`], every connection is in
-//! plain text.
+//! The interface between the transport and TLS.
 //!
-//! The dialling side is not a future, because [`crate::Transport::flush`] writes to it and must not
-//! wait.
+//! Dialling uses no futures, because [`crate::Transport::flush`] must not wait.
 
 use std::future::Future;
 use std::io::{self, IoSlice, Read, Write};
@@ -16,23 +14,21 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// Secures connections between members.
 pub trait Security: Send + Sync {
-    /// Does the handshake on a connection accepted from `remote`. The transport limits the time.
+    /// Does the server handshake. The transport limits the time.
     fn accept(&self, stream: TcpStream, remote: SocketAddr) -> Accepting<'_>;
 
-    /// The initial state of a connection to `host`.
+    /// Begins a connection to `host`.
     ///
     /// # Errors
-    /// If no connection can be secured, with the reason.
+    /// If it cannot be secured.
     fn dial(&self, host: &str) -> io::Result<Box<dyn Secured>>;
 
-    /// The address to dial from, for peers that compare it with this member's certificate. `None`
-    /// lets the system choose.
+    /// The address to dial from, which peers may compare with the certificate. `None` means any.
     fn source_address(&self) -> Option<IpAddr> {
         None
     }
 }
 
-/// A socket for a connection to `target`, bound to the source address if that can reach it.
 pub(crate) fn socket_to(target: SocketAddr, security: Option<&dyn Security>) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(target), Type::STREAM, None)?;
     if let Some(source) = security.and_then(Security::source_address)
@@ -44,17 +40,17 @@ pub(crate) fn socket_to(target: SocketAddr, security: Option<&dyn Security>) -> 
     Ok(socket)
 }
 
-/// A handshake in progress on the accepting side.
+/// A server handshake in progress.
 pub type Accepting<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Duplex>>> + 'a>>;
 
-/// An accepted connection, plain or secured, that gives access to its socket.
+/// An accepted connection, plain or secured.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + AsFd {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + AsFd> Duplex for T {}
 
-/// A dialled connection, with plain bytes on one side and secured bytes on the other.
+/// A dialled TLS connection.
 pub trait Secured {
-    /// Whether the handshake is still in progress.
+    /// Whether the handshake is in progress.
     fn is_handshaking(&self) -> bool;
 
     /// Whether secured bytes wait to be sent.
@@ -63,16 +59,16 @@ pub trait Secured {
     /// Writes secured bytes.
     ///
     /// # Errors
-    /// Those of the socket.
+    /// Socket errors.
     fn write_secured(&mut self, socket: &mut dyn Write) -> io::Result<usize>;
 
     /// Reads and processes secured bytes.
     ///
     /// # Errors
-    /// Those of the socket, or [`io::ErrorKind::InvalidData`] if the received bytes are rejected.
+    /// Socket errors, or [`io::ErrorKind::InvalidData`] for rejected bytes.
     fn read_secured(&mut self, socket: &mut dyn Read) -> io::Result<usize>;
 
-    /// The number of plain bytes that can be read.
+    /// The number of readable plain bytes.
     fn readable(&mut self) -> usize;
 
     /// Reads plain bytes; 0 after an orderly close.
@@ -81,14 +77,14 @@ pub trait Secured {
     /// [`io::ErrorKind::WouldBlock`] when there are none.
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize>;
 
-    /// Accepts plain bytes, as many as there is room for.
+    /// Accepts as many plain bytes as fit.
     ///
     /// # Errors
     /// If the connection is broken.
     fn write(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
 }
 
-/// A listener for connections from other members.
+/// A listener for peer connections.
 #[derive(Debug)]
 pub struct PeerListener {
     /// The socket.
@@ -110,13 +106,13 @@ impl From<std::net::TcpListener> for PeerListener {
     }
 }
 
-/// Whether connections to an address are secured, according to its scheme.
+/// Whether the scheme requires TLS.
 #[must_use]
 pub fn is_secured(address: &str) -> bool {
     address.starts_with("https://")
 }
 
-/// The host of `host:port`, without the brackets of an IPv6 address.
+/// The host of `host:port`, without IPv6 brackets.
 #[must_use]
 pub fn host_of(address: &str) -> &str {
     let host = crate::host_port(address);

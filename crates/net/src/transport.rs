@@ -1,18 +1,17 @@
 //! Sockets, tasks and reconnection, around the sans-I/O [`crate::session`].
 //!
-//! Each connection has a task in one `LocalSet`. [`Transport::flush`] writes within the caller's
-//! iteration, and leaves to that task only the bytes that the socket does not accept.
+//! Each connection has a task in one `LocalSet`. [`Transport::flush`] writes directly, and leaves
+//! that task only what the socket does not accept.
 //!
 //! Invariants:
-//! 1. Events reach the handler in the order in which they happened. They are never delivered from
-//!    within a call of the transport, so the handler may call the transport.
+//! 1. Events reach the handler in order, and never from within a call of the transport, so the
+//!    handler may call it.
 //! 2. For each peer, [`TransportEvent::Up`] and [`TransportEvent::Down`] alternate, starting with
 //!    `Up`, until the peer is removed.
 //! 3. No message is delivered from a peer whose handshake failed, or after [`Transport::stop`].
 //! 4. A peer's connection is read only until the peer opens a newer one of the same class.
-//! 5. With a [`Proof`], a peer is identified only by dialling it at an address from the member list
-//!    or this member's flags. Nothing that a peer sends is delivered before that, and no other
-//!    address is dialled.
+//! 5. With a [`Proof`], a peer is identified only by dialling an address from the member list or
+//!    the flags. Nothing that it sends is delivered before that, and no other address is dialled.
 
 mod accept;
 mod backoff;
@@ -43,47 +42,45 @@ pub use limits::TransportLimits;
 pub use pending::site;
 use state::Shared;
 
-/// Receives the transport's events. It is called within the transport's iterations, one event at a
-/// time. It should only record the event and wake the component that handles it.
+/// Receives events one at a time. It should only record each and wake its consumer.
 pub type EventHandler = Rc<dyn Fn(TransportEvent)>;
 
-/// Another member and its addresses.
+/// Another member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// The peer's member ID.
+    /// Its member ID.
     pub id: NodeId,
-    /// Its addresses, each `host:port`, resolved again at each dial and tried in order. An address
-    /// that begins with `https://` is dialled over TLS.
+    /// Each is `host:port`, resolved at each dial and tried in order. `https://` selects TLS.
     pub addresses: Vec<String>,
 }
 
-/// The identity of this member, its peers and its limits.
+/// The transport's configuration.
 #[derive(Clone)]
 pub struct TransportConfig {
-    /// The cluster ID. Members of other clusters are rejected.
+    /// Members of other clusters are rejected.
     pub cluster: u64,
-    /// The Raft group whose messages are exchanged.
+    /// The Raft group.
     pub group: u64,
     /// This member's ID.
     pub member: NodeId,
     /// Identifies the life of this member's data directory.
     pub incarnation: u64,
-    /// This member's addresses, which it sends to every peer that it dials.
+    /// This member's addresses.
     pub advertised: Advertised,
-    /// Addresses of some members, in any order. They are probed while a peer is down.
+    /// Addresses to probe while a peer is down.
     pub seeds: Vec<String>,
-    /// The highest feature level that this program supports.
+    /// The highest supported feature level.
     pub level: u16,
-    /// The number of starts on this member's data directory, this one included, counted durably. 0
-    /// if they are not counted. It lets peers detect a clone or an older image of the directory.
+    /// The durable count of starts on this data directory, including this one, or 0. It exposes
+    /// clones and older images.
     pub boots: u32,
-    /// The other members. An entry for this member itself is ignored.
+    /// The other members. An entry for this member is ignored.
     pub peers: Vec<Peer>,
     /// The limits.
     pub limits: TransportLimits,
-    /// Secures connections. Without it, only plain text is possible.
+    /// `None` allows only plain text.
     pub security: Option<Arc<dyn Security>>,
-    /// How members prove their identity. Without it, a member ID is enough to impersonate a member.
+    /// Without it, a member ID is enough to impersonate a member.
     pub proof: Option<Proof>,
 }
 
@@ -106,20 +103,18 @@ pub struct Proof {
     pub key: Arc<PeerKey>,
     /// The known keys of peers.
     pub peers: BTreeMap<NodeId, PublicKey>,
-    /// Whether peers must prove the keys that this member remembers. Operators may turn this off
-    /// while members run an older version without keys.
+    /// Whether peers must prove their known keys. Turn it off while members run a version without
+    /// keys.
     pub is_demanded: bool,
 }
 
-/// A shared handle to one member's transport, which stops with the last handle or with
-/// [`Transport::stop`]. An event handler that owns a handle keeps the transport alive until it is
-/// stopped.
+/// A shared handle. The transport stops with the last handle, so an event handler that owns one
+/// keeps it alive until [`Transport::stop`].
 #[derive(Clone)]
 pub struct Transport {
     handle: Rc<Handle>,
 }
 
-/// Stops the transport when dropped. Tasks hold only the shared state.
 struct Handle {
     shared: Rc<Shared>,
 }
@@ -131,13 +126,13 @@ impl Drop for Handle {
 }
 
 impl Transport {
-    /// Starts accepting connections from `listeners`, and dialling every peer.
+    /// Starts accepting connections and dialling every peer.
     ///
     /// # Errors
-    /// A listener cannot be used by the runtime, or the limits fail [`TransportLimits::check`].
+    /// A listener is unusable, or [`TransportLimits::check`] fails.
     ///
     /// # Panics
-    /// If called outside a `LocalSet` on a tokio runtime with I/O and time enabled.
+    /// Outside a `LocalSet` with I/O and time enabled.
     pub fn start(
         config: TransportConfig,
         listeners: impl IntoIterator<Item = impl Into<PeerListener>>,
@@ -149,7 +144,6 @@ impl Transport {
             cluster: config.cluster,
             member: config.member,
             incarnation: config.incarnation,
-            // Zero is reserved for "none", for later versions.
             boot_id: fastrand::u64(1..),
             oldest: OLDEST_VERSION,
             newest: NEWEST_VERSION,
@@ -174,61 +168,53 @@ impl Transport {
     /// Queues a message for the next [`Transport::flush`].
     ///
     /// # Errors
-    /// The message was not queued. A queued message may still be lost with its connection.
+    /// The message was not queued. Even a queued message may be lost.
     pub fn send(&self, to: NodeId, message: impl Borrow<PeerMessage>) -> Result<(), SendError> {
         self.handle.shared.send(to, message.borrow())
     }
 
-    /// Writes the queued messages, as far as the sockets accept them. Call it at the end of each
-    /// iteration that sent something. It costs nothing if the queues are empty.
+    /// Writes as much as the sockets accept. Call it at the end of each iteration.
     pub fn flush(&self) {
         self.handle.shared.flush();
     }
 
-    /// Sets the expected incarnation of `peer`, from the member's own log; another one is rejected.
-    /// `None` forgets it. Without this call, the transport expects the first incarnation since its
-    /// start. Open connections are not affected.
+    /// Rejects other incarnations of `peer` on new connections. `None` forgets it. By default, the
+    /// first one seen is expected.
     pub fn expect_incarnation(&self, peer: NodeId, incarnation: Option<u64>) {
         self.handle.shared.expect_incarnation(peer, incarnation);
     }
 
-    /// All known keys of peers, if they have changed since the last call. Pass them to the next
-    /// start ([`Proof::peers`]).
+    /// All peers' keys, if changed since the last call. Pass them to the next start
+    /// ([`Proof::peers`]).
     #[must_use]
     pub fn changed_keys(&self) -> Option<BTreeMap<NodeId, PublicKey>> {
         self.handle.shared.changed_keys()
     }
 
-    /// Sets the seeds that this member already had when it last followed a leader that it knew.
-    /// While proofs are demanded, the transport accepts no unknown member at them. The member list
-    /// already names the members of that time, and their addresses may be free by now.
+    /// Sets the seeds from when this member last followed a known leader. Their addresses may be
+    /// free by now, so no unknown member is accepted there while proofs are demanded.
     pub fn set_spent_seeds(&self, seeds: Vec<String>) {
         self.handle.shared.set_spent_seeds(seeds);
     }
 
-    /// Replaces the list of peers, and rejects the members in `removed` from now on. New addresses
-    /// apply from the next dial on, and a peer without addresses keeps its old ones. An entry for
-    /// this member itself is ignored.
+    /// Replaces the peers, and rejects `removed` from now on. New addresses apply to the next dial.
+    /// A peer without addresses keeps its old ones.
     pub fn set_peers(&self, peers: Vec<Peer>, removed: Vec<NodeId>) {
         self.handle.shared.set_peers(peers, removed);
     }
 
-    /// Sets the checksum ([`checksum_of`](crate::handshake::checksum_of)) of the listed addresses
-    /// that this member's advertised ones replace; 0 for none. Connected peers learn a new checksum
-    /// through a new snapshots connection. They learn of a 0 only with their next connection,
-    /// because the replaced addresses are no longer listed.
+    /// Sets the checksum of the listed addresses that the advertised ones replace; 0 for none.
+    /// Peers learn it through a new snapshots connection, but a 0 only with their next connection.
     pub fn replace(&self, listed: u32) {
         self.handle.shared.replace(listed);
     }
 
-    /// Sets the highest accepted term. A peer that sends a higher one is disconnected, and its
-    /// address is reported. Before this call, any term is delivered.
+    /// Disconnects peers that send a higher term. By default there is no limit.
     pub fn believe_terms_up_to(&self, term: Term) {
         self.handle.shared.term_max.set(term);
     }
 
-    /// Sets the response to member list requests of new servers (see [`crate::fetch_member_list`]).
-    /// Before this call, such requests get no response.
+    /// Sets the response to member list requests, which get none until then.
     pub fn set_member_list(&self, member_list: MemberList) {
         self.handle.shared.set_member_list(member_list);
     }
@@ -239,14 +225,14 @@ impl Transport {
         self.handle.shared.stats()
     }
 
-    /// Closes all connections, and rejects new ones with this reason. Peers redial at once, and
-    /// thus learn why this member ends.
+    /// Closes all connections and rejects new ones with this reason, which peers learn when they
+    /// redial.
     pub fn end(&self, sentence: String) {
         self.handle.shared.end(Refusal { code: RefusalCode::Ending, sentence });
     }
 
-    /// Closes all connections and listeners. No more events are delivered. The sockets are released
-    /// when the runtime next runs.
+    /// Closes all connections and ends all events. The sockets are released when the runtime next
+    /// runs.
     pub fn stop(&self) {
         self.handle.shared.stop();
     }

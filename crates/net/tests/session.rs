@@ -1,4 +1,4 @@
-//! Both ends of a connection without a socket: order, limits, and what may be sent when.
+//! Both ends of a connection, without a socket.
 
 mod common;
 #[path = "common/strangers.rs"]
@@ -33,7 +33,6 @@ fn identity(member: u64) -> Identity {
     }
 }
 
-/// Takes at most `count` bytes from the queue, in slices, like a socket.
 fn take(outgoing: &mut Outgoing, count: usize) -> Vec<u8> {
     let mut slices = [IoSlice::new(&[]); 3];
     let filled = outgoing.queue().fill(&mut slices);
@@ -43,7 +42,6 @@ fn take(outgoing: &mut Outgoing, count: usize) -> Vec<u8> {
     taken
 }
 
-/// Both ends of a connection after the handshake.
 fn connection(class: ConnectionClass, bytes_max: usize) -> (Outgoing, Incoming) {
     let mut outgoing = Outgoing::dial(
         identity(1),
@@ -99,7 +97,7 @@ proptest! {
         prop_assert_eq!(received, sent);
     }
 
-    /// Member 2 accepts, and knows the key of member 1.
+    /// Member 2 knows the key of member 1.
     #[test]
     fn a_stranger_passes_for_no_member(script in script(), piece in 1..3000_usize) {
         let known = |hello: &Hello| match (hello.from, hello.offer.map(|offer| offer.key)) {
@@ -136,7 +134,7 @@ proptest! {
         }
     }
 
-    /// Member 1 dials member 2, but another program responds.
+    /// Another program responds in place of member 2.
     #[test]
     fn a_dialer_believes_no_stranger(script in script(), piece in 1..3000_usize) {
         let (own, class) = (Advertised::default(), ConnectionClass::Control);
@@ -158,7 +156,6 @@ proptest! {
     }
 }
 
-/// Reads a piece of the received bytes. Returns the rest.
 fn read<'a>(incoming: &mut Incoming, bytes: &'a [u8], piece: usize) -> &'a [u8] {
     let buffer = incoming.buffer();
     let room = buffer.capacity() - buffer.len();
@@ -168,7 +165,6 @@ fn read<'a>(incoming: &mut Incoming, bytes: &'a [u8], piece: usize) -> &'a [u8] 
     later
 }
 
-/// Receives messages from a guest, which may send anything.
 fn hear(incoming: &mut Incoming, bytes: &[u8], piece: usize) -> Result<(), TestCaseError> {
     let mut rest = bytes;
     loop {
@@ -248,7 +244,6 @@ fn an_impossible_length_is_refused_before_its_bytes_come() {
     assert_eq!(incoming.next_message(), Err(DecodeError::Length(u32::MAX)));
 }
 
-/// The buffer grows with the received bytes: announcing 64 MiB uses no memory.
 #[test]
 fn an_announced_length_takes_no_memory() {
     let (_, mut incoming) = connection(ConnectionClass::Entries, 1 << 20);

@@ -1,4 +1,4 @@
-//! Membership changes and leadership transfers as futures, and a watch on the membership.
+//! Membership changes and leadership transfers.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -25,7 +25,6 @@ pub(crate) struct Responder<T> {
 }
 
 impl<T> Responder<T> {
-    /// Whether the future was dropped.
     pub(crate) fn is_abandoned(&self) -> bool {
         Arc::strong_count(&self.slot) == 1
     }
@@ -41,11 +40,10 @@ impl<T> Responder<T> {
     }
 }
 
-/// The response to a request. The request is in flight from the call on, even if this is never
-/// polled.
+/// The response to a request, which is in flight even if this is never polled.
 ///
 /// # Cancel safety
-/// Dropping this loses the response, and does not cancel the request.
+/// Dropping this does not cancel the request.
 pub struct ResponseFuture<T> {
     slot: Arc<Mutex<ResponseSlot<T>>>,
 }
@@ -56,7 +54,7 @@ impl<T> ResponseFuture<T> {
         (ResponseFuture { slot: slot.clone() }, Responder { slot })
     }
 
-    /// Blocks the calling thread until the response arrives.
+    /// Blocks until the response arrives.
     #[must_use = "the answer says whether it happened"]
     pub fn wait(self) -> T {
         block_on(self)
@@ -67,7 +65,7 @@ impl<T> Future for ResponseFuture<T> {
     type Output = T;
 
     /// # Panics
-    /// If it is polled after it has returned the response.
+    /// If polled after completion.
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
         let mut slot = lock(&self.slot);
         match slot.answer.take() {
@@ -80,7 +78,6 @@ impl<T> Future for ResponseFuture<T> {
     }
 }
 
-/// A request of an operator, or of the application, that has no response yet.
 pub(crate) enum PendingRequest {
     Change(Responder<Result<Configuration, ChangeError>>),
     Transfer(Responder<Result<NodeId, TransferError>>),
@@ -88,7 +85,6 @@ pub(crate) enum PendingRequest {
 }
 
 impl PendingRequest {
-    /// Fails the request, since the member is stopping.
     pub(crate) fn stopped(self) {
         match self {
             PendingRequest::Change(responder) => responder.answer(Err(ChangeError::Stopped)),
@@ -101,15 +97,11 @@ impl PendingRequest {
 }
 
 impl<M: StateMachine> Handle<M> {
-    /// Changes the membership to the complete membership that `change` lists. Any member accepts
-    /// the request, and the leader carries it out.
+    /// Sets the complete membership. Any member accepts the request.
     ///
-    /// The future resolves once the change is committed and applied on this member, with the
-    /// configuration that is then in force. New voters that must catch up first
-    /// ([`CatchUp::First`](crate::CatchUp)) count as added when they are learners. The leader
-    /// promotes them as soon as they hold the log. Removed voters count as removed when a
-    /// configuration without them is in force, which has to wait for the new voters. To replace a
-    /// voter, therefore, start the new one before you wait for the change.
+    /// Resolves with the configuration in force once this member has applied the change. New voters
+    /// that must catch up ([`CatchUp::First`](crate::CatchUp)) count as added when they are
+    /// learners. Removals wait until the new voters are promoted, so start those first.
     pub fn change_members(
         &self,
         change: MemberChange,
@@ -117,9 +109,8 @@ impl<M: StateMachine> Handle<M> {
         self.change_members_if_match(ConfigurationTag::ANY, change)
     }
 
-    /// As [`Handle::change_members`], but only if the membership still matches `tag`. A change
-    /// lists all members, so the later of two concurrent changes would undo the earlier one. If the
-    /// membership has changed, the result is [`ChangeError::Conflict`].
+    /// As [`Handle::change_members`], but fails with [`ChangeError::Conflict`] unless the
+    /// membership still matches `tag`. This keeps concurrent changes from undoing each other.
     pub fn change_members_if_match(
         &self,
         tag: ConfigurationTag,
@@ -136,9 +127,8 @@ impl<M: StateMachine> Handle<M> {
         response
     }
 
-    /// Asks the leader to transfer leadership to `to`, or to the voter with most of the log. Any
-    /// member accepts the request. The future resolves with the new leader. In the meantime,
-    /// proposals wait for an election timeout at most.
+    /// Transfers leadership to `to`, or to the most up-to-date voter, and resolves with the new
+    /// leader. Any member accepts the request. Proposals wait for at most an election timeout.
     pub fn transfer_leadership(
         &self,
         to: Option<NodeId>,
@@ -151,14 +141,13 @@ impl<M: StateMachine> Handle<M> {
         response
     }
 
-    /// Stops the member as [`Handle::stop`] does. A leader first tries to transfer leadership to
-    /// the voter with most of the log, for an election timeout at most. The other members then need
-    /// not detect that their leader is gone.
+    /// As [`Handle::stop`], but a leader first tries to transfer leadership, for at most an
+    /// election timeout.
     pub fn transfer_leadership_and_stop(&self) {
         self.begin_leaving(Event::LeaveLeadership);
     }
 
-    /// The present and the removed members, as of the last entry that this member has applied.
+    /// The membership as of the last applied entry.
     #[must_use]
     pub fn membership(&self) -> Arc<Membership> {
         self.with_status(|status| status.applied_state.membership.clone())
@@ -177,23 +166,20 @@ impl<M: StateMachine> Handle<M> {
         self.own_stop_reason()
     }
 
-    /// Whether the cluster version has reached `level`, as far as this member knows. Every member
-    /// then supports that level, and always will.
+    /// Whether the cluster version is known to have reached `level`. It never falls.
     #[must_use]
     pub fn supports_version(&self, level: u16) -> bool {
         level <= self.with_status(|status| status.applied_state.versions().feature_level)
     }
 
     /// The highest [`StateMachine::COMMAND_VERSION`] that every member supports, as of the last
-    /// entry that this member has applied. It begins at 1 and only rises. Newer commands fail with
-    /// [`ProposeError::UnsupportedVersion`](crate::ProposeError::UnsupportedVersion).
+    /// applied entry. It begins at 1 and only rises.
     #[must_use]
     pub fn command_version(&self) -> u16 {
         self.with_status(|status| status.applied_state.versions().commands)
     }
 
-    /// As [`Handle::propose`], for a command in the encoding `version`. It is rejected while that
-    /// is above [`Handle::command_version`].
+    /// As [`Handle::propose`], but rejected while `version` is above [`Handle::command_version`].
     pub fn propose_version(&self, command: &[u8], version: u16) -> Proposed<M> {
         let mut buffer = EntryBuilder::buffer(command.len());
         buffer.extend_from_slice(command);
@@ -215,11 +201,10 @@ impl<M: StateMachine> MembershipWatch<M> {
         &self.seen
     }
 
-    /// Waits until the membership differs from the one last seen. Returns `None` once the member
-    /// has stopped. Intermediate changes may be skipped.
+    /// Waits for a change, and may skip intermediate ones. `None` once the member has stopped.
     ///
     /// # Cancel safety
-    /// A change counts as seen only when it is returned, so dropping the future loses none.
+    /// Dropping the future loses no change.
     pub async fn changed(&mut self) -> Option<Arc<Membership>> {
         let MembershipWatch { handle, place, seen } = self;
         let next = std::future::poll_fn(|context| handle.poll_watch(*place, seen, context)).await;

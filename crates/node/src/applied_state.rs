@@ -1,8 +1,7 @@
 //! The node's own state.
 //!
-//! [`AppliedState`] goes into the state machine's transaction with every batch, as an opaque
-//! record, and comes back at the start and with snapshots. [`PeerIncarnations`] belongs to this
-//! member alone and stays in its log (`metadata.rs`).
+//! The state machine stores [`AppliedState`] with every batch, and snapshots carry it.
+//! [`PeerIncarnations`] stays in this member's log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,18 +12,15 @@ use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 
 use crate::versions::Versions;
 
-/// The version of the encoding of [`PeerIncarnations`].
 const VERSION: u16 = 1;
 
-/// The newest version of the encoding of [`AppliedState`]. Version 1 had neither members nor the
-/// cluster version.
+/// Version 1 had neither members nor the cluster version.
 const RECORD_VERSION: u16 = 2;
 
-/// The length of an applied state of version 1, without the version itself.
 const RECORD_BYTES: usize = 32;
 
-/// Limits the removed members that are remembered, since the list is stored with every batch. The
-/// oldest are forgotten: the handshake no longer rejects them, but they still have no vote.
+/// How many removed members are remembered. The handshake no longer rejects older ones, but they
+/// still have no vote.
 pub const REMOVED_MAX: usize = 128;
 
 /// What the node remembers of all applied entries.
@@ -32,14 +28,13 @@ pub const REMOVED_MAX: usize = 128;
 pub struct AppliedState {
     /// The last applied entry.
     pub applied: LogId,
-    /// The cluster time stamped on that entry, in milliseconds since the Unix epoch.
+    /// Its cluster time, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// The running hash, which chains index, term and effect digest of every entry.
+    /// The running hash of every entry's index, term and effect digest.
     pub hash: u64,
-    /// The cluster version: the encoded [`Versions`] that every member supports. They only rise. 0
-    /// until a leader has determined them.
+    /// The encoded [`Versions`] that every member supports; 0 until a leader has determined them.
     pub version: u16,
-    /// The membership as of the last applied entry.
+    /// The membership at that entry.
     pub membership: Arc<Membership>,
 }
 
@@ -53,7 +48,6 @@ pub struct Membership {
 }
 
 impl Default for Membership {
-    /// No members: what a member knows before it has received a configuration.
     fn default() -> Membership {
         Membership::new(Configuration::default())
     }
@@ -81,18 +75,17 @@ impl Membership {
         &self.configuration
     }
 
-    /// Former members that are not members now, the last removed one last; at most [`REMOVED_MAX`].
+    /// Former members, oldest first; at most [`REMOVED_MAX`].
     #[must_use]
     pub fn removed(&self) -> &[NodeId] {
         &self.removed
     }
 
-    /// The membership once `next` is applied. Members that `next` does not list count as removed.
+    /// The membership once `next` is applied.
     #[must_use]
     pub fn followed_by(&self, next: Configuration) -> Membership {
         let mut removed = self.removed.clone();
         for id in members_of(&self.configuration) {
-            // A member in two lists is removed once.
             if !removed.contains(&id) {
                 removed.push(id);
             }
@@ -121,7 +114,6 @@ impl Membership {
     }
 }
 
-/// All members that the configuration lists in any role. Some occur twice.
 pub(crate) fn members_of(configuration: &Configuration) -> impl Iterator<Item = NodeId> + '_ {
     let Configuration { voters, outgoing, learners, pending_voters, .. } = configuration;
     [voters, outgoing, learners, pending_voters].into_iter().flatten().copied()
@@ -131,11 +123,11 @@ pub(crate) fn members_of(configuration: &Configuration) -> impl Iterator<Item = 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum MetadataError {
-    /// It has a version that this program does not support.
+    /// An unsupported version.
     Version(u16),
     /// It is truncated or too long.
     Length(usize),
-    /// It lists a peer twice, or peers out of order.
+    /// Peers are duplicated or out of order.
     Order,
     /// Its configuration cannot be decoded.
     Configuration(ConfigurationError),
@@ -169,16 +161,15 @@ impl std::error::Error for MetadataError {
     }
 }
 
-/// Mixes two words into 64 bits: the halves of their product after whitening. The second factor
-/// always has its lowest bit set, since a factor of zero would cancel the other one. The last XOR
-/// makes that bit of `b` count.
+/// The second factor is odd, since zero would cancel the other one. The last XOR makes that bit of
+/// `b` count.
 pub(crate) fn mix(a: u64, b: u64) -> u64 {
     let product = u128::from(a ^ 0x9e37_79b9_7f4a_7c15) * u128::from(b ^ 0xd1b5_4a32_d192_ed03 | 1);
     (product as u64) ^ ((product >> 64) as u64) ^ b
 }
 
 impl AppliedState {
-    /// The feature level and the command version that every member supports.
+    /// The versions that every member supports.
     #[must_use]
     pub fn versions(&self) -> Versions {
         Versions::decode(self.version)
@@ -212,7 +203,7 @@ impl AppliedState {
     /// Decodes an applied state. Version 1 lists no members: the log does.
     ///
     /// # Errors
-    /// If the bytes are not an applied state of a known version.
+    /// The bytes are invalid or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<AppliedState, MetadataError> {
         let length = MetadataError::Length(bytes.len());
         let (version, body) = version_of(bytes)?;
@@ -254,8 +245,8 @@ fn word(body: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(body[at * 8..at * 8 + 8].try_into().expect("eight bytes"))
 }
 
-/// Maps each peer's member ID to the incarnation ID it first reported. A server that lost its disk
-/// reports another one and must not count, since it has forgotten its votes and acknowledgements.
+/// Each peer's first reported incarnation ID. A server that lost its disk reports another one, and
+/// must not count: it has forgotten its votes and acknowledgements.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PeerIncarnations {
     met: BTreeMap<NodeId, u64>,
@@ -268,7 +259,7 @@ impl PeerIncarnations {
         self.met.get(&peer).copied()
     }
 
-    /// Forgets removed peers, so that the metadata does not grow.
+    /// Forgets removed peers.
     pub fn forget(&mut self, removed: &[NodeId]) {
         self.met.retain(|peer, _| !removed.contains(peer));
     }
@@ -276,13 +267,13 @@ impl PeerIncarnations {
     /// Records the incarnation ID of a new peer.
     ///
     /// # Panics
-    /// If the peer has reported another incarnation ID before.
+    /// If the peer has reported a different incarnation.
     pub fn insert(&mut self, peer: NodeId, incarnation: u64) {
         let before = self.met.insert(peer, incarnation);
         assert!(before.is_none_or(|met| met == incarnation), "a peer keeps its incarnation");
     }
 
-    /// All peers with their incarnation IDs, ordered by member ID.
+    /// All peers, ordered by member ID.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
         self.met.iter().map(|(peer, incarnation)| (*peer, *incarnation))
     }
@@ -299,10 +290,10 @@ impl PeerIncarnations {
         bytes.freeze()
     }
 
-    /// Decodes the incarnations. No bytes at all stand for none.
+    /// Decodes the incarnations. Empty input means none.
     ///
     /// # Errors
-    /// If the bytes have no known version.
+    /// The bytes are invalid or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<PeerIncarnations, MetadataError> {
         if bytes.is_empty() {
             return Ok(PeerIncarnations::default());
@@ -314,7 +305,6 @@ impl PeerIncarnations {
         let mut met = BTreeMap::new();
         for at in 0..body.len() / 16 {
             let (peer, incarnation) = (NodeId(word(body, at * 2)), word(body, at * 2 + 1));
-            // A peer that occurs twice would leave it open which incarnation is the right one.
             if met.last_key_value().is_some_and(|(before, _)| peer <= *before) {
                 return Err(MetadataError::Order);
             }
@@ -345,7 +335,6 @@ mod tests {
         assert_eq!(PeerIncarnations::decode(&[]), Ok(PeerIncarnations::default()));
     }
 
-    /// What version 1 wrote: index 1, term 3, time 1000, hash 5.
     #[test]
     fn an_applied_state_of_version_1_is_read() {
         let words = [1_u64, 3, 1000, 5].map(u64::to_le_bytes).concat();
@@ -393,8 +382,7 @@ mod tests {
         assert_eq!(PeerIncarnations::decode(&[1, 0, 5]), Err(MetadataError::Length(3)));
     }
 
-    /// A learner that is also in the target must not be listed as removed twice, or the member
-    /// cannot restart (store world, seed 10).
+    /// Otherwise the member cannot restart (store world, seed 10).
     #[test]
     fn a_member_of_two_lists_is_removed_once() {
         let before = Configuration {
@@ -407,7 +395,6 @@ mod tests {
         assert_eq!(Membership::decode(&after.bytes), Ok(after));
     }
 
-    /// The second incarnation of a peer must not replace the first.
     #[test]
     fn a_peer_that_occurs_twice_is_rejected() {
         let mut met = PeerIncarnations::default();

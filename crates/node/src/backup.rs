@@ -1,4 +1,4 @@
-//! Backups: a snapshot of one member as a stream of bytes. `node/restore.rs` restores them.
+//! Backups: a snapshot of one member as a byte stream.
 //!
 //! All numbers are little-endian:
 //!
@@ -15,8 +15,6 @@
 //! | 4 | length of the content |
 //! | | content |
 //! | 4 | CRC-32C of all earlier bytes of the backup, except checksums |
-//!
-//! So a state machine never receives a corrupted chunk, and a truncated backup is detected.
 
 use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -35,24 +33,23 @@ use crate::snapshot::{CHUNK_BYTES_MAX, SnapshotError, SnapshotSupport};
 const MAGIC: [u8; 8] = *b"jngbckup";
 const VERSION: u16 = 1;
 
-/// Large enough to make the nine bytes of a part negligible.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// What a backup holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct BackupSummary {
-    /// The last entry whose effects it holds.
+    /// The last included entry.
     pub applied: LogId,
     /// The cluster time of that entry, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// Its size in bytes.
     pub bytes: u64,
-    /// Its last checksum, which covers all of it.
+    /// The checksum over all of it.
     pub checksum: u32,
 }
 
-/// Why there is no backup. What was written so far cannot be restored.
+/// Why a backup failed. The partial output cannot be restored.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -99,21 +96,19 @@ impl std::error::Error for BackupError {
 type Backup = ResponseFuture<Result<BackupSummary, BackupError>>;
 
 impl<M: StateMachine> Handle<M> {
-    /// Writes a backup of this member's state, sessions included, for [`restore`](crate::restore).
-    /// Any member can, leader or not. The backup holds every command that was acknowledged before
-    /// this call, which needs a quorum. The exception is a state machine with its own
-    /// [`StateMachine::snapshot`], which may return an older state.
+    /// Writes a backup for [`restore`](crate::restore), on any member, sessions included. It needs
+    /// a quorum, and holds every command acknowledged before this call, unless a custom
+    /// [`StateMachine::snapshot`] returns an older state.
     ///
-    /// A thread writes to `to` while the member continues, then flushes and drops it. To sync a
-    /// file afterwards, pass a [`std::fs::File::try_clone`]. Dropping the future does not cancel
-    /// the backup; an error of `to` does.
+    /// A background thread writes to `to`, then flushes and drops it. To sync a file afterwards,
+    /// pass a [`std::fs::File::try_clone`]. Dropping the future does not cancel the backup.
     pub fn backup(&self, to: impl Write + Send + 'static) -> Backup {
         let barrier = self.read_barrier();
         self.spawn_backup(to, move || barrier.wait())
     }
 
-    /// As [`Handle::backup`], but without a quorum: of whatever this member has applied. Check
-    /// [`BackupSummary::time_ms`] to see how old that is.
+    /// As [`Handle::backup`], but without a quorum. [`BackupSummary::time_ms`] tells how old the
+    /// state is.
     pub fn backup_local(&self, to: impl Write + Send + 'static) -> Backup {
         self.spawn_backup(to, || Ok(()))
     }
@@ -128,7 +123,7 @@ impl<M: StateMachine> Handle<M> {
             responder.answer(Err(error));
             response
         };
-        // Each backup needs a thread, and a copy of the state on disk or in memory.
+        // Each backup costs a thread and a copy of the state.
         if self.shared().is_backing_up.swap(true, Ordering::AcqRel) {
             return failed(BackupError::Busy);
         }
@@ -176,7 +171,6 @@ impl<M: StateMachine> Handle<M> {
     }
 }
 
-/// The byte in the header.
 pub(crate) fn kind_of(support: SnapshotSupport) -> Option<u8> {
     match support {
         SnapshotSupport::None => None,
@@ -190,7 +184,6 @@ pub(crate) struct Part {
     pub(crate) is_last: bool,
 }
 
-/// A backup that is being written or read.
 pub(crate) struct Stream<T> {
     inner: T,
     bytes: u64,
@@ -229,7 +222,7 @@ fn invalid(what: impl Into<String>) -> io::Error {
 }
 
 impl<R: Read> Stream<R> {
-    /// Reads the header, and returns the kind of snapshot in it.
+    /// Also returns the kind of snapshot.
     pub(crate) fn open(inner: R) -> io::Result<(Stream<R>, u8)> {
         let mut stream = Stream { inner, bytes: 0, crc: 0 };
         if stream.read(MAGIC.len())? != MAGIC {

@@ -1,10 +1,9 @@
-//! The host's clocks, for the runtimes. Nothing else in this crate reads a clock.
+//! The only clocks that this crate reads.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::member::Now;
 
-/// A monotonic clock with its own origin, and the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     origin: Instant,
@@ -16,7 +15,6 @@ impl Clock {
     }
 
     pub(crate) fn now(&self) -> Now {
-        // Before 1970, the wall clock reads 0, and entries keep the highest time seen so far.
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         Now { monotonic_us: self.monotonic_us(), wall_ms: micros(wall) / 1000 }
     }

@@ -19,34 +19,27 @@ use crate::saved::UnsavedState;
 use crate::worker::Worker;
 
 pub(crate) trait Io {
-    /// Persists a batch; [`Event::LogWritten`] follows.
+    /// [`Event::LogWritten`] follows.
     fn write(&mut self, batch: LogBatch);
-    /// Reads entries back; [`Event::LogRead`] follows.
+    /// [`Event::LogRead`] follows.
     fn read(&mut self, read: LogRead);
-    /// Purges the log; [`Event::LogPurged`] follows.
+    /// [`Event::LogPurged`] follows.
     fn purge(&mut self, purge: LogPurge);
-    /// Carries out a repair command; [`Event::Repaired`] follows.
+    /// [`Event::Repaired`] follows.
     fn repair(&mut self, command: RepairCommand);
-    /// Works on a snapshot; [`Event::SnapshotWorked`] follows.
+    /// [`Event::SnapshotWorked`] follows.
     fn work(&mut self, work: SnapshotWork);
-    /// Writes and saves the state of a state machine; [`Event::StateSaved`] follows.
+    /// [`Event::StateSaved`] follows.
     fn save(&mut self, state: UnsavedState);
-    /// Sends to a peer, with the next [`Io::flush`] at the latest. [`Event::ConnectionLost`]
-    /// follows if that fails.
+    /// Sends by the next [`Io::flush`]. [`Event::ConnectionLost`] follows a failure.
     fn send(&mut self, to: NodeId, message: PeerMessage);
-    /// Passes buffered messages to the operating system.
     fn flush(&mut self);
-    /// Role, term or leader changed.
     fn changed(&mut self, soft_state: SoftState);
-    /// A peer reports another incarnation ID than it first did.
     fn incarnation_mismatch(&mut self, peer: NodeId, met: u64, shown: u64);
-    /// The set of peers to connect to has changed.
     fn peers(&mut self, peers: Peers);
     /// A write to the log has stalled, and the process must stop.
     fn abort(&mut self, stalled_us: u64);
-    /// This member is quarantined: its state differs from the majority's.
     fn quarantined(&mut self, quarantine: Quarantine);
-    /// The members' states differ, and no majority agrees on one.
     fn hashes_differ(&mut self, index: Index, hashes: BTreeMap<NodeId, u64>);
 }
 
@@ -67,8 +60,7 @@ impl<M: StateMachine> Driver<M> {
         (Driver { member, pending, worker: None, events, effects, stop_reason: None }, handle)
     }
 
-    /// Starts a worker unless the state machine runs inline. Its thread ends after the driver, and
-    /// may hold the state machine until then.
+    /// The worker's thread outlives the driver, and may hold the state machine until it ends.
     pub(crate) fn start_worker(&mut self) -> std::io::Result<Option<JoinHandle<()>>> {
         if self.member.machine().placement() == Placement::Inline {
             return Ok(None);
@@ -79,12 +71,10 @@ impl<M: StateMachine> Driver<M> {
         Ok(Some(thread))
     }
 
-    /// Takes the clients' requests. If there are none, registers the waker.
     pub(crate) fn collect(&mut self, waker: &Waker) -> Inbox {
         self.pending.collect(&mut self.events, waker)
     }
 
-    /// Queues an event from the runtime's own thread.
     pub(crate) fn push(&mut self, event: Event) {
         self.events.push(event);
     }
@@ -97,7 +87,6 @@ impl<M: StateMachine> Driver<M> {
         self.events.len()
     }
 
-    /// Whether a client waits for this member.
     pub(crate) fn is_awaited(&self) -> bool {
         self.pending.is_awaited()
     }
@@ -106,12 +95,12 @@ impl<M: StateMachine> Driver<M> {
         &self.member
     }
 
-    /// Why the member has stopped by itself. It must not be stepped any more.
+    /// Once this is set, the member must not be stepped.
     pub(crate) fn ended(&self) -> Option<StopReason> {
         self.stop_reason
     }
 
-    /// Runs one iteration. Returns whether a client received a response.
+    /// Returns whether a client received a response.
     pub(crate) fn step(&mut self, now: Now, io: &mut impl Io) -> bool {
         if let Some(worker) = &mut self.worker {
             worker.collect(&mut self.member);
@@ -132,7 +121,6 @@ impl<M: StateMachine> Driver<M> {
         answered
     }
 
-    /// Returns whether an effect responds to a client.
     fn carry_out(&mut self, io: &mut impl Io) -> bool {
         let mut answered = false;
         for effect in self.effects.drain(..) {

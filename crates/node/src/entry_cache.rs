@@ -14,7 +14,7 @@ use jangada_raft::{Index, LogId};
 #[derive(Debug)]
 pub(crate) struct EntryCache {
     before: LogId,
-    /// Kept here, since reading it from the last entry often misses the processor's cache.
+    /// Reading it from the last entry often misses the CPU cache.
     last: LogId,
     entries: VecDeque<Entry>,
     bytes: u64,
@@ -30,8 +30,7 @@ impl EntryCache {
         self.last
     }
 
-    /// The log ID before the first entry held. All entries up to it are durable (invariant 2), so
-    /// they can be read back from the log.
+    /// The log ID before the first entry held.
     pub(crate) fn before(&self) -> LogId {
         self.before
     }
@@ -44,7 +43,7 @@ impl EntryCache {
         self.before.index < index && index <= self.last().index
     }
 
-    /// Drops all entries after `log_id`, which becomes the last one even if no entry remains.
+    /// `log_id` becomes the last one even if no entry remains.
     pub(crate) fn truncate_after(&mut self, log_id: LogId) {
         while log_id.index < self.last().index {
             match self.entries.pop_back() {
@@ -68,8 +67,7 @@ impl EntryCache {
         self.entries.range(self.positions(from, last, bytes_max)).cloned().collect()
     }
 
-    /// The entries of [`EntryCache::read`] without cloning them; `None` if the ring buffer wraps
-    /// around among them.
+    /// As [`EntryCache::read`], without cloning; `None` if the ring buffer wraps around.
     pub(crate) fn slice(&self, from: Index, last: Index, bytes_max: u64) -> Option<&[Entry]> {
         let Range { start, end } = self.positions(from, last, bytes_max);
         let (front, back) = self.entries.as_slices();
@@ -94,8 +92,7 @@ impl EntryCache {
         skip..skip + beyond.map_or(count, |beyond| beyond.max(1))
     }
 
-    /// Drops the oldest entries while more than `bytes_max` are held, up to `releasable`, which
-    /// must be durable here.
+    /// Entries up to `releasable` must be durable here.
     pub(crate) fn shrink(&mut self, bytes_max: u64, releasable: Index) {
         while bytes_max < self.bytes {
             let Some(front) = self.entries.front() else { return };

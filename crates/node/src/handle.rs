@@ -1,7 +1,6 @@
 //! Client handles: proposals and batches of reads as futures.
 //!
-//! Requests reach the member's event loop in batches. A proposal costs one slot in a ring, and a
-//! read shares its batch. Neither needs a channel or an allocation of its own.
+//! Requests reach the event loop in batches, without a channel or an allocation each.
 //!
 //! Invariants:
 //! 1. The sequence numbers of proposals rise by one and are never reused while the process runs.
@@ -30,19 +29,18 @@ use crate::member::{
 use crate::queries::{MachineQuery, Query, ReadContext, ReadLevel};
 use crate::spans::RequestSpan;
 
-/// Far more than a server has connections, yet the ring stays in the tens of megabytes.
+/// Keeps the ring in the tens of megabytes.
 const PROPOSALS_MAX: usize = 1 << 20;
 
-/// Limits the bytes of proposals that the loop has not taken yet. The loop takes them every few
-/// milliseconds unless an inline state machine blocks it. Clients then time out and retry, and no
-/// other limit counts the commands that they abandoned.
+/// Limits the proposals that a blocked loop has not taken. No other limit counts those that clients
+/// have abandoned.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 /// Why a read was not served.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// No leader confirmed its leadership in time, or this member did not catch up with it in time.
+    /// No leader confirmed its leadership, or this member did not catch up, in time.
     NoLeader,
     /// This member did not reach the index of [`ReadLevel::AtLeast`] in time. Ask another member.
     Lagging,
@@ -84,11 +82,10 @@ impl<M: StateMachine> Clone for Handle<M> {
     }
 }
 
-/// Members that a calling client may run itself. Waking the loop and being woken by it takes longer
-/// than members in memory need for a command.
+/// Lets a client run the members itself. In memory, waking the loop takes longer than a command.
 pub(crate) trait CallerRuns: Send + Sync {
-    /// Runs the members until a client has its response or they have nothing to do. Returns false
-    /// if the members are not available.
+    /// Runs until a client has its response or the members are idle. Returns false if they are
+    /// unavailable.
     fn run(&self) -> bool;
 }
 
@@ -103,24 +100,19 @@ pub(crate) struct Shared<M: StateMachine> {
 }
 
 struct Inner<M: StateMachine> {
-    /// Events that the loop has not taken yet.
     events: Vec<Event>,
-    /// The bytes of the proposals in `events`.
     queued_bytes: usize,
-    /// How many events the loop took when it last found any.
+    /// The size of the last non-empty batch of events.
     taken: usize,
     proposals: Ring<M::Reply>,
-    /// The batch that new linearizable reads join.
     open: Option<Arc<Batch<M>>>,
     in_flight: BTreeMap<ReadBatch, Arc<Batch<M>>>,
     batch_last: u64,
     startup: Startup,
     loop_waker: Option<Waker>,
-    /// Requests of operators and of the application in flight.
     requests: BTreeMap<RequestId, PendingRequest>,
     request_id_last: u64,
     call_queue: LeaderCallQueue,
-    /// The tasks that wait for a change of membership or leadership, by watch number.
     watches: BTreeMap<u64, Option<Waker>>,
     watch_last: u64,
     status: Status,
@@ -131,7 +123,7 @@ struct Inner<M: StateMachine> {
 }
 
 /// Whether the member holds all that it may have served before it started ([`ReadLevel::Local`]).
-/// All of that was committed, so the first linearizable read covers it.
+/// The first linearizable read ensures that.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Startup {
     Unconfirmed,
@@ -140,7 +132,6 @@ enum Startup {
     CaughtUp,
 }
 
-/// Reads that the loop takes together.
 struct Batch<M> {
     is_linearizable: bool,
     state: Mutex<BatchState<M>>,
@@ -150,14 +141,11 @@ type ReadOutcome = Result<(), ReadError>;
 
 struct BatchState<M> {
     outcome: Option<ReadOutcome>,
-    /// Each barrier that was polled has its index here.
     wakers: Vec<Waker>,
     queries: Vec<Query<M>>,
 }
 
-/// The proposals in flight. The sequence number of a proposal locates its slot.
 struct Ring<R> {
-    /// The sequence number of the first slot.
     first: u64,
     slots: VecDeque<Slot<R>>,
 }
@@ -180,7 +168,6 @@ impl<R> Ring<R> {
         self.slots.get_mut(at)
     }
 
-    /// Resolves a proposal, unless it is resolved or its future was dropped.
     fn answer(&mut self, sequence: u64, answer: Result<R, ProposeError>, wake: &mut Vec<Waker>) {
         let Some(slot) = self.slot(sequence) else { return };
         if let Slot::Waiting(waker) = slot {
@@ -200,7 +187,7 @@ impl<R> Ring<R> {
     }
 }
 
-/// Panics if another thread has panicked under this lock, since the member's state is then unknown.
+/// After a panic under the lock, the member's state is unknown.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no thread has panicked while it held the lock")
 }
@@ -234,22 +221,20 @@ impl<M: StateMachine> Handle<M> {
         Handle { shared: Arc::new(shared) }
     }
 
-    /// Proposes a command. The future resolves once *this* member has applied the command, so that
-    /// a client which then reads here sees its own write.
+    /// Proposes a command. The future resolves once *this* member has applied it, so a read here
+    /// then sees the write.
     ///
-    /// The command is in flight from this call on, even if the future is never polled. Dropping the
-    /// future does not cancel it. In one process, the command may even be applied within the call:
-    /// see [`LocalCluster`](crate::LocalCluster).
+    /// The command is in flight even if the future is never polled or is dropped. A
+    /// [`LocalCluster`](crate::LocalCluster) may apply it within the call.
     pub fn propose(&self, command: &[u8]) -> Proposed<M> {
         let mut buffer = EntryBuilder::buffer(command.len());
         buffer.extend_from_slice(command);
         self.propose_buffer(buffer, 1)
     }
 
-    /// Proposes a command that was written into an [`EntryBuilder::buffer`], without copying it.
-    /// `version` tells the state machine how the command is encoded. The proposal fails with
-    /// [`ProposeError::UnsupportedVersion`] until [`Handle::command_version`] has reached it, and
-    /// the cluster version the level that [`StateMachine::required_cluster_version`] requires.
+    /// Proposes a command in an [`EntryBuilder::buffer`], without copying it. `version` is its
+    /// encoding. It fails with [`ProposeError::UnsupportedVersion`] until the cluster has reached
+    /// that [`Handle::command_version`] and the [`StateMachine::required_cluster_version`].
     ///
     /// # Panics
     /// If the buffer has no room for the entry's header.
@@ -257,9 +242,8 @@ impl<M: StateMachine> Handle<M> {
         self.propose_traced(buffer, version, Event::Propose)
     }
 
-    /// As [`Handle::propose_buffer`], but for this term only. If this member does not lead in
-    /// `term`, the command fails with [`ProposeError::NoLeader`]. It is never forwarded and never
-    /// waits for a leader.
+    /// As [`Handle::propose_buffer`], but never forwarded or delayed: it fails with
+    /// [`ProposeError::NoLeader`] unless this member leads in `term`.
     pub fn propose_in_term(&self, buffer: BytesMut, version: u16, term: Term) -> Proposed<M> {
         self.propose_traced(buffer, version, |builder| Event::ProposeInTerm { builder, term })
     }
@@ -289,7 +273,7 @@ impl<M: StateMachine> Handle<M> {
             return Proposed::refused(self.shared.clone(), ProposeError::TooLarge);
         }
         let level = M::required_cluster_version(version); // outside the lock, since it is user code
-        // So is the payload's checksum.
+        // The payload's checksum is computed outside the lock, too.
         let (group, unnamed) = (self.shared.group, ProposalId::default());
         let builder = EntryBuilder::new(buffer, EntryType::Command, version, group, unnamed);
         let mut inner = lock(&self.shared.inner);
@@ -314,11 +298,10 @@ impl<M: StateMachine> Handle<M> {
         Proposed { shared, sequence, refused: None, has_left: false, span }
     }
 
-    /// Waits until this member has applied every entry that was committed anywhere in the cluster
-    /// before this call. Later reads on this member are then linearizable (thesis section 6.4).
+    /// Waits until this member has applied every entry committed before this call. Later reads here
+    /// are then linearizable (thesis section 6.4).
     ///
-    /// The read is in flight from this call on. All reads that arrive between two iterations of the
-    /// member's loop share one round to the quorum.
+    /// The read is in flight from this call on. Concurrent reads share one round to the quorum.
     pub fn read_barrier(&self) -> ReadBarrier<M> {
         let span = RequestSpan::read(ReadLevel::Linearizable);
         ReadBarrier { span, ..self.join_batch(ReadLevel::Linearizable, None) }
@@ -343,8 +326,8 @@ impl<M: StateMachine> Handle<M> {
         self.with_status(Status::clone)
     }
 
-    /// Reads the member's status after its last step without copying it. The member waits until
-    /// `look` returns, and stops if `look` panics.
+    /// Reads the status without copying it. The member waits until `look` returns, and stops if it
+    /// panics.
     pub fn with_status<T>(&self, look: impl FnOnce(&Status) -> T) -> T {
         look(&lock(&self.shared.inner).status)
     }
@@ -394,8 +377,6 @@ impl<M: StateMachine> Handle<M> {
         }
     }
 
-    /// Ready with the membership once it differs from `seen`, or with `None` once the member has
-    /// stopped.
     pub(crate) fn poll_watch(
         &self,
         place: u64,
@@ -408,8 +389,8 @@ impl<M: StateMachine> Handle<M> {
         })
     }
 
-    /// Ready with what `find` finds in the status, or with `None` once the member has stopped. Only
-    /// a change of the membership, role, term or leader wakes the task.
+    /// `None` once the member has stopped. Only a change of membership, role, term or leader wakes
+    /// the task.
     pub(crate) fn poll_status<T>(
         &self,
         place: u64,
@@ -447,7 +428,6 @@ impl<M: StateMachine> Handle<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// The batch for a read at this level. Only linearizable reads share one.
     fn batch_for(&mut self, level: ReadLevel) -> Arc<Batch<M>> {
         let at_least = match level {
             ReadLevel::AtLeast(index) => Some(index),
@@ -476,7 +456,6 @@ impl<M: StateMachine> Inner<M> {
         batch
     }
 
-    /// Takes a batch that the member has answered, with the outcome for its reads.
     fn end_batch(
         &mut self,
         number: ReadBatch,
@@ -495,7 +474,7 @@ impl<M: StateMachine> Inner<M> {
     }
 }
 
-/// Releases the lock before it wakes the loop, which needs the lock at once.
+/// Unlocks first, since the loop needs the lock at once.
 fn wake_loop<M: StateMachine>(mut inner: MutexGuard<'_, Inner<M>>) {
     let waker = inner.loop_waker.take();
     drop(inner);
@@ -503,8 +482,6 @@ fn wake_loop<M: StateMachine>(mut inner: MutexGuard<'_, Inner<M>>) {
         waker.wake();
     }
 }
-
-// ---- used by the loop ----
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Inbox {
@@ -514,26 +491,22 @@ pub(crate) enum Inbox {
 }
 
 impl<M: StateMachine> Shared<M> {
-    /// Whether the member was removed from the cluster, as of the last applied entry.
     pub(crate) fn has_removed(&self, member: NodeId) -> bool {
         lock(&self.inner).status.applied_state.membership.removed().contains(&member)
     }
 
-    /// Catches up with a leader as soon as there is one. The first local read may come much later,
-    /// when there is no quorum.
+    /// Catches up early, since there may be no quorum at the first local read.
     pub(crate) fn confirm_startup(&self) {
         let mut inner = lock(&self.inner);
         inner.startup = Startup::Confirming;
         inner.batch_for(ReadLevel::Linearizable);
     }
 
-    /// Lets clients run the members from now on.
     pub(crate) fn lend(&self, members: Weak<dyn CallerRuns>) {
         assert!(self.caller_runs.set(members).is_ok(), "members have one loop");
     }
 
-    /// Has a new request processed: on this thread if no other client is active, otherwise by the
-    /// loop.
+    /// Processes a request on this thread if no other client is active.
     fn go_on(&self, inner: MutexGuard<'_, Inner<M>>, is_alone: bool) {
         let is_alone = is_alone && inner.taken <= 1;
         let caller_runs = self.caller_runs.get().filter(|_| is_alone).and_then(Weak::upgrade);
@@ -544,7 +517,6 @@ impl<M: StateMachine> Shared<M> {
         }
     }
 
-    /// Whether a proposal, a read or a request of this member's clients is in flight.
     pub(crate) fn is_awaited(&self) -> bool {
         let Inner { events, proposals, in_flight, requests, .. } = &*lock(&self.inner);
         let waits_for_nothing = events.is_empty() && in_flight.is_empty() && requests.is_empty();
@@ -557,7 +529,6 @@ impl<M: StateMachine> Shared<M> {
         wake_loop(inner);
     }
 
-    /// Drops the event if the loop would never take it.
     pub(crate) fn push_unless_stopped(&self, event: Event) {
         let mut inner = lock(&self.inner);
         if !inner.stopped {
@@ -566,13 +537,12 @@ impl<M: StateMachine> Shared<M> {
         }
     }
 
-    /// The sequence number of the last proposal; 0 before the first.
+    /// 0 before the first proposal.
     pub(crate) fn proposed_last(&self) -> u64 {
         let inner = lock(&self.inner);
         inner.proposals.first + inner.proposals.slots.len() as u64 - 1
     }
 
-    /// Takes all queued events. If there are none, registers the waker.
     pub(crate) fn take(&self, events: &mut Vec<Event>, waker: &Waker) -> Inbox {
         let mut inner = lock(&self.inner);
         if inner.stopping {
@@ -596,8 +566,6 @@ impl<M: StateMachine> Shared<M> {
         Inbox::Filled
     }
 
-    /// Responds to clients, and publishes the member's status. `run` receives the queries that may
-    /// now run on the state machine.
     pub(crate) fn answer(
         &self,
         answers: &mut Answers<M::Reply>,
@@ -661,15 +629,13 @@ impl<M: StateMachine> Shared<M> {
         answers.wakers = wake;
     }
 
-    /// Whether the loop was asked to stop, or has stopped.
     pub(crate) fn is_stopping(&self) -> bool {
         lock(&self.inner).stopping
     }
 
-    /// The loop has stopped: fails all requests that still wait.
     pub(crate) fn close(&self) {
         let mut wake = Vec::new();
-        // This also runs while the loop unwinds, where a second panic would abort the process.
+        // This also runs during unwinding, where a second panic would abort.
         let mut inner = self.inner.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         inner.stopped = true;
         inner.stopping = true;
@@ -693,7 +659,6 @@ impl<M: StateMachine> Shared<M> {
     }
 }
 
-/// Resolves the batch's barriers, and returns its queries.
 fn settle<M>(
     batch: &Batch<M>,
     outcome: Result<(), ReadError>,
@@ -705,7 +670,6 @@ fn settle<M>(
     std::mem::take(&mut state.queries)
 }
 
-/// The responses of one iteration of the loop.
 pub(crate) struct Answers<R> {
     pub(crate) proposals: Vec<(u64, Result<R, ProposeError>)>,
     pub(crate) in_doubt_max: Option<u64>,
@@ -767,20 +731,16 @@ impl<R> Default for Answers<R> {
     }
 }
 
-// ---- used by clients ----
-
-/// A proposal in flight. Await it or drop it. The ring frees its slots in order, so a future that
-/// is kept without being polled holds the slots of all later proposals. After a million of them,
-/// the member rejects proposals as [busy](ProposeError::Busy).
+/// A proposal in flight. Await it or drop it: an unpolled future holds the slots of all later
+/// proposals. After a million, the member is [busy](ProposeError::Busy).
 ///
 /// # Cancel safety
-/// Dropping this loses the result, and does not cancel the command: treat it as
-/// [in doubt](ProposeError::InDoubt). To wait again after a timeout, await `&mut proposed`.
+/// Dropping this leaves the command [in doubt](ProposeError::InDoubt). To wait again after a
+/// timeout, await `&mut proposed`.
 pub struct Proposed<M: StateMachine> {
     shared: Arc<Shared<M>>,
     sequence: u64,
     refused: Option<ProposeError>,
-    /// The future has returned its result, and its slot is free.
     has_left: bool,
     span: RequestSpan,
 }
@@ -796,7 +756,7 @@ impl<M: StateMachine> Proposed<M> {
         }
     }
 
-    /// Blocks the calling thread until the proposal has its result.
+    /// Blocks until the proposal has its result.
     ///
     /// # Errors
     /// As the future.
@@ -854,16 +814,15 @@ impl<M: StateMachine> Drop for Proposed<M> {
 /// A linearizable read in flight.
 ///
 /// # Cancel safety
-/// Dropping this has no effect on the member or on other reads.
+/// Dropping this affects nothing else.
 pub struct ReadBarrier<M: StateMachine> {
     batch: Arc<Batch<M>>,
-    /// The index of its waker in the batch.
     place: Option<usize>,
     span: RequestSpan,
 }
 
 impl<M: StateMachine> ReadBarrier<M> {
-    /// Blocks the calling thread until the read may run.
+    /// Blocks until the read may run.
     ///
     /// # Errors
     /// As the future.

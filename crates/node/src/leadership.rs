@@ -1,4 +1,4 @@
-//! A watch on who leads, for applications that do some work on one member only.
+//! A watch on who leads.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -15,7 +15,7 @@ use crate::member::Status;
 pub struct Leadership {
     /// The member's current term.
     pub term: Term,
-    /// The leader of that term, if the member knows one.
+    /// That term's leader, if known.
     pub leader: Option<NodeId>,
     /// Whether that is this member.
     pub is_leader: bool,
@@ -30,10 +30,9 @@ impl Leadership {
 
     /// The term, if this member leads.
     ///
-    /// A deposed leader does not know of it at once, so two members may both act as leaders. But a
-    /// term has one leader at most, and each later leader has a higher term (section 5.2 of the
-    /// paper). Send the token with each request to another system, and let that system reject
-    /// tokens below the highest one it has seen. [`Handle::propose_in_term`] does so for commands.
+    /// A deposed leader may still act as one, but each later leader has a higher term (section 5.2
+    /// of the paper). Send the token with each request to another system, which must reject tokens
+    /// below the highest it has seen. [`Handle::propose_in_term`] does so for commands.
     #[must_use]
     pub fn fencing_token(&self) -> Option<Term> {
         self.is_leader.then_some(self.term)
@@ -43,8 +42,8 @@ impl Leadership {
 impl<M: StateMachine> Handle<M> {
     /// Watches the leader and the term for changes.
     ///
-    /// A new leader may not have applied all commands of its predecessors yet. Await
-    /// [`Handle::read_barrier`], or read linearizably, before you act on its state.
+    /// A new leader may not have applied all earlier commands. Await [`Handle::read_barrier`]
+    /// before you act on its state.
     #[must_use]
     pub fn leadership(&self) -> LeadershipWatch<M> {
         let (place, _) = self.begin_watch();
@@ -60,20 +59,18 @@ pub struct LeadershipWatch<M: StateMachine> {
 }
 
 impl<M: StateMachine> LeadershipWatch<M> {
-    /// The leadership after the member's last step, or `None` once the member has stopped. It does
-    /// not count as seen.
+    /// The current leadership, which does not count as seen. `None` once the member has stopped.
     #[must_use]
     pub fn current(&self) -> Option<Leadership> {
         let current = self.handle.with_status(Leadership::of);
         (!self.handle.is_stopped()).then_some(current)
     }
 
-    /// Returns the present leadership at the first call. Later calls wait until it differs from the
-    /// one last returned. Returns `None` once the member has stopped. Intermediate changes may be
-    /// skipped, but a member that leads again has another term.
+    /// Returns at once the first time, and later waits for a change. Intermediate changes may be
+    /// skipped. `None` once the member has stopped.
     ///
     /// # Cancel safety
-    /// A change counts as seen only when it is returned, so dropping the future loses none.
+    /// Dropping the future loses no change.
     pub async fn changed(&mut self) -> Option<Leadership> {
         let LeadershipWatch { handle, place, seen } = self;
         let next = |status: &Status| Some(Leadership::of(status)).filter(|it| Some(*it) != *seen);

@@ -1,9 +1,7 @@
 //! Replicate any state machine with Raft.
 //!
-//! You implement [`StateMachine`], which applies commands deterministically. The members of a
-//! cluster agree on one order of all commands. A cluster survives the loss of any minority of its
-//! members. A client gets its result once its command is durable on a majority and applied on the
-//! member that it asked.
+//! You implement a deterministic [`StateMachine`]. The members of a cluster agree on one order of
+//! its commands, and survive the loss of any minority.
 //!
 //! ```
 //! use jangada::{Entry, LocalCluster, Options, ApplyResult, StateMachine};
@@ -32,43 +30,37 @@
 //!
 //! # Three ways to run it
 //!
-//! - [`LocalCluster`]: all members in this process, with logs in memory. For tests, and where only
-//!   the replicated code path matters. [`LocalMembers`] run as a task of your own event loop.
+//! - [`LocalCluster`]: all members in this process, with logs in memory. [`LocalMembers`] run on
+//!   your own event loop.
 //! - [`Node`]: one member of a networked cluster, with its log on disk and its own threads.
-//! - [`open`] and [`Opened::run`]: the same member on your own event loop, next to your
-//!   connections. Requests then reach the member without a thread switch.
+//! - [`open`] and [`Opened::run`]: the same member on your own event loop, which saves a thread
+//!   switch per request.
 //!
-//! In each case, a [`Handle`] proposes and reads. It is cheap to clone and works with any async
-//! runtime, or without one ([`Proposed::wait`]). The state machine runs on a thread of its own and
-//! may take any time, unless it asks for another [`Placement`].
+//! A [`Handle`] proposes and reads, with any async runtime or none ([`Proposed::wait`]). By
+//! default, the state machine has its own thread ([`Placement`]).
 //!
 //! # Guarantees
 //!
-//! - An acknowledged proposal is durable on a majority, has one position in the log, and is applied
-//!   on the member that responded. It is never lost.
-//! - A proposal that fails with [`ProposeError::Busy`], [`ProposeError::NoLeader`] or
-//!   [`ProposeError::TooLarge`] is never applied. One that fails with [`ProposeError::InDoubt`] or
-//!   [`ProposeError::Stopped`] may or may not be applied. The members never put a proposal into a
-//!   log twice. If *you* propose it again, it may be applied twice, unless you use a session.
-//! - A read ([`Handle::read`], [`Handle::read_barrier`]) sees every write that any member
-//!   acknowledged before the read began (linearizable). It costs one round of heartbeats, which all
-//!   waiting reads share. [`Handle::read_at`] offers weaker levels that need no quorum.
-//! - A state machine that persists its state receives the node's [`AppliedState`] with every batch,
-//!   and stores both in one transaction. After a restart, only later entries are applied again.
+//! - An acknowledged proposal is durable on a majority, and applied on the member that responded.
+//! - After [`ProposeError::Busy`], [`ProposeError::NoLeader`] or [`ProposeError::TooLarge`], a
+//!   proposal is never applied. After [`ProposeError::InDoubt`] or [`ProposeError::Stopped`], it
+//!   may be applied once. If *you* propose it again, it may be applied twice, unless you use a
+//!   session.
+//! - [`Handle::read`] and [`Handle::read_barrier`] are linearizable. Waiting reads share one round
+//!   of heartbeats. [`Handle::read_at`] offers weaker levels that need no quorum.
+//! - A persistent state machine stores the node's [`AppliedState`] with every batch. After a
+//!   restart, only later entries are applied.
 //!
 //! # State on disk, backups and upgrades
 //!
-//! A [`DurableStateMachine`] keeps its state in SQLite, RocksDB or files of its own.
-//! [`Handle::backup`] and [`restore`] copy the state into a new cluster.
-//! [`StateMachine::COMMAND_VERSION`] holds new commands back until all members are upgraded, and
-//! members compare their [`StateMachine::checksum`]. The guide `docs/library.md` explains each.
+//! A [`DurableStateMachine`] keeps its state in SQLite, RocksDB or its own files.
+//! [`Handle::backup`] and [`restore`] copy it into a new cluster. [`StateMachine::COMMAND_VERSION`]
+//! holds new commands back until all members are upgraded. See `docs/library.md`.
 //!
 //! # Exactly once
 //!
-//! [`Sessions`] wraps a state machine and stores its replies. A [`Session`] repeats a command
-//! through leader changes and lost responses until it has the reply. The command is applied once
-//! (thesis section 6.3). The stored replies are bounded and part of snapshots. Sessions expire by
-//! the time stamped on log entries, and therefore at the same entry on every member.
+//! [`Sessions`] wraps a state machine and stores its replies. A [`Session`] retries a command until
+//! it has the reply, and the command is applied once (thesis section 6.3).
 //!
 //! ```
 //! # use jangada::{Entry, LocalCluster, Options, ApplyResult, StateMachine};
@@ -96,16 +88,14 @@
 //!
 //! # Test your state machine
 //!
-//! The crate `jangada-sim` runs clusters of your state machine on simulated disks, networks and
-//! clocks with injected faults. It reports members whose states differ, and lost commands. It needs
-//! no crates other than those of this library. `examples/simulate_yours.rs` is a complete program.
+//! The crate `jangada-sim` runs clusters of your state machine with simulated faults, and reports
+//! diverging states and lost commands. See `examples/simulate_yours.rs`.
 //!
 //! # Architecture
 //!
-//! The consensus module ([`raft`]), the log ([`wal`]), the state machine ([`StateMachine`]) and the
-//! transport ([`net`]) are separate. A [`Node`] takes your own log ([`LogStore`]) and your own
-//! transport ([`PeerTransport`]), too. [`Member`] joins the parts as a sans-I/O component, without
-//! threads, clocks or sockets. Your own runtime can drive it, as the simulator does.
+//! [`Member`] joins the consensus module ([`raft`]), the log ([`wal`]), the state machine and the
+//! transport ([`net`]) as a sans-I/O component, which your own runtime can drive. A [`Node`] also
+//! takes your own [`LogStore`] and [`PeerTransport`].
 
 #![warn(missing_debug_implementations)]
 
@@ -177,7 +167,6 @@ pub use snapshot::{
 };
 pub use versions::{COMMAND_VERSION_MAX, FEATURE_LEVEL, Versions};
 
-/// Implements `Debug` with the type's name alone, for types that hold a state machine or a waker.
 macro_rules! debug_by_name {
     ($($name:ident<$($parameter:ident $(: $bound:path)?),*>,)*) => { $(
         impl<$($parameter $(: $bound)?),*> std::fmt::Debug for $name<$($parameter),*> {
@@ -208,7 +197,7 @@ debug_by_name! {
     PendingRequests<M: StateMachine>,
 }
 
-/// Decisions of the networked runtime outside the member. The simulator runs them, too.
+/// The parts of the networked runtime that the simulator runs, too.
 #[doc(hidden)]
 pub mod runtime {
     pub use crate::node::{
@@ -222,7 +211,7 @@ pub use jangada_net::custom::{DeliverError, Inbox, PeerTransport, QueueFull};
 pub use jangada_net::{ConnectionClass, Peer};
 pub use jangada_raft::{CatchUp, Configuration, Index, MemberChange, NodeId, Term};
 
-/// The crates that a member consists of, for programs that drive or replace them.
+/// The crates that a member consists of.
 pub use {jangada_entry as entry, jangada_net as net, jangada_raft as raft, jangada_wal as wal};
 
 /// TLS between members: see [`tls::PeerSecurity::mutual`] and [`Config::security`].

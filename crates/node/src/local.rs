@@ -1,9 +1,4 @@
-//! The in-process runtime: all members of a cluster on one thread or task, connected through
-//! memory. It suits embedding, tests and benchmarks.
-//!
-//! Waking the loop and being woken by it takes longer than members in memory need for a command. If
-//! all state machines run inline, a client that is alone therefore runs the members itself within
-//! [`Handle::propose`]. With several clients, the loop runs them, since batches cost less.
+//! The in-process runtime: all members on one thread or task.
 //!
 //! Logs are purged up to what all members have applied, because no member restarts or joins later.
 
@@ -37,25 +32,23 @@ use crate::metadata::Quarantine;
 use crate::saved::{StateSaved, UnsavedState};
 use crate::snapshot::StepResult;
 
-/// A cluster within this process. Its thread ends when this is dropped. Stopping one member by its
-/// handle ([`Handle::stop`]) stops all of them.
+/// A cluster within this process. Dropping it, or stopping one member ([`Handle::stop`]), stops all
+/// members.
 ///
-/// Each state machine has a worker thread. If all of them run [inline](crate::Placement::Inline)
-/// instead, a client that is alone runs the members itself, within [`Handle::propose`] or
-/// [`Handle::read`]. Hold no lock there that the state machine, a query or a waker takes.
+/// If all state machines run [inline](crate::Placement::Inline), a lone client runs the members
+/// itself, within [`Handle::propose`] or [`Handle::read`]. Hold no lock there that the state
+/// machine, a query or a waker takes.
 pub struct LocalCluster<M: StateMachine> {
     handles: Vec<Handle<M>>,
-    /// The loop's thread, and the workers.
     threads: Vec<JoinHandle<()>>,
 }
 
 impl<M: StateMachine> LocalCluster<M> {
-    /// Starts `members` members, numbered from 1, that keep their logs in memory. `machine` creates
-    /// the state machine of each.
+    /// Starts `members` members, numbered from 1, with logs in memory.
     ///
     /// # Errors
-    /// If a state machine has recovered more than an empty log can hold.
-    /// [`StartError::Options`] if `members` is 0 or above 256, or the options cannot work.
+    /// If a state machine has recovered any state, `members` is not from 1 to 256, or the options
+    /// are invalid.
     pub fn start(
         members: u64,
         options: Options,
@@ -71,7 +64,7 @@ impl<M: StateMachine> LocalCluster<M> {
         Ok(LocalCluster { handles, threads: std::iter::once(thread).chain(workers).collect() })
     }
 
-    /// A handle to each member, in the order of their IDs.
+    /// The members' handles, ordered by ID.
     #[must_use]
     pub fn handles(&self) -> &[Handle<M>] {
         &self.handles
@@ -88,8 +81,7 @@ impl<M: StateMachine> Drop for LocalCluster<M> {
     }
 }
 
-/// As [`LocalCluster`], including its rule about locks, for your own event loop. The members run as
-/// one of its tasks, and need no thread if their state machines run inline.
+/// A [`LocalCluster`] as a task of your own event loop. The same rule about locks applies.
 ///
 /// ```
 /// # use jangada::{Entry, LocalMembers, Options, ApplyResult, StateMachine};
@@ -124,12 +116,10 @@ pub struct LocalMembers<M: StateMachine> {
 }
 
 impl<M: StateMachine> LocalMembers<M> {
-    /// Creates the members, as [`LocalCluster::start`] does. They do nothing until
-    /// [`LocalMembers::run`].
+    /// Creates the members, which do nothing until [`LocalMembers::run`].
     ///
     /// # Errors
-    /// If a state machine has recovered more than an empty log can hold.
-    /// [`StartError::Options`] if `members` is 0 or above 256, or the options cannot work.
+    /// As [`LocalCluster::start`].
     pub fn open(
         members: u64,
         options: Options,
@@ -187,15 +177,14 @@ impl<M: StateMachine> LocalMembers<M> {
         Ok(LocalMembers { handles, cluster, workers })
     }
 
-    /// A handle to each member, in the order of their IDs.
+    /// The members' handles, ordered by ID.
     #[must_use]
     pub fn handles(&self) -> &[Handle<M>] {
         &self.handles
     }
 
-    /// Runs the members until [`Handle::stop`] is called on one of their handles. When the future
-    /// ends or is dropped, requests in flight fail with
-    /// [`ProposeError::Stopped`](crate::ProposeError).
+    /// Runs the members until [`Handle::stop`]. When the future ends or is dropped, requests in
+    /// flight fail with [`ProposeError::Stopped`](crate::ProposeError).
     ///
     /// # Panics
     /// Without a tokio runtime that has timers.
@@ -204,8 +193,8 @@ impl<M: StateMachine> LocalMembers<M> {
         let lender = &hold.0;
         let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            // Clients run first, so that the members process their next requests together. A client
-            // that is alone does not have to wait.
+            // Clients run first, so that their next requests form a batch. A lone client does not
+            // wait.
             let mut yields = true;
             let mut pause = pin!(tokio::task::yield_now());
             let stops = poll_fn(|context| {
@@ -232,26 +221,24 @@ impl<M: StateMachine> LocalMembers<M> {
     }
 }
 
-/// A cluster that its loop lends to clients.
 struct Lender<M: StateMachine> {
     cluster: Mutex<Cluster<M>>,
-    /// Set while the loop waits for the cluster, so that no further client takes it.
+    /// Keeps clients from taking the cluster while the loop waits for it.
     is_wanted: AtomicBool,
 }
 
-/// The loop's ownership of the cluster. The members end with it, even if a client is running them.
+/// Ends the members when dropped, even if a client is running them.
 struct Hold<M: StateMachine>(Arc<Lender<M>>);
 
 impl<M: StateMachine> Drop for Hold<M> {
     fn drop(&mut self) {
         self.0.is_wanted.store(true, Ordering::Relaxed);
-        // After a panic, too.
         self.0.cluster.lock().unwrap_or_else(PoisonError::into_inner).nodes.clear();
     }
 }
 
 impl<M: StateMachine> Lender<M> {
-    /// With workers, a client could not finish its request itself, so it does not begin it.
+    /// With workers, a client could not finish its request itself.
     fn open(cluster: Cluster<M>, handles: &[Handle<M>], workers: &[JoinHandle<()>]) -> Hold<M> {
         let (cluster, is_wanted) = (Mutex::new(cluster), AtomicBool::new(false));
         let lender = Arc::new(Lender { cluster, is_wanted });
@@ -273,11 +260,9 @@ impl<M: StateMachine> Lender<M> {
 struct LocalNode<M: StateMachine> {
     driver: Driver<M>,
     log: MemoryLog,
-    /// Snapshot work in progress, each with the time from which it continues (microseconds).
+    /// Each with the time at which it resumes (microseconds).
     works: VecDeque<(u64, SnapshotWork)>,
-    /// Events from its own log.
     own: Vec<Event>,
-    /// When the member must run next if no event comes before (microseconds).
     next_us: u64,
 }
 
@@ -307,7 +292,7 @@ impl<M: StateMachine> LocalNode<M> {
         if answered { Round::Answered } else { Round::Went }
     }
 
-    /// Snapshot work that must wait is queued again, since all members share this thread.
+    /// Never waits, since all members share this thread.
     fn work(&mut self, now_us: u64) {
         for _ in 0..self.works.len() {
             let (at, mut work) = self.works.pop_front().expect("as many as there were");
@@ -325,14 +310,12 @@ impl<M: StateMachine> LocalNode<M> {
         }
     }
 
-    /// Updates when the member must run next.
     fn look_ahead(&mut self) {
         let works = self.works.iter().map(|(at, _)| *at).min();
         self.next_us = works.unwrap_or(u64::MAX).min(self.driver.member().next_step_us());
     }
 }
 
-/// An event for another member.
 type Letter = (NodeId, Event);
 
 struct Memory<'a> {
@@ -343,7 +326,6 @@ struct Memory<'a> {
     sent: &'a mut Vec<Letter>,
 }
 
-/// A log in memory has no disk that could fill up or fail.
 const NO_DISK: &str = "a log in memory does not fail";
 
 impl Io for Memory<'_> {
@@ -370,7 +352,7 @@ impl Io for Memory<'_> {
         self.works.push_back((0, work));
     }
 
-    /// No member restarts here, so a state machine's view is not even written.
+    /// No member restarts here, so nothing is written.
     fn save(&mut self, state: UnsavedState) {
         self.own.push(Event::StateSaved(StateSaved { applied: state.applied, bytes: 0 }));
     }
@@ -379,7 +361,6 @@ impl Io for Memory<'_> {
         self.sent.push((to, Event::Received { from: self.id, message }));
     }
 
-    /// The receiver processes its messages in its next iteration.
     fn flush(&mut self) {}
 
     fn changed(&mut self, _: SoftState) {}
@@ -388,7 +369,7 @@ impl Io for Memory<'_> {
         unreachable!("members of one process keep their incarnation")
     }
 
-    /// All members stay connected. A removed member may have missed the entry that removed it.
+    /// A removed member may have missed the entry that removed it.
     fn peers(&mut self, peers: Peers) {
         let away = || Event::Rejected { by: self.id, reason: PeerRejection::Removed };
         self.sent.extend(peers.removed.into_iter().map(|removed| (removed, away())));
@@ -405,27 +386,19 @@ impl Io for Memory<'_> {
     fn hashes_differ(&mut self, _: Index, _: BTreeMap<NodeId, u64>) {}
 }
 
-/// Limits the rounds between two checks for client requests: several times what a command needs,
-/// and a fraction of a millisecond.
 const ROUNDS_MAX: usize = 32;
 
-/// A follower that the majority does not need runs once this many messages wait for it. One
-/// iteration for all of them costs little more than one for each message.
+/// A follower that the majority does not need runs once this many messages wait.
 const WAITING_MAX: usize = 8;
 
-/// The fewest entries that are purged at once: enough to make the check for them cheap, and few
-/// enough to fit into the processor's cache.
 const PURGE_ENTRIES: u64 = 1024;
 
-/// A log of this size is purged even if it holds fewer entries.
 const PURGE_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Round {
     Idle,
-    /// At least one member had work.
     Went,
-    /// In addition, a client received a response.
     Answered,
 }
 
@@ -475,7 +448,6 @@ impl<M: StateMachine> CallerRuns for Lender<M> {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Takes the clients' requests, and registers the waker for later ones.
     fn collect(&mut self, waker: &Waker) -> Inbox {
         if let Some(panic) = self.panic.take() {
             resume_unwind(panic);
@@ -497,9 +469,8 @@ impl<M: StateMachine> Cluster<M> {
         if self.nodes.is_empty() { Inbox::Stopping } else { found }
     }
 
-    /// Runs all members until none has work, or until other tasks should run first. These are above
-    /// all clients with new results: their next requests then reach the followers together with the
-    /// commit index.
+    /// Runs the members until they are idle or a client has a result. Its next request then travels
+    /// with the commit index.
     fn settle(&mut self) {
         let now = self.clock.now();
         for _ in 0..ROUNDS_MAX {
@@ -509,8 +480,7 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Runs the members for a client that is alone: the leader, a follower, and the leader again. A
-    /// follower that the majority does not need processes its commands in batches.
+    /// Runs the members for a lone client.
     fn serve(&mut self) {
         let now = self.clock.now();
         for _ in 0..ROUNDS_MAX {
@@ -531,8 +501,7 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Runs each member that has work, the leader first. A follower then receives all of the
-    /// leader's messages in one iteration, and the leader all responses in its next one.
+    /// Runs the leader first, so that a follower receives all its messages in one iteration.
     fn round(&mut self, now: Now) -> Round {
         let leader = self.leader();
         let others = (0..self.nodes.len()).filter(|at| Some(*at) != leader);
@@ -544,16 +513,14 @@ impl<M: StateMachine> Cluster<M> {
         round
     }
 
-    /// The first member that leads. A deposed leader may not know of the new one yet.
+    /// May be a deposed leader.
     fn leader(&self) -> Option<usize> {
         self.nodes.iter().position(LocalNode::leads)
     }
 
-    /// Runs a member if it has work, and delivers its messages.
     fn step(&mut self, at: usize, now: Now) -> Round {
         let round = self.nodes[at].step(now, &mut self.sent);
         for (to, event) in self.sent.drain(..) {
-            // A removed member that has stopped receives nothing more.
             if let Some(node) = self.nodes.iter_mut().find(|node| node.id() == to) {
                 node.driver.push(event);
             }
@@ -561,7 +528,6 @@ impl<M: StateMachine> Cluster<M> {
         round
     }
 
-    /// Drops members that have stopped. Purges long logs up to what all members have applied.
     fn tidy(&mut self) {
         self.nodes.retain(|node| node.driver.ended().is_none());
         let is_heavy = |node: &LocalNode<M>| PURGE_BYTES <= node.log.bytes();
@@ -585,8 +551,6 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Whether the loop must continue after a client has run the members, or must wake earlier than
-    /// planned. A follower's events can wait, unless a client waits for that follower.
     fn is_awaited(&self) -> bool {
         self.nodes.iter().any(|node| {
             let is_needed = node.leads() || node.driver.is_awaited();
@@ -599,8 +563,8 @@ impl<M: StateMachine> Cluster<M> {
         self.nodes.iter().map(next).min().unwrap_or(u64::MAX)
     }
 
-    /// Returns a new deadline for the loop's timer if it has to change. Most iterations only
-    /// postpone the deadline, and a loop that wakes too early finds nothing to do.
+    /// Returns the timer's new deadline, if any. A pending one is never postponed, since waking
+    /// early is harmless.
     fn arm(&mut self) -> Option<Instant> {
         let next_us = self.next_us();
         let has_passed = self.armed_us <= self.clock.monotonic_us();

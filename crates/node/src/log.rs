@@ -1,6 +1,4 @@
 //! The log as the member sees it.
-//!
-//! [`jangada_wal::Wal`] survives a crash. [`MemoryLog`] is for members that end with their process.
 
 use std::collections::VecDeque;
 
@@ -13,26 +11,25 @@ use jangada_wal::{
 use crate::entry_cache::bytes_of;
 use crate::member::{LogBatch, LogPurge, LogRead, RepairCommand, RepairResult};
 
-/// A log, for a runtime that drives a [`Member`](crate::Member) itself. To replace the log of a
-/// [`Node`](crate::Node), implement the simpler [`LogStore`](crate::LogStore).
+/// A log, for a runtime that drives a [`Member`](crate::Member) itself. A [`Node`](crate::Node)
+/// takes the simpler [`LogStore`](crate::LogStore).
 ///
-/// One thread makes all calls, one at a time, in the order of the member's effects.
+/// One thread makes all calls, in the order of the member's effects.
 pub trait Log: Send + 'static {
-    /// Persists a batch, which is durable on return.
+    /// Persists a batch durably.
     ///
     /// # Errors
-    /// If there is no space, which may be retried, or if the log is broken, which may not.
+    /// If the log is full, which may be retried, or broken.
     fn append(&mut self, batch: &LogBatch) -> Result<(), WalError>;
 
-    /// Reads entries back: at least the first requested one, or none if that is purged or
-    /// corrupted.
+    /// Reads at least the first requested entry, or none if that is purged or corrupted.
     ///
     /// # Errors
     /// If the log is broken.
     fn read(&mut self, read: &LogRead) -> Result<Vec<Entry>, WalError>;
 
-    /// Purges entries that are no longer needed, as far as `purge` and the log's segments allow.
-    /// Returns the log ID before the first retained entry.
+    /// Purges as far as `purge` and the log's segments allow. Returns the log ID before the first
+    /// retained entry.
     ///
     /// # Errors
     /// If the log is broken.
@@ -41,13 +38,12 @@ pub trait Log: Send + 'static {
     /// Carries out a repair command.
     ///
     /// # Errors
-    /// If there is no space, which may be retried, or if the log is broken, which may not.
+    /// If the log is full, which may be retried, or broken.
     fn repair(&mut self, command: &RepairCommand) -> Result<RepairResult, WalError>;
 }
 
 impl<D: Disk> Log for Wal<D> {
-    /// Splits a large batch into several batches of the log. A crash in between leaves a prefix
-    /// durable, of which nothing was acknowledged.
+    /// Splits a large batch. A crash in between leaves an unacknowledged prefix.
     fn append(&mut self, batch: &LogBatch) -> Result<(), WalError> {
         let mut rest = batch.entries.as_slice();
         let mut metadata = batch.metadata.clone();
@@ -105,8 +101,7 @@ impl<D: Disk> Log for Wal<D> {
     }
 }
 
-/// How far the log is purged. `trailing` is where its trailing part begins, and `bytes` what it
-/// retains.
+/// `trailing` is where the log's trailing part begins, and `bytes` what it retains.
 pub(crate) fn up_to(purge: &LogPurge, trailing: Index, bytes: u64) -> Index {
     let needed = purge.needed.filter(|(_, bytes_max)| bytes <= *bytes_max);
     let needed = needed.map_or(purge.up_to.index, |(index, _)| index);
@@ -126,7 +121,6 @@ pub fn last_time_ms<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<u64,
     Ok(entries.last().map_or(0, |entry| entry.header().time_ms))
 }
 
-/// How many of the entries fit into one batch of the log.
 fn one_batch(entries: &[Entry]) -> usize {
     let mut bytes = 0;
     let fits = entries.iter().take(BATCH_ENTRIES_MAX).take_while(|entry| {
@@ -136,10 +130,10 @@ fn one_batch(entries: &[Entry]) -> usize {
     fits.count()
 }
 
-/// Leaves room for the batch's headers, and exceeds the largest entry.
+/// Leaves room for headers, and exceeds the largest entry.
 const BATCH_ENTRY_BYTES_MAX: u64 = BATCH_BYTES_MAX / 4;
 
-/// A log in memory, which ends with its process.
+/// A log in memory.
 #[derive(Debug, Default)]
 pub struct MemoryLog {
     begins: LogId,
@@ -158,7 +152,6 @@ impl MemoryLog {
         self.entries.len()
     }
 
-    /// The log ID before its first entry.
     pub(crate) fn begins(&self) -> LogId {
         self.begins
     }
@@ -173,7 +166,6 @@ impl MemoryLog {
         self.begins
     }
 
-    /// Appends a batch without copying its entries.
     pub(crate) fn put(&mut self, batch: LogBatch) {
         if let Some(reset) = &batch.reset {
             *self = MemoryLog { begins: reset.0, ..MemoryLog::default() };
@@ -224,7 +216,6 @@ impl Log for MemoryLog {
         Ok(self.purge_through(up_to(purge, trailing, self.bytes)))
     }
 
-    /// Entries in memory are never corrupted.
     fn repair(&mut self, command: &RepairCommand) -> Result<RepairResult, WalError> {
         Ok(match command {
             RepairCommand::Repair(_) => RepairResult::Missing(0),

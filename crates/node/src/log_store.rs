@@ -1,13 +1,9 @@
 //! A log in an application's own storage.
 //!
-//! The application implements [`LogStore`], a map from indexes to bytes with one record next to it.
-//! [`StoredLog`] keeps the rules of the Raft log on top of it. `docs/log-format.md` describes the
-//! record.
-//!
 //! Invariants:
 //! 1. The store holds exactly the entries that its record names.
-//! 2. The state in memory changes only after the store has accepted the write, so that a write to a
-//!    full disk can be retried.
+//! 2. The state in memory changes only after the store has accepted the write, so that it can be
+//!    retried.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -21,39 +17,36 @@ use jangada_wal::{Identity, LastApplied, Recovered, Report, WalError};
 use crate::log::{Log, up_to};
 use crate::member::{LogBatch, LogPurge, LogRead, RepairCommand, RepairResult};
 
-/// Storage for a member's Raft log, in place of the built-in write-ahead log: see
-/// [`Config::log_store`](crate::Config::log_store).
+/// Your own storage for the Raft log: see [`Config::log_store`](crate::Config::log_store).
 ///
-/// A store holds entries by index, and one *record* with the term, the vote and the log's bounds.
-/// Both are opaque bytes with checksums.
+/// It holds entries by index, and one *record* with the term, the vote and the log's bounds. Both
+/// are opaque, checksummed bytes.
 ///
 /// # Contract
 ///
 /// - A [`LogWrite`] is **atomic**: after a crash, the store shows all of it or none of it.
-/// - It is **durable** when [`LogStore::write`] returns. The member sends its vote or acknowledges
-///   the entries right afterwards. A store that forgets such a write can lose committed commands.
+/// - It is **durable** when [`LogStore::write`] returns. Otherwise committed commands can be lost.
 /// - Reads return what the last successful write has left.
-/// - A store belongs to one member. If it loses *everything*, the peers that have met the member
-///   reject it, and it must be added as a new one. Never restore an older copy.
+/// - A store belongs to one member. Never restore an older copy. If it loses *everything*, add the
+///   member as a new one.
 ///
-/// One thread makes all calls, one at a time. They may block: heartbeats continue on another
-/// thread, and new entries gather for the next write.
+/// One thread makes all calls. They may block without delaying heartbeats.
 ///
 /// # Errors
 ///
-/// A write that fails with [`ErrorKind::StorageFull`] or [`ErrorKind::QuotaExceeded`] must have
-/// changed nothing, and is retried each second. While the member starts, any error is returned as
+/// A write that fails with [`ErrorKind::StorageFull`] or [`ErrorKind::QuotaExceeded`] must change
+/// nothing, and is retried each second. At the start, any error is returned as
 /// [`NodeError::LogStore`](crate::NodeError::LogStore). Afterwards, any other error or a corrupted
-/// entry **ends the process**, because the state of the storage is unknown.
+/// entry **ends the process**.
 pub trait LogStore: Send + 'static {
-    /// The record of the last write; `None` if there has been no write.
+    /// The record of the last write, if any.
     ///
     /// # Errors
     /// If the storage fails.
     fn record(&mut self) -> io::Result<Option<Bytes>>;
 
-    /// The bytes of the entry at this index; `None` if there is none. The member reads all entries
-    /// once when it starts, and later only those that are no longer in its memory.
+    /// The entry at this index, if any. All entries are read at the start, and later only uncached
+    /// ones.
     ///
     /// # Errors
     /// If the storage fails.
@@ -75,19 +68,19 @@ pub struct LogWrite<'a> {
 }
 
 impl LogWrite<'_> {
-    /// The indexes of the entries to remove first: a prefix or a suffix of the log. Mostly empty.
+    /// The indexes to remove first: a prefix or a suffix of the log, often empty.
     #[must_use]
     pub fn remove(&self) -> Range<u64> {
         self.remove.clone()
     }
 
-    /// The entries to insert, each with its index. The indexes are consecutive, and follow the last
-    /// entry that remains. An entry has at most 64 MiB, and a clone shares its memory.
+    /// The entries to insert, with consecutive indexes after the last remaining entry. Each is at
+    /// most 64 MiB.
     pub fn entries(&self) -> impl Iterator<Item = (u64, &Bytes)> {
         self.entries.iter().map(|entry| (entry.log_id().index.0, entry.bytes()))
     }
 
-    /// The new record: a few hundred bytes, in a cluster of a few members.
+    /// The new record, typically a few hundred bytes.
     #[must_use]
     pub fn record(&self) -> &Bytes {
         &self.record
@@ -96,7 +89,6 @@ impl LogWrite<'_> {
 
 const RECORD_VERSION: u16 = 1;
 
-/// All that a log holds in addition to its entries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Record {
     identity: Identity,
@@ -156,12 +148,10 @@ impl Record {
         })
     }
 
-    /// The indexes of the entries after this one.
     fn after(&self, index: Index) -> Range<u64> {
         index.0 + 1..self.last.0 + 1
     }
 
-    /// The same log without entries, after a snapshot.
     fn reset(&self, base: LogId, configuration: &Configuration) -> Record {
         let configuration = encode_configuration(configuration).into();
         Record { base, last: base.index, configuration, ..self.clone() }
@@ -187,24 +177,20 @@ fn read_entry(store: &mut dyn LogStore, index: u64) -> io::Result<Entry> {
     Ok(entry)
 }
 
-/// A [`Log`] in a [`LogStore`].
 pub(crate) struct StoredLog {
     store: Box<dyn LogStore>,
     record: Record,
-    /// The term and the size in bytes of each entry, so that a purge reads none.
+    /// Each entry's term and size, so that a purge reads none.
     entries: VecDeque<(Term, u64)>,
     bytes: u64,
-    /// The encoded configurations among the entries.
     configurations: Vec<(Index, Bytes)>,
 }
 
 impl StoredLog {
-    /// Whose log the store holds; `None` if it is empty.
     pub(crate) fn owner(store: &mut dyn LogStore) -> io::Result<Option<Identity>> {
         store.record()?.map(|bytes| Ok(Record::decode(&bytes)?.identity)).transpose()
     }
 
-    /// Writes an empty log to an empty store.
     pub(crate) fn create(
         store: &mut dyn LogStore,
         identity: Identity,
@@ -221,7 +207,7 @@ impl StoredLog {
         store.write(&LogWrite { remove: 0..0, entries: &[], record: record.encode() })
     }
 
-    /// Reads and verifies the whole log. Also returns the time of its last entry, or 0.
+    /// Also returns the time of the last entry, or 0.
     pub(crate) fn open(
         mut store: Box<dyn LogStore>,
         last_applied: &LastApplied,
@@ -231,7 +217,7 @@ impl StoredLog {
         let (entries, configurations) = Default::default();
         let mut log = StoredLog { store, record, entries, bytes: 0, configurations };
         let (mut recovered, mut time_ms) = log.scan()?;
-        // A crash came between the installation of a snapshot and the reset of the log.
+        // A crash came between installing a snapshot and resetting the log.
         let LastApplied { applied, configuration } = last_applied;
         let holds = recovered.range.term_at(applied.index) == Some(applied.term);
         if !holds && log.record.base.index <= applied.index {
@@ -280,7 +266,6 @@ impl StoredLog {
         Ok((recovered, time_ms))
     }
 
-    /// The bytes of its entries.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }

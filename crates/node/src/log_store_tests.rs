@@ -1,4 +1,4 @@
-//! The rules of the log on top of a store: after each change, a reopened log must agree.
+//! After each change, a reopened log must agree.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -73,7 +73,6 @@ fn batch(after: u64, term: u64, last: u64) -> LogBatch {
     }
 }
 
-/// Entries 1 to 5 of term 1.
 fn filled() -> (Store, StoredLog) {
     let mut store = Store::default();
     let identity = Identity { cluster: 1, member: 2, incarnation: 3, group: 4 };

@@ -1,5 +1,4 @@
-//! The member's private metadata, which its log keeps in addition to the entries: the incarnations
-//! of its peers, and its quarantine.
+//! The member's private metadata, which its log stores.
 //!
 //! | bytes | metadata of version 2 |
 //! |---|---|
@@ -7,18 +6,15 @@
 //! | 2..26 | the quarantine: index, own hash, hash of the majority |
 //! | 26.. | the incarnations of the peers, encoded as metadata of version 1 |
 //!
-//! Without a quarantine, the metadata consists of the peers' incarnations alone, which is version
-//! 1.
+//! Version 1, used without a quarantine, holds only the incarnations.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;
 
 use crate::applied_state::{MetadataError, PeerIncarnations};
 
-/// The version of metadata that holds a quarantine.
 const QUARANTINED: u16 = 2;
 
-/// The bytes of the version and the quarantine.
 const QUARANTINE_BYTES: usize = 2 + 24;
 
 /// Why a member is quarantined.
@@ -37,8 +33,7 @@ pub struct Quarantine {
 pub struct MemberMetadata {
     /// The incarnation IDs of its peers.
     pub peer_incarnations: PeerIncarnations,
-    /// Why the member serves no requests until a snapshot replaces its state. A restart does not
-    /// end a quarantine.
+    /// The quarantine, which survives a restart.
     pub quarantine: Option<Quarantine>,
 }
 
@@ -57,10 +52,10 @@ impl MemberMetadata {
         bytes.freeze()
     }
 
-    /// Decodes metadata. No bytes at all stand for empty metadata.
+    /// Decodes metadata. Empty input yields the default.
     ///
     /// # Errors
-    /// If the bytes are not metadata of a known version.
+    /// If the bytes are malformed or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<MemberMetadata, MetadataError> {
         if !bytes.starts_with(&QUARANTINED.to_le_bytes()) {
             let peer_incarnations = PeerIncarnations::decode(bytes)?;
@@ -68,8 +63,6 @@ impl MemberMetadata {
         }
         let split = bytes.split_at_checked(QUARANTINE_BYTES);
         let (head, met) = split.ok_or(MetadataError::Length(bytes.len()))?;
-        // The peers' incarnations begin with a version even if there are none, so nothing means
-        // truncated.
         if met.is_empty() {
             return Err(MetadataError::Length(bytes.len()));
         }

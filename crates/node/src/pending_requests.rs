@@ -1,5 +1,4 @@
-//! The event loop's side of the client [`Handle`]s. A custom runtime that steps a
-//! [`Member`](crate::Member) creates its own.
+//! The event loop's side of the client [`Handle`]s.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -9,7 +8,7 @@ use crate::machine::StateMachine;
 use crate::member::{Effect, Event, Status};
 use crate::queries::MachineQuery;
 
-/// The loop's side of all handles to one member. When it is dropped, requests in flight fail with
+/// The loop's side of a member's handles. Dropping it fails requests in flight with
 /// [`ProposeError::Stopped`](crate::ProposeError).
 pub struct PendingRequests<M: StateMachine> {
     shared: Arc<Shared<M>>,
@@ -17,9 +16,7 @@ pub struct PendingRequests<M: StateMachine> {
 }
 
 impl<M: StateMachine> PendingRequests<M> {
-    /// Creates both sides. `boot_id` names this run of the process and must never have been used
-    /// before. `group` is the group whose log the member keeps, and `status` the member's present
-    /// status.
+    /// Creates this side and its first handle. `boot_id` must be unique to this run of the process.
     #[must_use]
     pub fn new(boot_id: u64, group: u64, status: Status) -> (PendingRequests<M>, Handle<M>) {
         let handle = Handle::new(boot_id, group, status);
@@ -27,12 +24,12 @@ impl<M: StateMachine> PendingRequests<M> {
         (PendingRequests { shared, answers: Answers::default() }, handle)
     }
 
-    /// Moves all client requests since the last call into `events`, in order.
+    /// Moves new client requests into `events`, in order.
     pub fn take(&mut self, events: &mut Vec<Event>) {
         self.collect(events, Waker::noop());
     }
 
-    /// The sequence number of the last proposal of any handle; 0 before the first.
+    /// The last proposal's sequence number, or 0.
     #[must_use]
     pub fn proposed_last(&self) -> u64 {
         self.shared.proposed_last()
@@ -42,7 +39,6 @@ impl<M: StateMachine> PendingRequests<M> {
         self.shared.is_awaited()
     }
 
-    /// As [`PendingRequests::take`]. If there are no requests, registers the waker.
     pub(crate) fn collect(&mut self, events: &mut Vec<Event>, waker: &Waker) -> Inbox {
         self.shared.take(events, waker)
     }
@@ -84,12 +80,11 @@ impl<M: StateMachine> PendingRequests<M> {
         &self.shared
     }
 
-    /// As [`PendingRequests::answer`], but leaves the queries to a worker.
     pub(crate) fn answer_later(&mut self, status: Status, queries: &mut Vec<MachineQuery<M>>) {
         self.shared.answer(&mut self.answers, status, |query, _| queries.push(query));
     }
 
-    /// Sends the kept responses to the clients, and publishes the member's status after its step.
+    /// Sends the kept responses, and publishes the status.
     pub fn answer(&mut self, machine: &M, status: Status) {
         self.shared
             .answer(&mut self.answers, status, |query, context| query(Ok((machine, context))));

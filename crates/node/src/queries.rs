@@ -1,7 +1,4 @@
-//! Queries of the state machine: their read levels, and their futures.
-//!
-//! A query waits in a batch of reads until the member has reached its level. It then runs where the
-//! state machine runs, or on a reader ([`crate::Readers`]), and responds to its client from there.
+//! Queries of the state machine.
 
 use std::future::Future;
 use std::marker::PhantomData;
@@ -19,11 +16,10 @@ use crate::machine::StateMachine;
 use crate::member::Status;
 use crate::spans::RequestSpan;
 
-/// Limits the queries of a member that wait or run: far more than it has clients, yet their
-/// closures stay within megabytes.
+/// Bounds the memory of waiting and running queries.
 const QUERIES_MAX: usize = 1 << 16;
 
-/// How new the state must be that a query sees. At every level, it sees only committed commands.
+/// How new the state that a query sees must be. It never sees uncommitted commands.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ReadLevel {
     /// The state includes every write that any member acknowledged before the read began (thesis
@@ -33,7 +29,7 @@ pub enum ReadLevel {
     /// highest index it has seen ([`ReadContext::applied`], [`Handle::applied_index`]) reads its
     /// own writes on any member, and never goes back in time.
     ///
-    /// `AtLeast(Index(0))` accepts any state, even the empty one of a member that has just started.
+    /// `AtLeast(Index(0))` accepts any state, even an empty one.
     AtLeast(Index),
     /// This member's present state, which may be stale: see [`ReadContext::leader_contact_age`].
     /// It includes everything that this member has acknowledged or shown before.
@@ -51,16 +47,14 @@ pub struct ReadContext {
     /// The last entry that the state includes. A [live](crate::ReaderKind::Live) reader may see
     /// later ones, too.
     pub applied: Index,
-    /// The highest index that the member knew to be committed. If it is above `applied`, the state
-    /// machine lags.
+    /// The highest index known to be committed.
     pub commit: Index,
-    /// How long before the query began the member last received a heartbeat or entries from its
-    /// leader. On a leader: how long before a quorum last responded, which it checks with each
-    /// heartbeat. `None` if the member has known no leader since it started.
+    /// The time since the leader's last heartbeat or entries. On a leader: since a quorum last
+    /// responded. `None` before any leader is known.
     ///
     /// This estimates staleness, and guarantees nothing: that leader may have been deposed.
     pub leader_contact_age: Option<Duration>,
-    /// How often a snapshot has replaced the state. Readers of an earlier state are obsolete.
+    /// Detects readers whose state a snapshot has replaced.
     pub(crate) snapshots_installed: u64,
 }
 
@@ -75,34 +69,27 @@ impl ReadContext {
         }
     }
 
-    /// The context for a query that has waited for its thread.
     pub(crate) fn after(self, waited: Duration) -> ReadContext {
         ReadContext { leader_contact_age: self.leader_contact_age.map(|age| age + waited), ..self }
     }
 }
 
-/// A query that needs the state machine, or the reason why it does not get it.
 pub(crate) type MachineQuery<M> = Box<dyn FnOnce(Result<(&M, ReadContext), ReadError>) + Send>;
 
-/// What waits in a batch of reads.
 pub(crate) enum Query<M> {
     Machine(MachineQuery<M>),
-    /// Passes the query on to a thread with a reader.
     Reader(Box<dyn FnOnce(Result<ReadContext, ReadError>) + Send>),
 }
 
-/// The result of a query, or its panic.
 type Outcome<T> = Result<std::thread::Result<T>, ReadError>;
 
-/// Responds to the client of a query. If it is dropped before, the member has stopped.
+/// Dropping it without a response reports that the member has stopped.
 pub(crate) struct QueryResponder<T> {
     responder: Option<Responder<Outcome<T>>>,
-    /// Counts the query towards [`QUERIES_MAX`].
     _permit: Option<Arc<()>>,
 }
 
 impl<T> QueryResponder<T> {
-    /// Whether the client has dropped its future.
     pub(crate) fn is_cancelled(&self) -> bool {
         self.responder.as_ref().is_none_or(Responder::is_abandoned)
     }
@@ -111,7 +98,7 @@ impl<T> QueryResponder<T> {
         self.responder.take().expect("a query has one response").answer(outcome);
     }
 
-    /// A query only reads the state machine, so its panic leaves the state intact.
+    /// A query only reads, so its panic leaves the state intact.
     fn into_query<M>(
         self,
         query: impl FnOnce(&M, ReadContext) -> T + Send + 'static,
@@ -139,8 +126,7 @@ impl<T> Drop for QueryResponder<T> {
 }
 
 impl<M: StateMachine> Handle<M> {
-    /// Runs a query on the state machine, linearizably: [`Handle::read_at`] with
-    /// [`ReadLevel::Linearizable`].
+    /// Runs a query with [`ReadLevel::Linearizable`]. See [`Handle::read_at`].
     pub fn read<T: Send + 'static>(
         &self,
         query: impl FnOnce(&M) -> T + Send + 'static,
@@ -183,8 +169,7 @@ impl<M: StateMachine> Handle<M> {
         self.admit(level, |responder| Query::Machine(responder.into_query(query)))
     }
 
-    /// The last entry that this member has applied. After a proposal has succeeded here, this index
-    /// covers its command.
+    /// The last applied entry. It covers every proposal that has succeeded here.
     #[must_use]
     pub fn applied_index(&self) -> Index {
         self.with_status(|status| status.applied_state.applied.index)
@@ -207,7 +192,6 @@ impl<M: StateMachine> Handle<M> {
         read
     }
 
-    /// Runs a query on the present state, on behalf of a query that was admitted already.
     pub(crate) fn read_admitted<T: Send + 'static>(
         &self,
         query: impl FnOnce(&M, ReadContext) -> T + Send + 'static,
@@ -219,11 +203,10 @@ impl<M: StateMachine> Handle<M> {
     }
 }
 
-/// A query in flight, from the call on.
+/// A query in flight, even before it is polled.
 ///
 /// # Cancel safety
-/// Dropping this cancels the query unless it has begun. A query that has begun runs to its end, and
-/// its result is dropped.
+/// Dropping this cancels the query unless it has begun.
 pub struct Read<M: StateMachine, T> {
     response: ResponseFuture<Outcome<T>>,
     machine: PhantomData<fn() -> M>,
@@ -237,7 +220,7 @@ impl<M: StateMachine, T> Read<M, T> {
         (Read { response, machine: PhantomData, span: RequestSpan::default() }, responder)
     }
 
-    /// Blocks the calling thread until the query has its result.
+    /// Blocks until the query has its result.
     ///
     /// # Errors
     /// As the future.

@@ -1,5 +1,4 @@
-//! Queries that run while entries are applied: a pool of threads, each with a reader that the state
-//! machine has handed out.
+//! A pool of threads for queries that run while entries are applied.
 //!
 //! Invariants:
 //! 1. A query enters the pool's queue only once the member has reached its read level.
@@ -28,12 +27,11 @@ pub enum ReaderKind {
     Live,
 }
 
-/// Runs queries on readers of type `R`, while the member applies entries. See [`Handle::readers`].
+/// Runs queries on readers of type `R`. See [`Handle::readers`].
 ///
 /// Cheap to clone. The threads end when all clones are dropped and their queries are done.
 pub struct Readers<M: StateMachine, R> {
     handle: Handle<M>,
-    /// The member's limit for queries bounds this queue.
     jobs: mpsc::Sender<Job<M, R>>,
 }
 
@@ -46,8 +44,8 @@ impl<M: StateMachine, R> Clone for Readers<M, R> {
 }
 
 impl<M: StateMachine> Handle<M> {
-    /// Starts `threads` threads for queries that must not delay writes. Each runs one query at a
-    /// time on its own reader, and further queries wait in order.
+    /// Starts threads for queries that must not delay writes. Each runs one query at a time on its
+    /// own reader.
     ///
     /// `open` creates a reader. It runs like a query of [`Handle::read_at`], so keep it short.
     ///
@@ -101,8 +99,8 @@ impl<M: StateMachine> Handle<M> {
 }
 
 impl<M: StateMachine, R: Send + 'static> Readers<M, R> {
-    /// Runs a query on a reader, once the member has reached `level` and a thread is free. A panic
-    /// of the query, or of creating its reader, resumes in the caller that waits for the result.
+    /// Runs a query on a reader, once the member has reached `level`. A panic resumes in the
+    /// caller.
     pub fn read_at<T: Send + 'static>(
         &self,
         level: ReadLevel,
@@ -115,7 +113,6 @@ impl<M: StateMachine, R: Send + 'static> Readers<M, R> {
                     Ok(reached) => (reached, Instant::now()),
                     Err(error) => return responder.respond(Err(error)),
                 };
-                // If no thread is left, the dropped responder reports a stop.
                 let _ = jobs.send(Box::new(move |thread| {
                     if responder.is_cancelled() {
                         return;
@@ -135,14 +132,13 @@ struct ReaderThread<M: StateMachine, R> {
     handle: Handle<M>,
     kind: ReaderKind,
     open: Arc<dyn Fn(&M) -> R + Send + Sync>,
-    /// With the state of which it was created.
     reader: Option<(R, ReadContext)>,
 }
 
 impl<M: StateMachine, R: Send + 'static> ReaderThread<M, R> {
     fn run(mut self, queue: &Mutex<mpsc::Receiver<Job<M, R>>>) {
         if self.kind == ReaderKind::Live {
-            // Otherwise the first query could wait for a batch. It also meets any failure again.
+            // Otherwise the first query could wait for a batch.
             self.reader = catch_unwind(AssertUnwindSafe(|| self.open())).ok().and_then(Result::ok);
         }
         loop {
@@ -161,8 +157,7 @@ impl<M: StateMachine, R: Send + 'static> ReaderThread<M, R> {
         self.handle.read_admitted(move |machine, context| (open(machine), context)).wait()
     }
 
-    /// `reached` is the member's state when the query entered the queue, at `since`. A query that
-    /// panics takes its reader with it.
+    /// `reached` is the member's state when the query was queued, at `since`.
     fn query<T>(
         &mut self,
         reached: ReadContext,

@@ -1,10 +1,7 @@
-//! Files with the saved states of state machines that persist nothing themselves.
+//! The files with the saved states of state machines that persist nothing.
 //!
-//! Responsible for the files: a crash at any point leaves the old one or the new one. Not
-//! responsible for when a state is saved, which the member decides.
-//!
-//! A file is named `state-` and the index it covers, in 16 hexadecimal digits. All numbers in it
-//! are little-endian, checksums are CRC-32C:
+//! A file is named `state-` and its index in 16 hexadecimal digits. Numbers are little-endian, and
+//! checksums are CRC-32C:
 //!
 //! | bytes | field |
 //! |---|---|
@@ -18,8 +15,8 @@
 //! | 44..48 | checksum of bytes 0..44 |
 //! | 48.. | the node's record, then the state machine's state |
 //!
-//! The node writes the file under a temporary name, syncs it and renames it. It removes older files
-//! once the directory is synced. After a crash, the next save overwrites the temporary file.
+//! A file is synced under a temporary name and then renamed, so a crash leaves the old state or the
+//! new one.
 //!
 //! A corrupted file is reported and never skipped: the log may begin after an older file's state.
 
@@ -37,21 +34,21 @@ const HEADER_BYTES: usize = 48;
 const PREFIX: &str = "state-";
 const UNFINISHED: &str = "state-unfinished";
 
-/// The state of a state machine as of an applied entry.
+/// A state as of an applied entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SavedState {
-    /// The index of the last entry that the state covers.
+    /// The last entry covered.
     pub applied: Index,
     /// The node's record as of that entry.
     pub record: Bytes,
-    /// The bytes that the state machine has written: [`crate::StateMachine::save`].
+    /// The bytes from [`crate::StateMachine::save`].
     pub state: Bytes,
 }
 
-/// The state of a state machine as of an applied entry, perhaps not written yet.
+/// A state that may not be serialised yet.
 #[derive(Debug)]
 pub struct UnsavedState {
-    /// The index of the last entry that the state covers.
+    /// The last entry covered.
     pub applied: Index,
     /// The node's record as of that entry.
     pub record: Bytes,
@@ -60,8 +57,7 @@ pub struct UnsavedState {
 }
 
 impl UnsavedState {
-    /// Writes the state as bytes. This may take long, so call it on another thread than the
-    /// member's.
+    /// Serialises the state. This may take long, so avoid the member's thread.
     #[must_use]
     pub fn write(self) -> SavedState {
         let UnsavedState { applied, record, state } = self;
@@ -72,9 +68,9 @@ impl UnsavedState {
 /// A state was saved and is durable.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct StateSaved {
-    /// The index of the last entry that the state covers.
+    /// The last entry covered.
     pub applied: Index,
-    /// The size of the state machine's state, in bytes.
+    /// The state's size.
     pub bytes: u64,
 }
 
@@ -91,7 +87,7 @@ pub enum SavedError {
         /// What is wrong with it.
         what: &'static str,
     },
-    /// The file has a version that this program does not support.
+    /// The file's version is not supported.
     Version {
         /// The file's name.
         name: String,
@@ -141,11 +137,11 @@ impl SavedState {
         StateSaved { applied: self.applied, bytes: self.state.len() as u64 }
     }
 
-    /// Saves the state in the directory. On return, it is durable and older files are removed.
+    /// Saves the state durably, and removes older files.
     ///
     /// # Errors
-    /// If the disk is full ([`io::ErrorKind::StorageFull`]): the previous state remains, and the
-    /// call may be retried. Any other error means a broken disk.
+    /// [`io::ErrorKind::StorageFull`] keeps the previous state and may be retried. Any other error
+    /// means a broken disk.
     pub fn save<D: Disk>(&self, disk: &D) -> io::Result<()> {
         match disk.remove(UNFINISHED) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -170,7 +166,7 @@ impl SavedState {
         disk.sync_directory()
     }
 
-    /// Reads the newest state in the directory; `None` if there is none.
+    /// Reads the newest state, if there is one.
     ///
     /// # Errors
     /// If the file is corrupted, cannot be read, or has an unknown version.

@@ -1,6 +1,5 @@
-//! Snapshots of a state machine (§7): a view that is read in chunks while applying continues, and a
-//! stage that receives them. Both are separate from the state machine, so that another thread can
-//! work on them.
+//! Snapshots (§7): a view that is read in chunks while applying continues, and a stage that
+//! receives them. Another thread may work on both.
 //!
 //! Invariants of all implementations:
 //! 1. A view shows one applied index, whatever is applied while it is read.
@@ -14,18 +13,16 @@ use jangada_raft::Index;
 /// Which snapshots a state machine supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotSupport {
-    /// The log on disk is never purged. This suits state machines that are rebuilt at each start. A
-    /// persistent one causes a [`crate::StartupWarning`]: if its log ever loses its first entries,
-    /// no new member can catch up.
+    /// The log is never purged. This suits state machines that are rebuilt at each start. A
+    /// persistent one causes a [`crate::StartupWarning`].
     None,
     /// The state machine persists nothing, and its whole state can be written as bytes: by
     /// [`crate::StateMachine::save`], or by [`crate::StateMachine::view`] for a large one, and back
     /// by [`crate::StateMachine::load`]. The node keeps the bytes in a file and purges the log up
     /// to it. A state above 1 GiB cannot be sent to other members.
     Whole,
-    /// The state machine persists its state, offers views that are read in chunks, and stages
-    /// received chunks: [`crate::StateMachine::snapshot`], [`crate::StateMachine::stage`] and
-    /// [`crate::StateMachine::installed`].
+    /// The state machine persists its state, and implements [`crate::StateMachine::snapshot`],
+    /// [`crate::StateMachine::stage`] and [`crate::StateMachine::installed`].
     Streamed,
 }
 
@@ -33,7 +30,7 @@ pub enum SnapshotSupport {
 /// [`crate::StateMachine::view`].
 pub type StateView = Box<dyn FnOnce(&mut Vec<u8>) + Send>;
 
-/// The whole state of a state machine, as bytes or as a view that is still to be written.
+/// A whole state, as bytes or as an unwritten view.
 pub struct WholeState(Written);
 
 enum Written {
@@ -42,7 +39,7 @@ enum Written {
 }
 
 impl WholeState {
-    /// The present state: a view if the state machine offers one, otherwise bytes.
+    /// Takes a view if the state machine offers one, otherwise bytes.
     pub fn of<M: crate::StateMachine>(machine: &M) -> WholeState {
         WholeState(match machine.view() {
             Some(view) => Written::View(view),
@@ -54,7 +51,7 @@ impl WholeState {
         })
     }
 
-    /// The state as bytes. This may take long if a view has to be written.
+    /// The state as bytes. Writing a view may take long.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         match self.0 {
@@ -83,10 +80,9 @@ impl std::fmt::Debug for WholeState {
     }
 }
 
-/// The state of a state machine as of one applied index, read in chunks.
+/// The state as of one applied index, read in chunks.
 pub trait SnapshotReader: Send {
-    /// The node's encoded applied state as of that index: what [`crate::StateMachine::end_batch`]
-    /// received with the batch that ended there.
+    /// What [`crate::StateMachine::end_batch`] received for that index.
     fn applied_state(&self) -> Bytes;
 
     /// Whether the first chunk continues after the token that [`crate::StateMachine::snapshot`]
@@ -104,32 +100,31 @@ pub trait SnapshotReader: Send {
 /// A part of a snapshot. The receiver gets exactly the chunks that the reader returned.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Chunk {
-    /// The state machine's own bytes. Only a last chunk may be empty.
+    /// The state machine's bytes. Only the last chunk may be empty.
     pub bytes: Bytes,
-    /// Where a transfer that breaks after this chunk can resume: a token of the state machine, at
-    /// most [`RESUME_BYTES_MAX`] bytes.
+    /// A token for resuming after this chunk, of at most [`RESUME_BYTES_MAX`] bytes.
     pub resume: Bytes,
     /// Whether this is the last chunk.
     pub is_last: bool,
 }
 
-/// Limits a chunk: the largest value that a command can hold, and some room.
+/// The most bytes of a chunk.
 pub const CHUNK_BYTES_MAX: usize = 63 << 20;
 
-/// Limits a resume token: a few numbers and a key.
+/// The most bytes of a resume token.
 pub const RESUME_BYTES_MAX: usize = 4 << 10;
 
 /// Receives a snapshot while the state machine keeps its present state. If it is dropped before it
 /// is done, nothing of it remains visible.
 ///
-/// After each command ([`SnapshotStage::push`], [`SnapshotStage::finish`]), [`SnapshotStage::step`]
-/// is called until it returns [`StepResult::Done`]. Only then does the next command follow.
+/// After each [`SnapshotStage::push`] or [`SnapshotStage::finish`], [`SnapshotStage::step`] is
+/// called until it returns [`StepResult::Done`].
 pub trait SnapshotStage: Send {
-    /// Takes the next chunk, in the order in which the reader returned them.
+    /// Takes the next chunk.
     fn push(&mut self, chunk: Bytes);
 
-    /// All chunks have arrived. Makes the staged state and the node's `applied_state` the
-    /// state machine's durable state, in one step. Nothing is applied in the meantime.
+    /// Atomically makes the staged state and `applied_state` the durable state. Nothing is applied
+    /// in the meantime.
     fn finish(&mut self, applied: Index, applied_state: Bytes);
 
     /// Does a part of the work.
@@ -146,7 +141,7 @@ pub enum StepResult {
     More,
     /// More can be done after this many microseconds.
     Wait(u64),
-    /// The command is carried out: the chunk is staged, or the whole state is durable.
+    /// The chunk is staged, or the whole state is durable.
     Done,
 }
 
@@ -154,14 +149,13 @@ pub enum StepResult {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// The state machine has no snapshot at present. The member retries later.
+    /// There is no snapshot at present. The member retries later.
     Unavailable,
-    /// The state machine does not understand the received bytes, for the reason given. The member
-    /// gives the transfer up.
+    /// The received bytes are invalid. The member aborts the transfer.
     Invalid(String),
-    /// The disk is full. The member gives the transfer up and retries later.
+    /// The disk is full. The member retries later.
     Full,
-    /// The state machine's own data is corrupted, as described. The process must stop.
+    /// The state machine's own data is corrupted. The process must stop.
     Broken(String),
 }
 

@@ -1,7 +1,6 @@
 //! `tracing` spans of clients' requests.
 //!
-//! They have the level trace, since there is one for each request. While that is off, a span is an
-//! empty pointer: it allocates nothing, and hardly enlarges the future that holds it.
+//! A disabled span allocates nothing and hardly enlarges its future.
 
 use std::fmt::Debug;
 use std::task::Poll;
@@ -12,8 +11,6 @@ use tracing::{Level, Span, trace_span};
 
 use crate::queries::ReadLevel;
 
-/// Lasts from a request's call until its client has the result, or drops the future. Its parent is
-/// the caller's current span.
 #[derive(Default)]
 pub(crate) struct RequestSpan(Option<Box<Span>>);
 
@@ -38,7 +35,6 @@ impl RequestSpan {
         RequestSpan::of(|| trace_span!(target: "jangada::request", "read", ?level, error = Empty))
     }
 
-    /// Ends the span once the request has its result.
     #[inline]
     pub(crate) fn observe<T, E: Debug>(&mut self, poll: &Poll<Result<T, E>>) {
         if let Poll::Ready(result) = poll

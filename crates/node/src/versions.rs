@@ -1,13 +1,13 @@
-//! The two versions that gate a rolling upgrade: this library's feature level, and the command
-//! version of the application.
+//! The two versions that gate a rolling upgrade: the library's feature level and the application's
+//! command version.
 //!
-//! Handshakes, version entries and the applied state carry both in one number. Builds that know
-//! only feature levels read a raised command version as a level that they do not support, and stop.
+//! Both are encoded in one number. Builds that know only feature levels read a raised command
+//! version as an unsupported level, and stop.
 
 use crate::machine::StateMachine;
 
-/// The feature level of this program. Each format or command that earlier programs do not
-/// understand raises it by one. It is used only once the cluster version has reached that level.
+/// This program's feature level. Each new format or command raises it, and is used only once the
+/// cluster has reached that level.
 pub const FEATURE_LEVEL: u16 = 1;
 
 /// The highest [`StateMachine::COMMAND_VERSION`], since it is encoded in one byte.
@@ -47,7 +47,6 @@ impl Versions {
         Versions { feature_level: encoded & 0xff, commands: (encoded >> 8) + 1 }
     }
 
-    /// What both support.
     pub(crate) fn common(self, other: Versions) -> Versions {
         Versions {
             feature_level: self.feature_level.min(other.feature_level),
@@ -55,7 +54,6 @@ impl Versions {
         }
     }
 
-    /// The higher of each version.
     pub(crate) fn raised(self, other: Versions) -> Versions {
         Versions {
             feature_level: self.feature_level.max(other.feature_level),
@@ -64,7 +62,6 @@ impl Versions {
     }
 }
 
-/// Whether a program can run in a cluster. Both numbers are encoded [`Versions`].
 pub(crate) fn supports(program: u16, cluster: u16) -> bool {
     let cluster = Versions::decode(cluster);
     Versions::decode(program).common(cluster) == cluster

@@ -1,5 +1,4 @@
-//! The worker: a thread that runs a member's state machine and its queries, so that the member's
-//! own thread never waits for them.
+//! A thread that runs the state machine and its queries, so that the member never waits for them.
 //!
 //! A job holds all queries that wait and then one task, so that neither starves the other.
 
@@ -13,11 +12,10 @@ use crate::machine::StateMachine;
 use crate::member::{Event, MachineWork, Member};
 use crate::queries::{MachineQuery, ReadContext};
 
-/// The loop's side of the worker. Each channel holds one item at most: there is one state machine.
+/// Each channel holds one item at most: there is one state machine.
 pub(crate) struct Worker<M: StateMachine> {
     jobs: mpsc::Sender<Job<M>>,
     done: mpsc::Receiver<std::thread::Result<MachineWork<M>>>,
-    /// Queries that have reached their level, and wait for the state machine.
     pub(crate) queries: Vec<MachineQuery<M>>,
 }
 
@@ -27,7 +25,6 @@ struct Job<M: StateMachine> {
 }
 
 impl<M: StateMachine> Worker<M> {
-    /// Once the worker is dropped, the thread ends as soon as the state machine returns.
     pub(crate) fn start(shared: Arc<Shared<M>>) -> std::io::Result<(Worker<M>, JoinHandle<()>)> {
         let ((jobs, queue), (results, done)) = (mpsc::channel::<Job<M>>(), mpsc::channel());
         let run = move || {
@@ -45,14 +42,14 @@ impl<M: StateMachine> Worker<M> {
         Ok((Worker { jobs, done, queries: Vec::new() }, thread))
     }
 
-    /// Precedes each step. A panic of the state machine resumes here, and stops the member.
+    /// Call before each step. A panic of the state machine resumes here.
     pub(crate) fn collect(&mut self, member: &mut Member<M>) {
         if let Ok(result) = self.done.try_recv() {
             member.return_machine(result.unwrap_or_else(|panic| resume_unwind(panic)));
         }
     }
 
-    /// Follows each step.
+    /// Call after each step.
     pub(crate) fn dispatch(&mut self, member: &mut Member<M>) {
         if member.quarantine().is_some() {
             self.queries.drain(..).for_each(|query| query(Err(ReadError::Quarantined)));
@@ -65,7 +62,7 @@ impl<M: StateMachine> Worker<M> {
 }
 
 impl<M: StateMachine> Job<M> {
-    /// `None` if the member is stopping, which need not wait for further queries.
+    /// `None` if the member is stopping.
     fn run(mut self, shared: &Shared<M>) -> Option<MachineWork<M>> {
         if let Some((queries, context)) = self.queries {
             let since = Instant::now();

@@ -80,7 +80,6 @@ fn a_member_about_to_stop_transfers_leadership_or_gives_up_in_time() {
     harness.step([heartbeat(TWO, 2, 0)]);
     assert_eq!(harness.observed, [Observed::LeftLeadership]);
 
-    // The same holds without any leader.
     for mut harness in [Harness::leader(), Harness::new()] {
         harness.step([Event::LeaveLeadership]);
         while harness.observed.is_empty() {
@@ -150,12 +149,10 @@ fn a_rejected_member_stops_once_the_reason_is_certain() {
         [Observed::Stopped(StopReason::ClonedDirectory { id: SELF, witness: TWO })]
     );
 
-    // A member without a log is the one that lost its data.
     let mut harness = Harness::start(MemoryLog::default(), Default::default());
     harness.step([wiped(TWO)]);
     assert_eq!(harness.observed, [Observed::Stopped(StopReason::Wiped { id: SELF, witness: TWO })]);
 
-    // A member with a log believes only a majority.
     let mut harness = Harness::leader();
     harness.step([wiped(TWO), wiped(TWO)]);
     assert_eq!(harness.observed, []);
@@ -175,7 +172,6 @@ fn a_peer_that_was_never_met_and_has_no_vote_stops_no_member_that_has_a_leader()
         assert_eq!(harness.observed, []);
     }
 
-    // No leader has accepted this process, so it may be a copy.
     let mut harness = Harness::start(MemoryLog::default(), Default::default());
     harness.step([cloned()]);
     let stopped = Observed::Stopped(StopReason::ClonedDirectory { id: SELF, witness });

@@ -1,5 +1,4 @@
-//! Members that run on an older image or a clone of their data directory, on real files and
-//! loopback sockets.
+//! Members on an older image or a clone of their data directory.
 
 use std::path::Path;
 
@@ -17,8 +16,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Peers recognise the image of a stopped member by the number of starts. The leader recognises
-/// that of a running one by what it has acknowledged.
+/// Peers recognise a stopped member's image by its boot count, and a running one's by its
+/// acknowledgements.
 #[test]
 fn a_member_on_an_older_image_of_its_disk_ends_at_each_start() {
     for is_running in [false, true] {

@@ -15,7 +15,6 @@ fn options() -> Options {
     Options::default()
 }
 
-/// Lets time pass while both peers keep the leader in its role.
 fn pass(harness: &mut Harness, us: u64) {
     let until_us = harness.now_us + us;
     while harness.now_us < until_us {
@@ -63,7 +62,6 @@ fn a_leader_with_a_stalled_disk_transfers_leadership_then_steps_down() {
     pass(&mut harness, timeout_us);
     assert_eq!(role(&harness), RoleKind::Follower, "no voter took over, so it steps down");
     assert_eq!(harness.member.status().soft_state.term, Term(1));
-    // It receives nothing, and does not campaign while the disk is stalled.
     harness.sent.clear();
     pass(&mut harness, 10 * timeout_us);
     assert_eq!(role(&harness), RoleKind::Follower);
@@ -77,7 +75,6 @@ fn a_leader_with_a_stalled_disk_transfers_leadership_then_steps_down() {
     assert_eq!(role(&harness), RoleKind::PreCandidate);
 }
 
-/// The other voters' disks may be as slow, and another leader no better.
 #[test]
 fn a_leader_waits_longer_for_its_disk_unless_other_voters_were_faster() {
     let mut harness = Harness::leader();
@@ -86,7 +83,6 @@ fn a_leader_waits_longer_for_its_disk_unless_other_voters_were_faster() {
     let timeout_us = options().election_timeout_us;
     pass(&mut harness, 4 * timeout_us - 1);
     assert_eq!((summons(&harness), role(&harness)), (0, RoleKind::Leader));
-    // The other voters have persisted it: only this disk is slow.
     harness.step([matched(TWO, 1, 2), matched(THREE, 1, 2)]);
     assert!(0 < summons(&harness), "it transfers leadership");
     pass(&mut harness, timeout_us);
@@ -209,7 +205,6 @@ fn a_leader_short_of_space_takes_what_frees_some_and_nothing_else() {
         harness.observed
     );
     assert_eq!(harness.member.status().last, last.next());
-    // Rejections of other members' commands are sent in a message of the protocol.
     let foreign = |sequence, payload: &'static [u8]| Proposal {
         kind: jangada::entry::EntryType::Command,
         version: 1,
@@ -254,7 +249,6 @@ fn a_leader_whose_disk_fills_up_transfers_leadership_once() {
     assert_eq!(summons(&harness), 0);
     pass(&mut harness, 2);
     assert!(0 < summons(&harness));
-    // No voter took over: it keeps its role, and accepts what it can.
     pass(&mut harness, 2 * timeout_us);
     harness.sent.clear();
     pass(&mut harness, 20 * timeout_us);
@@ -275,7 +269,6 @@ fn a_new_leader_with_a_full_disk_keeps_its_role() {
     assert_eq!(harness.member.status().soft_state.leader, Some(SELF));
 }
 
-/// A leader whose state machine stalls writes until the flag is cleared.
 fn leader_behind() -> (Harness, Arc<AtomicBool>) {
     let mut harness = Harness::leader();
     let is_write_stalled = harness.member.machine().is_write_stalled.clone();
@@ -315,7 +308,6 @@ fn only_what_does_not_fit_into_the_queue_is_refused_as_busy() {
         harness.step([Event::Propose(builder(sequence, &large))]);
     }
     assert_eq!(harness.observed, [Observed::Reject(3, ProposeError::Busy)]);
-    // No command waits for ever. The leader asks a voter to take over, and none does here.
     pass(&mut harness, options().leader_wait_us + 1);
     for sequence in [1, 2] {
         assert!(

@@ -20,8 +20,6 @@ fn a_forwarded_proposal_is_sent_once_and_never_taken_back() {
     let mut harness = Harness::follower();
     harness.step([propose(1)]);
     assert_eq!(forwarded(&harness, TWO, 1), 1);
-    // The connection breaks and opens again, the leader sends another heartbeat, and then another
-    // member leads.
     harness.step([Event::ConnectionLost(TWO), Event::PeerDown(TWO)]);
     harness.step([Event::PeerUp(TWO), Event::ConnectionUp(TWO), heartbeat(TWO, 1, 0)]);
     harness.step([heartbeat(THREE, 2, 0)]);
@@ -35,7 +33,6 @@ fn a_forwarded_proposal_is_sent_once_and_never_taken_back() {
         "its client decides: {:?}",
         harness.observed
     );
-    // It does not enter this member's own log either, if this member becomes the leader.
     harness.win();
     let own = harness.member.status().last;
     harness.step([]);

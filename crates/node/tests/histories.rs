@@ -1,4 +1,4 @@
-//! Chosen histories of one member. The finders of known bugs run them, too.
+//! Runs the chosen histories of one member.
 
 use crate::chosen;
 

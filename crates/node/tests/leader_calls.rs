@@ -93,7 +93,6 @@ fn the_leaders_application_responds_to_calls_from_any_member() {
     assert_eq!(harness.leader_responses, [(1, Ok(answer()))]);
     let observed = PeerMessage::LeaderCallResponse { boot_id: 5, number: 6, outcome: Ok(answer()) };
     assert!(harness.sent.contains(&(TWO, observed)));
-    // The member no longer leads.
     harness.step([heartbeat(THREE, 2, 0)]);
     harness.step([Event::Received { from: TWO, message }]);
     let refused = Err(LeaderCallRejection::NotLeader);
@@ -154,7 +153,6 @@ fn any_member_reaches_the_leaders_application() {
     });
     let serving: Vec<_> = serving.collect();
     for handle in &handles {
-        // Leadership may move while the cluster is young.
         let reply = loop {
             match handle.call_leader(answer()).wait() {
                 Ok(reply) => break reply,

@@ -18,7 +18,6 @@ struct Sum(u64);
 
 impl StateMachine for Sum {
     type Reply = u64;
-    /// Clients may then run the members themselves. `slow_machines` has the tests of workers.
     fn placement(&self) -> Placement {
         Placement::Inline
     }
@@ -38,7 +37,6 @@ fn cluster(members: u64) -> LocalCluster<Sum> {
 fn proposals_on_every_member_count_once_and_are_seen_everywhere() {
     let cluster = cluster(3);
     let handles = cluster.handles();
-    // Many at once, so that they share batches; the futures wait together.
     let proposals: Vec<_> = (0..3000).map(|n| handles[n % 3].propose(&[0; 2])).collect();
     let mut replies: Vec<u64> =
         proposals.into_iter().map(|p| p.wait().expect("a healthy cluster")).collect();
@@ -111,7 +109,6 @@ fn any_member_can_lead_after_logs_are_purged() {
     let mut sum = 0;
     let begins = || handles.iter().map(|handle| handle.status().last_purged.index);
     for round in 0..3 {
-        // Single commands, and many together.
         let before = begins().max();
         while begins().min() <= before {
             sum += 1 + 500;
@@ -132,7 +129,6 @@ fn any_member_can_lead_after_logs_are_purged() {
 fn clients_of_a_member_outside_the_fastest_majority_get_responses() {
     let cluster = cluster(3);
     let handles = cluster.handles();
-    // One client for each member, all at the same time.
     std::thread::scope(|scope| {
         for handle in handles {
             scope.spawn(move || {
@@ -170,15 +166,13 @@ fn a_member_that_is_removed_ends_and_the_others_go_on() {
     let configuration = handles[0].change_members(change).wait().expect("it is done");
     assert_eq!(configuration.voters, voters);
     assert_eq!(handles[1].propose(b"b").wait(), Ok(2));
-    // Whatever waits on the removed member fails.
     while !handles[2].is_stopped() {
         let _ = handles[2].propose(b"").wait();
     }
     assert_eq!(handles[2].stop_reason(), Some(StopReason::Removed(NodeId(3))));
 }
 
-/// The former leader had sent member 3 nothing yet: the member was to learn of its removal with the
-/// next entries.
+/// The former leader has not sent member 3 its removal yet.
 #[test]
 fn a_removed_member_whose_leader_transfers_leadership_at_once_ends_too() {
     let cluster = cluster(3);
@@ -225,7 +219,6 @@ fn a_read_may_use_a_handle() {
     assert_eq!(proposed.wait(), Ok(3));
 }
 
-/// Ends a cluster whose thread has panicked. The cluster reports the panic when it is dropped.
 fn end_of_panicked(cluster: LocalCluster<impl StateMachine>) {
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| drop(cluster)));
     assert!(ended.is_err(), "the panic is reported");
@@ -253,7 +246,6 @@ fn a_panicking_read_affects_only_its_caller() {
     assert_eq!(handle.propose(b"a").wait(), Ok(1));
 }
 
-/// Counts, and stalls writes while the flag is set.
 struct Behind(u64, Arc<AtomicBool>);
 
 impl StateMachine for Behind {
@@ -319,8 +311,6 @@ fn a_panic_of_the_state_machine_fails_all_waiting_calls() {
     }
 }
 
-/// Whether a proposal has its result when it is first polled. Waits for it if not, so that the
-/// client stays alone.
 fn is_answered_at_once<M: StateMachine>(handle: &jangada::Handle<M>) -> bool {
     let mut proposed = handle.propose(b"a");
     let mut context = Context::from_waker(Waker::noop());
@@ -353,12 +343,10 @@ fn a_panic_that_a_client_meets_is_the_loops() {
     end_of_panicked(cluster);
 }
 
-/// The progress of a stage: not started, waiting for the test, released by the test.
 const NOT_STARTED: u8 = 0;
 const WAITING: u8 = 1;
 const LET_GO: u8 = 2;
 
-/// Counts. One member miscounts once, and stages its snapshot only when the test allows it.
 struct Slow {
     sum: u64,
     applied: Index,
@@ -473,7 +461,6 @@ fn a_stage_that_waits_holds_up_no_other_member() {
         let _ = one.propose(b"a").wait();
     }
     assert!(odd.status().quarantine.is_some());
-    // All members share one thread. It serves those that do not wait.
     for handle in [one, two].into_iter().cycle().take(50) {
         handle.propose(b"b").wait().expect("a majority is whole");
     }

@@ -72,7 +72,6 @@ fn a_member_that_misses_entries_takes_no_part_and_gives_others_what_it_has() {
     cluster.pass(5_000_000);
     assert_eq!(cluster.leader(), None, "it does not campaign");
     assert_eq!(cluster.member(1).status().soft_state.term, cluster.member(1).raft().term());
-    // Each of the two has what the other lacks.
     cluster.start(2).expect("the log IDs of its entries are known");
     cluster.propose(1);
     cluster.settle();
@@ -83,7 +82,6 @@ fn entries_that_no_peer_holds_are_given_up_and_the_member_recovers() {
     let mut cluster = cluster();
     let leader = cluster.leader().expect("it has proposed");
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    // The leader alone gets one more entry.
     others.iter().for_each(|id| cluster.kill(*id));
     cluster.propose_unheard(leader);
     cluster.kill(leader);

@@ -239,7 +239,6 @@ fn a_peer_counts_once_its_incarnation_is_durable_and_an_unknown_one_never() {
     assert_eq!(harness.member.status().soft_state.term, Term(1), "nothing of it counts");
 }
 
-/// The member has acknowledged entry 3 of this term. An older image has replaced its disk since.
 #[test]
 fn a_member_that_has_forgotten_what_it_acknowledged_ends() {
     let mut harness = Harness::follower();
@@ -253,8 +252,6 @@ fn a_member_that_has_forgotten_what_it_acknowledged_ends() {
     assert_eq!(harness.member.raft().last_index(), Index(0), "a copy takes part in nothing");
 }
 
-/// The log is read for a peer once at a time, however often the peer's send credit changes in the
-/// meantime.
 #[test]
 fn a_lost_lane_does_not_multiply_the_reads_of_the_log() {
     let mut log = MemoryLog::default();
@@ -278,7 +275,6 @@ fn a_lost_lane_does_not_multiply_the_reads_of_the_log() {
     harness.step([raft(TWO, Message::PreVoteResponse(PreVoteResponse { term, granted }))]);
     harness.step([raft(TWO, Message::VoteResponse(VoteResponse { term, granted }))]);
     assert_eq!(harness.member.status().soft_state.role, RoleKind::Leader);
-    // `TWO` holds nothing: all five entries are read back for it.
     let outcome = AppendOutcome::Conflict { rejected_index: Index(5), hint: LogId::default() };
     let refusal = Message::AppendResponse(AppendResponse { term, outcome, recovering: None });
     let now = Now { monotonic_us: harness.now_us, wall_ms: 0 };
@@ -298,8 +294,7 @@ fn a_lost_lane_does_not_multiply_the_reads_of_the_log() {
     assert_eq!(reads(&effects), 1, "one read is in flight");
 }
 
-/// The log of a server that joined begins without members, and the entry that lists them is in that
-/// log. The other members return what the log has lost (simulated seed 3161).
+/// Found by simulated seed 3161.
 #[test]
 fn a_member_that_joined_recovers_though_its_log_begins_without_members() {
     let observed = |voters: &[NodeId]| Configuration::of_voters(voters.iter().copied());

@@ -10,7 +10,6 @@ use jangada::{
     StopReason, TransferError,
 };
 
-/// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);
 
 fn join(member_list: &MemberList, directory: &Path) -> Node<Journal> {
@@ -55,8 +54,6 @@ fn a_cluster_grows_by_one_member_and_loses_another() {
     let nodes = start_all(members, directory.path());
     propose(&nodes[0], b"before");
 
-    // The new voter joins as a learner, requests the member list, and is promoted when it holds the
-    // log.
     let asked = nodes[1].handle().change_members(change(&places)).wait().expect("it is done");
     assert_eq!((asked.voters.len(), &asked.learners[..]), (3, &[NodeId(4)][..]));
     let new = places[3].1.clone();
@@ -68,7 +65,6 @@ fn a_cluster_grows_by_one_member_and_loses_another() {
     propose(&fourth, b"with four");
     assert_eq!(journal(&fourth), [&b"before"[..], b"with four"]);
 
-    // A member that does not lead replaces the leader.
     let old = leader(&fourth);
     let others: Vec<_> = places.iter().filter(|(id, _)| *id != old).cloned().collect();
     let asked = fourth.handle().change_members(change(&others)).wait().expect("it is done");
@@ -88,14 +84,12 @@ fn a_cluster_grows_by_one_member_and_loses_another() {
     let back = fourth.handle().change_members(change(&places)).wait();
     assert_eq!(back, Err(ChangeError::RemovedBefore));
 
-    // Its state machine starts empty, so its peers tell it again that it was removed.
     let again = start(old, members, directory.path()).expect("it starts").wait();
     assert!(
         matches!(again, Err(NodeError::Ended(StopReason::Removed(id))) if id == old),
         "{again:?}"
     );
 
-    // The members find one another by their logs, even if each starts with its own address alone.
     nodes.into_iter().for_each(|(_, node)| node.stop().expect("it stops"));
     fourth.stop().expect("it stops");
     let mut nodes: Vec<_> = Vec::new();
@@ -110,8 +104,6 @@ fn a_cluster_grows_by_one_member_and_loses_another() {
     );
 }
 
-/// The member was started as if the cluster were new, with members that the cluster did not have at
-/// first.
 #[test]
 fn a_member_restarts_despite_a_wrong_initial_cluster_state() {
     let directory = tempfile::tempdir().expect("a folder");
@@ -127,7 +119,6 @@ fn a_member_restarts_despite_a_wrong_initial_cluster_state() {
     assert_eq!(journal(&fourth), [&b"with four"[..], b"again"]);
 }
 
-/// The two members that were given up come back at once, and together have the old majority.
 #[test]
 fn a_forced_member_refuses_the_members_it_gave_up() {
     let directory = tempfile::tempdir().expect("a folder");
@@ -166,7 +157,6 @@ fn leadership_goes_where_it_is_asked_to_from_anywhere() {
     let stranger = nodes[1].handle().transfer_leadership(Some(NodeId(9))).wait();
     assert_eq!(stranger, Err(TransferError::BadTransferee));
 
-    // A member that is about to stop leaves the others with a leader.
     let handle = nodes[2].handle().clone();
     assert_eq!(handle.status().soft_state.leader, Some(NodeId(3)));
     handle.transfer_leadership_and_stop();

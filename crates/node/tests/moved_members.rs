@@ -1,5 +1,4 @@
-//! Members whose flags name other addresses than the log find one another, and the log is
-//! corrected.
+//! Members whose flags name other addresses than the log.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -41,7 +40,6 @@ fn members_with_new_addresses_find_one_another_and_are_listed_there() {
     assert_eq!(journal(&nodes[2]), [b"before".to_vec(), b"after".to_vec()]);
     stop(nodes);
 
-    // Two members exchange their addresses, and only their own flags say so.
     let mut swapped = moved.clone();
     (swapped[0].1, swapped[1].1) = (moved[1].1.clone(), moved[0].1.clone());
     let flags = [&swapped, &swapped, &moved];
@@ -63,7 +61,6 @@ fn a_restart_does_not_undo_an_update_of_the_member_list() {
     update(&nodes[1], &listing[0]);
     listed(&nodes, &listing);
 
-    // The first member keeps its flags, the second one moves.
     let moved = places(1).remove(0).1;
     restart(&mut nodes, 0, &members, directory.path());
     let mut flags = members.clone();

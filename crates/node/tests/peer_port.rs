@@ -1,4 +1,4 @@
-//! What a program that is no member can do to a cluster if it reaches a peer port.
+//! Attacks on the peer port.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,10 +16,8 @@ use jangada::raft::{Message, Term, VoteResponse};
 use jangada::{Config, FEATURE_LEVEL, Node, NodeId};
 use tokio::sync::Notify;
 
-/// Only ends a step that hangs.
 const HANG: Duration = Duration::from_secs(60);
 
-/// The identity that an attacker claims.
 struct Pose {
     member: NodeId,
     proof: Option<Proof>,
@@ -56,7 +54,6 @@ fn a_program_that_poses_as_a_member_is_not_heard() {
     assert!(nodes[0].handle().status().soft_state.term < Term(term.0 + 1000));
 }
 
-/// A program without a key that dials the first member at `address`.
 fn dialer(cluster: u64, member: NodeId, address: &str) -> TransportConfig {
     TransportConfig {
         cluster,
@@ -74,7 +71,6 @@ fn dialer(cluster: u64, member: NodeId, address: &str) -> TransportConfig {
     }
 }
 
-/// Dials the first member and claims a high term, until it is rejected for this reason.
 fn attack(config: TransportConfig, refusal: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("a runtime is to be had");
@@ -94,7 +90,6 @@ fn attack(config: TransportConfig, refusal: &str) {
         let vote = VoteResponse { term: Term(1 << 40), granted: false };
         let message = PeerMessage::Raft(Message::VoteResponse(vote));
         while !observed.borrow().contains(refusal) {
-            // This is sent only if the members accept the connection.
             let _ = transport.send(NodeId(1), &message);
             transport.flush();
             news.notified().await;
@@ -105,7 +100,6 @@ fn attack(config: TransportConfig, refusal: &str) {
     outcome.expect("it is refused");
 }
 
-/// The flags still name an address at which no member runs, and the member has lost its quorum.
 #[test]
 fn a_program_at_an_outdated_seed_is_no_guest_of_a_member_without_a_quorum() {
     let directory = tempfile::tempdir().expect("a folder");

@@ -1,10 +1,8 @@
-//! A quarantined member that starts again: the state that it has persisted is as wrong as before.
+//! A quarantined member that restarts.
 
 use crate::cluster::Cluster;
 use crate::cluster::machines::Streamed;
 
-/// A follower whose state differs from all others, and that knows it, while no member can send it a
-/// snapshot.
 fn quarantined() -> (Cluster<Streamed>, u64) {
     let mut cluster = Cluster::<Streamed>::new(3);
     cluster.propose(3);
@@ -42,14 +40,12 @@ fn quarantine_survives_a_restart_until_a_snapshot_replaces_the_state() {
     cluster.until("it is replaced", |c| c.member(liar).quarantine().is_none());
     cluster.propose(2);
     cluster.settle();
-    // The metadata in its log agrees.
     cluster.kill(liar);
     cluster.start(liar).expect("its disks are sound");
     assert_eq!(cluster.member(liar).quarantine(), None);
     cluster.settle();
 }
 
-/// After each crash, the member either stays quarantined or is detected again.
 #[test]
 fn a_quarantined_state_is_replaced_despite_crashes_at_any_time() {
     for effects in 0..60 {
@@ -69,8 +65,6 @@ fn a_quarantined_state_is_replaced_despite_crashes_at_any_time() {
     }
 }
 
-/// A leader is sending its state to one of five members when it learns from the others that the
-/// state is wrong.
 #[test]
 fn a_quarantined_leader_sends_no_snapshot() {
     let mut cluster = Cluster::<Streamed>::new(5);

@@ -1,4 +1,4 @@
-//! Sessions: the wrapped state machine alone, and clients of an in-process cluster.
+//! Sessions, alone and in a cluster.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -12,11 +12,9 @@ use jangada::{
     SnapshotReader, SnapshotStage, SnapshotSupport, StateMachine, StepResult,
 };
 
-/// Counts its commands. What was last stored with it outlives it.
 #[derive(Debug, Default)]
 struct Counter {
     count: u64,
-    /// The count and the record, as stored with the last batch.
     disk: Arc<Mutex<Option<(u64, Bytes)>>>,
 }
 
@@ -47,7 +45,6 @@ impl StateMachine for Counter {
     }
 }
 
-/// The end of a log, to which commands are applied one after the other.
 struct Applied {
     sessions: Sessions<Counter>,
     index: u64,
@@ -114,10 +111,8 @@ fn a_duplicate_gets_the_stored_reply_and_is_not_applied() {
     assert_eq!(applied.add(session, 2, 0), SessionReply::Applied(2));
     assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(1));
     assert_eq!(applied.add(session, 2, 1), SessionReply::Applied(2));
-    // The client has acknowledged the first reply.
     assert_eq!(applied.add(session, 1, 0), refused(SessionRefusal::Answered));
     assert_eq!(applied.count(), 2);
-    // Without a session it is applied as often as it is proposed.
     for count in [3, 4] {
         assert_eq!(applied.apply(&SessionCommand::Plain(b"add")), SessionReply::Applied(count));
     }
@@ -141,7 +136,6 @@ fn a_command_of_an_expired_session_is_refused_and_never_applied() {
     applied.now_ms += LIMITS.timeout_ms - 1;
     assert_eq!(applied.apply(&SessionCommand::KeepAlive(used)), SessionReply::KeptAlive);
     applied.now_ms += 1;
-    // Sessions end by time, and only by the time in the log.
     assert_eq!(applied.sessions.open_sessions(), 2);
     assert_eq!(applied.add(idle, 2, 1), refused(SessionRefusal::Unknown));
     assert_eq!(applied.add(idle, 1, 0), refused(SessionRefusal::Unknown));
@@ -178,7 +172,6 @@ fn stored_session_replies_are_bounded() {
         SessionReply::Applied(5),
         "the refused one may come again"
     );
-    // The oldest command without an acknowledgement passes, whatever came before it.
     let session = applied.open();
     for serial in [4, 3, 2] {
         assert!(matches!(applied.add(session, serial, 0), SessionReply::Applied(_)), "{serial}");
@@ -246,7 +239,7 @@ fn bytes_that_are_no_command_are_refused() {
     assert_eq!(sessions.machine().count, 0);
 }
 
-/// Table invariant 1: the grouping into batches changes nothing.
+/// Table invariant 1.
 #[test]
 fn the_same_log_in_other_batches_leaves_the_same_outcomes_and_the_same_table() {
     let mut applied = Applied::new();
@@ -293,7 +286,7 @@ fn the_same_log_in_other_batches_leaves_the_same_outcomes_and_the_same_table() {
     assert!(50 < one_by_one.0.iter().filter(applied).count(), "the log is worth its name");
 }
 
-/// Sessions invariant 2: a durable state machine stores the table in the same transaction.
+/// Sessions invariant 2.
 #[test]
 fn sessions_come_back_with_the_machine_they_were_stored_with() {
     let disk = Arc::default();
@@ -303,7 +296,6 @@ fn sessions_come_back_with_the_machine_they_were_stored_with() {
     let session = applied.open();
     assert_eq!(applied.add(session, 1, 0), SessionReply::Applied(1));
     applied.sessions.end_batch(Index(2), Bytes::from_static(b"the node's notes"));
-    // Applied, but lost with the process: the log contains it.
     assert_eq!(applied.add(session, 2, 0), SessionReply::Applied(2));
     applied.sessions =
         Sessions::with_limits(Counter::on(&disk), LIMITS).expect("it reads what it stored");
@@ -318,9 +310,6 @@ fn sessions_come_back_with_the_machine_they_were_stored_with() {
     assert_eq!(error, SessionsError::Without);
 }
 
-// ---- in snapshots ----
-
-/// Persists its state. A snapshot has one byte for each command, in chunks of one byte.
 #[derive(Debug, Default)]
 struct Streamed {
     stored: Arc<Mutex<(Vec<u8>, Bytes)>>,
@@ -434,7 +423,6 @@ fn commands(
     results.into_iter().map(|result| result.reply).collect()
 }
 
-/// Breaks a transfer after each number of chunks, and resumes it from a newer view.
 #[test]
 fn sessions_travel_in_a_streamed_snapshot_and_are_those_of_its_view() {
     for breaks_after in 0..4 {
@@ -453,7 +441,6 @@ fn sessions_travel_in_a_streamed_snapshot_and_are_those_of_its_view() {
             assert_eq!(stage.step(), Ok(StepResult::Done));
             resume = Some(chunk.resume);
         }
-        // The transfer is broken, and more commands are applied in the meantime.
         commands(&mut from, 4, &[add(session, 3, 1), add(session, 4, 1)]);
         let mut view = from.snapshot(resume.as_deref()).expect("there is a view");
         assert_eq!(view.resumes(), resume.is_some(), "after {breaks_after}");
@@ -545,8 +532,6 @@ fn sessions_are_saved_with_a_machine_that_keeps_nothing() {
     assert_eq!(apply(&mut to, 4, add(session, 2, 0)), SessionReply::Applied(2));
 }
 
-// ---- over a cluster ----
-
 type Cluster = LocalCluster<Sessions<Counter>>;
 
 fn cluster(options: Options) -> Cluster {
@@ -565,7 +550,6 @@ fn a_command_sent_by_way_of_every_member_counts_once() {
     let handles = cluster.handles();
     let session = Session::open(handles.to_vec()).wait().expect("a healthy cluster");
     assert_eq!(session.propose(b"add").wait(), Ok(1));
-    // Like a client that loses every response, only faster.
     let id = session.id();
     for serial in 2..200 {
         let asked: Vec<_> = handles

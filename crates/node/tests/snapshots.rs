@@ -96,7 +96,6 @@ fn two_snapshots_in_quick_succession() {
     let mut cluster = without_purged_entries::<Streamed>();
     cluster.start(3).expect("its disk is sound");
     cluster.until("the first is there", |c| 0 < c.member(3).status().snapshots_installed);
-    // It stops again at once, for long enough to need another snapshot.
     cluster.kill(3);
     cluster.propose(60);
     cluster.pass(12_000_000);

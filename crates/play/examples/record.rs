@@ -1,7 +1,4 @@
 //! Runs the story in a file and prints its recording.
-//!
-//! `jangada-mutants --record` builds this program with a known bug. It needs nothing of the server,
-//! so that build is small.
 
 use std::error::Error;
 

@@ -1,8 +1,7 @@
 //! Says what a step of the consensus module decided, and why.
 //!
-//! This file decides nothing. Each decision is read from the step's outputs and from the state
-//! after it. The reason is a fact about the state before it. If that fact contradicts the decision,
-//! as in a build with a known bug, the sentence says so.
+//! Decisions are read from a step's outputs and new state, and reasons from its old state.
+//! Sentences point out contradictions.
 
 use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Configuration, Index, Input, LogId, Message,
@@ -21,23 +20,18 @@ pub(crate) struct Reason {
     pub(crate) rule: Option<Rule>,
 }
 
-/// How much a reason matters. The page hides the lowest levels unless the reader asks for them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Level {
-    /// Heartbeats, and messages without an effect.
     Routine,
-    /// Bookkeeping on the way to a decision.
     Detail,
     Decision,
-    /// A fault, or an action of the reader.
     Fault,
     Violation,
 }
 
 use Level::{Decision, Detail, Routine, Violation};
 
-/// The reasons of a step, in the order of its decisions.
 pub(crate) fn explain(step: &Step) -> Vec<Reason> {
     let Step { before, input, outputs, after, .. } = step;
     let mut it = Explanation { me: before.id(), before, input, outputs, after, reasons: vec![] };
@@ -57,7 +51,6 @@ struct Explanation<'a> {
     reasons: Vec<Reason>,
 }
 
-/// Adds a sentence whose subject is the member.
 macro_rules! say {
     ($it:ident, $level:expr, $rule:expr, $($text:tt)*) => {{
         let text = format!("{} {}", $it.me, format_args!($($text)*));
@@ -254,7 +247,7 @@ impl<'a> Explanation<'a> {
                  behind its own."
             );
         }
-        // Stickiness is the one condition that the module does not show, so it is what remains.
+        // The module does not expose stickiness, so it is the remaining cause.
         let (rule, why) =
             self.objection(from, term, last).unwrap_or((rules::STICKINESS, self.live_leader()));
         say!(self, Decision, rule, "would not vote for {from}: {why}.");
@@ -295,7 +288,6 @@ impl<'a> Explanation<'a> {
         }
     }
 
-    /// A fact that forbids a vote for `candidate` in `term`, whose log ends with `last`.
     fn objection(&self, candidate: NodeId, term: Term, last: LogId) -> Option<(Rule, String)> {
         let before = self.before;
         let own = before.last_log_id();
@@ -637,7 +629,6 @@ impl<'a> Explanation<'a> {
         }
     }
 
-    /// The messages of the step, including those that wait for a write.
     fn sent(&self) -> impl Iterator<Item = &'a Message> + use<'a> {
         self.outputs.iter().filter_map(|output| match output {
             Output::Send { message, .. } | Output::SendAfter { message, .. } => Some(message),

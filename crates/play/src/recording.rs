@@ -1,8 +1,7 @@
 //! A run as the page shows it: frames, and the flights of messages.
 //!
-//! A frame holds only what has changed. The page folds the frames up to an instant, so it can show
-//! any instant, in any order. All times are simulated microseconds. Member IDs are strings, because
-//! a number in JavaScript has only 53 bits.
+//! A frame holds only what has changed. Times are simulated microseconds. Member IDs are strings,
+//! because a JavaScript number has only 53 bits.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,25 +11,22 @@ use serde::{Serialize, Serializer};
 
 use crate::reasons::{Level, Reason, explain};
 
-/// The newest frames that a recording keeps: about 10 MB of JSON, which a browser reads at once.
+/// About 10 MB of JSON.
 pub(crate) const FRAMES_MAX: usize = 20_000;
 
-/// Bounds the search for a message whose loss is not reported. No window holds as many.
+/// Bounds the search for a message whose loss is not reported.
 const UNCONFIRMED_MAX: usize = 256;
 
-/// The newest entries of a message that the page draws.
 const CARRIED_MAX: u64 = 4;
 
 /// What has happened in a run, with the reason for each decision.
 #[derive(Debug, Default, Serialize)]
 pub struct Recording {
     pub(crate) title: String,
-    /// The script as it ran, with the duration of each wait. Empty for a seed of the simulator.
+    /// The script as it ran. Empty for a seed.
     pub(crate) script: Vec<Ran>,
-    /// Why the script has not run to its end.
     pub(crate) failure: Option<String>,
     pub(crate) end: u64,
-    /// How many frames have come before `frames`.
     pub(crate) dropped: usize,
     /// The state that the dropped frames have left.
     earlier_members: BTreeMap<Id, Member>,
@@ -43,11 +39,9 @@ pub struct Recording {
     recorder: Recorder,
 }
 
-/// A line of a script that has run.
 #[derive(Debug, Serialize)]
 pub(crate) struct Ran {
     pub(crate) at: u64,
-    /// How many frames had been recorded before it.
     pub(crate) frame: usize,
     pub(crate) text: String,
 }
@@ -58,7 +52,6 @@ struct Recorder {
     conditions: Conditions,
     /// Whether a note has described the next change of the conditions.
     has_note: bool,
-    /// The messages in flight on each link, oldest first, with the numbers of their flights.
     in_flight: BTreeMap<(NodeId, NodeId), VecDeque<(usize, Payload)>>,
     dropped_flights: usize,
 }
@@ -71,7 +64,6 @@ pub(crate) struct Frame {
     pub(crate) at: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     member: Option<Id>,
-    /// The text of a story.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) caption: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -127,11 +119,9 @@ pub(crate) struct Flight {
     to: Id,
     kind: &'static str,
     text: String,
-    /// The terms of the last entries in it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     entries: Vec<u64>,
     sent: u64,
-    /// How many frames had been recorded when it was sent.
     frame: usize,
     /// When it reaches the receiver's host, if that is known.
     due: Option<u64>,
@@ -193,8 +183,7 @@ impl Recording {
         self.violation.clone().or_else(|| self.failure.clone()).map_or(Ok(()), Err)
     }
 
-    /// The recording as the page reads it. Each frame has a line of its own, so that two recordings
-    /// can be compared by lines.
+    /// The recording as JSON, with one frame a line for comparisons.
     #[must_use]
     pub fn to_json(&self) -> String {
         let json = serde_json::to_string(self).expect("all keys are strings or numbers");
@@ -202,12 +191,10 @@ impl Recording {
         json.replace("{\"at\":", "\n{\"at\":").replace("{\"from\":", "\n{\"from\":")
     }
 
-    /// How many frames were recorded, including dropped ones.
     pub(crate) fn frame_count(&self) -> usize {
         self.dropped + self.frames.len()
     }
 
-    /// The reasons in the frames from this number on.
     pub(crate) fn reasons_since(&self, frame: usize) -> impl Iterator<Item = &Reason> {
         self.frames.range(frame.saturating_sub(self.dropped)..).flat_map(|frame| &frame.reasons)
     }
@@ -234,7 +221,6 @@ impl Recording {
         frame.state = state.or(frame.state.take());
     }
 
-    /// The member's state, unless it is the one that was recorded last.
     fn changed(&mut self, member: NodeId, raft: &Raft) -> Option<Member> {
         let state = Member::of(raft);
         let is_new = self.recorder.members.get(&member) != Some(&state);
@@ -270,8 +256,7 @@ impl Recording {
         }
     }
 
-    /// Finds the flight of a message whose arrival is not reported. An older equal message was
-    /// probably lost, so the newest counts.
+    /// For a message whose arrival is not reported. Older equal messages were probably lost.
     fn receive(&mut self, at: u64, link: (NodeId, NodeId), message: &Message) {
         let Some(in_flight) = self.recorder.in_flight.get(&link) else { return };
         let is_reported = self.flights.back().is_some_and(|flight| flight.due.is_some());
@@ -321,7 +306,6 @@ impl Recording {
         }
     }
 
-    /// The newest frame if it is of this instant and member, and otherwise a new one.
     fn frame_of(&mut self, at: u64, member: NodeId) -> &mut Frame {
         let member = Some(Id(member));
         if self.frames.back().is_none_or(|frame| (frame.at, frame.member) != (at, member)) {
@@ -349,7 +333,6 @@ impl Recording {
 }
 
 impl Recorder {
-    /// Sentences about the difference between `old` and the current conditions.
     fn changes_since(&self, old: &Conditions) -> Vec<String> {
         let new = &self.conditions;
         let mut changes = Vec::new();
@@ -411,7 +394,6 @@ impl Member {
     }
 }
 
-/// Terms never decrease along a log, so a binary search finds the end of each run.
 fn term_runs(raft: &Raft) -> Vec<(u64, u64)> {
     let mut runs = Vec::new();
     let mut first = raft.last_purged_log_id().index.0 + 1;
@@ -434,7 +416,6 @@ fn last_terms(range: &LogIdRange) -> Vec<u64> {
     (first..=range.last.0).filter_map(|index| Some(range.term_at(Index(index))?.0)).collect()
 }
 
-/// The class by which the page draws a message.
 fn kind(payload: &Payload) -> &'static str {
     let Payload::Raft(message) = payload else { return "other" };
     let answer = |is_granted| if is_granted { "yes" } else { "no" };

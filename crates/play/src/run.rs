@@ -12,17 +12,15 @@ use crate::reasons::{Level, set};
 use crate::recording::{Ran, Recording};
 use crate::script::{Command, Condition, DURATION_US_MAX, Line, Property, Script};
 
-/// Thirty election timeouts. A condition that takes longer is a mistake in the story.
+/// Thirty election timeouts.
 const UNTIL_US_MAX: u64 = 10_000_000;
 
-/// Bounds the time for a script. Nine members record about 300 frames in a simulated second.
 const RUN_FRAMES_MAX: u64 = 100_000;
 
-/// The cluster's invariants compare whole logs after each change, so the time for a script grows
-/// with the square of its entries.
+/// The invariants compare whole logs after each change, so the cost is quadratic.
 const ENTRIES_MAX: u64 = 150;
 
-/// Runs a plan of the simulator, and records its end: up to the violation, if there is one.
+/// Runs a plan of the simulator, and records its end.
 #[must_use]
 pub fn record_seed(title: &str, world: &dyn Scenario, plan: &Plan) -> Recording {
     let shared = Rc::new(RefCell::new(Recording::default()));
@@ -39,8 +37,7 @@ pub fn record_seed(title: &str, world: &dyn Scenario, plan: &Plan) -> Recording 
 }
 
 impl Script {
-    /// Runs the script to its end, or to the first line that fails. The same script and the same
-    /// build always give the same recording.
+    /// Runs the script deterministically, to its end or to the first line that fails.
     #[must_use]
     pub fn run(&self) -> Recording {
         let sandbox = Sandbox::new(self.members, self.seed);
@@ -63,7 +60,6 @@ impl Script {
 struct Run {
     sandbox: Sandbox,
     recording: Recording,
-    /// The number of the frame with the newest caption.
     chapter: usize,
 }
 
@@ -102,7 +98,6 @@ impl Run {
         }
     }
 
-    /// Returns whether an event was due by `end_us`.
     fn advance(&mut self, end_us: u64) -> Result<bool, String> {
         if DURATION_US_MAX < end_us {
             return Err(limit(DURATION_US_MAX / 1_000_000, "s"));
@@ -129,7 +124,6 @@ impl Run {
         }
     }
 
-    /// The error says what is true instead. Reasons count from the frame `since` on.
     fn check(&self, condition: &Condition, since: usize) -> Result<(), String> {
         let (holds, instead) = match condition {
             Condition::Said(text) => {
@@ -150,7 +144,6 @@ fn limit(most: u64, unit: &str) -> String {
     format!("a story has at most {most} {unit}; go back, or start a new one")
 }
 
-/// Whether the member has the property, and a sentence about what it has.
 fn has(raft: &Raft, property: &Property) -> (bool, String) {
     let number = |wanted: &u64, it: u64| (*wanted == it, format!("it is {it}"));
     match property {

@@ -1,19 +1,16 @@
 //! The text of a story: one command a line. `docs/play.md` lists the commands.
-//!
-//! A line that starts with a space continues the previous one, and `#` starts a comment line.
 
 use std::str::FromStr;
 
 use jangada_raft::{NodeId, RoleKind};
 use jangada_sim::sandbox::{Action, MEMBERS_MAX};
 
-/// An hour of clicks. It also keeps a link to the script within what browsers accept.
+/// Keeps a link to the script within what browsers accept.
 pub(crate) const SCRIPT_BYTES_MAX: usize = 64 << 10;
 
-/// The longest run: 50 minutes at the page's usual speed.
 pub(crate) const DURATION_US_MAX: u64 = 120_000_000;
 
-/// A story: actions on a simulated cluster, texts for the reader, and what must be true meanwhile.
+/// A story: actions on a simulated cluster, captions and expectations.
 #[derive(Clone, Debug)]
 pub struct Script {
     pub(crate) title: String,
@@ -40,13 +37,11 @@ pub(crate) enum Command {
 
 #[derive(Clone, Debug)]
 pub(crate) enum Condition {
-    /// A reason contains this text.
     Said(String),
     Down(NodeId),
     Is(NodeId, Property),
 }
 
-/// A property of a running member.
 #[derive(Clone, Debug)]
 pub(crate) enum Property {
     Role(RoleKind),
@@ -100,7 +95,6 @@ impl Script {
     }
 }
 
-/// The commands with the numbers of their first lines, each with single spaces between its words.
 fn joined_lines(text: &str) -> Vec<(usize, String)> {
     let mut lines: Vec<(usize, String)> = Vec::new();
     for (index, line) in text.lines().enumerate() {
@@ -170,7 +164,6 @@ fn condition(text: &str) -> Result<Condition, String> {
     Ok(Condition::Is(member(id)?, property))
 }
 
-/// Sorted, and without duplicates.
 fn members(words: &[&str]) -> Result<Vec<NodeId>, String> {
     let mut members = words.iter().map(|word| member(word)).collect::<Result<Vec<_>, _>>()?;
     members.sort_unstable();

@@ -1,15 +1,14 @@
 //! The guided stories.
 //!
-//! The server runs most of them when the page asks. A story about a known bug needs a build that
-//! has the bug, so it is served from a recording. `cargo run -p jangada-mutants -- --record` makes
-//! these recordings.
+//! A story about a known bug is served from a recording, made by
+//! `cargo run -p jangada-mutants -- --record`.
 
 use serde_json::{Value, json};
 
 use crate::script::Script;
 
 pub(crate) struct Story {
-    /// The name of its file. That of a recorded story is the name of the known bug.
+    /// Its file's name, which for a recorded story is the bug's.
     pub(crate) name: &'static str,
     pub(crate) text: &'static str,
     pub(crate) recording: Option<&'static str>,
@@ -32,7 +31,6 @@ macro_rules! stories {
     };
 }
 
-/// In the order in which to read them.
 pub(crate) const STORIES: &[Story] = stories!(
     "election",
     "split-vote",
@@ -57,7 +55,6 @@ impl Story {
         self.recording.map_or_else(|| self.script().run().to_json(), str::to_owned)
     }
 
-    /// Its entry in the page's list.
     pub(crate) fn summary(&self) -> Value {
         json!({"name": self.name, "title": self.script().title, "bug": self.recording.is_some()})
     }

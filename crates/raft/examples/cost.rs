@@ -1,13 +1,8 @@
-//! Measures the consensus module: all inputs of a leader for one replicated batch in a cluster of
-//! three, from the proposal until the commit index is sent.
+//! Measures a leader's steps for one replicated batch in a cluster of three.
 //!
 //! ```text
 //! cargo run --release -p jangada-raft --example cost
 //! ```
-//!
-//! The cost does not depend on the size of the batch, because the module sees only log IDs. A
-//! steady state allocates nothing: the vector of outputs is reused, and its capacity is printed
-//! before and after. The baseline is a step that has nothing to do.
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -48,7 +43,6 @@ fn main() {
     println!("baseline: a step that does nothing: {nanoseconds:.0} ns");
 }
 
-/// A leader whose peers and disk respond immediately.
 struct Bench {
     raft: Raft,
     out: Vec<Output>,
@@ -94,7 +88,6 @@ impl Bench {
         self.flush();
     }
 
-    /// Sends everything, as a driver would: it uses each send credit in full.
     fn flush(&mut self) {
         self.step(Input::Flush);
         for output in self.out.drain(..) {

@@ -11,7 +11,7 @@ use crate::role::{Campaign, FastElection, Follower, Leader, Role};
 use crate::transfer::Transfer;
 
 impl Raft {
-    /// This member after renaming every member with `name`.
+    /// This member with all IDs renamed.
     #[must_use]
     pub fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Raft {
         let SoftState { role, term, leader } = self.announced;
@@ -26,15 +26,15 @@ impl Raft {
         }
     }
 
-    /// Renumbers the writes so that the newest durable one becomes number 0. Returns the shift. The
-    /// driver must apply it to everything that waits for a write; completions use the new numbers.
+    /// Renumbers the writes so that the newest durable one is 0. Returns the shift, which the
+    /// driver must apply to everything that waits for a write.
     pub fn renumber_writes(&mut self) -> u64 {
         self.stable.renumber()
     }
 }
 
 impl HardState {
-    /// The same term and vote after renaming every member with `name`.
+    /// The hard state with its vote renamed.
     #[must_use]
     pub fn renamed(self, name: &dyn Fn(NodeId) -> NodeId) -> HardState {
         HardState { term: self.term, vote: self.vote.map(name) }
@@ -42,7 +42,7 @@ impl HardState {
 }
 
 impl Configuration {
-    /// The same configuration after renaming every member with `name`.
+    /// The configuration with all IDs renamed.
     #[must_use]
     pub fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Configuration {
         let list = |members: &[NodeId]| {
@@ -122,7 +122,6 @@ mod tests {
         })
     }
 
-    /// The inputs that make a member of three the leader.
     fn election(peer: u64) -> Vec<Input> {
         let pre_vote = PreVoteResponse { term: Term(1), granted: true };
         let vote = VoteResponse { term: Term(1), granted: true };

@@ -1,14 +1,11 @@
-//! The complete interface of the consensus module: every [`Input`], every [`Output`], and the
-//! messages between members.
+//! The interface of the consensus module: every [`Input`], [`Output`] and message.
 //!
-//! The module sees *log IDs only*. By Log Matching (§5.3), index and term identify a command, so
-//! payloads never enter. The driver (node, simulator or model checker) keeps the payloads and
-//! attaches them wherever a range of entries is named.
+//! The module sees *log IDs only*: by Log Matching (§5.3), index and term identify a command. The
+//! driver keeps the payloads.
 
 use std::collections::BTreeMap;
 
-/// A term: a logical clock that rises with each election (§5.1). Terms start at 0, before any
-/// election; the first leader has term 1 or above.
+/// A logical clock that rises with each election (§5.1). It is 0 before the first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Term(pub u64);
 
@@ -26,7 +23,7 @@ pub const LEADERLESS_TERM_MAX: Term = Term(1 << 61);
 /// elections.
 pub const FIRST_TERM_MAX: Term = Term(1 << 62);
 
-/// An entry's position in the log. The first entry has index 1; 0 is the position before it.
+/// An entry's position in the log, from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Index(pub u64);
 
@@ -67,10 +64,9 @@ impl std::fmt::Display for NodeId {
     }
 }
 
-/// A log ID: an entry's index and the term of the leader that created the entry. It identifies the
-/// entry's content (Log Matching, §5.3).
+/// An entry's index and term, which identify its content (Log Matching, §5.3).
 ///
-/// Not ordered on purpose: "more up to date" (§5.4.1) compares the term first.
+/// Not ordered on purpose: §5.4.1 compares the term first.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct LogId {
     /// The entry's index.
@@ -79,8 +75,8 @@ pub struct LogId {
     pub term: Term,
 }
 
-/// The state, in addition to the log, that must be durable before a vote or an acknowledgement
-/// leaves the member (figure 2, "persistent state").
+/// What must be durable, with the log, before a vote or an acknowledgement is sent (figure 2,
+/// "persistent state").
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct HardState {
     /// `currentTerm`.
@@ -95,18 +91,16 @@ pub struct HardState {
 /// `voters` *and* a majority of `outgoing`. Each list is sorted and without duplicates.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Configuration {
-    /// The voters of the newest configuration (`C_new`).
+    /// The new voters (`C_new`).
     pub voters: Vec<NodeId>,
-    /// The voters of the configuration being left (`C_old`); empty unless joint.
+    /// The old voters (`C_old`); empty unless joint.
     pub outgoing: Vec<NodeId>,
-    /// Members that receive the log and do not vote (thesis §4.2.1). A voter that is to become a
-    /// learner is listed here from the start, and votes until the joint configuration is left.
+    /// Members that receive the log and do not vote (thesis §4.2.1). A voter being demoted is
+    /// listed here at once, and votes until the joint configuration is left.
     pub learners: Vec<NodeId>,
-    /// The voters that the leader switches to once the learners among them have caught up (thesis
-    /// §4.2.1). Empty unless a change waits for that.
+    /// The voters to switch to once the learners among them have caught up (thesis §4.2.1).
     pub pending_voters: Vec<NodeId>,
-    /// The members' addresses. As part of the configuration, they change and are rolled back
-    /// together with the members. The module passes them on and never reads them.
+    /// The members' addresses, which the module passes on and never reads.
     pub addresses: BTreeMap<NodeId, Vec<String>>,
     /// Whether an operator put this configuration into the log after a quorum loss. It has a single
     /// voter, whatever was in force before. The module accepts such a configuration but never
@@ -118,12 +112,11 @@ pub struct Configuration {
 /// The requested membership: see [`Input::ChangeMembers`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct MemberChange {
-    /// The requested voters, at least one. They may differ from the current ones in any way.
+    /// The requested voters, at least one.
     pub voters: Vec<NodeId>,
     /// The requested learners, none of them a voter.
     pub learners: Vec<NodeId>,
-    /// Addresses of the requested members. Members that are missing here keep theirs; entries for
-    /// other members are ignored.
+    /// New addresses. Members that are missing here keep theirs, and non-members are ignored.
     pub addresses: BTreeMap<NodeId, Vec<String>>,
     /// How new voters join.
     pub catch_up: CatchUp,
@@ -132,15 +125,14 @@ pub struct MemberChange {
 /// How new voters join.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum CatchUp {
-    /// As learners. The voters change once the new ones hold the log (thesis §4.2.1). Until then,
-    /// the quorums stay the same.
+    /// As learners, which become voters once they hold the log (thesis §4.2.1).
     #[default]
     First,
     /// At once. The cluster may lack a quorum until the new voters hold the log.
     Skip,
 }
 
-/// Where a term starts in a log or range. All entries up to the next `TermStart` have this term.
+/// Where a term starts in a log or range.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct TermStart {
     /// The term.
@@ -149,28 +141,24 @@ pub struct TermStart {
     pub first: Index,
 }
 
-/// The log IDs of consecutive entries: the entry before them, and the terms within. The range is
-/// `prev.index + 1 ..= last` and may be empty.
+/// The log IDs of the entries `prev.index + 1 ..= last`, which may be none.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct LogIdRange {
     /// The entry before the range.
     pub prev: LogId,
-    /// The last entry of the range; `prev.index` when the range is empty.
+    /// The last entry, or `prev.index` if empty.
     pub last: Index,
-    /// The term of the first entry; 0 when the range is empty.
+    /// The first entry's term, or 0 if empty.
     pub first_term: Term,
-    /// Where later terms start within the range, in order. Almost always empty, and then the range
-    /// costs no allocation.
+    /// Where later terms start, in order. Usually empty, which costs no allocation.
     pub term_starts: Vec<TermStart>,
 }
 
-/// Numbers the writes that a member requests for its own log: from 1, without gaps, for each run of
-/// the process.
+/// Numbers a member's writes: from 1, without gaps, for each run of the process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct WriteNumber(pub u64);
 
-/// Numbers the leader's read rounds (thesis §6.4). It only rises within a term. A quorum that
-/// confirms a round confirms all earlier ones, too.
+/// Numbers the leader's read rounds (thesis §6.4). Confirming a round confirms all earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ReadRound(pub u64);
 
@@ -179,53 +167,51 @@ pub struct ReadRound(pub u64);
 pub enum Timer {
     /// Leader: sends a heartbeat to every peer. Periodic.
     Heartbeat,
-    /// Leader: an election timeout has passed since the last quorum check. A leader that has not
-    /// heard from a quorum since then steps down (thesis §6.2). Periodic.
+    /// Leader: steps down unless it has heard from a quorum in the last election timeout (thesis
+    /// §6.2). Periodic.
     QuorumCheck,
-    /// The minimum election timeout has passed without a message from the leader. The member grants
-    /// votes again (thesis §4.2.3).
+    /// The leader has been silent for the minimum election timeout, so the member grants votes
+    /// again (thesis §4.2.3).
     MinElectionTimeout,
     /// The randomised election timeout (one to two times the minimum) has passed.
     Election,
     /// Like `Election`, but drawn from 1 to 10 ms. Requested after [`Input::PeerDown`].
     FastElectionTimeout,
-    /// Leader: the minimum election timeout has passed since a leadership transfer began (thesis
-    /// §3.10). The leader aborts the transfer.
+    /// Leader: aborts a leadership transfer after the minimum election timeout (thesis §3.10).
     Transfer,
 }
 
 /// An event that the driver reports to the module.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Input {
-    /// A timer fired. The module ignores timers that its current role does not use.
+    /// A timer fired. Timers of other roles are ignored.
     Timer(Timer),
-    /// A message from another member arrived. For a [`Message::AppendRequest`], the driver keeps
-    /// the payloads until this step's [`Output::Write`] has said which of them enter the log.
+    /// A message arrived. The driver keeps any payloads until this step's [`Output::Write`] says
+    /// which enter the log.
     Receive {
-        /// The member that sent it.
+        /// The sender.
         from: NodeId,
-        /// What it sent.
+        /// The message.
         message: Message,
     },
-    /// Every write up to `write` is durable, and `last` was the last log entry as of that write.
-    /// The term matters: a late completion must not count for entries that have replaced the
-    /// written ones.
+    /// Every write up to `write` is durable.
     Persisted {
-        /// The newest write that is durable.
+        /// The newest durable write.
         write: WriteNumber,
-        /// The last entry of the log as of that write.
+        /// The log's last entry as of that write. Its term keeps a late completion from counting
+        /// for replaced entries.
         last: LogId,
     },
-    /// The driver holds new commands for the log. The same step returns [`Output::LogIdsAssigned`]
-    /// or [`Output::ProposalRejected`].
+    /// The driver holds new commands. Returns [`Output::LogIdsAssigned`] or
+    /// [`Output::ProposalRejected`].
     Propose {
         /// The number of commands, at least 1.
         entries: u64,
-        /// Their total size in bytes, entry headers included.
+        /// Their total size, headers included.
         bytes: u64,
     },
-    /// A client waits for a linearizable read. The same step returns [`Output::ReadQueued`] or
-    /// [`Output::ReadRejected`]. Any number of reads may share the returned round.
+    /// A client waits for a linearizable read. Returns [`Output::ReadQueued`] or
+    /// [`Output::ReadRejected`]. Reads may share a round.
     Read,
     /// The driver has sent entries under a [`SendCredit`]: everything after the credit's `prev`, up
     /// to and including `last`. If it sent only the commit index, `last` is
@@ -236,17 +222,17 @@ pub enum Input {
         peer: NodeId,
         /// The last entry sent.
         last: Index,
-        /// The size of the entries sent, headers included; 0 exactly when no entry was sent.
+        /// Their size, headers included; 0 exactly when none was sent.
         bytes: u64,
     },
     /// Entries sent to this peer may be lost: the connection broke, the queue was full, or the
     /// driver could not use a credit. Replication to the peer returns to probing. A snapshot in
     /// progress is not affected; its end is reported separately.
     Unreachable(NodeId),
-    /// The peer's process is probably gone: its control connection broke, and an immediate
-    /// reconnect completed no handshake. A hint, never proof.
+    /// The peer's control connection broke, and an immediate reconnect failed. A hint that its
+    /// process is gone, never proof.
     PeerDown(NodeId),
-    /// The same peer completed a handshake on the control connection. Revokes [`Input::PeerDown`].
+    /// The peer completed a handshake again. Revokes [`Input::PeerDown`].
     PeerUp(NodeId),
     /// A client requests another membership. The same step returns
     /// [`Output::ConfigurationAppended`] or [`Output::ChangeRejected`], or neither if the
@@ -261,11 +247,10 @@ pub enum Input {
         /// The next leader. With `None`, the leader picks the voter that holds most of the log.
         to: Option<NodeId>,
     },
-    /// The driver has reasons to abandon the leader. The member forgets it, and grants votes until
-    /// it hears from it again. It starts no election.
+    /// The member forgets its leader, and grants votes until it hears from it again. It starts no
+    /// election.
     ForgetLeader,
-    /// A leader whose storage is stalled steps down and stops sending. Other roles ignore this
-    /// input.
+    /// A leader steps down, as when its storage is stalled.
     StepDown,
     /// The peer has installed the snapshot that this leader's driver sent. Replication continues
     /// after it. If the log was purged past the snapshot meanwhile, the module requests another
@@ -280,26 +265,24 @@ pub enum Input {
     /// response, the leader requests the snapshot again if the peer still needs purged entries.
     /// Ignored if no snapshot is in progress.
     SnapshotFailed(NodeId),
-    /// The driver has durably installed a snapshot in this member's state machine. If the log lacks
-    /// the snapshot's last entry, the module resets the log to start after it ([`Write::reset`]). A
-    /// snapshot that covers nothing new is ignored.
+    /// The driver has durably installed a snapshot. If the log lacks its last entry, the module
+    /// resets the log ([`Write::reset`]). A snapshot that covers nothing new is ignored.
     ///
-    /// The driver may start an installation only when the sender's term, or a later one, is this
-    /// member's and durable ([`crate::Raft::is_hard_state_durable`]). A member that knows an entry
-    /// to be committed must not follow a leader that was deposed before that commit. The member's
-    /// term may have risen further by the time of this input.
+    /// Start an installation only once the sender's term, or a later one, is durable here
+    /// ([`crate::Raft::is_hard_state_durable`]). A member that knows an entry to be committed must
+    /// not follow a leader that was deposed before that commit.
     SnapshotInstalled {
-        /// The last entry that the snapshot covers. It is committed.
+        /// The last entry that the snapshot covers.
         last: LogId,
         /// The configuration in force at that entry.
         configuration: Configuration,
     },
-    /// The driver has no more inputs at hand. The module holds messages back between two flushes,
-    /// so that inputs that arrive together are answered together.
+    /// The driver has no more inputs at hand. The module holds messages back until a flush, to
+    /// batch them.
     Flush,
 }
 
-/// An action that the module requests of its driver. The driver carries them out in order.
+/// An action for the driver to carry out, in output order.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Output {
     /// Make this durable. The driver may merge writes, and completes them in order.
@@ -323,35 +306,31 @@ pub enum Output {
     },
     /// Entries may be sent. Returned for [`Input::Flush`]; void once the term or the role changes.
     SendCredit(SendCredit),
-    /// The log IDs of the entries of the last [`Input::Propose`]. An [`Output::Write`] of the same
-    /// range follows.
+    /// The log IDs for the last [`Input::Propose`]. Their [`Output::Write`] follows.
     LogIdsAssigned {
         /// The entries' log IDs.
         range: LogIdRange,
     },
-    /// The leader starts its term with a no-op entry (§8). The driver encodes it; an
-    /// [`Output::Write`] of the same range follows.
+    /// The leader starts its term with a no-op (§8), which the driver encodes. Its
+    /// [`Output::Write`] follows.
     NoOp {
         /// The entry's log ID.
         log_id: LogId,
     },
-    /// A configuration enters the leader's log, because a client requested it or because it follows
-    /// from an earlier one (§6). The driver encodes the entry; an [`Output::Write`] of the same
-    /// range follows.
+    /// The leader appends a configuration (§6), which the driver encodes. Its [`Output::Write`]
+    /// follows.
     ConfigurationAppended {
         /// The entry's log ID.
         log_id: LogId,
         /// The entry's content.
         configuration: Box<Configuration>,
     },
-    /// The configuration in force has changed: appended, truncated or installed. Or the leader has
-    /// dropped a removed member from its peers. See [`crate::Raft::configuration`] and
-    /// [`crate::Raft::departing`].
+    /// [`crate::Raft::configuration`] or [`crate::Raft::departing`] has changed.
     MembersChanged,
     /// The last [`Input::ChangeMembers`] was rejected.
     ChangeRejected(ChangeMembershipError),
-    /// A leadership transfer did not start or was aborted. This member keeps leading, unless a
-    /// committed configuration excludes it: then it steps down.
+    /// A leadership transfer did not start or was aborted. The leader stays, unless a committed
+    /// configuration excludes it.
     TransferAborted(TransferAborted),
     /// The peer needs purged entries, so the driver sends it a snapshot. The driver eventually
     /// reports [`Input::SnapshotDelivered`] or [`Input::SnapshotFailed`]. Until then, the module
@@ -383,33 +362,29 @@ pub enum Output {
     /// Role, term or leader has changed. Send credits and queued reads of an earlier term or role
     /// are void.
     SoftStateChanged(SoftState),
-    /// Restart this timer, whether or not it is running. `Election` gets a new random duration each
-    /// time.
+    /// Start or restart this timer. `Election` gets a new random duration each time.
     ResetTimer(Timer),
 }
 
-/// A change that the module wants made durable.
+/// A change to make durable.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Write {
-    /// The number by which its completion is reported.
+    /// Identifies its completion.
     pub number: WriteNumber,
     /// The current term and vote.
     pub hard_state: HardState,
-    /// The change to the log, if any: drop everything after `range.prev`, then append the range.
-    /// The payloads are those of this step's proposal, no-op, configuration or message.
+    /// Drop everything after `range.prev`, then append the range with this step's payloads.
     pub range: Option<LogIdRange>,
-    /// Set when the log is reset to start after a snapshot: drop every entry. `range` is then
-    /// empty, its `prev` is the snapshot's last entry, and this is the configuration in force
-    /// there.
+    /// If set, drop every entry. `range` is then empty, its `prev` is a snapshot's last entry, and
+    /// this is the configuration there.
     pub reset: Option<Box<Configuration>>,
 }
 
-/// Permission to send entries of the leader's log to a peer.
+/// Permission to send entries to a peer.
 ///
-/// The driver sends a prefix of `range` of at most `bytes_max` bytes. If the range has entries, it
-/// sends at least one, so that an entry larger than the window passes. It builds the message with
-/// [`SendCredit::request`] and reports [`Input::Sent`]. A credit replaces all earlier ones for the
-/// same peer.
+/// The driver sends a prefix of `range` of at most `bytes_max` bytes, but at least one entry if
+/// there is any. It builds the message with [`SendCredit::request`] and reports [`Input::Sent`]. A
+/// credit replaces the peer's earlier ones.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct SendCredit {
     /// The receiver.
@@ -422,7 +397,7 @@ pub struct SendCredit {
     pub bytes_max: u64,
     /// The leader's commit index.
     pub commit: Index,
-    /// The configurations among the range's entries, by index.
+    /// The configurations in the range.
     pub configurations: Vec<(Index, Configuration)>,
 }
 
@@ -431,10 +406,9 @@ pub struct SendCredit {
 pub enum RejectReason {
     /// This member does not lead. Contains the leader, if known.
     NotLeader(Option<NodeId>),
-    /// Too many proposed bytes are not committed yet; retry with backoff.
+    /// Too many bytes are uncommitted; retry with backoff.
     Busy,
-    /// A leadership transfer is in progress. After an election timeout there is a leader again,
-    /// perhaps this one.
+    /// A leadership transfer is in progress, for at most an election timeout.
     TransferInProgress,
 }
 
@@ -443,7 +417,7 @@ pub enum RejectReason {
 pub enum ChangeMembershipError {
     /// This member does not lead. Contains the leader, if known.
     NotLeader(Option<NodeId>),
-    /// The previous change is not committed, or still joint: one change at a time (§6).
+    /// The previous change is uncommitted or still joint (§6).
     InProgress,
     /// The leader has not committed an entry of its term yet (thesis §4.1, as corrected in 2015).
     NoOpNotCommitted,
@@ -451,8 +425,8 @@ pub enum ChangeMembershipError {
     TransferInProgress,
     /// The request has no voter, lists a member twice, or exceeds a limit.
     InvalidMembership,
-    /// The requested voters have no quorum without those that are recovering. The leader could not
-    /// confirm its leadership, so the recovering members would never recover.
+    /// The requested voters have no quorum without recovering members, which could then never
+    /// recover.
     Recovering,
 }
 
@@ -482,7 +456,7 @@ pub enum RoleKind {
     Leader,
 }
 
-/// A member's role, its term, and the leader that it knows.
+/// A member's role, term and leader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct SoftState {
     /// Its role.
@@ -512,7 +486,7 @@ pub enum Message {
     Heartbeat(Heartbeat),
     /// The response to a heartbeat.
     HeartbeatResponse(HeartbeatResponse),
-    /// Asks the receiver to start an election at once, for a leadership transfer (thesis §3.10).
+    /// Starts the receiver's election, for a leadership transfer (thesis §3.10).
     TimeoutNow(TimeoutNow),
 }
 
@@ -534,19 +508,19 @@ impl Message {
     }
 }
 
-/// The leader of `term` asks the receiver to start an election at once and without pre-vote.
+/// Asks the receiver to campaign at once, without pre-vote.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct TimeoutNow {
     /// The leader's term.
     pub term: Term,
 }
 
-/// Identifies one recovery of a member. The driver draws it for each start in the *recovering*
-/// state, and never reuses one. The member can thus ignore responses to an earlier recovery.
+/// Identifies one recovery, so that responses to earlier ones are ignored. The driver must never
+/// reuse one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RecoveryNonce(pub u64);
 
-/// Which entries a member that may have lost acknowledged ones must hold before it counts again.
+/// The entries that a recovering member must hold before it counts again.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct RecoverTo {
     /// The recovery that this responds to.
@@ -559,7 +533,7 @@ pub struct RecoverTo {
 /// Asks whether the sender could win an election.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PreVoteRequest {
-    /// The term that the sender would campaign for: its own plus one.
+    /// The sender's term plus one.
     pub term: Term,
     /// The sender's last entry.
     pub last: LogId,
@@ -568,8 +542,7 @@ pub struct PreVoteRequest {
 /// The response to a [`PreVoteRequest`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PreVoteResponse {
-    /// If granted, the requested term. Otherwise the voter's own term, so that a candidate with an
-    /// old term catches up.
+    /// The requested term if granted, and otherwise the voter's own.
     pub term: Term,
     /// Whether the voter would vote for the sender.
     pub granted: bool,
@@ -582,8 +555,7 @@ pub struct VoteRequest {
     pub term: Term,
     /// The candidate's last entry.
     pub last: LogId,
-    /// Whether the leader itself asked the candidate to campaign. Voters then do not withhold their
-    /// vote for that leader's sake (thesis §4.2.3).
+    /// Whether the leader asked for this campaign, which overrides stickiness (thesis §4.2.3).
     pub transfer: bool,
 }
 
@@ -605,7 +577,7 @@ pub struct AppendRequest {
     pub range: LogIdRange,
     /// The leader's commit index.
     pub commit: Index,
-    /// The configurations among the new entries, by index. The module reads no other content.
+    /// The configurations among the new entries.
     pub configurations: Vec<(Index, Configuration)>,
 }
 
@@ -614,9 +586,9 @@ pub struct AppendRequest {
 pub struct AppendResponse {
     /// The follower's term.
     pub term: Term,
-    /// Whether the entries matched the follower's log.
+    /// Whether the logs matched.
     pub outcome: AppendOutcome,
-    /// Set while the follower is recovering. Its response then does not count.
+    /// Set while the follower is recovering and does not count.
     pub recovering: Option<RecoveryNonce>,
 }
 
@@ -627,9 +599,8 @@ pub enum AppendOutcome {
     Match(Index),
     /// The follower has no entry at `rejected_index` with the term in the request.
     Conflict {
-        /// The `prev` index of the rejected request, which tells a late rejection from a current
-        /// one. When rejecting a request of an older term, this is index 1 and `hint` is the
-        /// position before it.
+        /// The rejected request's `prev` index, which reveals a late rejection. For a request of an
+        /// older term, this is 1 and `hint` is the position before it.
         rejected_index: Index,
         /// The follower's best guess at the last entry that both logs hold. It is before
         /// `rejected_index`, and its term is at most that of the request's `prev`.
@@ -646,7 +617,7 @@ pub struct Heartbeat {
     pub commit: Index,
     /// The newest read round that was opened.
     pub round: ReadRound,
-    /// For a follower that reported that it is recovering.
+    /// For a recovering follower.
     pub recover_to: Option<RecoverTo>,
 }
 
@@ -655,10 +626,10 @@ pub struct Heartbeat {
 pub struct HeartbeatResponse {
     /// The follower's term.
     pub term: Term,
-    /// The heartbeat's round. 0 when rejecting a heartbeat of an older term, whose rounds are not
-    /// those of the current one.
+    /// The heartbeat's round. 0 when rejecting an older term, whose rounds must not count in this
+    /// one.
     pub round: ReadRound,
-    /// Set while the follower is recovering. Its response then does not count.
+    /// Set while the follower is recovering and does not count.
     pub recovering: Option<RecoveryNonce>,
 }
 
@@ -669,31 +640,30 @@ pub struct InitialState {
     pub id: NodeId,
     /// The durable term and vote.
     pub hard_state: HardState,
-    /// The configuration in force at the entry before the log's first. In a log that was never
-    /// purged, this is the bootstrap configuration. Empty for a joining member that does not know
-    /// one yet.
+    /// The configuration before the log's first entry. Empty for a joining member that knows none
+    /// yet.
     pub configuration: Configuration,
-    /// The configurations among the durable log's entries, by index. The last one is in force (§6).
+    /// The configurations in the durable log, by index.
     pub configurations: Vec<(Index, Configuration)>,
     /// The durable log's IDs; `prev` is the entry before the first retained one. A crash during a
     /// snapshot installation, or corruption, can leave the log without the last applied entry (by
     /// index *and* term). The driver has then reset the log to start after that entry.
     pub log: LogIdRange,
-    /// The state machine's durable applied index, which is known to be committed.
+    /// The state machine's durable applied index.
     pub commit: Index,
-    /// Set when this member may have lost entries that it had acknowledged: it starts *recovering*.
-    /// It does not vote, campaign or count until it durably holds all entries of a leader that
-    /// confirmed its leadership after this start, in at least this member's term.
+    /// Set if acknowledged entries may be lost. The member does not vote, campaign or count until
+    /// it durably holds all entries of a leader. That leader must have confirmed its leadership
+    /// after this start, in at least this member's term.
     ///
-    /// Only entries may be lost. `hard_state` must still be the newest durable one, because no
-    /// other member knows this member's vote. Each start draws a new nonce, and every start is
-    /// recovering until [`Output::Recovered`] has been made durable.
+    /// `hard_state` must still be the newest durable one, because no other member knows this
+    /// member's vote. Every start is recovering, with a new nonce, until [`Output::Recovered`] is
+    /// durable.
     pub recovering: Option<RecoveryNonce>,
     /// The module's limits.
     pub limits: Limits,
 }
 
-/// The module's limits. [`Limits::default`] gives the reason for each value.
+/// The module's limits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Limits {
     /// The most bytes of entries in one append.
@@ -702,19 +672,15 @@ pub struct Limits {
     pub inflight_messages_max: usize,
     /// The most bytes per peer without a response.
     pub inflight_bytes_max: u64,
-    /// The most bytes proposed and not committed. Beyond this, the leader rejects proposals as
-    /// busy.
+    /// The most uncommitted bytes, beyond which proposals are rejected as busy.
     pub uncommitted_bytes_max: u64,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
-            // One append is one write and one fsync on the follower: large enough to amortise both,
-            // small enough that copying it does not delay heartbeats.
+            // Amortises the follower's fsync without delaying heartbeats.
             append_bytes_max: 1 << 20,
-            // Followers coalesce acknowledgements, so a deep window gains little; a few appends
-            // hide the round trip.
             inflight_messages_max: 64,
             inflight_bytes_max: 8 << 20,
             // Bounds the memory of a leader that has lost its quorum.
@@ -759,7 +725,7 @@ impl LogIdRange {
         self.last == self.prev.index
     }
 
-    /// The first entry's index; one past `last` when the range is empty.
+    /// The index after `prev`.
     #[must_use]
     pub fn first(&self) -> Index {
         self.prev.index.next()
@@ -784,7 +750,7 @@ impl LogIdRange {
         Some(later.map_or(self.first_term, |start| start.term))
     }
 
-    /// The log ID of the range's last entry, or `prev` when it is empty.
+    /// The last entry's log ID, or `prev` if empty.
     #[must_use]
     pub fn last_log_id(&self) -> LogId {
         let term = self.term_at(self.last).expect("last lies within the range");
@@ -806,7 +772,7 @@ impl LogIdRange {
         LogIdRange { prev: self.prev, last, first_term: self.first_term, term_starts }
     }
 
-    /// The rest of the same range, after `prev`, which lies within it.
+    /// The part of the range after `prev`.
     ///
     /// # Panics
     /// If `prev` lies outside the range.
@@ -845,7 +811,7 @@ impl LogIdRange {
     /// Adds an entry of `term` at the end.
     ///
     /// # Panics
-    /// If `term` is lower than that of the last entry: terms never decrease along a log.
+    /// If `term` is below the last entry's.
     pub fn push(&mut self, term: Term) {
         let before = self.last_log_id().term;
         assert!(before <= term, "terms never fall along a log");
@@ -859,7 +825,7 @@ impl LogIdRange {
 }
 
 impl Configuration {
-    /// A configuration of voters alone, sorted and without duplicates.
+    /// A configuration with only these voters.
     #[must_use]
     pub fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Configuration {
         let mut voters: Vec<NodeId> = voters.into_iter().collect();

@@ -1,6 +1,5 @@
-//! The text form of the interface types, for scenario scripts, timelines and counterexamples. It is
-//! never parsed, and the module itself prints nothing. `5/2` is the entry with index 5 and term 2,
-//! and `4/1 + [5/2 6/2]` is a range after 4/1.
+//! The text form of the interface types, which is never parsed. `5/2` is index 5 in term 2, and
+//! `4/1 + [5/2 6/2]` is a range after 4/1.
 
 use std::fmt::{Display, Formatter, Result};
 
@@ -136,8 +135,7 @@ fn write_configurations(
 }
 
 impl Display for Configuration {
-    /// `{voters}`, then the other lists that are not empty:
-    /// `{1 2 3} leaving {1 2 4} learners {5} target {1 2 3 5}`.
+    /// For example: `{1 2 3} leaving {1 2 4} learners {5} target {1 2 3 5}`.
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         let list = |f: &mut Formatter<'_>, what: &str, members: &[NodeId]| {
             if members.is_empty() && !what.is_empty() {
@@ -190,7 +188,6 @@ impl Display for TransferAborted {
 }
 
 impl Display for Output {
-    /// What a member does; follows the member's ID in the text.
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         match self {
             Output::Write(write) => {

@@ -1,13 +1,10 @@
 //! Leader election (§5.2, §5.4.1) with pre-vote (thesis §9.6), leader stickiness (thesis §4.2.3),
 //! check-quorum (thesis §6.2) and fast elections.
 //!
-//! This file decides who may request votes, who grants them, and when a leader steps down. The
-//! transitions are in `role.rs`, the counting is in `quorum.rs`.
-//!
 //! Invariants:
 //!
-//! 1. A vote leaves this member only after the write that holds it (figure 2). This includes the
-//!    vote for itself: both its vote requests and its own vote wait for the write.
+//! 1. A vote leaves this member only after the write that holds it (figure 2). A candidate's vote
+//!    requests and its own vote wait, too.
 //! 2. A pre-vote promises nothing and changes no state of the voter.
 //! 3. `PeerDown` is a hint. It ends only this member's own wait, and triggers *pre*-votes. Whether
 //!    the leader is gone is up to the other voters, each by its own stickiness.
@@ -31,8 +28,7 @@
 //!
 //! # A fast election
 //!
-//! The leader's process dies. Its port refuses connections, which both survivors notice within a
-//! millisecond, but not at the same time:
+//! The leader's process dies. Both survivors notice within a millisecond, but not at the same time:
 //!
 //! ```text
 //!   0.3 ms   2: PeerDown(1)            stops waiting; draws FastElectionTimeout from 1 to 10 ms
@@ -44,17 +40,15 @@
 //! ```
 //!
 //! If only member 2's connection had died, 3 would keep rejecting, and the leader would never
-//! notice. A pre-vote costs the voter nothing, and so does a retry.
+//! notice.
 //!
-//! The survivors may still read buffered messages of the dead process. They accept its entries,
-//! which are as valid as ever, but not as a sign of life. A heartbeat is one, because it uses the
-//! control connection that broke. So is `PeerUp`.
+//! Entries from a suspected leader may have been buffered, so they are accepted but are no sign of
+//! life. A heartbeat or `PeerUp` is one, because both use the control connection that broke.
 //!
 //! # What may leave before the term is durable
 //!
-//! Rejections, pre-votes, heartbeat responses and conflicts may leave while the new term is not
-//! durable yet. They promise nothing about the future: if a crash takes the new term back, the
-//! member is as if it had never learned of it. Votes and acknowledgements wait.
+//! Rejections, pre-votes, heartbeat responses and conflicts may leave at once, because they promise
+//! nothing. Votes and acknowledgements wait.
 
 use crate::contract::{
     Index, LogId, Message, NodeId, Output, PreVoteRequest, PreVoteResponse, Term, Timer,
@@ -66,15 +60,12 @@ use crate::role::{Attempt, Campaign, FastElection, Leader, Role, Stickiness};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CampaignType {
-    /// A quorum granted its pre-votes.
     Election,
-    /// Its leader transfers leadership to it.
     Transfer,
 }
 
 impl Raft {
-    /// The randomised election timeout has passed without a message from a leader, and without a
-    /// vote for a candidate (figure 2, "followers" and "candidates").
+    /// The election timeout of figure 2, "followers" and "candidates".
     pub(crate) fn election_timeout(&mut self, out: &mut Vec<Output>) {
         if let Role::Leader(_) = self.role {
             return; // The timer was set before this member won the election.
@@ -99,14 +90,12 @@ impl Raft {
         self.pre_campaign(Some(FastElection { attempt: Attempt::Made, ..election }), out);
     }
 
-    /// The minimum election timeout has passed without a message from the leader.
     pub(crate) fn min_election_timeout(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
             follower.stickiness = Stickiness::Free;
         }
     }
 
-    /// The peer's process is probably gone.
     pub(crate) fn peer_down(&mut self, peer: NodeId, out: &mut Vec<Output>) {
         let term = self.term();
         let is_voter = self.may_campaign();
@@ -125,9 +114,7 @@ impl Raft {
         self.unreachable(peer);
     }
 
-    /// The peer completed a handshake again. If it was the suspected leader and nothing else has
-    /// happened since, this member follows it as before. It withholds votes only after the leader's
-    /// next message.
+    /// Follows a suspected leader again, but withholds votes only after its next message.
     pub(crate) fn peer_up(&mut self, peer: NodeId, out: &mut Vec<Output>) {
         let term = self.term();
         let (start, last) = (self.log.start().index, self.log.last_index());
@@ -149,12 +136,10 @@ impl Raft {
                 mark!(peer_up_cancels_fast_election);
                 self.become_follower(term, Some(peer), out);
             }
-            // The peer was not suspected, or a term has started without it.
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
     }
 
-    /// The leader of this term has sent a message.
     pub(crate) fn hear_leader(&mut self, from: NodeId, out: &mut Vec<Output>) {
         let Role::Follower(follower) = &mut self.role else {
             unreachable!("only a follower hears its leader");
@@ -168,8 +153,7 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
-    /// The leader of this term has sent entries. They count as a sign of life unless its process is
-    /// suspected to be gone: then they may have been buffered since before.
+    /// Entries from a suspected leader may have been buffered, and are no sign of life.
     pub(crate) fn hear_append(&mut self, from: NodeId, out: &mut Vec<Output>) {
         if self.fast_election().is_some_and(|election| election.suspects(from, self.term())) {
             mark!(append_from_suspect_taken_without_trust);
@@ -178,8 +162,7 @@ impl Raft {
         self.hear_leader(from, out);
     }
 
-    /// Whether this member withholds votes in favour of a live leader. This includes itself: a
-    /// leader without a quorum learns that from the quorum check, and not from a candidate.
+    /// Whether this member withholds votes in favour of a live leader, which may be itself.
     pub(crate) fn withholds_votes(&self) -> bool {
         match &self.role {
             Role::Follower(follower) => follower.stickiness == Stickiness::Withheld,
@@ -188,7 +171,7 @@ impl Raft {
         }
     }
 
-    /// Answers whether this member would vote for the sender, by the rules for real votes:
+    /// Applies the rules for real votes:
     ///
     /// | requested term | granted if the log is up to date, no leader is heard from, and |
     /// |---|---|
@@ -197,7 +180,6 @@ impl Raft {
     /// | older | never |
     ///
     /// A rejection carries this member's term, so that a candidate with an older term catches up.
-    /// It is sent even if the candidate's term is lower, or the candidate would ask for ever.
     pub(crate) fn handle_pre_vote_request(
         &mut self,
         from: NodeId,
@@ -224,8 +206,8 @@ impl Raft {
         request: &VoteRequest,
         out: &mut Vec<Output>,
     ) {
-        // This member votes even if it is no voter in its own log's configuration. It may lack the
-        // entry that makes it one, and the candidate may need its vote (§6).
+        // This member votes even if its own configuration does not list it: it may lack the entry
+        // that does (§6).
         let up_to_date = self.log.is_up_to_date(request.last) && !self.is_recovering();
         let granted = self.may_vote_for(from) && up_to_date;
         let term = self.term();
@@ -234,9 +216,8 @@ impl Raft {
             out.push(Output::Send { to: from, message });
             return;
         }
-        // A pre-candidate that votes gives up its own campaign, and a follower its fast election. A
-        // repeated request may arrive after the winner's first entries: then there already is a
-        // leader.
+        // A vote ends this member's own campaign. A repeated request may arrive when there already
+        // is a leader.
         if self.leader().is_none() {
             self.become_follower(term, None, out);
         }
@@ -247,10 +228,7 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
-    /// Counts a granted pre-vote for `term`.
-    ///
-    /// A grant that arrives after the campaign has ended is ignored. If it counted towards the next
-    /// one, it could make a candidate of a member that has no chance of winning by then.
+    /// A late grant is ignored: by the next campaign, this member may have no chance of winning.
     pub(crate) fn count_pre_vote(&mut self, from: NodeId, term: Term, out: &mut Vec<Output>) {
         let stands_for = Term(self.term().0 + 1);
         let Role::PreCandidate(campaign) = &mut self.role else {
@@ -275,8 +253,7 @@ impl Raft {
         }
     }
 
-    /// Counts a rejected vote or pre-vote. A lost campaign is repeated when the election timer
-    /// fires, or soon in a fast election.
+    /// A lost campaign is repeated when the election timer fires, or sooner in a fast election.
     pub(crate) fn count_rejection(&mut self, from: NodeId, out: &mut Vec<Output>) {
         let election = self.fast_election().and_then(|election| self.retry_soon(election, out));
         let (Role::PreCandidate(campaign) | Role::Candidate(campaign)) = &mut self.role else {
@@ -286,7 +263,7 @@ impl Raft {
         campaign.fast_election = election;
     }
 
-    /// The term and vote of a campaign may have become durable: then this member's own vote counts.
+    /// A candidate's own vote counts once it is durable.
     ///
     /// If it counted earlier, the member could vote twice. Suppose it wins term 5 with its own vote
     /// and another's, and crashes before the write is complete. It restarts in term 4 and votes for
@@ -299,9 +276,8 @@ impl Raft {
         }
     }
 
-    /// The interval of the quorum check has passed. A leader that has not heard from a quorum in
-    /// this interval steps down and stops sending. Otherwise its heartbeats could reach half of a
-    /// partition and keep that half from electing a leader that works.
+    /// A leader that has not heard from a quorum steps down. Otherwise its heartbeats could keep
+    /// the others from electing a leader that works.
     pub(crate) fn check_quorum(&mut self, out: &mut Vec<Output>) {
         let id = self.id;
         let Role::Leader(Leader { peers, .. }) = &mut self.role else { return };
@@ -326,7 +302,6 @@ impl Raft {
         }
     }
 
-    /// Continues a fast election in the higher term of a rejection.
     pub(crate) fn carry_fast_election(&mut self, election: FastElection, out: &mut Vec<Output>) {
         let election = self.retry_soon(election, out);
         let Role::Follower(follower) = &mut self.role else {
@@ -352,13 +327,12 @@ impl Raft {
         }
     }
 
-    /// The leader transfers leadership to this member, so there is no pre-vote (thesis §3.10).
+    /// A leadership transfer skips the pre-vote (thesis §3.10).
     pub(crate) fn campaign_at_once(&mut self, out: &mut Vec<Output>) {
         self.campaign(CampaignType::Transfer, out);
     }
 
-    /// Figure 2, "candidates": raises the term, votes for itself, and requests votes from all
-    /// others.
+    /// Figure 2, "candidates".
     fn campaign(&mut self, campaign_type: CampaignType, out: &mut Vec<Output>) {
         self.become_candidate(out);
         let after = self.write_hard_state(out);
@@ -371,8 +345,7 @@ impl Raft {
         }
     }
 
-    /// Schedules another attempt of a fast election, if retries are left. Several rejections of the
-    /// same attempt schedule only one.
+    /// Several rejections of the same attempt schedule only one retry.
     fn retry_soon(
         &mut self,
         election: FastElection,
@@ -397,8 +370,7 @@ impl Raft {
         self.configuration().vote_result(|id| votes.get(&id).copied())
     }
 
-    /// Figure 2, `RequestVote` rule 2, without the logs: no vote in this term yet, or one for the
-    /// same candidate. If the term already has a leader, there is nothing to vote about.
+    /// Figure 2, `RequestVote` rule 2, without the logs.
     fn may_vote_for(&self, candidate: NodeId) -> bool {
         match self.hard_state.vote {
             Some(vote) => vote == candidate,
@@ -426,8 +398,6 @@ impl Raft {
 }
 
 impl Raft {
-    /// Records a completed write. A candidate's own vote may now count, and so may a leader's own
-    /// entries.
     pub(crate) fn persisted(&mut self, write: WriteNumber, last: LogId, out: &mut Vec<Output>) {
         let before: Index = self.stable.durable_index();
         self.stable.persisted(write, last, &self.log);

@@ -1,5 +1,5 @@
-//! Computes the next configuration from the one in force and the requested membership (§6, thesis
-//! §4.2.1, §4.3). These functions are pure; `membership.rs` decides when to take a step.
+//! Pure functions that compute the next configuration (§6, thesis §4.2.1, §4.3). `membership.rs`
+//! decides when to take a step.
 //!
 //! | in force | requested | next |
 //! |---|---|---|
@@ -9,29 +9,25 @@
 //! | V, target W | (all new voters have caught up) | W leaving V: joint |
 //! | V, target W | (some have, the others are silent) | V and those leaving V, target W: joint |
 //! | W leaving V | (committed) | W, the same target |
-//!
-//! A voter that is to become a learner is among the learners from the start, and votes until the
-//! joint configuration is left. The two lists thus hold everything that the next step needs.
 
 use std::collections::BTreeMap;
 
 use crate::contract::{CatchUp, ChangeMembershipError, Configuration, MemberChange, NodeId};
 
-/// The most voters. Decisions wait for a majority, so more than a handful only make them slower.
+/// The most voters.
 pub const VOTERS_MAX: usize = 32;
 
-/// The most members, learners included, since the leader sends the log to each. A joint
-/// configuration may have twice as many.
+/// The most members, learners included. A joint configuration may have twice as many.
 pub const MEMBERS_MAX: usize = 64;
 
-/// The most addresses per member, as the encoding of an entry allows.
+/// The most addresses per member that an entry can encode.
 pub const MEMBER_ADDRESSES_MAX: usize = 16;
 
-/// The longest address in bytes, as the encoding of an entry allows.
+/// The longest address that an entry can encode, in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 512;
 
-/// The next configuration on the way from `current` to the requested membership. `current` is
-/// committed and not joint. `None` if it already is the requested one, or on its way there.
+/// `current` is committed and not joint. `None` if it already is the requested membership, or on
+/// its way there.
 pub(crate) fn plan(
     current: &Configuration,
     wanted: &MemberChange,
@@ -68,7 +64,6 @@ pub(crate) fn plan(
     Ok((next != *current).then_some(next))
 }
 
-/// The joint configuration that leads to the target of `current`.
 pub(crate) fn enter_joint(current: &Configuration) -> Configuration {
     let voters = current.pending_voters.clone();
     let mut learners = current.learners.clone();
@@ -82,9 +77,8 @@ pub(crate) fn enter_joint(current: &Configuration) -> Configuration {
     }
 }
 
-/// The joint configuration that promotes the learners in `ready`, and keeps waiting for the rest of
-/// the target. No voter leaves before all new ones have caught up: it may be the one that a silent
-/// new voter is meant to replace.
+/// Promotes `ready`, and keeps the target. No voter leaves yet: a silent new voter may be meant to
+/// replace it.
 pub(crate) fn enter_joint_in_part(current: &Configuration, ready: &[NodeId]) -> Configuration {
     let mut learners = current.learners.clone();
     learners.retain(|id| !ready.contains(id));
@@ -96,15 +90,14 @@ pub(crate) fn enter_joint_in_part(current: &Configuration, ready: &[NodeId]) -> 
     }
 }
 
-/// The configuration that follows the joint one.
 pub(crate) fn leave_joint(current: &Configuration) -> Configuration {
     let mut next = Configuration { outgoing: Vec::new(), ..current.clone() };
     retain_members(&mut next);
     next
 }
 
-/// Whether `next` may follow `current` in a log. If so, any quorum of one shares a voter with any
-/// quorum of the other, unless an operator forced the change after a quorum loss.
+/// Whether `next` may follow `current` in a log. Their quorums then overlap, unless the change is
+/// forced.
 pub(crate) fn follows(current: &Configuration, next: &Configuration) -> bool {
     if next.forced {
         return next.voters.len() == 1 && !next.is_joint() && next.pending_voters.is_empty();
@@ -138,7 +131,6 @@ fn are_addresses(addresses: &[String]) -> bool {
         && addresses.iter().all(|address| address.len() <= ADDRESS_BYTES_MAX)
 }
 
-/// Drops the addresses of servers that are no members.
 fn retain_members(configuration: &mut Configuration) {
     let addresses: BTreeMap<_, _> = std::mem::take(&mut configuration.addresses);
     let of_members = addresses.into_iter().filter(|(id, _)| configuration.is_member(*id));

@@ -8,7 +8,6 @@ fn of_mask(mask: u64) -> Vec<NodeId> {
     (0..MEMBERS).filter(|bit| mask & (1 << bit) != 0).map(|bit| NodeId(bit + 1)).collect()
 }
 
-/// Every membership: some voters, and some of the others as learners.
 fn memberships() -> Vec<MemberChange> {
     let all = 0..1_u64 << MEMBERS;
     let pairs = all.clone().flat_map(|voters| all.clone().map(move |learners| (voters, learners)));

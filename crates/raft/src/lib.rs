@@ -19,15 +19,14 @@
 //! `Hash`, and a model checker can visit the states of the very code that runs in production.
 //!
 //! It never sees a command. By Log Matching (figure 3), index and term identify an entry, so the
-//! module stores only the terms of the log. Terms never decrease along a log, so one [`TermStart`]
-//! per term is enough (`log.rs`). The driver keeps the payloads and attaches them wherever an
-//! output names a [`LogIdRange`]. The cost of a step is thus independent of the size of a batch.
+//! module stores only terms. The driver keeps the payloads and attaches them wherever an output
+//! names a [`LogIdRange`]. A step's cost is thus independent of the batch's size.
 //!
 //! # One write, from start to end
 //!
 //! ```text
 //! driver                          module (leader)
-//!   Propose{3, 300 bytes} -------> Assigned{7..9}, Write{#12, 7..9}     the log grows at once
+//!   Propose{3, 300 bytes} -------> LogIdsAssigned{7..9}, Write{#12, 7..9}
 //!   Flush -----------------------> SendCredit{2, 7..9}, SendCredit{3, 7..9}
 //!   (sends the entries and syncs its log in parallel)
 //!   Sent{2, 9}, Sent{3, 9} ------>
@@ -36,8 +35,8 @@
 //!   Flush -----------------------> SendCredit{2, commit 9}, ...         followers learn of it
 //! ```
 //!
-//! A step waits only for what safety needs. The leader sends entries before they are durable on its
-//! own disk, and may commit them while only followers have persisted them.
+//! The leader sends entries before they are durable on its own disk, and may commit them while only
+//! followers have persisted them.
 //!
 //! # Reading order
 //!
@@ -56,10 +55,8 @@
 //! 10. `quorum.rs`, `joint.rs` and `log.rs`: small, pure, tested exhaustively.
 //! 11. [`invariants`]: what must hold after every step.
 //!
-//! `tests/paper.rs` has a test for each rule of figures 2 and 13 and each property of figure 3,
-//! `tests/paper_membership.rs` for section 6 and its chapters of the thesis. `tests/scripts` has a
-//! readable trace for each claim, which is the quickest way to see the protocol at work.
-//! `examples/core.rs` drives three members by hand.
+//! `tests/paper.rs` tests each rule of figures 2 and 13. The traces in `tests/scripts` are the
+//! quickest way to see the protocol at work. `examples/core.rs` drives three members by hand.
 //!
 //! # Where to find the paper
 //!
@@ -85,10 +82,10 @@
 //!
 //! # What goes beyond the paper
 //!
-//! All of it is always on. A switch would double what has to be read and tested.
+//! All of it is always on.
 //!
-//! - **Pre-vote** (thesis §9.6). Before a member raises its term, it asks whether it could win. A
-//!   member that returns from a partition thus does not depose a working leader.
+//! - **Pre-vote** (thesis §9.6). A member asks whether it could win before it raises its term, so
+//!   it does not depose a working leader.
 //! - **Leader stickiness** (thesis §4.2.3). A follower that hears from a leader grants no vote and
 //!   no pre-vote. It does not even adopt the candidate's term until the minimum election timeout
 //!   has passed.
@@ -99,28 +96,23 @@
 //!   within a millisecond. On [`Input::PeerDown`], a follower stops waiting and asks for pre-votes
 //!   at once. The signal is a hint, not proof: a voter that still hears the leader rejects the
 //!   pre-vote.
-//! - **Learners first** (thesis §4.2.1). New voters receive the log before they vote, and the
-//!   leader promotes them once they have caught up. The configuration names the target, so the next
-//!   leader can continue the change.
+//! - **Learners first** (thesis §4.2.1). New voters catch up before they vote. The configuration
+//!   names the target, so the next leader can continue the change.
 //! - **Leadership transfer** (thesis §3.10), on request and by a leader that is no longer a voter.
-//! - **Recovering members.** The paper assumes storage that keeps what was written. A member whose
-//!   log is corrupt reports this. It neither votes nor counts until it again holds everything that
-//!   it may have helped to commit.
+//! - **Recovering members.** A member whose log is corrupt neither votes nor counts until it again
+//!   holds everything that it may have helped to commit.
 //! - **Separate snapshot transfer.** The module requests a snapshot for a peer, and the driver
-//!   reports how the transfer ended. Meanwhile, the peer receives heartbeats but no entries.
-//!   Replication continues right after the snapshot.
-//! - **Asynchronous storage only.** Writes are numbered. A message that must wait for a write names
-//!   it ([`Output::SendAfter`]), and a completion names the log's last entry as of its write.
-//! - **Send credits.** The module does not send entries. A [`SendCredit`] allows the driver to send
-//!   a number of bytes from a given index, and the driver reports what it sent. The module thus
-//!   needs neither payloads nor the size of an entry.
+//!   reports how the transfer ended.
+//! - **Asynchronous storage only.** Writes are numbered, and a message that must wait for one names
+//!   it ([`Output::SendAfter`]).
+//! - **Send credits.** A [`SendCredit`] allows the driver to send a number of bytes, so the module
+//!   needs neither payloads nor their sizes.
 //! - **Coalesced acknowledgements.** A follower sends one response for everything that has become
 //!   durable.
 //!
 //! # Invariants
 //!
-//! Each file numbers its own. Those of a member and of the cluster are functions in [`invariants`],
-//! under these numbers:
+//! Each file numbers its own. The following ones are checked in [`invariants`]:
 //!
 //! 1. No entry has a later term than the current one, and the current term never decreases.
 //! 2. Terms never decrease along a log.
@@ -145,7 +137,7 @@
 //!     truncated together.
 //! 17. Each configuration follows from the previous one: the same voters, a joint configuration
 //!     that leaves them, or the new half of a joint one. Quorums of consecutive configurations thus
-//!     share a voter.
+//!     share a voter. A forced configuration ([`Configuration::forced`]) is an exception to both.
 //! 18. One change at a time: a leader that has committed in its term has at most one uncommitted
 //!     configuration.
 //! 19. A leader's peers are the other members of its configuration, and those removed recently.
@@ -161,12 +153,11 @@
 //!
 //! # Limits
 //!
-//! Everything that grows has one. Per peer: `inflight_messages_max` and `inflight_bytes_max`. Per
-//! leader: `uncommitted_bytes_max` and [`OPEN_ROUNDS_MAX`] read rounds; any number of reads shares
-//! a round. Per send credit: `append_bytes_max`, 64 terms and eight configurations. Members:
-//! [`MEMBERS_MAX`], of which [`VOTERS_MAX`] may be voters. A removed member stays a peer for at
-//! most two quorum checks. A fast election retries at most sixteen times. The log costs one
-//! [`TermStart`] for each term in it, until the driver purges it ([`Raft::purge`]).
+//! Per peer: `inflight_messages_max` and `inflight_bytes_max`. Per leader: `uncommitted_bytes_max`
+//! and [`OPEN_ROUNDS_MAX`] read rounds. Per send credit: `append_bytes_max`, 64 terms and eight
+//! configurations. Members: [`MEMBERS_MAX`], of which [`VOTERS_MAX`] may be voters. A fast election
+//! retries at most sixteen times. The log costs one [`TermStart`] for each term in it, until
+//! [`Raft::purge`].
 //!
 //! # How to drive it
 //!

@@ -2,7 +2,6 @@
 
 use super::*;
 
-/// Every list of at most `length` terms that never decreases and stays within 1 to `terms`.
 fn lists(length: usize, terms: u64) -> Vec<Vec<u64>> {
     let mut all = vec![vec![]];
     let mut grown: Vec<Vec<u64>> = all.clone();

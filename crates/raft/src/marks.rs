@@ -1,9 +1,9 @@
 //! Coverage marks: names for the branches that a test is meant to reach.
 //!
-//! A test whose case never occurs proves nothing. The scenario scripts print the marks that each
-//! command reached, and the randomised tests require that every mark was reached.
+//! The scenario scripts print the marks that each command reached, and the randomised tests must
+//! reach every mark.
 //!
-//! Marks exist only in builds with debug assertions, and are not part of a member's state.
+//! Marks exist only with debug assertions.
 
 #[cfg(debug_assertions)]
 thread_local! {
@@ -11,8 +11,7 @@ thread_local! {
         const { std::cell::RefCell::new(std::collections::BTreeSet::new()) };
 }
 
-/// The marks that this thread has reached since the last call, sorted by name. Always empty in
-/// builds without debug assertions.
+/// The marks that this thread has reached since the last call, sorted.
 #[must_use]
 pub fn take() -> Vec<&'static str> {
     #[cfg(debug_assertions)]

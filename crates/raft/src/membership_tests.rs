@@ -1,15 +1,12 @@
-//! The configurations of a log, compared with a plain list of entries.
+//! Compares a log's configurations with a plain list of entries.
 
 use super::*;
 
-/// Voter 1 and a learner that depends on `number`. Any two such configurations may follow each
-/// other.
 fn numbered(number: u64) -> Configuration {
     let learners = vec![NodeId(100 + number)];
     Configuration { learners, ..Configuration::of_voters([NodeId(1)]) }
 }
 
-/// A log as a plain list: for each entry, its configuration, if it has one.
 #[derive(Clone)]
 struct Plain {
     start: u64,
@@ -28,8 +25,6 @@ impl Plain {
     }
 }
 
-/// All sequences of up to four operations. Each appends a plain entry or a configuration after any
-/// entry, truncating the rest, or purges the log up to any entry.
 fn walk(plain: &Plain, membership: &Membership, depth: u64, seen: &mut u64) {
     *seen += 1;
     assert!(membership.is_well_formed(Index(plain.start), Index(plain.last())));
@@ -49,7 +44,6 @@ fn walk(plain: &Plain, membership: &Membership, depth: u64, seen: &mut u64) {
             let mut membership = membership.clone();
             let before = membership.current().clone();
             let appended = configuration.map(|it| (Index(after + 1), it));
-            // A configuration outside the range belongs to another request.
             let stray = (Index(after + 2), numbered(0));
             let changed = membership.splice(
                 Index(after),

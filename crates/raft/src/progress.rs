@@ -1,13 +1,9 @@
 //! A leader's view of one peer: figure 2's `nextIndex[]` and `matchIndex[]`, and the window of
 //! unanswered appends.
 //!
-//! This file decides when the peer may be sent entries, from which index, and how many. The log's
-//! terms are in `log.rs`, and the driver does the sending.
-//!
-//! The leader *probes* a peer whose log it does not know: it sends one append at a time, until one
-//! matches. Then it *replicates*: appends follow one another without waiting, within a window of
-//! messages and bytes (thesis §10.2.1). Any sign of a loss leads back to probing. A peer that needs
-//! purged entries receives a *snapshot* (§7), and no entries until that has ended:
+//! The leader *probes* a peer whose log it does not know, one append at a time, until one matches.
+//! Then it *replicates* without waiting, within a window of messages and bytes (thesis §10.2.1). A
+//! peer that needs purged entries receives a *snapshot* (§7):
 //!
 //! ```text
 //!              a probe matches
@@ -19,16 +15,13 @@
 //!    +---------------------------------  Snapshot   (also from Probe)
 //! ```
 //!
-//! After a delivery, the leader probes at once, right after the snapshot. After a failure, it waits
-//! for the peer's next heartbeat response and then probes at the log's start, since the peer may
-//! have caught up in another way. The driver thus handles one snapshot per peer at a time, and none
-//! for an unreachable peer.
+//! After a failed snapshot, the leader waits for a heartbeat response and then probes at the log's
+//! start, since the peer may have caught up in another way. An unreachable peer thus gets no
+//! snapshot.
 //!
-//! No peer may stall for ever because of a lost message. An unanswered probe is repeated after the
-//! peer's next heartbeat response. If a replicating peer has not acknowledged everything by then,
-//! the leader sends an empty append after the last entry sent. The peer rejects it only if an entry
-//! was lost. Both happen at most once per firing of the heartbeat timer, because read rounds are
-//! heartbeats, too, and there may be thousands of them.
+//! A lost message must not stall a peer. After a heartbeat response, the leader repeats an
+//! unanswered probe, or follows unacknowledged entries with an empty append. It retries at most
+//! once per heartbeat timer, because read rounds are heartbeats too, and there may be thousands.
 //!
 //! ```text
 //!              match_index        next_index
@@ -42,8 +35,8 @@
 //! Invariants:
 //!
 //! 1. `match_index < next_index`.
-//! 2. `match_index` never decreases while the leader leads, because followers' logs are durable.
-//!    The exception is a peer that reports a possible loss itself (`recovery.rs`).
+//! 2. Within a term, `match_index` never decreases, unless the peer reports a possible loss
+//!    (`recovery.rs`).
 //! 3. The window holds the appends sent after `match_index`, in order. While probing, it holds at
 //!    most the probe.
 //! 4. `window_bytes` is the sum of the window's bytes.
@@ -54,42 +47,30 @@ use std::collections::VecDeque;
 use crate::contract::{Index, Limits, ReadRound};
 use crate::recovery::Recovery;
 
-/// A peer, from its leader's point of view.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Progress {
     match_index: Index,
     next_index: Index,
     state: State,
-    /// Sent and not acknowledged: the last index and the bytes of each append with entries.
     window: VecDeque<Inflight>,
     window_bytes: u64,
     /// The commit index in the last send credit.
     commit_granted: Index,
-    /// The highest commit index that the peer knows from a sent message, limited to the entries it
-    /// was sent.
+    /// The highest commit index sent to the peer, limited to the entries it was sent.
     commit_sent: Index,
-    /// The newest read round that the peer has confirmed.
     round: ReadRound,
-    /// Whether the peer has responded since the last quorum check.
     recent_active: RecentActive,
-    /// Whether the next heartbeat response may trigger a retry.
     retry: Retry,
-    /// Set while the peer is recovering.
     recovery: Option<Recovery>,
 }
 
-/// How the peer receives entries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum State {
-    /// One append at a time.
     Probe(Pause),
-    /// As many appends as the window allows.
     Replicate(EmptyAppend),
-    /// No entries: it needs purged ones, so the driver sends it a snapshot.
     Snapshot,
 }
 
-/// Whether a probe is in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Pause {
     Ready,
@@ -97,7 +78,6 @@ pub(crate) enum Pause {
     Waiting,
 }
 
-/// Whether a replicating peer receives an empty append even if there is nothing new.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum EmptyAppend {
     Idle,
@@ -124,7 +104,7 @@ struct Inflight {
     bytes: u64,
 }
 
-/// The entries that a peer may be sent: those after `prev`, up to the log's end, or none at all.
+/// A peer may be sent the entries after `prev`, up to `last`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Offer {
     pub(crate) prev: Index,
@@ -133,8 +113,7 @@ pub(crate) struct Offer {
 }
 
 impl Progress {
-    /// A new leader's view of a peer. It guesses that the logs are equal (figure 2, "initialized to
-    /// leader last log index + 1").
+    /// Guesses that the logs are equal (figure 2, "initialized to leader last log index + 1").
     pub(crate) fn new(next_index: Index) -> Progress {
         Progress {
             match_index: Index(0),
@@ -151,7 +130,6 @@ impl Progress {
         }
     }
 
-    /// The last index up to which the peer's durable log counts; 0 while it is recovering.
     pub(crate) fn match_index(&self) -> Index {
         match self.recovery {
             Some(_) => Index(0),
@@ -159,8 +137,6 @@ impl Progress {
         }
     }
 
-    /// The last index up to which the peer's durable log equals the leader's, whether or not it
-    /// counts.
     #[cfg(test)]
     pub(crate) fn held(&self) -> Index {
         self.match_index
@@ -174,8 +150,8 @@ impl Progress {
         self.recovery
     }
 
-    /// The peer may have lost acknowledged entries, so the leader knows nothing about its log any
-    /// more. `last` is the leader's last index. A snapshot in progress continues.
+    /// The peer may have lost entries, so its match is forgotten. `last` is the leader's last
+    /// index.
     pub(crate) fn begin_recovery(&mut self, recovery: Recovery, last: Index) {
         self.recovery = Some(recovery);
         self.round = ReadRound(0);
@@ -186,12 +162,11 @@ impl Progress {
         }
     }
 
-    /// The peer again holds everything that it may have lost.
     pub(crate) fn end_recovery(&mut self) {
         self.recovery = None;
     }
 
-    /// The number and the bytes of the unanswered appends.
+    /// The number and bytes of unanswered appends.
     pub(crate) fn window(&self) -> (usize, u64) {
         (self.window.len(), self.window_bytes)
     }
@@ -210,7 +185,6 @@ impl Progress {
         self.state == State::Snapshot
     }
 
-    /// The newest read round that the peer has confirmed; none while it is recovering.
     pub(crate) fn round(&self) -> ReadRound {
         match self.recovery {
             Some(_) => ReadRound(0),
@@ -218,17 +192,14 @@ impl Progress {
         }
     }
 
-    /// Records a sign of life.
     pub(crate) fn hear(&mut self) {
         self.recent_active = RecentActive::Yes;
     }
 
-    /// Whether the peer has responded since [`Progress::clear_recent_active`], and counts.
     pub(crate) fn is_recently_active(&self) -> bool {
         self.recent_active == RecentActive::Yes && self.recovery.is_none()
     }
 
-    /// Starts a new interval of the quorum check.
     pub(crate) fn clear_recent_active(&mut self) {
         self.recent_active = RecentActive::No;
     }
@@ -237,7 +208,6 @@ impl Progress {
         self.round = self.round.max(round);
     }
 
-    /// What the peer may be sent, if the leader's log ends at `last`. `None` when it must wait.
     pub(crate) fn offer(&self, last: Index, commit: Index, limits: &Limits) -> Option<Offer> {
         let prev = self.next_index.previous();
         let append = limits.append_bytes_max;
@@ -252,7 +222,7 @@ impl Progress {
                 Some(Offer { prev, last, bytes_max: append.min(room) })
             }
             State::Replicate(EmptyAppend::Due) => Some(Offer { prev, last: prev, bytes_max: 0 }),
-            // Only the commit index is new. The peer uses it up to the last entry that it was sent.
+            // Only the commit index is new.
             State::Replicate(EmptyAppend::Idle)
                 if prev == last && self.commit_sent < commit.min(prev) =>
             {
@@ -278,9 +248,8 @@ impl Progress {
             // The credit is older than the snapshot, so these entries no longer matter.
             State::Snapshot => return,
         }
-        // An append without entries uses no window space. This includes one at the start of a
-        // purged log, which may lie after all entries that the peer was sent. The peer answers it
-        // regardless of other appends.
+        // An empty append uses no window space, even at the start of a purged log, which may lie
+        // after all entries sent.
         if self.next_index <= last && 0 < bytes {
             self.window.push_back(Inflight { last, bytes });
             self.window_bytes += bytes;
@@ -292,9 +261,8 @@ impl Progress {
 
     /// The peer's log equals the leader's up to `index`, durably. Returns whether that is new.
     ///
-    /// A match before `start`, where the leader's log begins, is true but does not answer a probe.
-    /// The peer sent it before the snapshot after which it is now probed, and it must not trigger
-    /// another snapshot.
+    /// A match before `start`, where the leader's log begins, does not answer a probe. It predates
+    /// the last snapshot and must not trigger another.
     pub(crate) fn advance(&mut self, index: Index, start: Index) -> bool {
         if index < self.match_index {
             mark!(stale_match_ignored);
@@ -310,9 +278,8 @@ impl Progress {
         if let State::Probe(_) = self.state
             && is_answer
         {
-            // From here on, the peer's log is known not to differ. If the probe matched, the rest
-            // of it is in flight. After any other response, the peer needs the entries that follow
-            // `index`.
+            // If the probe matched, the rest of it is in flight. Otherwise the peer needs the
+            // entries after `index`.
             if index < self.next_index.previous() {
                 self.empty_window();
             }
@@ -323,8 +290,8 @@ impl Progress {
         news
     }
 
-    /// The peer rejected an append: it does not hold the entry at `probe`, and both logs may agree
-    /// up to `guess`. Returns whether the response is current. One to an earlier probe is ignored.
+    /// The peer does not hold the entry at `probe`, and the logs may agree up to `guess`. Returns
+    /// false for a stale response.
     pub(crate) fn regress(&mut self, probe: Index, guess: Index) -> bool {
         let stale = match self.state {
             State::Probe(_) => probe != self.next_index.previous(),
@@ -337,18 +304,15 @@ impl Progress {
             return false;
         }
         let next = self.next_index.min(probe).min(guess.next()).max(self.match_index.next());
-        // A probe that cannot start earlier waits for the next heartbeat response. Otherwise leader
-        // and peer would repeat the same two messages as fast as they can.
+        // A probe that cannot start earlier waits for a heartbeat response, to avoid a busy loop.
         let pause = if next < self.next_index { Pause::Ready } else { Pause::Waiting };
         self.become_probe(next, pause);
         true
     }
 
-    /// Entries sent may be lost. The first such report allows one probe at once. A second one while
-    /// probing does not, so that an unreachable peer does not keep the leader busy. The probe does
-    /// not go back before `start`, where the leader's log begins: perhaps nothing was lost.
-    ///
-    /// A snapshot is sent separately, and its end is reported separately.
+    /// Entries sent may be lost. Only the first report allows an immediate probe, so that an
+    /// unreachable peer does not keep the leader busy. The probe does not go back before the log's
+    /// `start`: perhaps nothing was lost.
     pub(crate) fn lose(&mut self, start: Index) {
         match self.state {
             State::Probe(_) => self.state = State::Probe(Pause::Waiting),
@@ -374,8 +338,6 @@ impl Progress {
         self.become_probe(self.match_index.max(last).next(), Pause::Ready);
     }
 
-    /// The snapshot was not delivered, or the driver cannot tell. After its next heartbeat
-    /// response, the peer is probed at `start`, where the leader's log begins.
     pub(crate) fn fail(&mut self, start: Index) {
         if self.state != State::Snapshot {
             mark!(stale_failure_ignored);
@@ -384,13 +346,10 @@ impl Progress {
         self.become_probe(self.match_index.max(start).next(), Pause::Waiting);
     }
 
-    /// The heartbeat timer has fired.
     pub(crate) fn allow_retry(&mut self) {
         self.retry = Retry::Allowed;
     }
 
-    /// The peer responded to a heartbeat, so it is reachable: the leader repeats what is still
-    /// unanswered, once per firing of the timer.
     pub(crate) fn answer(&mut self, start: Index, last: Index) {
         if self.retry == Retry::Allowed {
             self.retry = Retry::Used;
@@ -398,8 +357,7 @@ impl Progress {
         }
     }
 
-    /// The peer is reachable again. If the log was purged past a waiting probe, the probe starts at
-    /// `start`, where the log now begins.
+    /// The peer is reachable again. `start` is where the log now begins.
     pub(crate) fn resume(&mut self, start: Index, last: Index) {
         match self.state {
             State::Probe(_) => {
@@ -414,7 +372,6 @@ impl Progress {
         }
     }
 
-    /// Whether the invariants above hold, if the leader's log ends at `last`.
     pub(crate) fn is_well_formed(&self, last: Index, limits: &Limits) -> bool {
         let sum: u64 = self.window.iter().map(|inflight| inflight.bytes).sum();
         let mut pairs = self.window.iter().zip(self.window.iter().skip(1));

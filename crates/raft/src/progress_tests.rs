@@ -1,4 +1,4 @@
-//! The states of a peer, and every transition out of each.
+//! The state transitions of a peer.
 
 use super::*;
 
@@ -18,7 +18,6 @@ fn offer(progress: &Progress, last: u64) -> Option<(u64, u64, u64)> {
     Some((offer.prev.0, offer.last.0, offer.bytes_max))
 }
 
-/// A peer that holds everything up to `index`.
 fn replicating(index: u64) -> Progress {
     let mut progress = Progress::new(Index(index).next());
     assert!(progress.advance(Index(index), Index(0)));
@@ -33,7 +32,6 @@ fn a_new_peer_is_probed_once_until_it_answers() {
     progress.sent(Index(15), 50);
     assert_eq!(progress.state(), WAITING);
     assert_eq!(offer(&progress, 20), None);
-    // The probe is acknowledged. The entries sent with it are in flight and not sent again.
     assert!(progress.advance(Index(10), Index(0)));
     assert_eq!(progress.next_index(), Index(16));
     assert_eq!(offer(&progress, 20), Some((15, 20, 100)));
@@ -61,7 +59,6 @@ fn the_window_is_bounded_in_messages_and_in_bytes() {
     assert_eq!(offer(&progress, 20), None, "150 bytes");
     progress.advance(Index(13), Index(0));
     assert_eq!(offer(&progress, 20), Some((13, 20, 100)));
-    // An entry larger than the window passes, and fills it.
     progress.sent(Index(14), 1000);
     assert_eq!(offer(&progress, 20), None);
     progress.advance(Index(14), Index(0));
@@ -104,8 +101,6 @@ fn a_probe_that_cannot_go_lower_waits() {
     assert!(progress.regress(Index(4), Index(3)));
     assert_eq!((progress.next_index(), progress.state()), (Index(4), PROBE));
     progress.sent(Index(4), 10);
-    // `prev` is 3 now, which matches. If the peer rejects it all the same, the leader must not
-    // loop.
     assert!(!progress.regress(Index(3), Index(2)));
     assert_eq!(progress.state(), WAITING);
     let mut progress = Progress::new(Index(5));
@@ -159,7 +154,6 @@ fn the_commit_index_is_sent_once() {
     assert!(offer(&progress, 10).is_some(), "a grant alone is no message");
     progress.sent(Index(10), 0);
     assert_eq!(offer(&progress, 10), None);
-    // The peer cannot commit entries that it has not been sent.
     assert_eq!(offer(&progress, 99), None);
 }
 
@@ -176,8 +170,6 @@ fn signs_of_life_and_read_rounds_are_kept() {
     assert_eq!(progress.round(), ReadRound(3));
 }
 
-/// The log was purged past the last entry sent to the peer. The next append is at the log's start
-/// and has no entries.
 #[test]
 fn an_append_at_the_purge_point_needs_no_space_in_the_window() {
     let mut progress = replicating(10);

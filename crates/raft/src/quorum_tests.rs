@@ -1,5 +1,4 @@
-//! Every set of votes and every match index for up to five voters, in simple and joint
-//! configurations.
+//! Exhaustive quorum tests for up to five voters.
 
 use super::*;
 
@@ -15,7 +14,6 @@ fn joint(voters: u32, outgoing: u32) -> Configuration {
     Configuration { voters: ids(voters), outgoing: ids(outgoing), ..Configuration::default() }
 }
 
-/// The definition in other terms than the code's: strictly more than half of each half.
 fn is_quorum(yes: u32, voters: u32, outgoing: u32) -> bool {
     let more_than_half = |set: u32| 2 * (yes & set).count_ones() > set.count_ones();
     more_than_half(voters) && (outgoing == 0 || more_than_half(outgoing))
@@ -66,7 +64,6 @@ fn every_match_index_is_the_highest_that_a_quorum_reached() {
     for voters in 0..32 {
         for outgoing in [0, 0b00111, 0b11100, 0b11111, 0b10001] {
             let configuration = joint(voters, outgoing);
-            // All combinations of five values from 0 to 3.
             for row in 0..4_u64.pow(5) {
                 let value = |id: NodeId| row / 4_u64.pow(id.0 as u32) % 4;
                 let reached = |bound: u64| {

@@ -1,5 +1,4 @@
-//! A member's state: construction, accessors, and the small actions that all roles share, such as
-//! writes and timers. The protocol begins in `step.rs`.
+//! A member's state, and the actions that all roles share. The protocol begins in `step.rs`.
 
 use crate::contract::{
     Configuration, FIRST_TERM_MAX, HardState, Index, InitialState, LEADERLESS_TERM_MAX, Limits,
@@ -16,29 +15,22 @@ use crate::stable::{Splice, Stable};
 
 /// One member's consensus module.
 ///
-/// All state of figure 2 is here or in the role: `currentTerm` and `votedFor` in `hard_state`,
-/// `log[]` in `log` by its terms, `commitIndex` in `commit_index`. `nextIndex[]` and `matchIndex[]`
-/// belong to the leader's role and exist only there. The driver keeps `lastApplied`.
+/// It holds all state of figure 2 except `lastApplied`, which the driver keeps.
 ///
-/// Only [`Raft::step`] drives it. It has no clock, no randomness and no payload: two equal members
-/// that receive equal inputs return equal outputs and stay equal.
+/// Only [`Raft::step`] drives it. It is deterministic, and has no clock and no payloads.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Raft {
     pub(crate) id: NodeId,
     pub(crate) limits: Limits,
-    /// The configurations of the retained log; the newest is in force.
     pub(crate) membership: Membership,
     /// `currentTerm` and `votedFor`. The step that changes them also writes them.
     pub(crate) hard_state: HardState,
     pub(crate) log: Log,
     pub(crate) commit_index: Index,
-    /// Set until this member again holds everything that it may have lost.
     pub(crate) recovering: Option<RecoveryNonce>,
     pub(crate) stable: Stable,
     pub(crate) role: Role,
-    /// The state in the last [`Output::SoftStateChanged`].
     pub(crate) announced: SoftState,
-    /// The timers that were reset since the last flush. A second reset would change nothing.
     pub(crate) reset_timers: ResetTimers,
 }
 
@@ -50,9 +42,8 @@ impl Raft {
     /// step requests the election timer.
     ///
     /// # Panics
-    /// If `start` contradicts itself: a log with terms above the current one, a commit index
-    /// outside the log, an ill-formed range, an unsorted list of members, or a configuration
-    /// outside the log.
+    /// If `start` is inconsistent: terms above the current one, a commit index or configuration
+    /// outside the log, an ill-formed range, or unsorted members.
     #[must_use]
     pub fn new(start: InitialState) -> Raft {
         let InitialState {
@@ -79,9 +70,8 @@ impl Raft {
             pending_ack: PendingAck::Sent,
             recover_to: None,
         });
-        // A member may have been added to a running cluster and yet be started as part of a new
-        // one. Its bootstrap configuration then never existed, and is treated as if none had been
-        // given.
+        // A member that was added to a running cluster may be started as part of a new one. Its
+        // bootstrap configuration is then ignored.
         let first = configurations.first().filter(|_| begins_at_first);
         let was_misled = first.is_some_and(|(_, first)| !joint::follows(&configuration, first));
         let configuration = if was_misled { Configuration::default() } else { configuration };
@@ -116,14 +106,12 @@ impl Raft {
         self.hard_state.term
     }
 
-    /// The highest term that this member accepts in a message. It ignores messages with a higher
-    /// one: if terms ran out, the cluster could never elect a leader again. A driver that knows the
-    /// sender should close the connection and report it.
+    /// The highest term that this member accepts in a message, so that terms cannot run out. If a
+    /// message exceeds it, the driver should close the connection and report the sender.
     ///
-    /// A faulty member can still lead some members up to this term, step by step, and leave the
-    /// others behind. Then neither part has a quorum, and the parts must meet again once the faulty
-    /// member is gone. Therefore each campaign without a leader doubles the accepted distance.
-    /// While there is a leader, excessive terms do no harm.
+    /// A faulty member can still raise some members' terms step by step, until neither they nor the
+    /// rest have a quorum. So that they meet again, each campaign without a leader doubles the
+    /// accepted distance.
     #[must_use]
     pub fn accepted_term_max(&self) -> Term {
         let Term(term) = self.term();
@@ -209,8 +197,8 @@ impl Raft {
         self.stable.durable_index()
     }
 
-    /// Leader: the last index up to which the peer's durable log is known to equal this one's.
-    /// `None` when this member does not lead or does not know the peer.
+    /// The last index up to which the peer's durable log is known to match. `None` when this member
+    /// does not lead or does not know the peer.
     #[must_use]
     pub fn match_index(&self, peer: NodeId) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
@@ -249,8 +237,7 @@ impl Raft {
         leader.uncommitted.bytes()
     }
 
-    /// Leader: the highest number of unanswered appends at a single peer, and the highest number of
-    /// unanswered bytes.
+    /// Leader: the most unanswered appends, and the most unanswered bytes, at any single peer.
     #[must_use]
     pub fn inflight_max(&self) -> (usize, u64) {
         let Role::Leader(leader) = &self.role else { return (0, 0) };
@@ -284,7 +271,7 @@ impl Raft {
     /// Asserts every invariant in [`invariants`], including the expensive ones.
     ///
     /// # Panics
-    /// With number and name of the first violated invariant.
+    /// If an invariant is violated.
     pub fn check_invariants(&self) {
         for invariant in invariants::MEMBER {
             let invariants::Invariant { number, name, .. } = invariant;
@@ -292,8 +279,8 @@ impl Raft {
         }
     }
 
-    /// Requests that the term, the vote and, if given, a change to the log become durable. The log
-    /// has already changed; `last_before` is its last index before the change.
+    /// Requests a write of the term, the vote and `range`. The log has already changed;
+    /// `last_before` is its previous last index.
     pub(crate) fn write(
         &mut self,
         range: Option<LogIdRange>,
@@ -308,8 +295,7 @@ impl Raft {
 
     /// Writes the term and vote unless the newest write holds them. Returns the write that does.
     ///
-    /// A vote in a new term thus needs a single write. Entries of a new term are written together
-    /// with the term, so no entry is on disk before its term.
+    /// Entries of a new term are written with the term, so no entry is on disk before its term.
     pub(crate) fn write_hard_state(&mut self, out: &mut Vec<Output>) -> WriteNumber {
         if self.stable.hard_state() != self.hard_state {
             self.write(None, self.log.last_index(), out);
@@ -317,8 +303,6 @@ impl Raft {
         self.stable.holding()
     }
 
-    /// Requests a timer at most once between two flushes. A busy follower receives many messages
-    /// per iteration, and a second reset would change nothing.
     pub(crate) fn reset_timer(&mut self, timer: Timer, out: &mut Vec<Output>) {
         if self.reset_timers.insert(timer) {
             out.push(Output::ResetTimer(timer));
@@ -327,15 +311,13 @@ impl Raft {
 }
 
 impl ResetTimers {
-    /// Marks a member that has not made a step yet.
+    /// Set until the first step.
     const START: u8 = 1 << 7;
 
-    /// No timers, before the first step.
     fn of_start() -> ResetTimers {
         ResetTimers(ResetTimers::START)
     }
 
-    /// Whether this is the first step. True only once.
     pub(crate) fn take_start(&mut self) -> bool {
         let start = self.0 & ResetTimers::START != 0;
         self.0 &= !ResetTimers::START;
@@ -346,14 +328,13 @@ impl ResetTimers {
         self.0 = 0;
     }
 
-    /// Adds a timer. Returns whether it is new.
+    /// Returns whether the timer is new.
     pub(crate) fn insert(&mut self, timer: Timer) -> bool {
         let news = self.0 & ResetTimers::bit(timer) == 0;
         self.0 |= ResetTimers::bit(timer);
         news
     }
 
-    /// Removes a timer that has fired.
     pub(crate) fn remove(&mut self, timer: Timer) {
         self.0 &= !ResetTimers::bit(timer);
     }

@@ -1,12 +1,8 @@
 //! Linearizable reads without a log write: the read index (§8, thesis §6.4).
 //!
-//! This file has the rounds that confirm a leader's leadership, and the read index of each. The
-//! driver runs the reads. Heartbeats carry the rounds.
-//!
-//! A leader may serve a read from its state machine once it knows that no other leader had been
-//! elected *when the read arrived*. It asks a quorum, once for all waiting reads. The rounds are
-//! numbered. A response to round n was sent after round n and all earlier ones had opened, so a
-//! quorum for n confirms every round up to n.
+//! A leader may serve a read once it knows that no other leader had been elected *when the read
+//! arrived*. It asks a quorum in numbered rounds of heartbeats, once for all waiting reads. A
+//! quorum for round n confirms every round up to n.
 //!
 //! ```text
 //!   read a --> waits for round 1
@@ -22,9 +18,8 @@
 //! 2. No round opens before an entry of the leader's term is committed. Until then, the leader's
 //!    commit index may be lower than what its predecessors have acknowledged (thesis §6.4, step 1).
 //! 3. Open rounds are in ascending order, and so are their read indexes.
-//! 4. Rounds are numbered within a term. The leader accepts responses only of its own term. A
-//!    response that rejects an older term names round 0, because a round of the new term may have
-//!    the same number as the old one.
+//! 4. Rounds are numbered within a term, and only responses of that term count. A rejection of an
+//!    older term names round 0, because the new term may reuse the old number.
 
 use std::collections::VecDeque;
 
@@ -32,46 +27,38 @@ use crate::contract::{Heartbeat, Index, Message, Output, ReadRound, RejectReason
 use crate::raft::Raft;
 use crate::role::{Leader, Role};
 
-/// The most open rounds. Usually there is one. More open, one per heartbeat, only when responses
-/// are lost or take longer than the heartbeat interval. At the limit, the newest round is repeated
-/// until it is confirmed.
+/// The most open rounds. More than one opens only when responses are lost or slower than the
+/// heartbeat interval. At the limit, the newest round is repeated.
 pub const OPEN_ROUNDS_MAX: usize = 8;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Reads {
-    /// The newest round that was opened.
     newest: ReadRound,
-    /// Whether reads wait for the next round.
     waiting: bool,
     /// Opened but not confirmed, each with its read index.
     open: VecDeque<(ReadRound, Index)>,
 }
 
 impl Reads {
-    /// Queues a read, and returns its round.
     pub(crate) fn wait(&mut self) -> ReadRound {
         self.waiting = true;
         self.next()
     }
 
-    /// The next round's number. Numbers are never reused, or a response to one round could confirm
-    /// another.
+    /// Numbers are never reused, or a response to one round could confirm another.
     fn next(&self) -> ReadRound {
         ReadRound(self.newest.0 + 1)
     }
 
-    /// Whether a flush opens a round: reads wait, and no round is open.
     pub(crate) fn is_due(&self) -> bool {
         self.waiting && self.open.is_empty()
     }
 
-    /// Whether a heartbeat opens a round: reads wait, even if other rounds are open. If a round's
-    /// heartbeats are lost, those of the next one serve its reads as well.
+    /// Ignores open rounds, because their heartbeats may have been lost.
     pub(crate) fn is_due_with_heartbeat(&self) -> bool {
         self.waiting && self.open.len() < OPEN_ROUNDS_MAX
     }
 
-    /// Opens the round for which reads wait.
     pub(crate) fn open(&mut self, index: Index) {
         self.newest = self.next();
         self.waiting = false;
@@ -86,8 +73,7 @@ impl Reads {
         self.open.len()
     }
 
-    /// Removes the rounds up to `round`, which a quorum has confirmed. Returns the newest removed
-    /// one with its read index, if any.
+    /// Removes the rounds up to `round`, and returns the newest of them with its read index.
     pub(crate) fn confirm(&mut self, round: ReadRound) -> Option<(ReadRound, Index)> {
         assert!(round <= self.newest, "read index invariant 1: a confirmed round was opened");
         let mut confirmed = None;
@@ -97,7 +83,6 @@ impl Reads {
         confirmed
     }
 
-    /// Whether invariant 3 holds, and no read index is above `commit`.
     pub(crate) fn is_well_formed(&self, commit: Index) -> bool {
         let mut pairs = self.open.iter().zip(self.open.iter().skip(1));
         let newest = self.open.back().copied().unwrap_or((self.newest, commit));
@@ -117,7 +102,6 @@ impl Raft {
         });
     }
 
-    /// Opens a round and sends it to all peers, if reads wait and no round is open.
     pub(crate) fn flush_reads(&mut self, out: &mut Vec<Output>) {
         let may_open = self.has_committed_in_its_term();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -133,8 +117,6 @@ impl Raft {
         self.advance_reads(out);
     }
 
-    /// The heartbeat timer fired: sends heartbeats to all peers, and opens a new round for waiting
-    /// reads.
     pub(crate) fn heartbeat(&mut self, out: &mut Vec<Output>) {
         let may_open = self.has_committed_in_its_term();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -148,8 +130,7 @@ impl Raft {
         self.reset_timer(Timer::Heartbeat, out);
     }
 
-    /// Releases the reads of confirmed rounds. The leader always confirms, so a single voter does
-    /// not wait.
+    /// The leader always confirms, so a single voter does not wait.
     pub(crate) fn advance_reads(&mut self, out: &mut Vec<Output>) {
         let confirmed = self.confirmed_round();
         let Role::Leader(Leader { reads, .. }) = &mut self.role else { return };
@@ -159,7 +140,6 @@ impl Raft {
         }
     }
 
-    /// The newest round that a quorum has confirmed. The leader itself always counts.
     pub(crate) fn confirmed_round(&self) -> ReadRound {
         let Role::Leader(Leader { peers, reads, .. }) = &self.role else { return ReadRound(0) };
         let newest = reads.newest();
@@ -175,8 +155,7 @@ impl Raft {
         let confirmed = self.confirmed_round();
         let Role::Leader(leader) = &self.role else { return };
         for (to, peer) in &leader.peers {
-            // The commit index for a follower covers only entries that it is known to hold, as in
-            // etcd. The follower checks it again against its verified entries.
+            // As in etcd, the commit index covers only entries that the follower is known to hold.
             let commit = self.commit_index.min(peer.match_index());
             let round = leader.reads.newest();
             let message = Message::Heartbeat(Heartbeat {

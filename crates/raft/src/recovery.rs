@@ -1,13 +1,10 @@
 //! The *recovering* state: a member that may have lost entries that it had acknowledged.
 //!
-//! This file decides what such a member must not do, when it has recovered, and what its leader
-//! does not count meanwhile. The log detects a loss when the member starts
+//! The log detects a loss when the member starts
 //! ([`InitialState::recovering`](crate::InitialState::recovering)).
 //!
-//! The paper assumes that written data stays (§5.1, "stable storage"), but disks corrupt data. A
-//! member that restarts with fewer entries than it had acknowledged would break the argument that
-//! protects committed entries. The majority that holds an entry and the majority that elects a
-//! leader share a member, and that member would have lost the entry.
+//! The paper assumes stable storage (§5.1), but disks corrupt data. The majority that holds a
+//! committed entry and the majority that elects a leader may share only the member that lost it.
 //!
 //! ```text
 //!   index   1  2  3
@@ -16,11 +13,10 @@
 //!   3       1  1        campaigns: 2 must not vote for it, though its log looks up to date
 //! ```
 //!
-//! So the member grants no vote and no pre-vote, does not campaign, and reports in each response
-//! that it is recovering. It has recovered once it durably holds *all entries of a leader at an
-//! instant after this start at which that leader certainly led*. The member had acknowledged
-//! everything that it can have helped to commit, so that leader holds it (Leader Completeness,
-//! §5.4.3). A round of the read index confirms the instant (thesis §6.4):
+//! So the member neither votes nor campaigns, and reports in each response that it is recovering.
+//! It has recovered once it durably holds *all entries of a leader at an instant after this start
+//! at which that leader certainly led*. That leader holds everything that the member helped to
+//! commit (Leader Completeness, §5.4.3). A read round confirms the instant (thesis §6.4):
 //!
 //! ```text
 //!   member                               leader
@@ -35,14 +31,13 @@
 //! A deposed leader that does not know of its successor cannot confirm a round. The successor was
 //! elected without this member, or with a vote that it gave before.
 //!
-//! The price is a quorum that may not count the member. In a cluster of two, or of three with
-//! another member down, it does not recover. The leader therefore rejects voter changes that would
-//! lead there ([`Raft::can_confirm_with`]): with 2 recovering, neither `{1 2 3}` to `{1 2}` nor
-//! `{1}` to `{1 2}`. If it happens all the same, only an operator can know that the other member is
-//! gone for good (`docs/operations.md`).
+//! Recovery needs a quorum without the member, so it stalls in a cluster of two, or of three with
+//! another member down. The leader rejects voter changes that would cause this
+//! ([`Raft::can_confirm_with`]). If the other member is gone for good, an operator must step in
+//! (`docs/operations.md`).
 //!
-//! Each start draws a new nonce. Otherwise a delayed response to an earlier recovery could pass for
-//! one to this recovery, which may have more to regain.
+//! Each start draws a new nonce, so that a delayed response to an earlier recovery cannot end this
+//! one.
 //!
 //! Only *entries* may be lost. Term and vote must be the newest durable ones: no leader can tell
 //! for whom the member has voted.
@@ -59,7 +54,6 @@ use crate::contract::{Configuration, Index, NodeId, Output, ReadRound, RecoverTo
 use crate::raft::Raft;
 use crate::role::{PendingAck, Role};
 
-/// A peer's recovery, from its leader's point of view.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Recovery {
     pub(crate) nonce: RecoveryNonce,
@@ -70,16 +64,15 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    /// What the leader may send the peer, once others have confirmed the rounds up to `confirmed`.
+    /// `None` until a quorum has confirmed the recovery's round.
     pub(crate) fn answer(&self, confirmed: ReadRound) -> Option<RecoverTo> {
         (self.round <= confirmed).then_some(RecoverTo { nonce: self.nonce, last: self.last })
     }
 }
 
-/// The leader's side.
 impl Raft {
-    /// Whether a leader could confirm its leadership among the new voters of `next` without those
-    /// known to be recovering. If not, they would never recover.
+    /// Whether the voters of `next` have a quorum without the recovering ones, which could
+    /// otherwise never recover.
     pub(crate) fn can_confirm_with(&self, next: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else { return true };
         let recovers = |id| leader.peers.get(&id).is_some_and(|peer| peer.recovery().is_some());
@@ -87,8 +80,8 @@ impl Raft {
         voters.is_quorum(|id| !recovers(id))
     }
 
-    /// Records whether a peer reports that it is recovering. Returns false for a response from
-    /// before the peer's restart, which must be ignored.
+    /// Records whether a peer is recovering. Returns false for a response from before its restart,
+    /// which must be ignored.
     pub(crate) fn is_from_current_boot(
         &mut self,
         from: NodeId,
@@ -107,9 +100,8 @@ impl Raft {
                 progress.begin_recovery(Recovery { nonce, last, round }, last);
                 true
             }
-            // The peer knows what it must hold, and holds it. Or it sent this before its restart,
-            // which does no harm: it grants no vote before it has recovered, and its next response,
-            // which has the nonce, starts the recovery again.
+            // The peer has recovered, or sent this before its restart. The latter is harmless: it
+            // grants no vote yet, and its next response restarts the recovery.
             (Some(known), None) if known.answer(confirmed).is_some() => {
                 progress.end_recovery();
                 true
@@ -119,14 +111,11 @@ impl Raft {
     }
 }
 
-/// The member's side.
 impl Raft {
-    /// Whether this member is recovering: it then neither votes, grants pre-votes nor campaigns.
     pub(crate) fn is_recovering(&self) -> bool {
         self.recovering.is_some()
     }
 
-    /// The leader of this term says which entries a recovering member must hold.
     pub(crate) fn note_recover_to(&mut self, recover_to: Option<RecoverTo>) {
         let Some(RecoverTo { nonce, last }) = recover_to else { return };
         if self.recovering != Some(nonce) {
@@ -137,8 +126,8 @@ impl Raft {
         follower.recover_to = Some(last);
     }
 
-    /// Ends the recovery once this member holds the entries that the current leader has named. They
-    /// must be durable and verified, and the term must be durable as well.
+    /// The entries that the leader named must be verified and durable, and the term must be durable
+    /// too.
     pub(crate) fn finish_recovery(&mut self, out: &mut Vec<Output>) {
         if self.recovering.is_none() {
             return;
@@ -154,7 +143,6 @@ impl Raft {
         }
         mark!(recovered);
         follower.recover_to = None;
-        // The leader counts this member after its next response.
         follower.pending_ack = PendingAck::Due;
         self.recovering = None;
         out.push(Output::Recovered);

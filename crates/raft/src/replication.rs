@@ -1,9 +1,5 @@
 //! Log replication (§5.3) and commitment (§5.3, §5.4.2), for leader and follower.
 //!
-//! This file decides what a leader may send, what a follower accepts and acknowledges, and the
-//! commit index of both. The windows are in `progress.rs`, the log's terms in `log.rs`. The driver
-//! attaches the payloads.
-//!
 //! Invariants:
 //!
 //! 1. A leader never drops or replaces an entry of its own log (Leader Append-Only, figure 3).
@@ -19,8 +15,8 @@
 //! # Finding the last common entry
 //!
 //! A follower that does not hold the leader's `prev` responds with a hint: its last entry before
-//! `prev` whose term is not above that of `prev`. Up to that position, the leader's log cannot have
-//! entries of a higher term, because terms never decrease along a log:
+//! `prev` whose term is not above that of `prev`. Later entries cannot match, because terms never
+//! decrease along a log:
 //!
 //! ```text
 //! index      1  2  3  4  5  6  7  8
@@ -39,17 +35,13 @@ use crate::contract::{
 use crate::raft::Raft;
 use crate::role::{Leader, PendingAck, Role};
 
-/// The most terms in one send credit. Logs usually have few. The limit keeps the message's header
-/// small for a peer that missed a thousand elections.
+/// Keeps the message header small for a peer that missed many elections.
 const CREDIT_TERM_STARTS_MAX: usize = 64;
 
-/// The most configurations in one send credit. They are rare, and each may be as large as several
-/// entries.
+/// A configuration may be as large as several entries.
 const CREDIT_CONFIGURATIONS_MAX: usize = 8;
 
-/// The leader's side.
 impl Raft {
-    /// Appends `entries` commands of `bytes` bytes to the log, or rejects them.
     pub(crate) fn propose(&mut self, entries: u64, bytes: u64, out: &mut Vec<Output>) {
         assert!(0 < entries, "a proposal holds a command");
         let term = self.term();
@@ -77,8 +69,7 @@ impl Raft {
         self.append(range, out);
     }
 
-    /// Starts the leader's term with a no-op entry (§8), which also commits the entries of earlier
-    /// terms. It is never rejected.
+    /// The no-op entry (§8) also commits the entries of earlier terms.
     pub(crate) fn append_no_op(&mut self, out: &mut Vec<Output>) {
         let prev = self.log.last_log_id();
         let log_id = LogId { index: prev.index.next(), term: self.term() };
@@ -86,10 +77,7 @@ impl Raft {
         self.append(LogIdRange::of_term(prev, log_id.term, log_id.index), out);
     }
 
-    /// Gives every peer a send credit for what it lacks.
-    ///
-    /// Called only on a flush. Proposals that arrive together are thus sent together, and a commit
-    /// index that rises several times in one iteration is sent once.
+    /// Called only on a flush, so that proposals and commit indexes are batched.
     pub(crate) fn flush_credits(&mut self, out: &mut Vec<Output>) {
         let term = self.term();
         let Raft { role, log, limits, commit_index, membership, .. } = self;
@@ -97,8 +85,7 @@ impl Raft {
         let commit = *commit_index;
         for (peer, progress) in &mut leader.peers {
             let Some(offer) = progress.offer(log.last_index(), commit, limits) else { continue };
-            // Purged entries cannot be sent: the peer needs a snapshot. A removed member is not
-            // worth one, because the whole state would only tell it that it was removed.
+            // A removed member is not worth a snapshot, which would only tell it of its removal.
             let start = log.start().index;
             if offer.prev < start && leader.departing.contains_key(peer) {
                 mark!(departing_member_gets_no_snapshot);
@@ -137,7 +124,6 @@ impl Raft {
         }
     }
 
-    /// Entries sent to the peer may be lost.
     pub(crate) fn unreachable(&mut self, peer: NodeId) {
         let start = self.log.start().index;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -146,7 +132,6 @@ impl Raft {
         }
     }
 
-    /// A peer has responded, which counts for the quorum check.
     pub(crate) fn hear_peer(&mut self, from: NodeId) {
         let Role::Leader(leader) = &mut self.role else { return };
         if let Some(progress) = leader.peers.get_mut(&from) {
@@ -154,7 +139,6 @@ impl Raft {
         }
     }
 
-    /// A follower's response to appends of this term.
     pub(crate) fn handle_append_response(
         &mut self,
         from: NodeId,
@@ -165,8 +149,8 @@ impl Raft {
         let Role::Leader(leader) = role else { return };
         let Some(progress) = leader.peers.get_mut(&from) else { return };
         match *outcome {
-            // A recovering peer may know more committed entries than the log of a leader that has
-            // been deposed without knowing it. Its response does not count.
+            // A recovering peer may know more committed entries than a deposed leader has. Its
+            // response does not count.
             AppendOutcome::Match(index) if progress.recovery().is_some() => {
                 progress.advance(index.min(log.last_index()), log.start().index);
             }
@@ -177,9 +161,8 @@ impl Raft {
                 }
             }
             AppendOutcome::Conflict { rejected_index, hint } => {
-                // A hint before the log's start means that the peer does not hold the entry at the
-                // start either. That entry's term is not above the probe's, so it would have been
-                // the better hint.
+                // If the hint is before the log's start, the peer lacks the entry at the start too,
+                // or that would have been the hint.
                 let is_purged = hint.index < log.start().index;
                 let guess = if is_purged { hint } else { log.find_conflict_by_term(hint) };
                 progress.regress(rejected_index, guess.index);
@@ -187,7 +170,6 @@ impl Raft {
         }
     }
 
-    /// A follower's response to a heartbeat of this term.
     pub(crate) fn handle_heartbeat_response(
         &mut self,
         from: NodeId,
@@ -255,12 +237,10 @@ impl Raft {
     }
 }
 
-/// The follower's side.
 impl Raft {
     /// `AppendEntries`, receiver rules 2 to 5 of figure 2, for equal terms.
     ///
-    /// A request says that the leader's log holds this range, and how far the leader has committed.
-    /// Both stay true throughout the term, however late and often the request arrives:
+    /// What a request says stays true throughout the term, however late and often it arrives:
     ///
     /// ```text
     ///   index        1  2  3  4  5
@@ -276,8 +256,7 @@ impl Raft {
         let AppendRequest { range, commit, configurations, .. } = request;
         assert!(range.is_well_formed(), "the range of an append is well-formed");
         assert!(range.last_log_id().term <= self.term(), "a leader has no later term's entries");
-        // Every leader's log has the committed entries, so that part of the request is known to
-        // match. This log may even have been purged there, and could not tell.
+        // Committed entries are known to match, and may have been purged here.
         let known = self.commit_index.min(range.last);
         let range = if range.prev.index < known { range.after(known) } else { range };
         if self.commit_index <= range.prev.index && !self.log.holds(range.prev) {
@@ -294,9 +273,9 @@ impl Raft {
         }
         let commit_before = self.commit_index;
         self.verify(range.last, commit, out);
-        // An append that contains nothing new but the commit index needs no response, because
-        // everything else in it was acknowledged. If that acknowledgement was lost, the leader asks
-        // again. By then, the commit index is no longer new.
+        // An append that only raises the commit index needs no response. If the earlier
+        // acknowledgement was lost, the leader asks again, and the commit index is then no longer
+        // new.
         let Role::Follower(follower) = &mut self.role else { return };
         let only_commit = range.is_empty() && range.last <= follower.acknowledged;
         if only_commit && commit_before < self.commit_index {
@@ -306,17 +285,14 @@ impl Raft {
         follower.pending_ack = PendingAck::Due;
     }
 
-    /// The leader of this term has sent a heartbeat.
     pub(crate) fn handle_heartbeat(
         &mut self,
         from: NodeId,
         heartbeat: &Heartbeat,
         out: &mut Vec<Output>,
     ) {
-        // A heartbeat's commit index covers only entries that this member has acknowledged to the
-        // leader. They were durable, and stay in the log for the rest of the term. If the member
-        // has restarted since, it has not verified any entry yet. The heartbeat then replaces the
-        // append that did. Otherwise the member would learn of the commit only with the next
+        // A heartbeat's commit index covers only entries that this member has acknowledged, so it
+        // verifies them. Otherwise a restarted member would learn of the commit only with the next
         // append.
         //
         // A member that may have lost acknowledged entries cannot rely on this.
@@ -338,11 +314,8 @@ impl Raft {
         out.push(Output::Send { to: from, message });
     }
 
-    /// Acknowledges entries that are both verified and durable, because the leader counts them
-    /// towards a commit. Durable entries that were not verified may be another leader's. Verified
-    /// entries that are not durable may be lost in a crash. The response is sent if it is new to
-    /// the leader, or if the leader waits for it. One message covers all appends and writes since
-    /// the last flush.
+    /// Acknowledges only entries that are both verified and durable. Unverified entries may be
+    /// another leader's, and unwritten ones may be lost in a crash.
     pub(crate) fn flush_acknowledgement(&mut self, out: &mut Vec<Output>) {
         let term = self.term();
         let durable = self.stable.durable_index();
@@ -371,8 +344,7 @@ impl Raft {
         out.push(Output::Send { to: leader, message });
     }
 
-    /// Rule 2: the log does not hold `probe`. The response is sent at once, with a hint (see
-    /// above).
+    /// Rule 2: the log does not hold `probe`.
     fn reject_append(&mut self, to: NodeId, probe: LogId, out: &mut Vec<Output>) {
         assert!(self.commit_index < probe.index, "leader completeness: committed entries are held");
         let limit = LogId { index: probe.index.previous(), term: probe.term };
@@ -387,8 +359,7 @@ impl Raft {
         out.push(Output::Send { to, message });
     }
 
-    /// Rules 3 and 4: drops conflicting entries and appends new ones, together with their
-    /// configurations (§6).
+    /// Rules 3 and 4: drops conflicting entries and appends new ones.
     fn take_entries(
         &mut self,
         range: LogIdRange,
@@ -410,8 +381,7 @@ impl Raft {
     /// Rule 5: the log equals the leader's up to `index`, and the leader has committed up to
     /// `commit`.
     ///
-    /// The commit index is limited by what was verified, and not by the log's end. That would be
-    /// wrong:
+    /// The commit index is limited by what was verified. The log's end would be wrong:
     ///
     /// ```text
     ///   index      1  2  3

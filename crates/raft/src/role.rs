@@ -1,7 +1,4 @@
-//! The roles of figure 4 and the transitions between them. Each role owns the state that only it
-//! needs.
-//!
-//! Only the `become_*` methods assign the role. Other files decide when to call them.
+//! The roles of figure 4. Only the `become_*` methods assign the role.
 //!
 //! ```text
 //!                 election timeout             quorum of             quorum of votes,
@@ -30,109 +27,81 @@ pub(crate) enum Role {
     Leader(Leader),
 }
 
-/// Responds to leaders and candidates.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Follower {
-    /// The leader of the current term, once it has sent a message.
     pub(crate) leader: Option<NodeId>,
-    /// Whether this member withholds votes for that leader's sake.
     pub(crate) stickiness: Stickiness,
     /// Set when the leader's process is probably gone.
     pub(crate) fast_election: Option<FastElection>,
-    /// The log equals the leader's up to this index. The leader's commit index counts only up to
-    /// here, because later entries may still be overwritten. Figure 2, AppendEntries rule 5, says
-    /// "index of last new entry" and not "end of the log".
+    /// The log equals the leader's up to this index. It limits the commit index (figure 2,
+    /// AppendEntries rule 5).
     pub(crate) verified: Index,
-    /// The highest match index that this member has acknowledged to the current leader.
     pub(crate) acknowledged: Index,
-    /// Whether a request waits for its acknowledgement.
     pub(crate) pending_ack: PendingAck,
-    /// The index that this member must hold to have recovered, according to the current leader.
     pub(crate) recover_to: Option<Index>,
 }
 
 /// Whether elections are blocked in favour of a live leader (thesis §4.2.3).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Stickiness {
-    /// The leader has sent a message, and `MinElectionTimeout` has not fired since: votes are
-    /// withheld.
+    /// Votes are withheld until `MinElectionTimeout` fires.
     Withheld,
-    /// Votes are granted.
     Free,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum PendingAck {
-    /// A request was verified but not acknowledged.
     Due,
     Sent,
 }
 
-/// A pre-candidate or candidate.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Campaign {
-    /// The responses so far, including this member's own vote.
     pub(crate) votes: BTreeMap<NodeId, bool>,
-    /// Set when [`crate::Input::PeerDown`] started the campaign.
     pub(crate) fast_election: Option<FastElection>,
-    /// The number of previous campaigns without a leader, up to [`FAILED_CAMPAIGNS_MAX`].
     pub(crate) failed_campaigns: u32,
 }
 
-/// An election that started early because the leader's process is probably gone. It is retried
-/// soon.
+/// An election that started early because the leader's process is probably gone.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct FastElection {
-    /// The suspected leader.
     pub(crate) suspect: NodeId,
-    /// The term of that leader.
     pub(crate) term: Term,
-    /// How many more times the election is retried after a rejection.
     pub(crate) retries_left: u32,
-    /// Whether `FastElectionTimeout` is running, so that several rejections of one attempt count
-    /// once.
+    /// Makes several rejections of one attempt count once.
     pub(crate) attempt: Attempt,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Attempt {
-    /// `FastElectionTimeout` was requested.
     Scheduled,
-    /// Votes or pre-votes were requested.
     Made,
 }
 
-/// Serves clients and replicates the log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Leader {
     /// The no-op entry with which the term started (§8).
     pub(crate) term_start: Index,
-    /// The other members of the configuration in force, and the departing ones.
     pub(crate) peers: BTreeMap<NodeId, Progress>,
-    /// Removed members that still receive the log, so that they learn of their removal. Each has
-    /// its number of remaining quorum checks.
+    /// Removed members that still receive the log to learn of their removal, each with its
+    /// remaining quorum checks.
     pub(crate) departing: BTreeMap<NodeId, u8>,
     /// The last log index at the last quorum check or configuration change. A learner that holds it
     /// before the next check has caught up (thesis §4.2.1).
     pub(crate) round: Index,
-    /// Set during a leadership transfer.
     pub(crate) transfer: Option<Transfer>,
     pub(crate) reads: Reads,
-    /// The bytes proposed in this term and not committed.
     pub(crate) uncommitted: Uncommitted,
 }
 
-/// Limits the retries of a fast election. An attempt fails while other voters have not noticed the
-/// leader's end. They notice at once when its port refuses connections, and after 50 ms when it is
-/// silent. At 1 to 10 ms each, sixteen attempts last about 90 ms. After that, the regular election
-/// timer applies.
+/// An attempt fails until other voters notice that the leader is gone, which takes 50 ms if it is
+/// silent. Sixteen attempts last about 90 ms.
 const FAST_ELECTION_RETRIES_MAX: u32 = 16;
 
-/// This many campaigns without a leader may be chance: votes were split, or members were
-/// restarting.
+/// This many failed campaigns may be due to split votes or restarts.
 pub(crate) const FAILED_CAMPAIGNS_USUAL: u32 = 3;
 
-/// Further campaigns without a leader change nothing: [`Raft::accepted_term_max`] has reached
+/// At this count, [`Raft::accepted_term_max`] has reached
 /// [`LEADERLESS_TERM_MAX`](crate::LEADERLESS_TERM_MAX).
 const FAILED_CAMPAIGNS_MAX: u32 = FAILED_CAMPAIGNS_USUAL + 29;
 
@@ -142,7 +111,6 @@ impl FastElection {
         FastElection { suspect, term, retries_left, attempt: Attempt::Scheduled }
     }
 
-    /// Whether `peer` is the suspected leader and `term` is still the one that it led.
     pub(crate) fn suspects(&self, peer: NodeId, term: Term) -> bool {
         self.suspect == peer && self.term == term
     }
@@ -160,8 +128,8 @@ impl Role {
 }
 
 impl Raft {
-    /// Becomes a follower in `term`, of `leader` if it is known. This also resets a follower: what
-    /// it verified against one leader says nothing about the next one's log.
+    /// This also resets a follower: what it verified against one leader says nothing about the next
+    /// one's log.
     pub(crate) fn become_follower(
         &mut self,
         term: Term,
@@ -193,8 +161,8 @@ impl Raft {
         }
     }
 
-    /// Becomes a pre-candidate: asks the other voters whether it could win, without raising its
-    /// term (thesis §9.6). It forgets the former leader, and thus withholds no more votes.
+    /// Starts a pre-vote (thesis §9.6). The member forgets the former leader, and stops withholding
+    /// votes.
     pub(crate) fn become_pre_candidate(
         &mut self,
         election: Option<FastElection>,
@@ -205,7 +173,7 @@ impl Raft {
         assert!(!self.is_recovering(), "invariant 21: a recovering member does not campaign");
         let failed_campaigns = match &self.role {
             Role::PreCandidate(campaign) | Role::Candidate(campaign) => {
-                // Attempts of a fast election follow one another within milliseconds.
+                // Attempts of a fast election do not count: they are milliseconds apart.
                 FAILED_CAMPAIGNS_MAX.min(campaign.failed_campaigns + u32::from(election.is_none()))
             }
             Role::Follower(_) | Role::Leader(_) => 0,
@@ -217,9 +185,8 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
-    /// Becomes a candidate: raises the term and votes for itself (§5.2). Its own vote counts once
-    /// durable, like any other. A follower becomes a candidate directly only in a leadership
-    /// transfer (thesis §3.10).
+    /// Raises the term and votes for itself (§5.2). That vote counts once durable. Only a
+    /// leadership transfer skips the pre-vote (thesis §3.10).
     pub(crate) fn become_candidate(&mut self, out: &mut Vec<Output>) {
         assert!(self.may_campaign(), "only a voter campaigns");
         let (election, failed_campaigns) = match &self.role {
@@ -238,7 +205,6 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
-    /// Becomes the leader, and starts its term with a no-op entry (§8).
     pub(crate) fn become_leader(&mut self, out: &mut Vec<Output>) {
         assert!(self.role.kind() == RoleKind::Candidate, "only a candidate becomes leader");
         assert!(self.hard_state.vote == Some(self.id), "invariant 7: a leader voted for itself");
@@ -261,7 +227,6 @@ impl Raft {
         assert!(self.log.last_index() == next, "invariant 9: the term starts with a no-op");
     }
 
-    /// Reports a change of role, term or leader.
     pub(crate) fn announce(&mut self, out: &mut Vec<Output>) {
         let soft_state: SoftState = self.soft_state();
         if self.announced != soft_state {

@@ -1,11 +1,9 @@
-//! Snapshots (§7, thesis §5), as far as the consensus module is concerned.
+//! Snapshots (§7, thesis §5).
 //!
-//! This file decides when a peer needs a snapshot, where its replication continues afterwards, and
-//! how an installed snapshot changes the log. The driver creates, sends and installs snapshots, and
-//! reports start, success and failure. It also purges the log ([`Raft::purge`]).
+//! The driver creates, sends and installs snapshots, and purges the log ([`Raft::purge`]).
 //!
-//! Figure 13 sends a snapshot in an RPC of the consensus module. Here it has a connection of its
-//! own, and may take minutes while heartbeats continue:
+//! Unlike in figure 13, a snapshot has its own connection, and may take minutes while heartbeats
+//! continue:
 //!
 //! ```text
 //! leader                          its driver           the peer's driver        peer
@@ -20,8 +18,7 @@
 //!
 //! # The log after an installation
 //!
-//! The entries that the snapshot covers are committed. There are three cases. The first is figure
-//! 13's rule 6, the second is its rule 7:
+//! There are three cases. The first two are rules 6 and 7 of figure 13:
 //!
 //! ```text
 //!   snapshot up to (4, term 2)
@@ -35,8 +32,7 @@
 //! ```
 //!
 //! The state machine holds the snapshot durably *before* the module receives the report. If a crash
-//! prevents the log's write, the state machine is ahead of the log. At the next start, the driver
-//! resets the log to start after the last applied entry.
+//! prevents the log's write, the driver resets the log at the next start.
 //!
 //! # The term comes first
 //!
@@ -55,24 +51,18 @@
 //!
 //! Invariants:
 //!
-//! 1. At most one snapshot per peer is in progress. The module requests it when the peer enters
-//!    that state, and the peer leaves the state when the driver reports the end.
-//! 2. A snapshot never replaces an entry that is committed here. One that contradicts such an entry
-//!    means that the cluster is broken.
-//! 3. A leader never resets its log. It holds all committed entries (Leader Completeness), so there
-//!    is no need.
+//! 1. At most one snapshot per peer is in progress, until the driver reports its end.
+//! 2. A snapshot never replaces or contradicts an entry that is committed here.
+//! 3. A leader never resets its log: it holds all committed entries (Leader Completeness).
 
 use crate::contract::{Configuration, Index, LogId, LogIdRange, NodeId, Output, Write};
 use crate::log::Log;
 use crate::raft::Raft;
 use crate::role::{Leader, Role};
 
-/// The leader's side.
 impl Raft {
-    /// The peer has installed a snapshot that covers `last`, so replication continues right after
-    /// it. If the log was purged past that meanwhile, the next flush requests another snapshot.
-    ///
-    /// The peer's log counts only after an acknowledgement, as always.
+    /// Replication continues after `last`. The peer's log still counts only after an
+    /// acknowledgement.
     pub(crate) fn snapshot_delivered(&mut self, peer: NodeId, last: Index) {
         assert!(last <= self.commit_index, "a snapshot covers only what is committed");
         let Role::Leader(leader) = &mut self.role else { return };
@@ -81,7 +71,6 @@ impl Raft {
         }
     }
 
-    /// The driver could not deliver the snapshot, or cannot tell.
     pub(crate) fn snapshot_failed(&mut self, peer: NodeId) {
         let start = self.log.start().index;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -91,9 +80,7 @@ impl Raft {
     }
 }
 
-/// The receiver's side.
 impl Raft {
-    /// The state machine holds a snapshot that covers `last`.
     pub(crate) fn snapshot_installed(
         &mut self,
         last: LogId,
@@ -122,7 +109,6 @@ impl Raft {
         self.commit_installed(last.index, out);
     }
 
-    /// Drops the whole log and starts a new one after `last`.
     fn reset_log(&mut self, last: LogId, configuration: Configuration, out: &mut Vec<Output>) {
         let range = LogIdRange::empty(last);
         self.log = Log::new(&range);
@@ -138,8 +124,7 @@ impl Raft {
         }
     }
 
-    /// The log holds `last`, which is committed. Every later leader has that entry, and so has the
-    /// current one (Leader Completeness, §5.4.3).
+    /// `last` is committed, so the current leader has it too (Leader Completeness, §5.4.3).
     fn commit_installed(&mut self, last: Index, out: &mut Vec<Output>) {
         match &mut self.role {
             Role::Follower(follower) => {

@@ -1,8 +1,5 @@
 //! Which of this member's state is durable (figure 2, "persistent state").
 //!
-//! This file numbers the writes, and knows which term, vote and entries a completed write has made
-//! durable. The driver does the writing.
-//!
 //! Storage is asynchronous: writes complete later and in order. By then the log may have changed
 //! again, which is an ABA problem:
 //!
@@ -13,14 +10,11 @@
 //! "write 1 is durable, and the log ended in (7, term 2)"
 //! ```
 //!
-//! Neither 7 nor even 5 may count as durable, though the log holds (5, term 2) again. Write 2 is
-//! still in progress, and a crash right after it leaves 5 of term 3 on disk. A completion therefore
-//! counts only up to the last entry that no later write overwrites.
+//! Neither 7 nor even 5 may count as durable: a crash right after write 2 leaves 5 of term 3 on
+//! disk. A completion therefore counts only up to the last entry that no later write overwrites.
 //!
-//! A log that is reset to start after a snapshot (§7) is the same case, with all entries replaced.
-//! Until the reset is written, the disk holds the old log, whose entries up to the snapshot are
-//! still valid. Completions of earlier writes, even of an earlier reset, make no entry of the new
-//! log durable.
+//! A reset after a snapshot (§7) replaces all entries. Until it is written, the disk holds the old
+//! log, and earlier completions make no entry of the new log durable.
 //!
 //! Invariants:
 //!
@@ -30,16 +24,12 @@
 use crate::contract::{HardState, Index, LogId, WriteNumber};
 use crate::log::Log;
 
-/// The writes of one run of the process, and what they have made durable.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Stable {
-    /// The last requested write.
     newest: WriteNumber,
-    /// The last write that is known to be durable.
     durable: WriteNumber,
-    /// The term and vote in the newest write.
     hard_state: HardState,
-    /// The first write that held them.
+    /// The first write that held `hard_state`.
     holding: WriteNumber,
     /// The last entry that is durable and not overwritten.
     durable_index: Index,
@@ -49,7 +39,6 @@ pub(crate) struct Stable {
 }
 
 impl Stable {
-    /// The state after a restart: everything read from disk is durable.
     pub(crate) fn new(hard_state: HardState, last: Index) -> Stable {
         let none = WriteNumber(0);
         Stable {
@@ -62,7 +51,6 @@ impl Stable {
         }
     }
 
-    /// Records a write: its term and vote and, if it changes the log, how. Returns its number.
     pub(crate) fn write(&mut self, hard_state: HardState, spliced: Option<Splice>) -> WriteNumber {
         self.newest = WriteNumber(self.newest.0 + 1);
         if self.hard_state != hard_state {
@@ -77,7 +65,6 @@ impl Stable {
         self.newest
     }
 
-    /// Records a write that resets the log to start after `last`. Returns its number.
     pub(crate) fn write_reset(&mut self, hard_state: HardState, last: Index) -> WriteNumber {
         let number = self.write(hard_state, None);
         self.durable_index = self.durable_index.min(last.previous());
@@ -85,7 +72,7 @@ impl Stable {
         number
     }
 
-    /// Records that every write up to `write` is durable, and that the log then ended in `last`.
+    /// Every write up to `write` is durable, and the log then ended in `last`.
     pub(crate) fn persisted(&mut self, write: WriteNumber, last: LogId, log: &Log) {
         if write <= self.durable {
             mark!(late_completion_ignored);
@@ -124,7 +111,7 @@ impl Stable {
         self.newest
     }
 
-    /// The write that must be durable before any message leaves that relies on the term and vote.
+    /// The write that must be durable before a message may rely on the term and vote.
     pub(crate) fn holding(&self) -> WriteNumber {
         self.holding
     }
@@ -133,13 +120,11 @@ impl Stable {
         self.holding <= self.durable
     }
 
-    /// The same writes, but the newest holds `hard_state`.
     pub(crate) fn with_hard_state(&self, hard_state: HardState) -> Stable {
         Stable { hard_state, ..self.clone() }
     }
 
-    /// Lowers all numbers so that the newest durable write becomes number 0, and returns by how
-    /// much. State from earlier writes is durable as well, so it may also belong to number 0.
+    /// Lowers all numbers so that the newest durable write becomes 0, and returns by how much.
     pub(crate) fn renumber(&mut self) -> u64 {
         let shift = self.durable.0;
         let lower = |number: WriteNumber| WriteNumber(number.0.saturating_sub(shift));
@@ -150,18 +135,14 @@ impl Stable {
         shift
     }
 
-    /// Whether the invariants above hold, as far as this type can tell.
     pub(crate) fn is_well_formed(&self, last: Index) -> bool {
         self.durable <= self.newest && self.holding <= self.newest && self.durable_index <= last
     }
 }
 
-/// How a write changes the log: it drops the entries after `after` and appends there.
 #[derive(Clone, Copy)]
 pub(crate) struct Splice {
-    /// The last entry that is kept.
     pub(crate) after: Index,
-    /// The last entry before the change.
     pub(crate) last_before: Index,
 }
 

@@ -44,8 +44,6 @@ fn a_completion_covers_all_earlier_writes() {
     assert_eq!(stable.durable_index(), Index(4));
 }
 
-/// The example in the module's documentation, with the completion of each of the three writes in
-/// turn.
 #[test]
 fn a_rewritten_entry_with_an_equal_log_id_is_not_yet_durable() {
     let state = |term| HardState { term: Term(term), vote: None };
@@ -62,8 +60,7 @@ fn a_rewritten_entry_with_an_equal_log_id_is_not_yet_durable() {
     assert_eq!(stable.durable_index(), Index(6));
 }
 
-/// As above, but write 1 ended in an entry with the same log ID as the new one. Comparing log IDs
-/// would not be enough.
+/// Write 1 ends in the same log ID as the new entry.
 #[test]
 fn an_equal_log_id_is_not_durable_during_an_overwrite() {
     let state = |term| HardState { term: Term(term), vote: None };
@@ -86,7 +83,6 @@ fn dropping_durable_entries_takes_them_back() {
     assert_eq!(stable.durable_index(), Index(3));
 }
 
-/// The log ended at 4 and is reset to start after 6, while a write of 5 and 6 is in progress.
 #[test]
 fn a_reset_log_is_durable_only_once_the_reset_is_written() {
     let state = HardState::default();
@@ -107,7 +103,7 @@ fn a_reset_log_is_durable_only_once_the_reset_is_written() {
     assert_eq!(stable.durable_index(), Index(8));
 }
 
-/// The case of etcd #18055, where the second of two snapshots ended the process.
+/// etcd #18055: the second of two snapshots ended the process.
 #[test]
 fn the_completion_of_a_first_snapshot_stands_for_no_second_one() {
     let state = HardState::default();

@@ -1,8 +1,7 @@
 //! The step: takes one input and appends outputs.
 //!
-//! This file has the rules of figure 2 for "all servers", and says which role handles which
-//! message. The handlers are in other files. Read [`Raft::step`], `receive` and `receive_in_term`,
-//! in this order.
+//! These are the rules of figure 2 for "all servers". Read [`Raft::step`], `receive` and
+//! `receive_in_term`, in this order.
 
 use crate::contract::{
     AppendOutcome, AppendResponse, HeartbeatResponse, Index, Input, LogId, Message, NodeId, Output,
@@ -14,11 +13,10 @@ use crate::role::Role;
 
 impl Raft {
     /// Handles one input, and appends the resulting actions to `out`, in order. Empty and reuse the
-    /// vector: then a steady state allocates nothing.
+    /// vector to avoid allocations.
     ///
     /// # Panics
-    /// When an invariant is violated, with its number or name. The cause is a driver or a peer that
-    /// breaks the contract, or a bug in this module. Continuing would risk committed entries.
+    /// If an invariant is violated, by a bug here or by a driver or peer that breaks the contract.
     pub fn step(&mut self, input: Input, out: &mut Vec<Output>) {
         if self.reset_timers.take_start() {
             self.reset_timer(Timer::Election, out);
@@ -83,28 +81,23 @@ impl Raft {
     /// Figure 2, "all servers": a higher term makes a follower, and messages of a lower term are
     /// rejected.
     ///
-    /// Three messages are handled before that rule. Pre-vote requests and granted pre-votes concern
-    /// a term that no member has started. So do vote requests while this member withholds its vote,
-    /// unless the leader itself asked the candidate to campaign (thesis §3.10).
-    ///
-    /// A term beyond [`Raft::accepted_term_max`] is a fault of the sender, and the whole message is
-    /// ignored. To the cluster, this is a lost message, which Raft tolerates.
+    /// A message with a term beyond [`Raft::accepted_term_max`] is treated as lost.
     fn receive(&mut self, from: NodeId, message: Message, out: &mut Vec<Output>) {
         assert!(from != self.id, "a member sends nothing to itself");
         if self.accepted_term_max() < message.term() {
             return;
         }
         match &message {
-            // A pre-vote is about a term that has not started yet. Neither the request nor the
-            // grant changes any member's term (thesis §9.6).
+            // Neither a pre-vote request nor its grant changes any member's term (thesis §9.6).
             Message::PreVoteRequest(request) => {
                 return self.handle_pre_vote_request(from, request, out);
             }
             Message::PreVoteResponse(PreVoteResponse { term, granted: true }) => {
                 return self.count_pre_vote(from, *term, out);
             }
-            // A follower with a live leader does not even adopt the term. Otherwise a partitioned
-            // or removed member would depose the leader (thesis §4.2.3).
+            // A follower with a live leader does not even adopt the term, except in a transfer
+            // (thesis §3.10). Otherwise a partitioned or removed member would depose the leader
+            // (thesis §4.2.3).
             Message::VoteRequest(request)
                 if self.term() < request.term && !request.transfer && self.withholds_votes() =>
             {
@@ -123,8 +116,8 @@ impl Raft {
         self.receive_in_term(from, message, out);
     }
 
-    /// Adopts a higher term and, if the message is from a leader, follows it. A fast election
-    /// continues: a rejection with a higher term only says in which term to campaign next.
+    /// A fast election survives a rejection with a higher term, which only says in which term to
+    /// campaign next.
     fn follow_higher_term(
         &mut self,
         from: NodeId,
@@ -144,7 +137,7 @@ impl Raft {
         }
     }
 
-    /// How each role handles each message of its own term. An arm that ignores a message says why.
+    /// How each role handles each message of its own term.
     ///
     /// | | follower | pre-candidate | candidate | leader |
     /// |---|---|---|---|---|
@@ -240,12 +233,10 @@ impl Raft {
     }
 
     /// Answers a request of an older term with the current term, so that the sender steps down
-    /// (§5.1). Responses of an older term are ignored, because their requests are obsolete.
+    /// (§5.1).
     ///
-    /// By the time this response arrives, its receiver may lead the current term. It must not
-    /// mistake the response for one to a request of that term. Therefore the response names round
-    /// 0, which no read waits for, and the log's first index. Should that be the index of the
-    /// current probe, the next probe starts at the beginning of the log, which is always safe.
+    /// The receiver may lead the current term by the time this arrives. The response therefore
+    /// names round 0, which no read waits for, and index 1, from which probing is always safe.
     fn reject_older_term(&mut self, to: NodeId, message: &Message, out: &mut Vec<Output>) {
         let term = self.term();
         let message = match message {
@@ -285,11 +276,9 @@ impl Raft {
     }
 }
 
-/// A role, and which messages must not reach it.
 type Forbidden = (RoleKind, fn(&Message) -> bool);
 
-/// The messages that a role cannot receive in its own term in a correct cluster. Each would mean
-/// that a term has two leaders (Election Safety, figure 3).
+/// Each of these would mean that a term has two leaders (Election Safety, figure 3).
 const FORBIDDEN: [Forbidden; 3] = [
     (RoleKind::Leader, |message| matches!(message, Message::AppendRequest(_))),
     (RoleKind::Leader, |message| matches!(message, Message::Heartbeat(_))),

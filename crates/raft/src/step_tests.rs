@@ -1,4 +1,4 @@
-//! All pairs of roles and messages of the role's own term.
+//! All pairs of roles and messages.
 
 use super::*;
 use crate::contract::{
@@ -19,7 +19,6 @@ fn member(voters: u64) -> Raft {
     })
 }
 
-/// A member in each role, which it reached by inputs alone.
 fn in_role(role: RoleKind) -> Raft {
     let mut raft = member(3);
     let mut out = Vec::new();
@@ -66,7 +65,6 @@ fn messages(term: Term) -> Vec<Message> {
 const ROLES: [RoleKind; 4] =
     [RoleKind::Follower, RoleKind::PreCandidate, RoleKind::Candidate, RoleKind::Leader];
 
-/// Only messages of another leader of the same term to a leader are forbidden.
 #[test]
 fn exactly_the_forbidden_pairs_break_election_safety() {
     for role in ROLES {
@@ -89,7 +87,6 @@ fn exactly_the_forbidden_pairs_break_election_safety() {
     }
 }
 
-/// Figure 2, all servers. Pre-votes are the exception, since their term has not started yet.
 #[test]
 fn a_higher_term_makes_a_follower_of_every_role() {
     for role in ROLES {
@@ -99,8 +96,6 @@ fn a_higher_term_makes_a_follower_of_every_role() {
             let is_pre_vote = match &message {
                 Message::PreVoteRequest(_) => true,
                 Message::PreVoteResponse(response) => response.granted,
-                // A leader withholds its vote, and does not adopt the term, until its quorum is
-                // gone.
                 Message::VoteRequest(_) => role == RoleKind::Leader,
                 _ => false,
             };
@@ -109,7 +104,6 @@ fn a_higher_term_makes_a_follower_of_every_role() {
             raft.step(input, &mut Vec::new());
             let expected = match &message {
                 _ if is_pre_vote => ready.term(),
-                // It follows the leader of that term, which asks it to campaign for the next.
                 Message::TimeoutNow(_) => Term(higher.0 + 1),
                 _ => higher,
             };
@@ -124,7 +118,6 @@ fn a_higher_term_makes_a_follower_of_every_role() {
     }
 }
 
-/// A member with a wrong term, through malice or corrupt memory, changes no other member's state.
 #[test]
 fn a_term_beyond_all_elections_changes_nothing() {
     for role in ROLES {

@@ -1,9 +1,6 @@
 //! Leadership transfer (thesis §3.10), and the driver's requests to forget a leader or to step
 //! down.
 //!
-//! This file picks the target, asks it to campaign, and aborts a transfer that takes too long. The
-//! election that follows is in `election.rs`.
-//!
 //! ```text
 //!   1 (leader, term 4)                       2
 //!   TransferLeadership{2}
@@ -15,9 +12,9 @@
 //!   follower, term 5: votes for 2            leader, term 5
 //! ```
 //!
-//! The leader repeats `TimeoutNow` with each heartbeat, because it may be lost. A late or duplicate
-//! one has an older term by then: the candidate for term 5 has left term 4, and so have its voters.
-//! If the target does not take over within an election timeout, the leader continues as before.
+//! The leader repeats `TimeoutNow` with each heartbeat, because it may be lost. A late duplicate
+//! has an older term and is ignored. If the target does not take over within an election timeout,
+//! the leader resumes.
 //!
 //! Invariants:
 //!
@@ -33,17 +30,13 @@ use crate::role::{Leader, Role, Stickiness};
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Transfer {
-    /// The next leader.
     pub(crate) to: NodeId,
     pub(crate) timeout_now: TimeoutNowState,
 }
 
-/// Whether the target of a transfer was asked to campaign.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum TimeoutNowState {
-    /// The leader must ask it.
     Due,
-    /// The leader has asked it since the last heartbeat.
     Sent,
 }
 
@@ -74,9 +67,6 @@ impl Raft {
         self.begin_transfer(to, out);
     }
 
-    /// A leader that a committed configuration has removed from the voters transfers leadership. If
-    /// the target does not take over in time, the leader steps down, and the others wait for their
-    /// election timers.
     pub(crate) fn transfer_after_removal(&mut self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         if leader.transfer.is_some() {
@@ -91,7 +81,6 @@ impl Raft {
         }
     }
 
-    /// The transfer has lasted for an election timeout.
     pub(crate) fn abort_transfer(&mut self, out: &mut Vec<Output>) {
         let is_voter = self.configuration().is_voter(self.id);
         let is_committed = self.is_configuration_committed();
@@ -106,7 +95,6 @@ impl Raft {
         }
     }
 
-    /// A configuration is in force in which the target cannot lead.
     pub(crate) fn check_transfer_target(&mut self, out: &mut Vec<Output>) {
         let current = self.membership.current();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -116,8 +104,7 @@ impl Raft {
         }
     }
 
-    /// Asks the target to campaign if that is due and it has the whole log. This happens on a flush
-    /// and after the send credits, so that the target knows the commit index first.
+    /// Runs after the send credits, so that the target learns the commit index before it campaigns.
     pub(crate) fn flush_transfer(&mut self, out: &mut Vec<Output>) {
         let last = self.log.last_index();
         let term = self.term();
@@ -133,7 +120,6 @@ impl Raft {
         out.push(Output::Send { to: transfer.to, message });
     }
 
-    /// The heartbeat timer has fired. `TimeoutNow` may have been lost, so it is sent again.
     pub(crate) fn repeat_timeout_now(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         if let Some(transfer) = &mut leader.transfer {
@@ -141,7 +127,6 @@ impl Raft {
         }
     }
 
-    /// The leader of this term asks this member to campaign at once.
     pub(crate) fn handle_timeout_now(&mut self, from: NodeId, out: &mut Vec<Output>) {
         if !self.may_campaign() {
             // This member was removed meanwhile, or is recovering.
@@ -152,7 +137,6 @@ impl Raft {
         self.campaign_at_once(out);
     }
 
-    /// The driver abandons the leader.
     pub(crate) fn forget_leader(&mut self, out: &mut Vec<Output>) {
         let Role::Follower(follower) = &mut self.role else { return };
         follower.leader = None;
@@ -161,14 +145,12 @@ impl Raft {
         self.announce(out);
     }
 
-    /// The driver requests that a leader steps down and stops sending.
     pub(crate) fn step_down(&mut self, out: &mut Vec<Output>) {
         if self.role() == RoleKind::Leader {
             self.become_follower(self.term(), None, out);
         }
     }
 
-    /// Why the leader rejects proposals at the moment, if it does.
     pub(crate) fn rejects_proposals(&self) -> Option<RejectReason> {
         self.transfer_target().map(|_| RejectReason::TransferInProgress)
     }
@@ -186,14 +168,11 @@ impl Raft {
         self.reset_timer(Timer::Transfer, out);
     }
 
-    /// Whether the member is a voter that remains one. A departing voter would have to transfer
-    /// leadership again.
+    /// An outgoing voter would have to transfer leadership again.
     fn may_succeed(&self, to: NodeId) -> bool {
         to != self.id && self.configuration().voters.contains(&to)
     }
 
-    /// The other voter that holds most of the log. A tie goes to a voter that has responded since
-    /// the last quorum check.
     fn best_successor(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         let others = self.configuration().voters.iter().filter(|id| **id != self.id);

@@ -1,6 +1,4 @@
-//! Counts the bytes that a leader has proposed and not committed yet. This bounds the memory of a
-//! leader without a quorum, which continues for an election timeout (thesis §6.2). The caller
-//! rejects proposals when there is no room.
+//! Counts a leader's uncommitted bytes, to bound its memory while it has no quorum (thesis §6.2).
 //!
 //! Invariants:
 //!
@@ -11,12 +9,9 @@ use std::collections::VecDeque;
 
 use crate::contract::Index;
 
-/// Consecutive proposals share a batch while it is smaller than this fraction of the limit. However
-/// small the proposals are, there are at most twice as many batches. Bytes are released late by at
-/// most this fraction.
+/// Proposals share a batch up to this fraction of the limit, which bounds the number of batches.
 const BATCHES: u64 = 1024;
 
-/// The bytes proposed up to an index.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct UncommittedBatch {
     last: Index,
@@ -30,13 +25,12 @@ pub(crate) struct Uncommitted {
 }
 
 impl Uncommitted {
-    /// Whether `bytes` more may be proposed. The first proposal is always accepted: otherwise a
-    /// proposal larger than the limit could never pass.
+    /// With nothing uncommitted, any proposal passes. Otherwise one larger than the limit never
+    /// could.
     pub(crate) fn has_room_for(&self, bytes: u64, bytes_max: u64) -> bool {
         self.total == 0 || self.total.saturating_add(bytes) <= bytes_max
     }
 
-    /// Adds a proposal of `bytes` that ends at `last`.
     pub(crate) fn add(&mut self, last: Index, bytes: u64, bytes_max: u64) {
         self.total += bytes;
         if let Some(newest) = self.batches.back_mut() {
@@ -57,12 +51,10 @@ impl Uncommitted {
         }
     }
 
-    /// The bytes proposed and not known to be committed.
     pub(crate) fn bytes(&self) -> u64 {
         self.total
     }
 
-    /// Whether the invariants above hold.
     pub(crate) fn is_well_formed(&self) -> bool {
         let sum: u64 = self.batches.iter().map(|batch| batch.bytes).sum();
         let mut pairs = self.batches.iter().zip(self.batches.iter().skip(1));

@@ -1,5 +1,4 @@
-//! One test for each rule of figure 2 and each property of figure 3. Tests note where the module
-//! deviates from the paper (see also `docs/divergence.md`).
+//! One test for each rule of figure 2 and each property of figure 3. See also `docs/divergence.md`.
 
 mod harness;
 
@@ -24,7 +23,6 @@ fn range(prev: LogId, terms: &[u64]) -> LogIdRange {
     range
 }
 
-/// Member 1 of three, with this durable state.
 fn member(term: u64, vote: Option<NodeId>, terms: &[u64]) -> Raft {
     Raft::new(InitialState {
         id: ONE,
@@ -67,7 +65,6 @@ fn install(raft: &mut Raft, last: LogId) -> Vec<Output> {
     step(raft, Input::SnapshotInstalled { last, configuration })
 }
 
-/// The entry after which the log starts, if it is reset.
 fn reset_in(out: &[Output]) -> Option<LogId> {
     out.iter().find_map(|output| match output {
         Output::Write(write) if write.reset.is_some() => {
@@ -77,7 +74,6 @@ fn reset_in(out: &[Output]) -> Option<LogId> {
     })
 }
 
-/// Completes all requested writes, then flushes.
 fn persist(raft: &mut Raft, out: &[Output]) -> Vec<Output> {
     let writes = out.iter().filter_map(|output| match output {
         Output::Write(write) => Some(write.number),
@@ -90,7 +86,6 @@ fn persist(raft: &mut Raft, out: &[Output]) -> Vec<Output> {
     out
 }
 
-/// The vote in `out`, and the write for which it waits.
 fn vote_in(out: &[Output]) -> Option<(bool, Term, Option<WriteNumber>)> {
     out.iter().find_map(|output| match output {
         Output::Send { message: Message::VoteResponse(vote), .. } => {
@@ -122,7 +117,6 @@ fn restarts(out: &[Output], timer: Timer) -> bool {
     out.contains(&Output::ResetTimer(timer))
 }
 
-/// Makes member 1 a candidate whose vote is durable.
 fn campaign(raft: &mut Raft) -> Vec<Output> {
     let mut out = step(raft, Input::Timer(Timer::Election));
     let term = Term(raft.term().0 + 1);
@@ -242,8 +236,6 @@ fn append_entries_5_commits_up_to_the_last_new_entry_and_no_further() {
     assert_eq!(raft.commit_index(), Index(2), "the leader's commit index bounds it too");
 }
 
-/// A heartbeat's commit index covers only entries that this member has acknowledged in the term.
-/// They are durable, so the member may commit them, even after a restart.
 #[test]
 fn append_entries_5_a_heartbeat_commits_what_was_acknowledged() {
     let mut raft = member(2, None, &[1, 1, 2]);
@@ -339,7 +331,6 @@ fn followers_1_respond_to_candidates_and_leaders() {
     assert!(out.iter().any(answers));
 }
 
-/// The module first asks for pre-votes (thesis §9.6), without raising its term.
 #[test]
 fn followers_2_an_election_timeout_starts_an_election() {
     let mut raft = member(1, None, &[]);
@@ -413,7 +404,7 @@ fn candidates_4_an_election_timeout_starts_a_new_election() {
 
 // ------------------------------------------------------------------ Figure 2: leaders
 
-/// The no-op of the new term serves as the first heartbeat (§8 requires it anyway).
+/// The no-op (§8) serves as the first heartbeat.
 #[test]
 fn leaders_1_heartbeats_are_sent_at_once_and_periodically() {
     let mut raft = member(1, None, &[]);
@@ -429,8 +420,6 @@ fn leaders_1_heartbeats_are_sent_at_once_and_periodically() {
     assert!(restarts(&out, Timer::Heartbeat));
 }
 
-/// The module returns the entry's log ID, and reports when it is committed. The driver answers the
-/// client.
 #[test]
 fn leaders_2_a_command_is_appended_to_the_local_log() {
     let mut raft = member(1, None, &[]);
@@ -488,8 +477,6 @@ fn leaders_4_an_entry_of_the_own_term_on_a_majority_is_committed() {
 
 // ------------------------------------------------------------------ Figure 3
 
-/// Three members. Member 1 leads and has committed three entries on 1 and 2, while 3 was
-/// partitioned.
 fn with_a_member_behind() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.step(ONE, Input::Timer(Timer::Election));
@@ -577,7 +564,6 @@ fn leader_completeness_a_member_that_lacks_a_committed_entry_cannot_win() {
 #[test]
 fn state_machine_safety_no_two_members_commit_different_entries_at_an_index() {
     let mut cluster = with_a_member_behind();
-    // Member 1 accepts proposals that reach no other member, while 2 leads a new term.
     cluster.step(ONE, Input::Propose { entries: 2, bytes: 20 });
     cluster.flush(ONE);
     cluster.network.clear();
@@ -593,7 +579,6 @@ fn state_machine_safety_no_two_members_commit_different_entries_at_an_index() {
     cluster.flush(TWO);
     cluster.settle();
     assert!(Index(5) < cluster.raft(2).commit_index());
-    // Member 1 returns with these entries and loses them.
     cluster.members.insert(ONE, old);
     invariants::check_cluster(&cluster.running());
     cluster.step(TWO, Input::Timer(Timer::Heartbeat));
@@ -605,8 +590,7 @@ fn state_machine_safety_no_two_members_commit_different_entries_at_an_index() {
     invariants::check_cluster(&cluster.running());
 }
 
-// Section 7: log compaction, and figure 13, InstallSnapshot. The driver sends snapshots in chunks,
-// so rules 2 to 5 are its own.
+// Section 7 and figure 13, InstallSnapshot. Rules 2 to 5 belong to the driver.
 
 #[test]
 fn section_7_only_committed_entries_are_purged_and_the_last_log_id_is_kept() {

@@ -1,5 +1,4 @@
-//! One test for each membership rule of §6 and thesis §3.10, §4 and §6.4. `tests/scripts` has the
-//! traces.
+//! One test for each membership rule of §6 and thesis §3.10, §4 and §6.4.
 
 mod harness;
 
@@ -17,7 +16,6 @@ fn change(voters: &[u64], catch_up: CatchUp) -> Input {
     Input::ChangeMembers(MemberChange { voters: ids(voters), catch_up, ..MemberChange::default() })
 }
 
-/// Voters 1 to `voters`, led by 1 in term 1 and idle, and `joiners` more members that may join.
 fn led(voters: u64, joiners: u64) -> Cluster {
     let mut cluster = Cluster::new(voters);
     (1..=joiners).for_each(|joiner| cluster.start(NodeId(voters + joiner), Disk::of_joiner()));
@@ -93,13 +91,11 @@ fn section_6_log_entries_are_replicated_to_all_servers_in_both_configurations() 
 
 #[test]
 fn section_6_agreement_requires_separate_majorities_of_both_configurations() {
-    // 1, 2 and 3 are the old configuration. Of the new one, only 1 is reachable.
     let mut cluster = led(3, 2);
     isolate(&mut cluster, &[4, 5]);
     cluster.step(NodeId(1), change(&[1, 4, 5], CatchUp::Skip));
     cluster.settle();
     assert_eq!(cluster.raft(1).commit_index(), Index(1), "the old majority is not enough");
-    // 1, 4 and 5 are the new configuration.
     let mut cluster = led(3, 2);
     cluster.step(NodeId(1), change(&[1, 4, 5], CatchUp::Skip));
     isolate(&mut cluster, &[2, 3]);
@@ -160,7 +156,6 @@ fn section_6_a_leader_that_is_not_part_of_the_new_configuration_steps_down_once_
 fn section_6_such_a_leader_replicates_but_does_not_count_itself() {
     let mut cluster = led(3, 0);
     cluster.step(NodeId(1), change(&[2, 3], CatchUp::Skip));
-    // Until the joint configuration is left, both majorities are needed.
     while configured(&cluster).len() < 2 {
         beat_once(&mut cluster);
     }
@@ -173,7 +168,6 @@ fn section_6_such_a_leader_replicates_but_does_not_count_itself() {
     assert_eq!(cluster.raft(1).commit_index(), Index(2), "1 and 2 hold it, and only 2 counts");
 }
 
-/// Delivers one message on each link and completes all writes.
 fn beat_once(cluster: &mut Cluster) {
     let links: Vec<_> = cluster.network.keys().copied().collect();
     for (from, to) in links {

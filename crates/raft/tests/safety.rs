@@ -1,7 +1,6 @@
-//! Random schedules, checked against the properties of figure 3. Messages are lost, duplicated and
-//! reordered, members crash with part of their writes done, and timers fire at any time.
+//! Random schedules, checked against the properties of figure 3.
 //!
-//! The seed determines a schedule, and a failure prints it. For a longer run, or a single seed:
+//! A failure prints its seed. For a longer run, or a single seed:
 //!
 //! ```text
 //! SEEDS=0..100000 cargo test --release -p jangada-raft --test safety
@@ -50,8 +49,6 @@ fn voters(count: u64) -> Configuration {
     Configuration::of_voters((1..=count).map(NodeId))
 }
 
-/// The branches that schedules with several members must reach. A run that misses one has too few
-/// faults.
 const DEMANDED: [&str; 26] = [
     "aba_persisted_after_overwrite",
     "answer_of_older_term_ignored",
@@ -81,7 +78,6 @@ const DEMANDED: [&str; 26] = [
     "snapshot_of_what_is_held",
 ];
 
-/// The same, for schedules that change the membership.
 const CHANGES_DEMANDED: [&str; 8] = [
     "departed_member_released",
     "learners_caught_up",
@@ -108,7 +104,6 @@ fn a_single_member_is_safe_and_recovers() {
     run_many(50, &voters(1), 500, &["proposal_refused_as_busy"]);
 }
 
-/// A joint configuration whose halves share one voter, and a learner.
 #[test]
 fn a_joint_configuration_is_safe_and_recovers() {
     let configuration = Configuration {
@@ -120,7 +115,6 @@ fn a_joint_configuration_is_safe_and_recovers() {
     run_many(600, &configuration, 2_000, &DEMANDED[5..8]);
 }
 
-/// Three members, and three more that may join. Any subset of the six may be requested at any time.
 #[test]
 fn a_membership_that_changes_is_safe_and_recovers() {
     run_schedules(1_500, &CHANGES_DEMANDED, &|random| {

@@ -1,8 +1,7 @@
 //! Scenario scripts: named interleavings as readable traces.
 //!
-//! Each file in `tests/scripts` is one claim, stated by its name. A line that starts with `>` is a
-//! command. The lines after it, up to the next command, comment (`#`) or empty line, say what the
-//! members did, and are compared verbatim. To rewrite the files, and then read the difference:
+//! In each file of `tests/scripts`, a line that starts with `>` is a command, and `#` starts a
+//! comment. The other lines are the expected output. To rewrite them:
 //!
 //! ```text
 //! REWRITE=1 cargo test -p jangada-raft --test scripts
@@ -10,8 +9,8 @@
 //!
 //! # Commands
 //!
-//! Members are numbered from 1. After each command, the members concerned are flushed. If the line
-//! ends in `...`, more inputs follow first. Messages wait on their link until they are delivered.
+//! Members are flushed after each command, unless the line ends in `...`. Messages wait on their
+//! link until they are delivered.
 //!
 //! | command | effect |
 //! |---|---|
@@ -125,7 +124,6 @@ struct Script {
 }
 
 impl Script {
-    /// Returns the script with the actual output.
     fn run(script: &str) -> String {
         let _ = marks::take();
         let mut run = Script { cluster: Cluster::new(0), text: String::new() };
@@ -381,7 +379,6 @@ impl Script {
         vec![to]
     }
 
-    /// Delivers in rounds and flushes the members in between, as their drivers would.
     fn deliver_all(&mut self) -> Vec<NodeId> {
         loop {
             let waiting: Vec<(NodeId, NodeId)> = self
@@ -435,7 +432,6 @@ fn number(word: &str) -> u64 {
     word.parse().unwrap_or_else(|_| panic!("{word} is no number"))
 }
 
-/// A position in a list, counted from 1 in scripts.
 fn place(word: &str) -> usize {
     number(word).checked_sub(1).expect("messages and writes are counted from 1") as usize
 }
@@ -449,7 +445,6 @@ fn parse_link(word: &str) -> (NodeId, NodeId) {
     (node(from), node(to))
 }
 
-/// A forged message with a wrong term, in the form of the output.
 fn parse_lie(words: &[&str]) -> Message {
     let [kind, "term", term, ref rest @ ..] = *words else { panic!("a lie names a term") };
     let term = Term(number(term));
@@ -551,7 +546,6 @@ fn state(raft: &Raft) -> String {
     let term_at = |index| raft.term_at(Index(index)).expect("within the log").to_string();
     let terms: Vec<String> = (first..=raft.last_index().0).map(term_at).collect();
     let vote = raft.vote().map_or(String::new(), |vote| format!(" vote {vote}"));
-    // The cluster's first configuration is not printed.
     let members = raft
         .configurations()
         .last()

@@ -1,13 +1,11 @@
-//! Admission control: limits each client's CPU-intensive work, long reads, snapshots, memory for
-//! incomplete requests, and work that blocks others. A client is an IP address, because a program
-//! without credentials can open any number of connections.
+//! Admission control: limits each client's CPU time, long reads, snapshots and memory. A client is
+//! an IP address, because anyone can open any number of connections.
 //!
 //! Invariants:
-//! 1. Each connection and each address runs at most one piece of CPU-intensive work at a time, so a
-//!    request waits for one piece per competing client.
-//! 2. Beyond a burst, one address takes at most a quarter of the time of the threads for such work
-//!    with JSON, gzip, costly messages and old events. A low priority is not enough: the scheduler
-//!    lets a thread finish its time slice, and a cgroup's quota counts all threads alike.
+//! 1. Each connection and each address runs at most one piece of CPU-intensive work at a time.
+//! 2. Beyond a burst, one address takes at most a quarter of the time of the threads for such work.
+//!    A low priority is not enough: threads finish their time slices, and a cgroup's quota counts
+//!    all alike.
 //! 3. An address gains no time by closing its connections.
 
 use std::collections::HashMap;
@@ -25,71 +23,57 @@ use crate::backlog::Unread;
 use crate::member_api::Pause;
 use crate::settings::{MESSAGE_OVERHEAD_BYTES, Settings};
 
-/// How much of a message is read before credentials are checked and memory is reserved. Nearly all
-/// messages are smaller.
+/// How much of a message is read before credentials are checked and memory is reserved.
 pub(crate) const UNCHECKED_BYTES_MAX: usize = 32 << 10;
 
-/// How long a message may take from its first byte to its last: enough for the largest one at half
-/// a megabit per second. etcd's clients time out after some seconds.
+/// From a message's first byte to its last: enough for the largest at half a megabit per second.
 pub(crate) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Memory for one client's unanswered requests: 60 uploads of the largest size. Further uploads
-/// wait.
+/// Memory for one client's unanswered requests. Further uploads wait.
 const CLIENT_BYTES_MAX: usize = 128 << 20;
 
-/// Every client's budget holds this many of the largest requests, even if `--max-request-bytes` is
+/// A client's budget holds this many of the largest requests, even if `--max-request-bytes` is
 /// raised.
 const LARGEST_REQUESTS: usize = 8;
 
-/// Several clients can use their whole budget, so that one alone cannot slow down the others. All
-/// clients without credentials count as one.
+/// This many clients can use their whole budget. All clients without credentials count as one.
 const CLIENTS_AT_ONCE: usize = 4;
 
-/// Memory for one client's watchers: half a million with short keys. Further ones are rejected,
-/// since watchers stay and waiting would not help.
+/// Per client. Further watchers are rejected, since waiting would not help.
 const WATCHER_BYTES_MAX: usize = 256 << 20;
 
-/// A compressed message is outside the budget from its last byte until there is room to decompress
-/// it. One client has this many at a time.
+/// Per client. A compressed message is outside the budget until there is room to decompress it.
 const COMPRESSED_MESSAGES_MAX: usize = 16;
 
-/// One client's puts with `ignore_value` in flight. With the largest values, they write as much as
-/// its other requests can.
+/// One client's puts with `ignore_value` in flight, each of which may write a large value.
 const KEPT_VALUES_MAX: usize = 64;
 
 /// Each takes a thread, and memory for its response.
 const LONG_READS_MAX: usize = 4;
 
-/// Short reads from the store's file, each on a thread: enough to keep an SSD busy. One client may
-/// use half of them.
+/// Short reads from the store's file: enough to keep an SSD busy.
 const DISK_READS_MAX: usize = 16;
 
-/// Reads of old events and previous values for watches. They may wait for the disk, so they do not
-/// share the permits for CPU-intensive work.
+/// Reads of old events for watches. They may wait for the disk, so they take no CPU permit.
 const HISTORY_READS_MAX: usize = 4;
 
 /// Each takes a thread and keeps the storage engine from reusing pages.
 const SNAPSHOTS_MAX: usize = 2;
 
-/// A client that blocked others waits this many times as long before it may do so again, so most
-/// calls never wait.
+/// A client that blocked others waits this many times as long before it may do so again.
 const WAITING_PART: u32 = 10;
 
 /// The quarter of invariant 2.
 const CPU_PART: u32 = 4;
 
-/// Time that work waits for a processor counts, too, up to this multiple of its CPU time. So a
-/// client gets less while the machine is busy.
+/// Waiting for a processor counts too, up to this multiple of the CPU time.
 const CONTENTION_MAX: u32 = 3;
 
-/// Matching old events and writing them to the socket takes the event thread about as long as
-/// reading them took.
+/// Sending old events takes about as long as reading them.
 const READ_AND_SEND_FACTOR: u32 = 2;
 
-/// A client may spend its CPU time this far in advance (invariant 2).
 const CPU_BURST: Duration = Duration::from_secs(1);
 
-/// Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
     member: Arc<Member>,
@@ -97,7 +81,6 @@ pub(crate) struct Admission {
 
 #[derive(Debug)]
 struct Member {
-    /// Permits for CPU-intensive work, shared by all clients.
     permits: Arc<Semaphore>,
     threads: u32,
     large_responses: LargeResponses,
@@ -106,8 +89,6 @@ struct Member {
     clients: Mutex<Clients>,
 }
 
-/// Permits for responses that take long. Each client has its own of each kind, and all clients
-/// share a few.
 #[derive(Debug)]
 struct LargeResponses {
     long_reads: Arc<Semaphore>,
@@ -128,11 +109,10 @@ impl LargeResponses {
 #[derive(Debug, Default)]
 struct Clients {
     by_address: HashMap<IpAddr, Arc<Client>>,
-    /// At this number of addresses, those without a connection are removed (invariant 3).
+    /// At this many addresses, idle ones are removed (invariant 3).
     purge_at: usize,
 }
 
-/// State that all connections from one address share.
 #[derive(Debug)]
 struct Client {
     permit: Arc<Semaphore>,
@@ -148,29 +128,25 @@ struct Client {
     cpu_spent_until: Mutex<Instant>,
 }
 
-/// One connection's access to the limits. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
     permit: Arc<Semaphore>,
     client: Arc<Client>,
     member: Arc<Member>,
-    /// Only requests from the network count for invariant 2, so a simulation measures no time.
+    /// Only remote requests count for invariant 2, so a simulation measures no time.
     is_remote: bool,
 }
 
-/// Permits for one piece of CPU-intensive work, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     _permits: [OwnedSemaphorePermit; 3],
 }
 
-/// Permits for one offloaded read or one snapshot, released on drop.
 #[derive(Debug)]
 pub(crate) struct LargeResponsePermit {
     _permits: [OwnedSemaphorePermit; 2],
 }
 
-/// The memory of one stream's watchers, counted for its client until this is dropped.
 #[derive(Debug)]
 pub(crate) struct WatcherMemory {
     share: Share,
@@ -178,7 +154,6 @@ pub(crate) struct WatcherMemory {
 }
 
 impl WatcherMemory {
-    /// Whether the client may create another watcher.
     pub(crate) fn has_room(&self) -> bool {
         let [of_client, of_all] = self.counts().map(|count| count.load(Ordering::Relaxed));
         of_client < WATCHER_BYTES_MAX && of_all < CLIENTS_AT_ONCE * WATCHER_BYTES_MAX
@@ -239,8 +214,7 @@ impl Admission {
     }
 }
 
-/// The key under which connections from this address share limits. Requests from within the member
-/// have no address, and share one key.
+/// Requests from within the member have no address, and share one key.
 pub(crate) fn client(remote: Option<&SocketAddr>) -> IpAddr {
     remote.map_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED), |remote| site(remote.ip()))
 }
@@ -262,7 +236,6 @@ impl Member {
 }
 
 impl Client {
-    /// Whether the client has used time in advance.
     fn must_wait(&self) -> bool {
         let now = Instant::now();
         let may_block = self.may_block.try_lock().ok().and_then(|next| *next);
@@ -284,7 +257,6 @@ impl Clients {
 }
 
 impl Share {
-    /// Permits for CPU-intensive work are granted in the order of the calls (invariant 1).
     pub(crate) async fn permit(&self, pause: impl FnOnce(Duration) -> Pause) -> Permit {
         let own = acquire(&self.permit).await;
         let of_client = acquire(&self.client.permit).await;
@@ -293,7 +265,7 @@ impl Share {
         Permit { _permits: [own, of_client, of_member] }
     }
 
-    /// Invariant 2. The caller holds its client's permit, and none that other clients need.
+    /// The caller must hold no permit that other clients need.
     async fn wait_for_cpu(&self, pause: impl FnOnce(Duration) -> Pause) {
         let until = *self.client.cpu_spent_until.lock().expect("nothing panics under the lock");
         let in_advance = until.saturating_duration_since(Instant::now());
@@ -302,12 +274,10 @@ impl Share {
         }
     }
 
-    /// Makes the CPU time of `work` count for the client (invariant 2).
     pub(crate) fn charged<R, W: FnOnce() -> R>(&self, work: W) -> impl FnOnce() -> R + use<R, W> {
         self.charged_times(1, work)
     }
 
-    /// Like [`Share::charged`], for a read of events that the event thread then sends.
     pub(crate) fn charged_with_sending<R, W: FnOnce() -> R>(
         &self,
         read: W,
@@ -367,11 +337,9 @@ impl Share {
         LargeResponsePermit { _permits: [of_client, of_member] }
     }
 
-    /// Waits until the client may block others for about `takes`: for work that cannot be
-    /// offloaded, or during which no entries are applied. The first call never waits.
+    /// Waits until the client may block others for about `takes`. The first call never waits.
     pub(crate) async fn may_block(&self, takes: Duration, pause: impl FnOnce(Duration) -> Pause) {
-        // One at a time per connection, so that a connection with many requests delays the client's
-        // other connections by one.
+        // One at a time per connection, so that it cannot starve the client's other connections.
         let _own = self.permit.acquire().await.expect("the semaphore is never closed");
         let mut next = self.client.may_block.lock().await;
         if let Some(wait) = next.and_then(|next| next.checked_duration_since(Instant::now())) {
@@ -384,7 +352,7 @@ impl Share {
         acquire(&self.client.compressed_messages).await
     }
 
-    /// Permission for `count` puts with `ignore_value`. A transaction with more runs alone.
+    /// A transaction with more than the limit runs alone.
     pub(crate) async fn kept_values(&self, count: usize) -> OwnedSemaphorePermit {
         let count = u32::try_from(count.min(KEPT_VALUES_MAX)).expect("the limit is small");
         let permit = Arc::clone(&self.client.kept_values).acquire_many_owned(count).await;
@@ -441,7 +409,6 @@ mod tests {
         let mut others = pin!(other.permit(sleep));
         assert!(poll(others.as_mut()).is_none());
         drop(first);
-        // One request of the greedy client may already be queued.
         let second = poll(waiting[0].as_mut());
         drop(second);
         assert!(poll(others.as_mut()).is_some());
@@ -479,7 +446,6 @@ mod tests {
         assert_eq!(block(&greedy[1]).await, 7, "it has waited long enough");
     }
 
-    /// Invariant 2.
     #[tokio::test(start_paused = true)]
     async fn a_client_waits_for_the_cpu_time_that_it_has_spent_and_others_do_not() {
         let admission = admission(2);
@@ -549,7 +515,6 @@ mod tests {
         assert!(Arc::ptr_eq(&kept.client, &again.client));
     }
 
-    /// Invariant 3.
     #[tokio::test(start_paused = true)]
     async fn a_client_that_connects_again_still_waits() {
         let admission = admission(1);

@@ -1,5 +1,4 @@
-//! The service that all connections share. It dispatches requests to gRPC or HTTP by version and
-//! content type.
+//! Dispatches requests to gRPC or HTTP.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,12 +28,10 @@ pub struct ApiService<B> {
     inner: Arc<Inner<B>>,
 }
 
-/// Behind one reference count, because every request clones a handle.
 #[derive(Clone, Debug)]
 struct Inner<B> {
     context: Context<B>,
     http: axum::Router,
-    /// Whether the service accepts gRPC calls.
     calls: bool,
     slots: Arc<ConnectionSlots>,
     admission: Admission,
@@ -43,16 +40,13 @@ struct Inner<B> {
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) transport: Transport,
-    /// The common name of its verified client certificate.
     pub(crate) common_name: Option<Arc<str>>,
-    /// Its address, for log lines.
     pub(crate) remote: Option<SocketAddr>,
 }
 
-/// The metrics addresses have slots of their own, so that API clients cannot lock out a scraper.
+/// Separate slots, so that API clients cannot lock out a scraper.
 const METRICS_CONNECTIONS_MAX: usize = 32;
 
-/// Leaves half the processors to the member.
 fn client_threads() -> usize {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     (processors / 2).max(1)
@@ -73,8 +67,7 @@ impl<B: MemberApi> ApiService<B> {
         ApiService { inner: Arc::new(Inner { context, http, calls: true, slots, admission }) }
     }
 
-    /// The service for `--listen-metrics-urls`: metrics and health without authentication, and
-    /// nothing else.
+    /// The service for `--listen-metrics-urls`: only metrics and health, without authentication.
     #[must_use]
     pub fn for_metrics(&self) -> ApiService<B> {
         let context = &self.inner.context;
@@ -87,12 +80,10 @@ impl<B: MemberApi> ApiService<B> {
         ApiService { inner: Arc::new(Inner { context, http, calls: false, slots, admission }) }
     }
 
-    /// The service for `--listen-client-http-urls`.
     pub(crate) fn without_grpc(&self) -> ApiService<B> {
         ApiService { inner: Arc::new(Inner { calls: false, ..Inner::clone(&self.inner) }) }
     }
 
-    /// The service for another connection, with its own backlog and admission limits.
     pub(crate) fn for_connection(&self, remote: Option<&SocketAddr>) -> ApiService<B> {
         let Inner { context, http, calls, slots, admission } = &*self.inner;
         let share = admission.connection(remote);
@@ -143,8 +134,7 @@ impl<B: MemberApi> ApiService<B> {
         grpc::answer_message(&self.inner.context, method, credentials, message).await
     }
 
-    /// As [`ApiService::answer_message`], for a client whose certificate has this common name. With
-    /// `--client-cert-auth`, the name identifies the user.
+    /// As [`ApiService::answer_message`], for a client whose certificate has this common name.
     ///
     /// # Errors
     /// The status that the client would get.
@@ -159,8 +149,8 @@ impl<B: MemberApi> ApiService<B> {
         grpc::answer_message(&self.inner.context, method, credentials, message).await
     }
 
-    /// Handles a watch or lease keep-alives without a connection or a runtime. Requests and
-    /// responses are gRPC frames; the status comes last.
+    /// Handles a streaming call without a connection or a runtime. Requests and responses are gRPC
+    /// frames; the status comes last.
     ///
     /// # Errors
     /// The status that the client would get before any response.
@@ -196,7 +186,6 @@ impl<B: MemberApi> ApiService<B> {
         ServerResponse::Http(Box::pin(self.answer_http(request, client)).await)
     }
 
-    /// Handles a plain HTTP request. gRPC needs trailers, and so HTTP/2.
     pub(crate) async fn answer_http(
         &self,
         mut request: Request<axum::body::Body>,
@@ -206,7 +195,6 @@ impl<B: MemberApi> ApiService<B> {
         let Context { backlog, share, .. } = context;
         let own = OfConnection { backlog: backlog.clone(), share: share.clone() };
         request.extensions_mut().insert(own);
-        // The gateway passes the address on to the gRPC call that it makes.
         if let Some(remote) = client.remote {
             request.extensions_mut().insert(Remote(remote));
         }

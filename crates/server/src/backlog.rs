@@ -1,15 +1,11 @@
 //! Backpressure for responses that clients do not read.
 //!
-//! Large responses count until their last byte is sent. A connection with a large backlog delays
-//! its further reads.
-//!
 //! Invariants:
-//! 1. A client without a backlog can always read. So can a connection without one, until all
-//!    connections of its client together reach [`CLIENT_BYTES_MAX`].
-//! 2. A client has one multi-part response built at a time. A response that has only begun delays
-//!    new ones, and blocks no other that has begun.
-//! 3. A response counts until its memory is freed, even if another component holds the last
-//!    reference.
+//! 1. A client without a backlog can always read. So can a connection without one, until its client
+//!    reaches [`CLIENT_BYTES_MAX`].
+//! 2. A client builds one multi-part response at a time. A partly built response delays only new
+//!    ones.
+//! 3. A response counts until its memory is freed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,25 +13,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-/// Enough to serve a client that keeps reading without a pause.
 pub(crate) const CONNECTION_BYTES_MAX: usize = 32 << 20;
 
-/// Above this, all connections with a backlog wait. It is small for a host that can build the
-/// largest responses.
 pub(crate) const TOTAL_BYTES_MAX: usize = 512 << 20;
 
-/// A client can open any number of connections and request the whole store on each.
+/// Needed because a client can open any number of connections.
 pub(crate) const CLIENT_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;
 
-/// Smaller responses are not counted: a thousand take no more than a large one.
 pub(crate) const COUNTED_BYTES: usize = 32 << 10;
 
-/// The responses of one connection, one client or all of them.
 #[derive(Debug, Default)]
 struct Responses {
-    /// Bytes of complete ones that wait for the client.
+    /// Bytes of complete responses.
     complete: AtomicUsize,
-    /// Bytes of multi-part ones whose first part exists and that wait to be completed.
+    /// Bytes of multi-part responses that wait to be completed.
     begun: AtomicUsize,
 }
 
@@ -49,22 +40,18 @@ impl Responses {
     }
 }
 
-/// The backlog of all connections.
 #[derive(Debug, Default)]
 struct Total {
     responses: Responses,
     taken: Notify,
 }
 
-/// The backlog of one client's connections.
 #[derive(Debug, Default)]
 pub(crate) struct Unread {
     responses: Responses,
-    /// Held while a multi-part response is built (invariant 2).
     making: Mutex<()>,
 }
 
-/// The backlog of one connection. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backlog {
     own: Arc<Own>,
@@ -78,7 +65,6 @@ struct Own {
 }
 
 impl Own {
-    /// The responses that count towards each limit: the connection's, the client's and all.
     fn levels(&self) -> [&Responses; 3] {
         [&self.responses, &self.client.responses, &self.total.responses]
     }
@@ -86,7 +72,6 @@ impl Own {
 
 pub(crate) struct BuildPermit<'a> {
     backlog: &'a Backlog,
-    /// Bytes that existed before the wait, part of [`Responses::begun`].
     begun: usize,
     making: Option<MutexGuard<'a, ()>>,
 }
@@ -101,7 +86,6 @@ impl Drop for BuildPermit<'_> {
     }
 }
 
-/// Part of a response, counted until it is dropped.
 struct Counted {
     own: Arc<Own>,
     bytes: usize,
@@ -132,10 +116,8 @@ impl Backlog {
         Backlog { own: Arc::new(own) }
     }
 
-    /// Whether the limits allow another response, when these bytes count.
     fn has_room(&self, counted: fn(&Responses) -> usize) -> bool {
         let [own, client, total] = self.own.levels().map(counted);
-        // Invariant 1.
         client < CLIENT_BYTES_MAX
             && (own == 0 || (own < CONNECTION_BYTES_MAX && total < TOTAL_BYTES_MAX))
     }
@@ -144,21 +126,18 @@ impl Backlog {
         !self.has_room(Responses::all)
     }
 
-    /// Waits until the client has read enough of its backlog.
     pub(crate) async fn room(&self) {
         self.wait(|| !self.is_full()).await;
     }
 
-    /// Waits for permission to build a multi-part response, of which `begun` bytes exist (invariant
-    /// 2).
+    /// Waits to build a multi-part response, of which `begun` bytes exist.
     pub(crate) async fn permit(&self, begun: usize) -> BuildPermit<'_> {
         for level in self.own.levels() {
             level.begun.fetch_add(begun, Ordering::SeqCst);
         }
         let mut permit = BuildPermit { backlog: self, begun, making: None };
         while permit.making.is_none() {
-            // A connection whose client does not read must not block the client's other
-            // connections.
+            // Waits outside the lock, so that a stalled connection blocks no other.
             self.wait(|| self.has_room(Responses::complete)).await;
             let making = self.own.client.making.lock().await;
             permit.making = Some(making).filter(|_| self.has_room(Responses::complete));
@@ -179,8 +158,7 @@ impl Backlog {
         if text.len() < COUNTED_BYTES { text } else { self.counted(text) }
     }
 
-    /// Waits for room before a large response is copied that the backlog does not count yet. The
-    /// copy counts until the result is dropped.
+    /// Waits for room for `bytes`, which count until the result is dropped.
     pub(crate) async fn reserve(&self, bytes: usize) -> Option<Bytes> {
         if bytes < COUNTED_BYTES {
             return None;
@@ -230,7 +208,6 @@ mod tests {
         });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
-        // A slice keeps the whole buffer in memory.
         let piece = large.slice(..10);
         drop(large);
         assert!(!is_ready(first.room()));
@@ -266,8 +243,6 @@ mod tests {
         assert!(!is_ready(idle.room()) && is_ready(other.room()));
         answers.pop();
         assert!(is_ready(idle.room()));
-        // Responses are built one after the other, and none waits for a connection whose client
-        // does not read.
         let permit = idle.permit(0).await;
         assert!(!is_ready(async { drop(connections[7].permit(0).await) }));
         drop(permit);
@@ -275,7 +250,6 @@ mod tests {
         drop(idle.permit(0).await);
     }
 
-    /// A client could otherwise begin as much on each connection as one may have.
     #[tokio::test]
     async fn responses_begun_on_many_connections_delay_new_ones_of_the_client() {
         let (first, client) = (Backlog::default(), Arc::default());
@@ -301,7 +275,6 @@ mod tests {
             let first = Backlog::default();
             (0..3).map(|_| first.of_another(&Arc::default())).collect()
         };
-        // Sets the counter alone, which needs no memory.
         backlogs[0].own.total.responses.complete.store(TOTAL_BYTES_MAX, Ordering::SeqCst);
         let held = backlogs[1].count_text(answer(COUNTED_BYTES + 5));
         assert!(is_ready(backlogs[0].room()), "it has nothing waiting");

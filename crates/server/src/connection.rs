@@ -1,17 +1,14 @@
 //! Client connections: accepting, TLS, HTTP/1.1 and HTTP/2 on one port, and graceful shutdown.
 //!
-//! One runtime accepts a connection, so it costs the member nothing until its client speaks HTTP.
-//! The member's runtime then serves it, so that small calls stay on one thread
+//! A connection moves to the member's runtime only once its client speaks HTTP
 //! (`docs/adr/007-threads.md`).
 //!
 //! Invariants:
-//! 1. Open connections, over all API addresses, never exceed the configured maximum. Further ones
-//!    wait in the kernel's accept queue. One client cannot take all slots.
+//! 1. Open connections never exceed the configured maximum, and one client cannot take all slots.
 //! 2. A failed accept never stops the accept loop.
-//! 3. A stalled TLS handshake delays no other client: each has its own task and a timeout, and its
-//!    cryptography runs on other threads. At the limit, a new handshake replaces the oldest.
-//! 4. A connection whose client does not begin to speak HTTP is closed after a timeout
-//!    (`protocol.rs`).
+//! 3. A stalled TLS handshake delays no other client. At the limit, a new handshake replaces the
+//!    oldest.
+//! 4. A connection that does not begin to speak HTTP times out (`protocol.rs`).
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -44,8 +41,7 @@ use crate::metered::{Meter, Metered};
 use crate::protocol::{self, Protocol};
 use crate::settings::Settings;
 
-/// HTTP/2's default, which a client may use before it has read the server's settings. The window
-/// grows for a larger message once the memory budget allows it.
+/// HTTP/2's default, which a client may use before it has read the server's settings.
 const STREAM_WINDOW_BYTES: u32 = 65_535;
 
 /// The bandwidth-delay product of a fast link around the globe.
@@ -54,37 +50,29 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Enough for a long authentication token.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 
-/// Encoded responses that a connection may buffer beyond the kernel's socket buffer, in bytes.
 const UNSENT_BYTES_MAX: usize = 1 << 20;
 
-/// The read buffer, which limits headers as over HTTP/2.
 const HTTP1_BYTES_MAX: usize = HEADER_BYTES_MAX as usize;
 
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Idle time before the first TCP keepalive probe, and the interval between probes: Go's default.
+/// Go's default.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// How long to wait after accept failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Several round trips around the globe between two loaded hosts.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each takes some tens of KiB. Fewer clients start at once, and an aborted client retries.
+/// Each takes some tens of KiB.
 const HANDSHAKES_MAX: usize = 1024;
 
 /// The first byte of every TLS handshake, and of no HTTP request.
 const TLS_RECORD: u8 = 0x16;
 
-/// Whether connections use TLS.
 #[derive(Clone, Debug)]
 pub(crate) enum Security {
-    /// No connection uses TLS.
     Plain,
-    /// Every connection uses TLS.
     Tls(Arc<Handshakes>),
-    /// Detected from the first byte, where `http` and `https` URLs share a port.
     Either(Arc<Handshakes>),
 }
 
@@ -94,7 +82,6 @@ pub(crate) enum ClientListener {
 }
 
 impl ClientListener {
-    /// Registers a listening socket with the current runtime.
     pub(crate) fn new(socket: socket2::Socket) -> io::Result<ClientListener> {
         match socket.local_addr()?.is_unix() {
             true => UnixListener::from_std(socket.into()).map(ClientListener::Unix),
@@ -107,8 +94,8 @@ impl ClientListener {
             ClientListener::Tcp(tcp) => {
                 tcp.accept().await.inspect(|(stream, _)| tune_socket(stream))
             }
-            // From here on both kinds of stream need the same system calls, so they share a type.
-            // These clients have no address, and share the limits of the loopback address.
+            // Both kinds of stream need the same system calls from here on. Unix clients share the
+            // loopback address's limits.
             ClientListener::Unix(unix) => {
                 let stream = OwnedFd::from(unix.accept().await?.0.into_std()?);
                 Ok((TcpStream::from_std(stream.into())?, (Ipv4Addr::LOCALHOST, 0).into()))
@@ -120,9 +107,8 @@ impl ClientListener {
 #[derive(Clone)]
 struct Shared {
     limits: Limits,
-    /// The runtime that serves requests.
     calls: Handle,
-    /// Signals shutdown. The server waits until all connections have dropped their receiver.
+    /// Signals shutdown. The server waits until all receivers are dropped.
     ends: watch::Receiver<bool>,
 }
 
@@ -136,10 +122,10 @@ pub async fn serve<B: MemberApi>(
         .await;
 }
 
-/// Serves clients on `listener` until `stop` resolves. Then waits for requests in flight, for at
-/// most [`Settings::stop_timeout`](crate::Settings::stop_timeout).
+/// Once `stop` resolves, waits for requests in flight for at most
+/// [`Settings::stop_timeout`](crate::Settings::stop_timeout).
 ///
-/// Accepts connections on the current runtime and serves their requests on `calls`.
+/// Accepts on the current runtime, and serves requests on `calls`.
 pub(crate) async fn serve_secured<B: MemberApi>(
     service: ApiService<B>,
     listener: ClientListener,
@@ -219,7 +205,7 @@ pub(crate) async fn serve_secured<B: MemberApi>(
         handshakes.push_back((finished, task.abort_handle()));
     }
     drop(listener);
-    // Ends open streams with a status that makes their clients fail over to another member.
+    // Makes the clients of open streams fail over.
     service.shutdown().stop();
     drop(shared);
     end.send_replace(true);
@@ -228,11 +214,9 @@ pub(crate) async fn serve_secured<B: MemberApi>(
     }
 }
 
-/// Whether a handshake has finished.
 #[derive(Clone, Default)]
 struct Handshake(Arc<AtomicBool>);
 
-/// Aborts the oldest handshake at the limit (invariant 3).
 fn make_way(handshakes: &mut VecDeque<(Handshake, AbortHandle)>) {
     if handshakes.len() < HANDSHAKES_MAX {
         return;
@@ -245,12 +229,10 @@ fn make_way(handshakes: &mut VecDeque<(Handshake, AbortHandle)>) {
     }
 }
 
-/// Limits the rate of log lines: one costs more than the rejection, and a flood must not fill the
-/// disk.
+/// Limits the rate of log lines, so that a flood cannot fill the disk.
 #[derive(Default)]
 struct Rejections(Mutex<(Option<Instant>, usize)>);
 
-/// The most rejected connections logged per second.
 const REJECTIONS_REPORTED_MAX: usize = 10;
 
 impl Rejections {
@@ -272,7 +254,6 @@ impl Rejections {
     }
 }
 
-/// Returns `None` if the connection was rejected.
 async fn secure(
     stream: TcpStream,
     remote: SocketAddr,
@@ -300,8 +281,6 @@ async fn secure(
     }
 }
 
-/// Waits until the client begins to speak HTTP, then moves the connection to the runtime that
-/// serves requests.
 async fn begin<B: MemberApi>(
     service: ApiService<B>,
     mut stream: Stream<Socket>,
@@ -331,7 +310,6 @@ fn note_end(error: &io::Error) {
     tracing::debug!(%error, "a client's connection ended");
 }
 
-/// Also returns when the protocol is upgraded.
 async fn serve_connection<B: MemberApi>(
     service: ApiService<B>,
     mut stream: Stream<Socket>,
@@ -341,7 +319,6 @@ async fn serve_connection<B: MemberApi>(
     Shared { limits, mut ends, .. }: Shared,
 ) {
     let stop = async {
-        // An error means that the sender is gone, which ends the connection as well.
         let _ = ends.wait_for(|ends| *ends).await;
     };
     let ended = match (stream.socket_mut().attach(), protocol) {
@@ -383,8 +360,7 @@ async fn serve_http1<B: MemberApi>(
         }
         let request = request.map(axum::body::Body::new);
         async move {
-            // A client may pipeline thousands of requests. Yields before each, for the sake of
-            // other connections.
+            // A client may pipeline thousands of requests, and must not starve others.
             tokio::task::yield_now().await;
             Ok::<_, Infallible>(service.answer_http(request, &client).await)
         }
@@ -403,7 +379,7 @@ async fn serve_http1<B: MemberApi>(
     ended.map_err(io::Error::other)
 }
 
-/// The slot is `None` if the connection must be rejected (invariant 1).
+/// The slot is `None` if the connection must be rejected.
 async fn accept(
     listener: &ClientListener,
     slots: &Arc<ConnectionSlots>,
@@ -413,7 +389,7 @@ async fn accept(
     Ok((stream, remote, slot))
 }
 
-/// Small responses must leave at once, and keepalive detects vanished clients. Both are optional.
+/// Enables `TCP_NODELAY` and keepalive, if possible.
 pub fn tune_socket(stream: &TcpStream) {
     let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE);
     if let Err(error) = stream.set_nodelay(true) {
@@ -424,7 +400,6 @@ pub fn tune_socket(stream: &TcpStream) {
     }
 }
 
-/// Whether the error concerns one connection that broke before it was accepted (invariant 2).
 fn concerns_one_connection(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -1,12 +1,10 @@
 //! Limits the number of open connections.
 //!
-//! Any program can hold connections for hours. Once no slot is free, clients with many connections
-//! lose some to clients with few.
+//! Once no slot is free, clients with many connections lose some to clients with few.
 //!
 //! Invariants:
 //! 1. The number of open connections never exceeds the number of slots.
-//! 2. No connection is closed in favour of another client while its own client has at most its
-//!    share ([`KEPT_PART`]).
+//! 2. A client within its share ([`KEPT_PART`]) loses no connection to another.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
@@ -19,13 +17,13 @@ use jangada_http2::WakeFilter;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// Each client may keep one in this many slots, regardless of other clients.
+/// Each client may keep one in this many slots.
 const KEPT_PART: usize = 8;
 
-/// Each client may keep this many connections, however few slots there are: enough for one program.
+/// Each client may keep at least this many.
 const KEPT_MIN: usize = 4;
 
-/// The slots of one or more ports, shared fairly between client addresses.
+/// Connection slots, shared fairly between client addresses.
 #[derive(Debug)]
 pub struct ConnectionSlots {
     max: usize,
@@ -35,7 +33,6 @@ pub struct ConnectionSlots {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Open connections, including those that were asked to close and have not yet.
     open: usize,
     last: u64,
     /// Connections that were not asked to close, by client and number.
@@ -52,7 +49,6 @@ struct Held {
     client: IpAddr,
     number: u64,
     has_to_go: Arc<Notify>,
-    /// A task that waits for a reason to close the connection.
     watching: OnceLock<AbortHandle>,
 }
 
@@ -60,7 +56,6 @@ struct Held {
 enum Full {
     /// One will be free soon.
     Waits,
-    /// The client already has its share.
     Refused,
 }
 
@@ -76,7 +71,7 @@ impl ConnectionSlots {
     pub async fn take(self: &Arc<ConnectionSlots>, client: IpAddr) -> Option<ConnectionSlot> {
         let client = jangada::net::site(client);
         loop {
-            // Registered before the check, so that no release in between is missed.
+            // Registered before the check, so that no release is missed.
             let freed = self.freed.notified();
             match self.try_take(client) {
                 Ok(slot) => return Some(slot),
@@ -107,9 +102,8 @@ impl ConnectionSlots {
 }
 
 impl State {
-    /// Asks the newest connection of the client with the most to close, if that client has more
-    /// than its share. Older connections have proven useful, in case a misbehaving program shares
-    /// the address.
+    /// Asks the largest client's newest connection to close. Older ones are spared, in case a
+    /// misbehaving program shares the address.
     fn make_way(&mut self, newcomer: IpAddr, kept: usize) -> Full {
         if self.by_client.get(&newcomer).is_some_and(|own| kept <= own.len()) {
             return Full::Refused;
@@ -141,7 +135,6 @@ impl ConnectionSlot {
         .await
     }
 
-    /// Closes the connection once `end` resolves. Only the first call has an effect.
     pub(crate) fn end_after(&self, end: impl Future<Output = ()> + Send + 'static) {
         let has_to_go = Arc::clone(&self.0.has_to_go);
         let watching = tokio::spawn(async move {
@@ -195,7 +188,6 @@ mod tests {
         let mut taken = fill(&slots, &many).await;
         assert!(slots.take(client(1)).await.is_none(), "it has its part");
         let newest = taken.remove(19);
-        // The new connection waits until this one has closed.
         let gone = tokio::spawn(async move { newest.hold(pending::<()>()).await });
         let second = taken.remove(38);
         let second = tokio::spawn(async move { second.hold(pending::<()>()).await });

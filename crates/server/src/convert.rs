@@ -1,7 +1,6 @@
 //! Converts between protobuf messages and the store's requests and responses.
 //!
-//! Checks, including the store's own, run in etcd's order, so that a request with two errors fails
-//! as it does in etcd.
+//! Checks run in etcd's order, so that a request with two errors fails as it does in etcd.
 
 use bytes::Bytes;
 use jangada_kv as kv;
@@ -69,12 +68,9 @@ pub(crate) fn delete(request: pb::DeleteRangeRequest) -> Result<kv::DeleteRangeR
     Ok(delete)
 }
 
-/// Larger transactions have their operations counted first, since decoding can expand a two-byte
-/// operation a hundredfold.
+/// Above this size, operations are counted before decoding, which can expand them a hundredfold.
 const TXN_UNSEEN_BYTES_MAX: usize = 64 << 10;
 
-/// Rejects more than `max_ops` operations on one level, or too many in all. The decoder finds all
-/// other errors.
 pub(crate) fn check_encoded_txn(message: &[u8], max_ops: usize) -> Result<(), ApiError> {
     let left = &mut max_ops.saturating_mul(kv::TXN_OPS_FACTOR);
     if TXN_UNSEEN_BYTES_MAX < message.len() && has_more_ops(message, max_ops, TXN_DEPTH_MAX, left) {
@@ -101,13 +97,11 @@ fn has_more_ops(message: &[u8], max_ops: usize, depth_max: usize, left: &mut usi
     false
 }
 
-/// The decoder rejects deeper nesting: each nested transaction lies in an operation.
+/// The decoder rejects deeper nesting.
 const TXN_DEPTH_MAX: usize = 50;
 
-/// The field number of a nested transaction in an operation.
 const NESTED_TXN: u32 = 4;
 
-/// The length-delimited fields of a message, up to the first that is malformed.
 fn parts(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         loop {
@@ -130,7 +124,7 @@ pub(crate) fn txn(request: pb::TxnRequest, max_ops: usize) -> Result<kv::TxnRequ
     Ok(txn)
 }
 
-/// The decoder bounds the recursion at a hundred nested messages.
+/// The decoder bounds the recursion.
 fn txn_level(request: pb::TxnRequest, max_ops: usize) -> Result<kv::TxnRequest, ApiError> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(max_ops) = max_ops.checked_sub(ops) else {
@@ -216,8 +210,7 @@ fn always_of(key: Bytes, range_end: Bytes) -> kv::Compare {
     kv::Compare { result, target, key, range_end }
 }
 
-/// Whether every read is serializable, so that no read index is needed. False for comparisons
-/// alone.
+/// Whether no read index is needed. False for comparisons alone.
 pub(crate) fn is_serializable(txn: &pb::TxnRequest) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure).peekable();
     operations.peek().is_some()
@@ -268,8 +261,7 @@ pub(crate) fn delete_response(
     }
 }
 
-/// As in etcd, the header of a nested response has only the store's revision when that operation
-/// ran. A nested transaction has no header.
+/// As in etcd, a nested response's header has only the revision at which that operation ran.
 pub(crate) fn txn_response(
     response: kv::TxnResponse,
     header: pb::ResponseHeader,
@@ -316,7 +308,6 @@ fn changes(response: &kv::TxnResponse) -> bool {
     })
 }
 
-/// Operations of a nested transaction count separately.
 fn is_change(response: &kv::ResponseOp) -> bool {
     match response {
         kv::ResponseOp::Put(_) => true,

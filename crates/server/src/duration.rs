@@ -35,7 +35,6 @@ fn unit_nanoseconds(unit: &str) -> Option<u128> {
     })
 }
 
-/// Drops fractions of a nanosecond.
 fn decimal_times(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() {

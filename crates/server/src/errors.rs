@@ -1,20 +1,19 @@
-//! The errors that clients receive. Clients match on the text or the code, so both equal etcd's.
+//! The errors that clients receive, with etcd's texts and codes, which clients match on.
 //!
 //! Invariants:
-//! 1. The position of a row in the table is the error's discriminant.
-//! 2. The code is the one on the wire. etcd sends three errors as `Unknown`, although its client
-//!    library shows other codes.
+//! 1. A row's position in the table is the error's discriminant.
+//! 2. The code is the one on the wire, even where etcd's client library shows another.
 
 use jangada_kv::{EngineError, KvError};
 use tonic::{Code, Status};
 
-/// Why a watch on an empty range is cancelled. As in etcd, this ends the watch and not the call.
+/// Why a watch on an empty range is cancelled.
 pub const WATCH_EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
 /// Why a watch whose ID is in use is cancelled.
 pub const WATCH_DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// An error as grpc-go prints it. etcd sends this form within streams, and its clients match on it.
+/// An error as grpc-go prints it, which etcd sends within streams.
 #[must_use]
 pub fn status_text(error: ApiError) -> String {
     let code = match error.code() {
@@ -24,7 +23,7 @@ pub fn status_text(error: ApiError) -> String {
     format!("rpc error: code = {code} desc = {}", error.text())
 }
 
-/// Every error that etcd's clients recognise by its text, and Jangada's own.
+/// etcd's errors, and Jangada's own.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(usize)]
 pub enum ApiError {
@@ -118,7 +117,7 @@ pub enum ApiError {
     NoLeader,
     /// This member is not the leader.
     NotLeader,
-    /// The leader changed while the request was in flight; it may or may not take effect.
+    /// The leader changed; the request may or may not take effect.
     LeaderChanged,
     /// The cluster version does not support it.
     NotCapable,
@@ -126,13 +125,13 @@ pub enum ApiError {
     Stopped,
     /// The request timed out; it may or may not take effect.
     Timeout,
-    /// As [`ApiError::Timeout`], and the leader was lost meanwhile.
+    /// A timeout during which the leader was lost.
     TimeoutLeaderFailed,
-    /// As [`ApiError::Timeout`], and the connection to the leader was lost meanwhile.
+    /// A timeout during which the connection to the leader was lost.
     TimeoutConnectionLost,
-    /// The leader confirmed the read index, but this member did not apply up to it in time.
+    /// This member did not apply up to the read index in time.
     TimeoutWaitingApplied,
-    /// The target of a leadership transfer did not become leader in time.
+    /// A leadership transfer timed out.
     TimeoutLeaderTransfer,
     /// Too few members are healthy.
     Unhealthy,
@@ -142,9 +141,9 @@ pub enum ApiError {
     NotSupportedForLearner,
     /// The target of a leadership transfer cannot become leader.
     BadLeaderTransferee,
-    /// The target version of a downgrade is malformed.
+    /// The downgrade target is malformed.
     DowngradeVersionFormat,
-    /// The target version of a downgrade is not the previous minor version.
+    /// The downgrade target is not the previous minor version.
     DowngradeVersionInvalid,
     /// The cluster version is not known yet.
     DowngradeClusterVersion,
@@ -152,14 +151,12 @@ pub enum ApiError {
     DowngradeInProgress,
     /// No downgrade is in progress.
     DowngradeNone,
-    /// The member was killed and may lack entries that it had applied. etcd does not serve clients
-    /// at that time.
+    /// The member was killed and may lack entries that it had applied.
     Crashed,
-    /// No leader accepted a write in time, and it will never be applied. etcd's Go client repeats
-    /// a write by itself only with this code.
+    /// No leader accepted the write, and it will never be applied. etcd's Go client retries a write
+    /// only with this code.
     NotProposed,
-    /// This member has no disk space to follow the log, and has proposed nothing. The code makes
-    /// clients repeat the request, as for [`ApiError::NotProposed`].
+    /// This member's disk is full, and nothing was proposed. Clients retry.
     DiskFull,
     /// The cluster is a standby.
     Standby,
@@ -171,7 +168,7 @@ pub enum ApiError {
 
 type Row = (ApiError, Code, &'static str);
 
-/// The texts and codes, as of etcd 3.6.
+/// As of etcd 3.6.
 const TABLE: [Row; 68] = {
     use ApiError as E;
     use Code as C;
@@ -332,7 +329,6 @@ const TABLE: [Row; 68] = {
 };
 
 impl ApiError {
-    /// Why a copy of the store could not be read to its end.
     pub(crate) fn of_export(error: &EngineError) -> ApiError {
         match error {
             EngineError::NoSpace(_) | EngineError::Unavailable => ApiError::DiskFull,
@@ -351,13 +347,13 @@ impl ApiError {
         TABLE.iter().find(|row| row.2 == text).map(|row| row.0)
     }
 
-    /// The text, as on the wire.
+    /// The text on the wire.
     #[must_use]
     pub fn text(self) -> &'static str {
         self.row().2
     }
 
-    /// The gRPC code, as on the wire.
+    /// The gRPC code on the wire.
     #[must_use]
     pub fn code(self) -> Code {
         self.row().1
@@ -370,7 +366,6 @@ impl ApiError {
     }
 }
 
-/// The response to a valid downgrade request, which Jangada does not support.
 pub(crate) fn no_downgrade(target: &str) -> Status {
     Status::failed_precondition(format!(
         "jangada: there is no downgrade to {target} in place; to move to an etcd of that version, take \
@@ -378,7 +373,6 @@ pub(crate) fn no_downgrade(target: &str) -> Status {
     ))
 }
 
-/// The response to an unknown downgrade action, as in etcd.
 pub(crate) fn unknown_downgrade_action() -> Status {
     Status::unknown("etcdserver: unknown method")
 }
@@ -453,40 +447,39 @@ impl From<RequestError> for ApiError {
     }
 }
 
-/// Why the member could not complete a request. A proposal certainly does not take effect after
-/// [`RequestError::Busy`], [`RequestError::TooLarge`], [`RequestError::NotCapable`] or
-/// [`RequestError::NotProposed`]. After any other error it is in doubt.
+/// Why the member could not complete a request. A proposal is in doubt unless the variant's
+/// documentation says that nothing was proposed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum RequestError {
     /// The member knows no leader.
     NoLeader,
-    /// No leader accepted the proposal in time.
+    /// No leader accepted the proposal in time; nothing was proposed.
     NotProposed,
-    /// The member is not the leader, and only the leader can serve the request.
+    /// Only the leader can serve the request.
     NotLeader,
     /// The leader changed while the request was in flight.
     LeaderChanged,
     /// The request timed out.
     Timeout,
-    /// The request timed out, and the leader was lost meanwhile.
+    /// A timeout during which the leader was lost.
     InDoubt,
-    /// The request timed out, and the connection to the leader was lost meanwhile.
+    /// A timeout during which the connection to the leader was lost.
     TimeoutConnectionLost,
-    /// The leader confirmed the read index, but this member did not apply up to it in time.
+    /// This member did not apply up to the read index in time.
     TimeoutApplied,
     /// Too many requests are in flight; nothing was proposed.
     Busy,
     /// The member is stopping.
     Stopped,
-    /// The command exceeds the maximum size of an entry; nothing was proposed.
+    /// The command is too large for an entry; nothing was proposed.
     TooLarge,
     /// Some members do not support the command's version; nothing was proposed.
     NotCapable,
-    /// The disk of the leader's log is nearly full; nothing was proposed.
+    /// The leader's disk is nearly full; nothing was proposed.
     NoSpace,
-    /// This member has no disk space to follow the log; nothing was proposed.
+    /// This member's disk is full; nothing was proposed.
     DiskFull,
-    /// The member is quarantined: its state differs from the majority's. Nothing was proposed.
+    /// The member's state differs from the majority's; nothing was proposed.
     Corrupt,
 }
 

@@ -1,4 +1,4 @@
-//! Entry points for `jangada-fuzz`. They are not part of the crate's interface.
+//! Unstable entry points for `jangada-fuzz`.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -29,7 +29,7 @@ impl http_body::Body for Pieces {
     }
 }
 
-/// Reads the single message of a request body that arrives in these pieces.
+/// Reads one message from these pieces of a body.
 ///
 /// # Errors
 /// The status that the client receives.

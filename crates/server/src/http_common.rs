@@ -1,11 +1,10 @@
-//! Plain responses and the check of origins, for the HTTP endpoints, the gateway and the page.
+//! Plain HTTP responses and origin checks.
 
 use axum::body::Body;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 
 pub(crate) type HttpResponse = Response<Body>;
 
-/// The origin that may read the response, if any.
 pub(crate) fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option<HeaderValue> {
     if list.iter().any(|origin| origin == "*") {
         return Some(HeaderValue::from_static("*"));
@@ -14,8 +13,7 @@ pub(crate) fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option
     list.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes()).then(|| origin.clone())
 }
 
-/// Whether the client may make a call. Programs may, and web pages of the server's own origin or of
-/// one on the list. A browser lets any page send a POST or open a WebSocket.
+/// CORS is not enough: a browser lets any page send a POST or open a WebSocket.
 pub(crate) fn origin_may_call<T>(request: &Request<T>, list: &[String]) -> bool {
     let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
     let host = request.uri().authority().map(|host| host.as_str()).or(text("host"));

@@ -1,10 +1,6 @@
 //! The etcd v3 API over a replicated key-value store.
 //!
-//! This crate turns gRPC and HTTP requests into commands and reads. The node replicates commands,
-//! and `jangada_kv` applies them.
-//!
-//! A server starts in [`run`], with a [`config::Config`] from [`config::Invocation`];
-//! `member/mod.rs` explains the order. A request passes through `connection.rs`, [`ApiService`] and
+//! A server starts in [`run`]. A request passes through `connection.rs`, [`ApiService`] and
 //! `grpc/mod.rs` to its handler, which calls the member through [`MemberApi`].
 
 mod admission;

@@ -1,5 +1,4 @@
-//! The key-value store as the node's state machine. The caller that opens the store provides the
-//! storage engine's file and thread.
+//! The key-value store as the node's state machine.
 
 mod reports;
 mod snapshots;
@@ -23,9 +22,7 @@ use reports::Timing;
 pub struct KvMachine {
     machine: WriteHandle,
     reader: ReadHandle,
-    /// Called once, before the first change of the state.
     before_change: Option<BeforeChange>,
-    /// Receives slow commands and authentication changes. `None` in a simulation.
     metrics: Option<Arc<Metrics>>,
 }
 
@@ -39,14 +36,14 @@ impl std::fmt::Debug for KvMachine {
 pub type BeforeChange = Box<dyn FnOnce() + Send>;
 
 impl KvMachine {
-    /// Wraps the store. If the store has a background writer, take it out before.
+    /// Wraps the store. Take out its background writer first.
     #[must_use]
     pub fn new(machine: WriteHandle) -> KvMachine {
         let reader = machine.reader();
         KvMachine { machine, reader, before_change: None, metrics: None }
     }
 
-    /// Registers a callback that runs once, before the first entry or snapshot changes the state.
+    /// Runs a callback once, before the first entry or snapshot changes the state.
     #[must_use]
     pub fn before_change(self, before_change: BeforeChange) -> KvMachine {
         KvMachine { before_change: Some(before_change), ..self }
@@ -58,13 +55,13 @@ impl KvMachine {
         }
     }
 
-    /// Logs slow commands, and changes of users, roles and permissions.
+    /// Logs slow commands and auth changes.
     #[must_use]
     pub fn reporting(self, metrics: Arc<Metrics>) -> KvMachine {
         KvMachine { metrics: Some(metrics), ..self }
     }
 
-    /// A handle for reads of the store.
+    /// A handle for reads.
     #[must_use]
     pub fn reader(&self) -> &ReadHandle {
         &self.reader
@@ -114,7 +111,7 @@ impl StateMachine for KvMachine {
         results.extend(applied.into_iter().map(result));
     }
 
-    /// Whether the command is accepted while disk space is low: all but puts and lease grants.
+    /// Essential commands are accepted while disk space is low.
     fn is_essential(&self, version: u16, command: &[u8]) -> bool {
         let command = match Command::decode(&Bytes::copy_from_slice(command), version) {
             Ok(Command::Authenticated(_, command)) => *command,

@@ -1,13 +1,11 @@
-//! The interface between the API and the member that serves it.
+//! The interface between the API and its member.
 //!
-//! Invariants an implementation keeps:
-//! 1. A proposal completes when *this member* has applied it, so a later read here sees it (read
-//!    your writes, §8).
+//! Invariants:
+//! 1. A proposal completes when *this member* has applied it (read your writes, §8).
 //! 2. A linearizable read joins the next read-index round, never one already sent (§8, thesis
 //!    §6.4).
-//! 3. Every future completes within the request timeout, 5 s plus two election timeouts. It fails
-//!    with a timeout error unless the cause is known. The API sets no timer of its own.
-//! 4. Dropping a future stops the wait, not the command, which may still take effect.
+//! 3. Every future completes within the request timeout. The API sets no timer of its own.
+//! 4. A command may still take effect after its future is dropped.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -22,26 +20,23 @@ use crate::etcd_file::Exported;
 use crate::membership::{Change, Member, Rules};
 use crate::prometheus::Exposition;
 
-/// Initial buffer size for a command. Larger commands allocate their own.
 const COMMAND_BYTES: usize = 512;
 
-/// What a member may lack after a restart, until a leader confirms the commit index.
+/// What a member may lack until a leader confirms the commit index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum Startup {
-    /// Nothing: the member has applied everything that was committed when it started.
+    /// Nothing.
     #[default]
     CaughtUp,
-    /// Entries that the others committed while it was stopped. It has everything that it had
-    /// applied before.
+    /// Entries committed while it was stopped.
     Complete,
-    /// All but the beginning of the log, because the member is new. It may not know yet that
-    /// authentication is enabled.
+    /// Almost everything, even whether authentication is enabled: the member is new.
     Joining,
-    /// Entries that it had applied: it was killed before they were persisted.
+    /// Entries that it had applied but not persisted.
     Crashed,
 }
 
-/// The member's current status. Cheap to read, since every response needs it.
+/// The member's status, cheap to read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Status {
     /// The cluster ID.
@@ -56,43 +51,42 @@ pub struct Status {
     pub commit_index: u64,
     /// The last applied index.
     pub applied_index: u64,
-    /// What this member may lack after its start.
+    /// What this member may lack.
     pub startup: Startup,
-    /// Whether this member has started a moment ago, and has not found a leader yet.
+    /// Whether it has just started and knows no leader yet.
     pub is_starting: bool,
-    /// Whether this member is a learner.
+    /// Whether it is a learner.
     pub is_learner: bool,
-    /// Whether this member has been removed from its cluster, and is about to stop.
+    /// Whether it was removed and is about to stop.
     pub is_removed: bool,
-    /// Whether this member is quarantined, because its state differs from the majority's.
+    /// Whether its state differs from the majority's.
     pub is_quarantined: bool,
-    /// Leader changes that this member has seen since it started.
+    /// Leader changes since the start.
     pub leader_changes: u64,
-    /// This member's proposals in flight.
+    /// Proposals in flight.
     pub proposals_pending: u64,
-    /// This member's proposals that failed since it started.
+    /// Failed proposals since the start.
     pub proposals_failed: u64,
 }
 
 /// Sizes of the store, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sizes {
-    /// The size of the storage engine's file.
+    /// The size of the file.
     pub allocated: u64,
-    /// The part of the file in use.
+    /// The part in use.
     pub in_use: u64,
     /// The quota; 0 for none.
     pub quota: u64,
 }
 
-/// A future that resolves after some time.
+/// A timer future.
 pub type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The member behind the API.
 pub trait MemberApi: Clone + Send + Sync + 'static {
-    /// Proposes an encoded command and returns its result once this member has applied it (§8).
-    /// `buffer` comes from [`EntryBuilder::buffer`] and leaves room for the entry's header before
-    /// the command.
+    /// Proposes a command encoded into an [`EntryBuilder::buffer`], and returns its result once
+    /// applied here.
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -114,17 +108,16 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         self.propose_encoded(buffer)
     }
 
-    /// Resolves when this member has applied everything that was committed before the call. A read
-    /// of [`MemberApi::store`] is linearizable from then on (thesis §6.4).
+    /// Resolves when a read of [`MemberApi::store`] is linearizable (thesis §6.4).
     ///
     /// # Errors
     /// See [`RequestError`].
     fn read_barrier(&self) -> impl Future<Output = Result<(), RequestError>> + Send;
 
-    /// This member's store, up to its applied index.
+    /// This member's store.
     fn store(&self) -> &ReadHandle;
 
-    /// Runs a long read of the store on another thread, if the runtime has any.
+    /// Runs a long read, on another thread if possible.
     fn offload<R: Send + 'static>(
         &self,
         work: impl FnOnce(&ReadHandle) -> R + Send + 'static,
@@ -133,8 +126,7 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         async move { work(&store) }
     }
 
-    /// Runs CPU-intensive work that needs none of the member's state on another thread, if the
-    /// runtime has any. Callers limit its concurrency.
+    /// Runs CPU-intensive work, on another thread if possible. Callers limit its concurrency.
     fn compute<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
@@ -142,7 +134,7 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         async move { work() }
     }
 
-    /// Fills `secret` with cryptographically random bytes. A simulation draws them from its seed.
+    /// Fills `secret` with cryptographically random bytes.
     ///
     /// # Errors
     /// The operating system's random source fails.
@@ -150,31 +142,29 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         getrandom::fill(secret).map_err(std::io::Error::other)
     }
 
-    /// Waits by the member's clock: the runtime's, or that of a simulation.
+    /// Waits by the member's clock.
     fn pause(&self, time: Duration) -> Pause;
 
-    /// A consistent copy of the store, up to the applied index at the time of the call, and the
-    /// members at that index.
+    /// A consistent copy of the store and the members at the applied index.
     ///
     /// # Errors
-    /// [`ApiError::DiskFull`] or [`ApiError::Corrupt`] if it cannot be read.
+    /// [`ApiError::DiskFull`], [`ApiError::Corrupt`].
     fn export(&self) -> impl Future<Output = Result<Exported, ApiError>> + Send;
 
     /// The member's current status.
     fn status(&self) -> Status;
 
-    /// The cluster's time in milliseconds since the Unix epoch: that of the last applied entry,
-    /// advanced by this member's own clock.
+    /// The cluster's time in Unix milliseconds.
     fn time_ms(&self) -> u64;
 
-    /// Resolves once [`MemberApi::time_ms`] follows the leader's clock. After a restart, a member
-    /// knows only the time of its last entry, which may be long past.
+    /// Resolves once [`MemberApi::time_ms`] follows the leader's clock, rather than a possibly old
+    /// entry.
     ///
     /// # Errors
     /// [`RequestError::NoLeader`], [`RequestError::Stopped`].
     fn know_time(&self) -> impl Future<Output = Result<(), RequestError>> + Send;
 
-    /// Sets [`MemberApi::time_ms`] to the time that the leader has now.
+    /// Sets [`MemberApi::time_ms`] to the leader's time.
     ///
     /// # Errors
     /// [`RequestError::NoLeader`], [`RequestError::Stopped`].
@@ -185,12 +175,12 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Whether this member's data was deleted or moved while it runs. Its disk then counts as full.
+    /// Whether this member's data was deleted or moved.
     fn are_files_missing(&self) -> bool {
         false
     }
 
-    /// The IDs of members whose disk is full, as the leader knows them.
+    /// The members with a full disk, according to the leader.
     fn full_disks(&self) -> impl Future<Output = Vec<u64>> + Send {
         async { Vec::new() }
     }
@@ -198,15 +188,14 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
     /// The store's sizes.
     fn sizes(&self) -> Sizes;
 
-    /// The quota in bytes for the space in use; `None` for none.
+    /// The quota in bytes, if any.
     fn quota(&self) -> Option<u64>;
 
-    /// The members of the cluster, ordered by ID, as of this member's applied index.
+    /// The members as of the applied index, ordered by ID.
     fn members(&self) -> Vec<Member>;
 
-    /// Changes the membership if [`membership::check`](crate::membership::check) allows it. Returns
-    /// once the change is in force and applied on this member. A new voter first catches up as a
-    /// learner, and the call waits for it.
+    /// Checks and makes a change, and returns once this member has applied it. A new voter first
+    /// catches up as a learner.
     ///
     /// # Errors
     /// Those of the check and of [`RequestError`].
@@ -216,26 +205,24 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
         rules: Rules,
     ) -> impl Future<Output = Result<(), ApiError>> + Send;
 
-    /// Transfers leadership from this member to the voter `to`, and returns once that member leads.
+    /// Transfers leadership, and returns once the voter `to` leads.
     ///
     /// # Errors
     /// [`ApiError::NotLeader`], [`ApiError::BadLeaderTransferee`],
     /// [`ApiError::TimeoutLeaderTransfer`] or those of [`RequestError`].
     fn transfer_leadership(&self, to: u64) -> impl Future<Output = Result<(), ApiError>> + Send;
 
-    /// Renews these leases on the leader. Returns each lease's full TTL in seconds, or `None` if
-    /// the lease does not exist. The leader confirms its leadership after the call and takes all
-    /// entries committed before it into account.
+    /// Renews leases on the leader, linearizably. Returns each full TTL in seconds, or `None` for
+    /// an unknown lease.
     ///
     /// # Errors
-    /// See [`RequestError`]. Some of the leases may have been renewed.
+    /// See [`RequestError`]. Some leases may have been renewed.
     fn renew_leases(
         &self,
         ids: Vec<i64>,
     ) -> impl Future<Output = Result<Vec<Option<i64>>, RequestError>> + Send;
 
-    /// The remaining TTL of these leases in whole seconds, as the leader counts it; `None` for a
-    /// lease that does not exist.
+    /// Each lease's remaining seconds, or `None` for an unknown lease.
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -247,9 +234,9 @@ pub trait MemberApi: Clone + Send + Sync + 'static {
     /// The minimum TTL of a lease, in seconds.
     fn lease_ttl_min(&self) -> i64;
 
-    /// A new lease ID for a client that has not chosen one; above 0, and very likely unused.
+    /// A positive lease ID, very likely unused.
     fn new_lease_id(&self) -> i64;
 
-    /// Adds the metrics of the components behind the member, when metrics are scraped.
+    /// Adds the member's own metrics.
     fn expose(&self, exposition: &mut Exposition);
 }

@@ -1,23 +1,20 @@
-//! The memory that this process may use, and the default of `--memory-budget`.
+//! The default of `--memory-budget`.
 
 use std::path::Path;
 
 use jangada_kv::MEMORY_BUDGET_MIN;
 
-/// The budget is this part of the memory. The index, the connections and the page cache, which
-/// holds evicted values, need the rest.
+/// The budget is a quarter of the memory. The index, connections and page cache need the rest.
 const PART: u64 = 4;
 
-/// More gains little over the page cache, and other programs often share the machine.
+/// More gains little over the page cache.
 const DEFAULT_MAX: u64 = 1 << 30;
 
-/// The budget in bytes. The largest default applies if the system does not tell its memory.
 pub(crate) fn default_budget() -> u64 {
     budget_within(memory_limit())
 }
 
-/// The memory that this process may use, in bytes: the host's, or the limit of its control group.
-/// `None` if it is unknown.
+/// The lower of the host's memory and the cgroup's limit, in bytes.
 pub(crate) fn memory_limit() -> Option<u64> {
     limit_under(Path::new("/"))
 }
@@ -36,8 +33,7 @@ fn machine_bytes(root: &Path) -> Option<u64> {
     total.split_ascii_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// The limits of this process's cgroup and its ancestors, in version 2 or 1 (`cgroups(7)`). A
-/// container may see its own cgroup as the root, which is among the ancestors.
+/// Reads cgroup v2 or v1 (`cgroups(7)`). A container may see its own cgroup as the root.
 fn cgroup_limits(root: &Path) -> Vec<u64> {
     let text = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let mut limits = Vec::new();

@@ -1,5 +1,5 @@
-//! Bounds the memory of connections whose library buffers whole messages, as for WebSockets. Beyond
-//! a base allowance, reading waits until the client's budget has room for the largest message.
+//! Bounds the memory of connections that buffer whole messages, such as WebSockets. Beyond an
+//! allowance, reading waits for room in the client's budget.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -13,31 +13,25 @@ use tokio::time::Sleep;
 
 use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
 
-/// A connection yields after this much, or it would read for as long as data arrives.
 const ITERATION_BYTES: usize = 64 << 10;
 
-/// Counts the bytes read of the incomplete message. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Meter(Arc<Mutex<State>>);
 
 struct State {
     budget: Budget,
-    /// The largest message, once messages are counted.
     message_bytes_max: Option<usize>,
     read: usize,
     taken: Option<Taken>,
     reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
-    /// When the connection is closed if its large message is still incomplete.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-/// A stream whose reads a [`Meter`] counts. It first returns the bytes that protocol detection has
-/// read.
+/// First returns the bytes that protocol detection has read.
 pub(crate) struct Metered<S> {
     said: Bytes,
     stream: S,
     meter: Meter,
-    /// Bytes read since the last yield.
     iteration_bytes: usize,
 }
 
@@ -54,7 +48,6 @@ impl Meter {
         Meter(Arc::new(Mutex::new(state)))
     }
 
-    /// Wraps `stream`, of which `said` has been read already.
     pub(crate) fn watch<S>(&self, said: Bytes, stream: S) -> Metered<S> {
         Metered { said, stream, meter: self.clone(), iteration_bytes: 0 }
     }
@@ -63,14 +56,13 @@ impl Meter {
         self.lock().message_bytes_max = Some(message_bytes_max);
     }
 
-    /// Resets the count: the library has handed out all messages. Its buffer never shrinks, so the
-    /// connection keeps the memory that it has taken.
+    /// Resets the count but keeps the memory, because the library's buffer never shrinks.
     pub(crate) fn was_taken(&self) {
         let mut state = self.lock();
         (state.read, state.reservation, state.deadline) = (0, None, None);
     }
 
-    /// A control frame may come between the fragments of a message, which still counts then.
+    /// A control frame may come between the fragments of a message.
     pub(crate) fn skip_control_frame(&self, payload_bytes: usize) {
         /// With the masking key (RFC 6455 §5.2).
         const HEADER_BYTES: usize = 6;
@@ -104,7 +96,7 @@ impl Meter {
         }
         if taken.is_none() {
             let reservation = reservation.get_or_insert_with(|| {
-                // The library's buffer takes twice the size while it grows.
+                // A growing buffer takes twice the size.
                 let (budget, most) = (budget.clone(), 2 * *most);
                 Box::pin(async move { budget.take(most).await })
             });

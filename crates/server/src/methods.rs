@@ -1,5 +1,4 @@
-//! The methods of the API, including unsupported ones. The position in [`METHODS`] indexes the
-//! metrics.
+//! The methods of the API, including unsupported ones.
 
 /// How requests and responses flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -163,9 +162,8 @@ impl Method {
     /// Finds a method by its path `/service/name`.
     ///
     /// # Errors
-    /// A text for the client that names the unknown part.
+    /// A text that names the unknown part.
     pub fn of_path(path: &str) -> Result<Method, String> {
-        // The most frequent methods, before the search.
         match path {
             "/etcdserverpb.KV/Put" => return Ok(Method::Put),
             "/etcdserverpb.KV/Range" => return Ok(Method::Range),

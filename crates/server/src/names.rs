@@ -1,14 +1,12 @@
-//! Turns member IDs into `m1 (8211f1d0f64f3269)` in every log line, since operators know members by
-//! name.
+//! Turns member IDs into `m1 (8211f1d0f64f3269)` in log lines.
 //!
-//! The table is global, as the log is. Removed members stay, because later lines may mention them.
+//! Removed members stay, because later lines may mention them.
 
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
 
 static NAMES: RwLock<BTreeMap<u64, String>> = RwLock::new(BTreeMap::new());
 
-/// Ignores an empty name, which is not published yet.
 pub(crate) fn learn<'a>(members: impl IntoIterator<Item = (u64, &'a str)>) {
     for (id, name) in members.into_iter().filter(|(_, name)| !name.is_empty()) {
         let known =
@@ -19,15 +17,13 @@ pub(crate) fn learn<'a>(members: impl IntoIterator<Item = (u64, &'a str)>) {
     }
 }
 
-/// A member's name, or its ID while the name is unknown.
 pub(crate) fn name_of(id: u64) -> String {
     let names = NAMES.read().unwrap_or_else(PoisonError::into_inner);
     names.get(&id).cloned().unwrap_or_else(|| format!("{id:x}"))
 }
 
-/// `None` if the line has no known ID, or already has names.
 pub(crate) fn add_names(text: &str) -> Option<String> {
-    // IDs are hashes: only one in a million has fewer digits, as most other numbers have.
+    // IDs are hashes, and rarely have fewer digits.
     const DIGITS: std::ops::RangeInclusive<usize> = 12..=16;
     if text.len() < *DIGITS.start() {
         return None;

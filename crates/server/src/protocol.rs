@@ -1,7 +1,6 @@
 //! Detects a connection's protocol by its first bytes.
 //!
-//! A timeout keeps a silent or slow client from holding a connection slot. Once the protocol is
-//! known, its own timeouts apply.
+//! The timeout keeps a silent client from holding a connection slot.
 
 use std::io;
 use std::time::Duration;
@@ -10,16 +9,13 @@ use bytes::{Buf, Bytes, BytesMut};
 use jangada_http2::frames::PREFACE;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// As long as for the headers of an HTTP/1.1 request.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Enough for the HTTP/2 preface and the frames sent with it.
 const FIRST_BYTES: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Protocol {
     Http2,
-    /// HTTP/1.1, or a protocol that the server rejects.
     Http1,
 }
 

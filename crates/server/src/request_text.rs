@@ -1,14 +1,11 @@
-//! Requests in log lines, without values, passwords or tokens. The format is etcd's, so that the
-//! same searches work.
+//! Requests in log lines, in etcd's format, without values, passwords or tokens.
 
 use std::fmt::Write;
 
 use jangada_kv::{Command, LeaseCommand, RequestOp, TxnRequest};
 
-/// A key may have a megabyte, and a transaction a hundred keys.
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// A replicated command, without the user that proposed it.
 pub(crate) fn of_command(command: &Command) -> String {
     let mut text = String::new();
     match command {
@@ -34,7 +31,6 @@ pub(crate) fn of_command(command: &Command) -> String {
         Command::RemoveMemberAttributes(id) => {
             push(&mut text, format_args!("member_removed:<ID:{id:x}>"))
         }
-        // Each change of users and roles has its own log line.
         Command::Auth(_) => text.push_str("auth"),
         Command::Standby(_) => text.push_str("standby"),
         Command::Authenticated(_, command) => return of_command(command),
@@ -95,7 +91,6 @@ fn transaction(text: &mut String, transaction: &TxnRequest) {
     let branches = [("success", &transaction.success), ("failure", &transaction.failure)];
     for (branch, operations) in branches {
         for one in operations {
-            // The text is truncated anyway, so further operations are not worth formatting.
             if TEXT_BYTES_MAX < text.len() {
                 return;
             }

@@ -1,34 +1,30 @@
-//! The API's settings: limits, versions and authentication.
-//!
-//! The defaults are those of etcd 3.6; each field names the flag that changes it.
+//! The API's settings, with the defaults of etcd 3.6.
 
 use std::time::Duration;
 
 use crate::jwt::Jwt;
 
-/// How many bytes beyond the request limit the transport accepts, as in etcd. A slightly larger
-/// request thus gets the error about requests, not about messages.
+/// Bytes that the transport accepts beyond the request limit, as in etcd.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The versions that the API reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Versions {
-    /// The etcd version this server is compatible with, as `major.minor.patch`.
+    /// The compatible etcd version, as `major.minor.patch`.
     pub server: String,
-    /// The cluster version, which all members support, as `major.minor.0`.
+    /// The cluster version, as `major.minor.0`.
     pub cluster: String,
-    /// The storage format version that etcd would report, as `major.minor.0`.
+    /// The storage version, as `major.minor.0`.
     pub storage: String,
 }
 
-/// How watch events are split into responses. No flag changes it.
+/// How watch events are split into responses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WatchResponseLimits {
-    /// A response with events of several revisions ends at this size, in bytes, so that clients
-    /// with a message limit can read it. Some have a limit of four megabytes.
+    /// A response of several revisions ends at this size, because some clients accept only four
+    /// megabytes.
     pub response_bytes: usize,
-    /// The largest response for a watcher that accepts fragments, in bytes, if it has several
-    /// events; `None` for the largest message.
+    /// The largest fragment with several events; `None` for the largest message.
     pub fragment_bytes: Option<usize>,
 }
 
@@ -41,7 +37,7 @@ impl Default for WatchResponseLimits {
 /// What the member's web page may do (`--ui`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UiMode {
-    /// There is no page, and the member takes no samples for it.
+    /// No page, and no samples for it.
     Off,
     /// The page changes nothing.
     Read,
@@ -52,51 +48,48 @@ pub enum UiMode {
 /// The API's settings.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
-    /// The versions that the API reports.
+    /// The reported versions.
     pub version: Versions,
-    /// The largest request, in bytes (`--max-request-bytes`).
+    /// `--max-request-bytes`.
     pub max_request_bytes: usize,
-    /// The most operations in a transaction (`--max-txn-ops`).
+    /// `--max-txn-ops`.
     pub max_txn_ops: usize,
-    /// The most concurrent streams of one connection (`--max-concurrent-streams`).
+    /// `--max-concurrent-streams`, per connection.
     pub max_concurrent_streams: u32,
-    /// How long a connection may be idle before the server pings it (`--grpc-keepalive-interval`).
+    /// `--grpc-keepalive-interval`.
     pub keepalive_interval: Duration,
-    /// How long a client may take to answer a ping (`--grpc-keepalive-timeout`).
+    /// `--grpc-keepalive-timeout`.
     pub keepalive_timeout: Duration,
-    /// The minimum interval between pings of an otherwise idle client
-    /// (`--grpc-keepalive-min-time`); zero for no limit.
+    /// `--grpc-keepalive-min-time`; zero for no limit.
     pub keepalive_interval_min: Duration,
-    /// How often a watcher without events receives a progress notification, if it has asked for
-    /// them (`--watch-progress-notify-interval`).
+    /// `--watch-progress-notify-interval`.
     pub watch_progress_interval: Duration,
-    /// How watch events are split into responses.
+    /// Sizes of watch responses.
     pub watch_response_limits: WatchResponseLimits,
-    /// The minimum election timeout (`--election-timeout`).
+    /// `--election-timeout`.
     pub election_timeout: Duration,
-    /// The most open connections. The default keeps them below the limit of open files.
+    /// The most open connections.
     pub connections_max: usize,
     /// How long a graceful shutdown waits for requests in flight.
     pub stop_timeout: Duration,
-    /// Whether to reject membership changes that leave too few running members
-    /// (`--strict-reconfig-check`).
+    /// `--strict-reconfig-check`.
     pub strict_reconfig: bool,
-    /// The most learners (`--max-learners`).
+    /// `--max-learners`.
     pub learners_max: usize,
-    /// Whether to serve the JSON gateway (`--enable-grpc-gateway`).
+    /// `--enable-grpc-gateway`.
     pub grpc_gateway: bool,
-    /// What the web page may do (`--ui`). It is served only together with the JSON gateway.
+    /// `--ui`. The page needs the gateway.
     pub ui: UiMode,
-    /// The allowed origins for cross-origin requests (`--cors`); `*` for all.
+    /// `--cors`; `*` for all origins.
     pub cors: Vec<String>,
-    /// The allowed `Host` headers of HTTP requests (`--host-whitelist`); `*` for all.
+    /// `--host-whitelist`; `*` for all hosts.
     pub host_whitelist: Vec<String>,
     /// Authentication: tokens and passwords.
     pub auth: AuthSettings,
 }
 
 impl Versions {
-    /// The versions of a server that is compatible with `server`, given as `major.minor.patch`.
+    /// Derives the versions from `major.minor.patch`.
     #[must_use]
     pub fn compatible_with(server: &str) -> Versions {
         let minor = minor_of(server);
@@ -129,7 +122,7 @@ impl Default for Versions {
 }
 
 impl Settings {
-    /// The page is a client of the gateway. Without one, it would open the API to browsers.
+    /// With the gateway disabled, the page would reopen the API to browsers.
     pub(crate) fn has_page(&self) -> bool {
         self.grpc_gateway && self.ui != UiMode::Off
     }
@@ -161,15 +154,13 @@ impl Default for Settings {
     }
 }
 
-/// File descriptors reserved for the log, the storage engine and peer connections; etcd's value.
+/// Reserved for the log, the storage engine and peers; etcd's value.
 const FILES_RESERVED: usize = 150;
 
-/// Memory that a connection may use outside its client's budget, over HTTP/1.1 and HTTP/2, in
-/// bytes. Nearly all use some KiB.
+/// Memory that a connection may use outside its client's budget.
 const CONNECTION_BYTES_MAX: u64 = 128 << 10;
 
-/// Connections must fit into the unreserved open files, and into half the memory whatever their
-/// clients send.
+/// Connections must fit into the open files, and into half the memory.
 fn connections_max() -> usize {
     let files = crate::rlimit::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
     connections_within(files, crate::memory::memory_limit().unwrap_or(u64::MAX))
@@ -180,7 +171,7 @@ fn connections_within(files: usize, memory_bytes: u64) -> usize {
     files.saturating_sub(FILES_RESERVED).min(fitting).clamp(64, 1 << 20)
 }
 
-/// The type of token that clients authenticate with.
+/// The type of auth token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TokenSettings {
     /// Signed with a key in the replicated state (`--auth-token simple`).
@@ -197,12 +188,12 @@ pub enum TokenSettings {
 pub struct AuthSettings {
     /// The type of token.
     pub tokens: TokenSettings,
-    /// The bcrypt cost of a password hash, as a power of two (`--bcrypt-cost`).
+    /// `--bcrypt-cost`.
     pub bcrypt_cost: u32,
-    /// The most concurrent password hashes. The default depends on the number of processors.
+    /// The most concurrent password hashes.
     pub hashes_at_once: usize,
-    /// Whether the common name of a client's certificate identifies the user if the request has no
-    /// token (`--client-cert-auth`).
+    /// Whether a certificate's common name identifies the user of a request without a token
+    /// (`--client-cert-auth`).
     pub certificates: bool,
 }
 
@@ -218,7 +209,6 @@ impl Default for AuthSettings {
     }
 }
 
-/// The default cost; etcd's.
 const BCRYPT_COST_DEFAULT: u32 = 10;
 
 /// A flood of logins must leave processors to other requests.

@@ -1,8 +1,7 @@
-//! Ends streams and waiting calls, but not unary requests, when this member stops serving.
+//! Ends streams and waiting calls when this member stops serving.
 //!
 //! Invariants:
-//! 1. A stream or call that waits when serving ends wakes up and receives the reason. A later call
-//!    receives it at once.
+//! 1. A waiting call wakes up with the reason. A later call receives it at once.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -36,13 +35,13 @@ pub(crate) struct Ended {
 }
 
 impl ShutdownSignal {
-    /// Signals shutdown: streams end, so that their clients fail over to another member.
+    /// Ends streams, so that their clients fail over.
     pub fn stop(&self) {
         self.inner.state.fetch_or(STOPPED, Ordering::SeqCst);
         self.inner.changed.notify_waiters();
     }
 
-    /// An unhealthy member ends its streams, so that their clients move to another.
+    /// Ends streams while the member is unhealthy.
     pub fn set_unhealthy(&self, is_unhealthy: bool) {
         let before = if is_unhealthy {
             self.inner.state.fetch_or(UNHEALTHY, Ordering::SeqCst)
@@ -54,7 +53,6 @@ impl ShutdownSignal {
         }
     }
 
-    /// Why the member does not serve, if so. The error codes make clients try another member.
     fn reason(&self) -> Option<ApiError> {
         match self.inner.state.load(Ordering::SeqCst) {
             0 => None,
@@ -73,8 +71,7 @@ impl Ended {
     pub(crate) fn poll(&mut self, task: &mut Context<'_>) -> Poll<ApiError> {
         loop {
             let waits = self.changed.as_mut().poll(task).is_pending();
-            // Checked after the wait is registered, so that no signal in between is lost (invariant
-            // 1).
+            // Checked after registering the wait, so that no signal is lost (invariant 1).
             if let Some(reason) = self.shutdown.reason() {
                 return Poll::Ready(reason);
             }

@@ -1,5 +1,4 @@
-//! Rate-limited log lines about slow requests, in etcd's format
-//! (`--warning-unary-request-duration`, `--warning-apply-duration`).
+//! Rate-limited log lines about slow requests, in etcd's format.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,11 +8,10 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::config::timestamp;
 use crate::prometheus::Counter;
 
-/// When a disk stalls, thousands of requests are slow at once, and logging each would delay the
-/// member further.
+/// A stalled disk makes thousands of requests slow at once.
 const LINES_AT_ONCE: u64 = 100;
 
-/// A client must not be able to fill the disk by sending slow requests.
+/// Keeps a client from filling the disk.
 const LINES_PER_SECOND: u64 = 10;
 
 /// Reports slow requests.
@@ -33,7 +31,6 @@ pub(crate) struct SlowCall<'a> {
     pub(crate) took: Duration,
     pub(crate) request: &'a str,
     pub(crate) request_bytes: usize,
-    /// The size of the response in bytes, or the error.
     pub(crate) response: Result<usize, &'a str>,
 }
 
@@ -45,8 +42,7 @@ impl Default for SlowRequests {
 }
 
 impl SlowRequests {
-    /// Reports calls that take longer than `call_limit`, and applies or reads that take longer than
-    /// `apply_limit`.
+    /// Sets the thresholds. `apply_limit` covers reads as well.
     #[must_use]
     pub fn new(call_limit: Duration, apply_limit: Duration) -> SlowRequests {
         let (budget, applies) = Default::default();
@@ -83,7 +79,6 @@ impl SlowRequests {
         );
     }
 
-    /// Logs a slow apply or read; `prefix` tells them apart, as in etcd's lines.
     pub(crate) fn report_apply(&self, took: Duration, prefix: &str, request: &str, error: &str) {
         self.applies.increment();
         let Some(suppressed) = self.admit() else { return };
@@ -104,18 +99,15 @@ impl SlowRequests {
     }
 }
 
-/// Rate limiter for log lines.
 #[derive(Debug, Default)]
 struct Budget {
     second: u64,
-    /// Logged lines that the sustained rate has not made up for yet.
     lines: u64,
     suppressed: u64,
 }
 
 impl Budget {
-    /// Returns how many lines were dropped since the last admitted one, or `None` if the budget is
-    /// exhausted.
+    /// Returns the number of lines dropped since the last one, or `None` to drop this one.
     fn admit(&mut self, second: u64) -> Option<u64> {
         let passed = second.saturating_sub(self.second);
         self.lines = self.lines.saturating_sub(passed.saturating_mul(LINES_PER_SECOND));
@@ -132,8 +124,7 @@ impl Budget {
 /// etcd's value.
 pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// The slow syncs since the last check. The log's thread adds them, and the member's event loop
-/// takes them.
+/// Slow syncs since the last check.
 #[derive(Debug, Default)]
 pub struct SlowSyncs {
     count: AtomicU64,
@@ -141,7 +132,6 @@ pub struct SlowSyncs {
 }
 
 impl SlowSyncs {
-    /// Records the duration of a sync, if it was slow.
     pub(crate) fn note(&self, took: Duration) {
         if SLOW_SYNC <= took {
             let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
@@ -150,7 +140,7 @@ impl SlowSyncs {
         }
     }
 
-    /// The number of slow syncs since the last call, and the duration of the slowest.
+    /// The count since the last call, and the slowest.
     pub(crate) fn take(&self) -> (u64, Duration) {
         let slowest_us = self.slowest_us.swap(0, Ordering::Relaxed);
         (self.count.swap(0, Ordering::Relaxed), Duration::from_micros(slowest_us))

@@ -1,5 +1,4 @@
-//! Runs the server's key-value store in the simulated world of [`jangada_sim`], with clients of its
-//! API.
+//! Runs the server's key-value store and its clients in the simulated world of [`jangada_sim`].
 //!
 //! | part | responsible for |
 //! |---|---|

@@ -1,5 +1,4 @@
-//! The server's production state machine in the simulated world. Its storage engine uses the
-//! member's simulated disk.
+//! The server's state machine on a simulated disk.
 
 use std::io;
 
@@ -19,10 +18,8 @@ use crate::engine_file::EngineFile;
 
 pub(crate) const ENGINE_FILE: &str = "engine";
 
-/// Where a corrupted engine file is kept for later analysis.
 const SET_ASIDE: &str = "engine.damaged";
 
-/// Commits more often than by default, so that short runs see many commits.
 const COMMIT: Options = Options {
     commit_bytes: 64 << 10,
     commit_after_ms: 250,
@@ -30,22 +27,18 @@ const COMMIT: Options = Options {
     ..Options::DEFAULT
 };
 
-/// Where a defragmentation writes its copy.
 const REPLACEMENT_FILE: &str = "engine.defrag";
 
 /// One process in this many keeps all values in memory.
 const CACHING_ALL: u64 = 4;
 
-/// The others keep less than this many bytes, down to none. A run has some dozen short values.
+/// Small, because a run has only some dozen short values.
 const VALUE_CACHE_BYTES_MAX: u64 = 512;
 
-/// One process in this many defragments its file, some time after its start.
 const DEFRAGMENTING: u64 = 3;
 
-/// The longest time from a start to that defragmentation.
 const DEFRAGMENT_AFTER_MS_MAX: u64 = 4_000;
 
-/// The wait for free space before the file is reopened.
 const FULL_RETRY_US: u64 = 200_000;
 
 /// The application that replicates the store.
@@ -57,7 +50,6 @@ pub struct StoreWorker {
     writer: EngineWriter,
     reader: ReadHandle,
     disk: DiskHandle,
-    /// Whether the file had no space and must be reopened.
     closed: bool,
 }
 
@@ -109,7 +101,7 @@ fn open_file(disk: &DiskHandle) -> io::Result<Box<dyn StorageBackend>> {
     Ok(in_smallest_pieces(file))
 }
 
-/// The settings of one process. They differ between members, which must not affect any result.
+/// Options differ between members, which must not affect any result.
 fn draw_options(seed: u64) -> Options {
     let mut choices = Choices::of_seed(seed);
     let mut options = COMMIT;
@@ -118,10 +110,9 @@ fn draw_options(seed: u64) -> Options {
         options.value_cache_bytes = choices.below(VALUE_CACHE_BYTES_MAX) >> choices.below(10);
     }
     if choices.below(DEFRAGMENTING) == 0 {
-        // Even an empty file is much longer than the rows of a run, so it counts as fragmented.
+        // Even an empty file then counts as fragmented.
         options.defragment_bytes_min = 0;
         options.defragment_after_ms = choices.below(DEFRAGMENT_AFTER_MS_MAX);
-        // Small slices, so that commands and faults fall between them.
         options.commit_bytes >>= choices.below(8);
     }
     options
@@ -129,7 +120,6 @@ fn draw_options(seed: u64) -> Options {
 
 fn open_with(disk: &DiskHandle, options: Options) -> io::Result<(KvMachine, StoreWorker)> {
     let mut machine = match WriteHandle::open(Some(open_file(disk)?), options) {
-        // The member starts empty and gets the state from its peers.
         Err(error) if error.is_corruption() => {
             disk.rename(ENGINE_FILE, SET_ASIDE)?;
             disk.sync_directory()?;
@@ -159,7 +149,6 @@ impl Replacement for SimReplacement {
 
     fn remove(&mut self) {
         if self.0.open(REPLACEMENT_FILE).is_ok() {
-            // It fails only if the process has crashed, and then so does its next operation.
             drop(self.0.remove(REPLACEMENT_FILE));
         }
     }
@@ -189,7 +178,6 @@ impl Application for StoreApplication {
         vec![Bound { name: "engine lag, bytes", held, max, overshoot: Overshoot::Step }]
     }
 
-    /// The same put with another value.
     fn mistaken(command: &[u8]) -> Option<Bytes> {
         let bytes = Bytes::copy_from_slice(command);
         let Ok(Command::Put(mut put)) = Command::decode(&bytes, COMMAND_VERSION) else {

@@ -1,7 +1,6 @@
-//! Clients that use the store directly on all members, and record the history for the checkers.
+//! Clients that use the store directly, and record a history.
 //!
-//! A request in doubt is never repeated: it stays open in the history, and the client continues
-//! under another number.
+//! A request in doubt stays open in the history, and the client continues under another number.
 
 use std::collections::BTreeMap;
 
@@ -25,36 +24,33 @@ use jangada_sim::world::World;
 
 use crate::store::{StoreApplication, encode};
 
-/// The delay before a client tries another member.
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
-/// A compaction keeps at least this many revisions.
 const KEPT_REVISIONS: i64 = 20;
 
-/// The methods that check the history.
+/// How the history is checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Judges {
-    /// Uses the order of the store's revisions. Takes linear time for any history.
+    /// By the order of revisions, in linear time.
     ByRevision,
-    /// Also searches for any order that explains the values, without trusting the revisions. The
-    /// time grows steeply with the history, so this suits a few hundred operations.
+    /// Also searches for an order without trusting revisions. Suits only a few hundred operations.
     ByRevisionAndSearch,
 }
 
 /// The clients' behaviour.
 #[derive(Clone, Debug)]
 pub struct StoreLoad {
-    /// The number of clients, each with one request in flight at a time.
+    /// The number of clients.
     pub clients: u64,
-    /// The number of keys that they share.
+    /// The number of shared keys.
     pub keys: u64,
-    /// The longest delay between a response and the client's next request, in microseconds.
+    /// The longest pause between requests.
     pub think_us_max: u64,
-    /// The percentage of puts. The rest is a mixture of all other requests.
+    /// The percentage of puts.
     pub puts_of_hundred: u64,
     /// Ends the run after this many acknowledged puts.
     pub puts_max: u64,
-    /// The methods that check the history.
+    /// How the history is checked.
     pub judges: Judges,
 }
 
@@ -93,26 +89,20 @@ pub struct StoreClients {
     load: StoreLoad,
     pending: PendingRequests<SentRequest>,
     history: History,
-    /// Checks the history while it is recorded.
     online: Online,
-    /// The operation of each pending command, by its proposal ID.
     asked_by: BTreeMap<(u64, u64), OperationId>,
-    /// The client numbers in use, one per slot.
     numbers: Vec<u32>,
     numbers_used: u32,
     values_used: u64,
-    /// The last values that clients have read, for later comparisons.
     seen: BTreeMap<Bytes, Bytes>,
     puts: u64,
     reads: u64,
     compactions: u64,
     evictions: u64,
     defragmentations: u64,
-    /// Up to which revision the store's past has been recorded.
     observed_to: i64,
     summary: Option<Summary>,
     finished: bool,
-    /// The violation of a read that was served immediately.
     misread: Option<Violation>,
 }
 
@@ -159,7 +149,6 @@ fn compare(guard: &Guard) -> Compare {
     Compare { result, target, key: guard.key.clone(), range_end: Bytes::new() }
 }
 
-/// The simplest command for a write.
 fn command(guards: &[Guard], puts: &[(Bytes, Bytes)], deletes: &[Bytes]) -> Command {
     let put = |(key, value): &(Bytes, Bytes)| PutRequest {
         key: key.clone(),
@@ -200,7 +189,6 @@ fn written(reply: &Reply) -> Outcome {
     }
 }
 
-/// Reads the keys atomically.
 fn read(reader: &ReadHandle, keys: &[Bytes]) -> Result<Outcome, KvError> {
     if let [key] = keys {
         let (revision, response) = reader.range(&range_of(key));
@@ -249,37 +237,37 @@ impl StoreClients {
         }
     }
 
-    /// How many plain puts were acknowledged.
+    /// Acknowledged plain puts.
     #[must_use]
     pub fn puts(&self) -> u64 {
         self.puts
     }
 
-    /// How many reads succeeded.
+    /// Successful reads.
     #[must_use]
     pub fn reads(&self) -> u64 {
         self.reads
     }
 
-    /// How many compactions succeeded.
+    /// Successful compactions.
     #[must_use]
     pub fn compactions(&self) -> u64 {
         self.compactions
     }
 
-    /// How many values the processes that ran at the end had evicted.
+    /// Values evicted by the final processes.
     #[must_use]
     pub fn evictions(&self) -> u64 {
         self.evictions
     }
 
-    /// How many defragmentations they had ended.
+    /// Defragmentations by the final processes.
     #[must_use]
     pub fn defragmentations(&self) -> u64 {
         self.defragmentations
     }
 
-    /// The counts of the history, once it has been checked.
+    /// The history's counts, once it is checked.
     #[must_use]
     pub fn summary(&self) -> Option<&Summary> {
         self.summary.as_ref()
@@ -300,7 +288,6 @@ impl StoreClients {
         self.pause(world, place, (0, self.load.think_us_max));
     }
 
-    /// Gives the client in this slot a new number, because the outcome of its request is in doubt.
     fn give_up(&mut self, world: &mut World<StoreApplication>, place: u64) {
         self.numbers[place as usize] = self.numbers_used;
         self.numbers_used += 1;
@@ -308,7 +295,6 @@ impl StoreClients {
     }
 
     fn any_key(&self, world: &mut World<StoreApplication>) -> Bytes {
-        // Some keys are used more often than others.
         let bound = world.choices().between(1, self.load.keys);
         key(world.choices().below(bound))
     }
@@ -415,7 +401,6 @@ impl StoreClients {
         self.pending.reads(member, batch, SentRequest::Read { place, id, keys });
     }
 
-    /// Requests a compaction, after recording the revisions that it removes.
     fn compact(&mut self, world: &mut World<StoreApplication>, place: u64, member: NodeId) {
         let Some(machine) = world.machine(member) else {
             return self.pause(world, place, BACK_OFF_US);
@@ -437,7 +422,6 @@ impl StoreClients {
         }
     }
 
-    /// Records the changes of each revision up to this one.
     fn observe(&mut self, reader: &ReadHandle, revision: i64) -> Result<(), KvError> {
         if revision <= self.observed_to {
             return Ok(());
@@ -525,7 +509,6 @@ impl StoreClients {
         Ok(())
     }
 
-    /// Reports newly applied commands to the online checker.
     fn hear_log(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         while let Some(command) = world.new_command() {
             let origin = (command.proposal_id.boot_id, command.proposal_id.sequence);

@@ -1,5 +1,4 @@
-//! Runs many seeds with gray failures: stalled disks, faulty state machines, full disks, and
-//! corruption during membership changes.
+//! Simulates gray failures: stalled, full or corrupt disks, and faulty state machines.
 
 use jangada_server::errors::ApiError;
 use jangada_sim::application::tally::TallyApplication;
@@ -13,8 +12,6 @@ use jangada_sim_etcd::workload::{Workload, WorkloadOptions};
 
 fn options(rates: FaultRates, change: impl FnOnce(&mut jangada::Options)) -> WorldOptions {
     let mut options = WorldOptions { rates, ..WorldOptions::default() };
-    // Runs are short. Members purge their logs early to need snapshots, and send these in several
-    // chunks.
     options.member.trailing_bytes_max = 4 << 10;
     options.member.snapshot_chunk_bytes = 500;
     change(&mut options.member);
@@ -82,11 +79,9 @@ fn a_part_of_a_wrong_state_is_not_taken_for_the_beginning_of_a_right_one() {
         .with(Fault::LeadershipMoved, 60_000);
     let options = options(rates, |member| {
         member.trailing_bytes_max = 0;
-        // Slow transfers make it likely that a divergence is detected during one.
         member.snapshot_bytes_per_second = 70_000;
     });
-    // Compactions are rare, because a transfer that resumes at another sender restarts after one.
-    // The state stays small, so that some transfers finish in time.
+    // Compactions are rare, because they restart a transfer that resumes at another sender.
     let load = StoreLoad {
         clients: 20,
         think_us_max: 2_000,
@@ -94,7 +89,6 @@ fn a_part_of_a_wrong_state_is_not_taken_for_the_beginning_of_a_right_one() {
         puts_max: 700,
         ..StoreLoad::default()
     };
-    // About one seed in a hundred reaches it.
     let found = (0..600).find(|seed| 0 < store_under(&load, *seed, &options).deeds.found_out);
     assert!(found.is_some(), "no part of a wrong state was ever turned down");
 }
@@ -116,7 +110,6 @@ fn a_full_disk_rejects_no_write_at_other_members() {
     }
     println!("{faults}; {raised} alarms were raised, {refused} requests refused");
     assert!(20 < faults.of(Fault::DiskFull), "{faults}");
-    // For an alarm of an older build every member rejects requests that need space.
     assert!(0 < raised && 0 < refused, "{raised} alarms were raised, {refused} requests refused");
 }
 

@@ -1,5 +1,4 @@
-//! Tests each of the operator's actions separately. It must take place, and all invariants must
-//! hold.
+//! Tests each operator action separately.
 
 use jangada_sim::Seed;
 use jangada_sim::faults::Fault;
@@ -8,7 +7,6 @@ use jangada_sim::run::scenario::Scenario;
 use jangada_sim::run::sweep::{Next, Progress, SweepOptions, sweep};
 use jangada_sim_etcd::worlds::OperatorScenario;
 
-/// Runs some seeds, or those that `JANGADA_SIM_SEED` and `JANGADA_SIM_SEEDS` select.
 fn simulate(seeds: u64, faults: &str) -> Progress {
     let asked = |name: &str| std::env::var(name).ok().and_then(|number| number.parse().ok());
     let faults: FaultPlan = faults.parse().expect("these faults exist");

@@ -1,4 +1,4 @@
-//! Replays the regression files of runs that once failed.
+//! Replays runs that once failed.
 
 use std::path::Path;
 

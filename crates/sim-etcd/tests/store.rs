@@ -1,4 +1,4 @@
-//! Runs many seeds with the production store, and checks every history.
+//! Checks histories of the production store.
 
 use jangada::Placement;
 use jangada_sim::faults::{FAULTS, Fault};
@@ -36,7 +36,6 @@ fn histories_are_linearizable_with_random_faults() {
     for seed in first..first + seeds {
         let mut choices = Choices::of_seed(seed);
         let rates = FaultRates::swarm(&mut choices, &FAULTS);
-        // Every fourth seed is shorter, so that the search can check its history as well.
         let (seconds, judges) = match seed % 4 {
             0 => (4, Judges::ByRevisionAndSearch),
             _ => (10, Judges::ByRevision),
@@ -58,7 +57,7 @@ fn histories_are_linearizable_with_random_faults() {
     }
     assert!(0 < puts && 0 < reads && 0 < compactions && 0 < evictions && 0 < defragmentations);
     for fault in FAULTS.into_iter().filter(|fault| !fault.needs_api() && !fault.needs_worker()) {
-        // A fault that is still missing gets runs of its own, with the restarts that reveal it.
+        // A fault that has not happened yet gets runs of its own.
         for seed in 0..40 {
             if 0 < faults.of(fault) {
                 break;
@@ -72,8 +71,7 @@ fn histories_are_linearizable_with_random_faults() {
     }
 }
 
-/// The server runs its store inline. It stands here for any state machine that persists its state
-/// and streams its snapshots.
+/// The store stands in for any persistent state machine. The server runs it inline.
 #[test]
 fn histories_are_linearizable_with_the_store_on_a_slow_worker() {
     let first = variable("JANGADA_SIM_SEED").unwrap_or(0);
@@ -95,7 +93,6 @@ fn histories_are_linearizable_with_the_store_on_a_slow_worker() {
     assert!(0 < slow && 0 < snapshots);
 }
 
-/// The other members continue meanwhile, and no acknowledged write is lost.
 #[test]
 fn corruption_is_repaired_and_every_member_recovers() {
     let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(60);

@@ -1,5 +1,4 @@
-//! Runs many seeds with the whole API of the production server, and compares every response with a
-//! model.
+//! Compares the whole API of the server with a model.
 
 use jangada_server::errors::ApiError;
 use jangada_sim::faults::FAULTS;
@@ -81,7 +80,6 @@ fn every_request_is_answered_as_the_model_answers_it() {
     for seed in first..first + seeds {
         let mut choices = Choices::of_seed(seed);
         let rates = FaultRates::swarm(&mut choices, &FAULTS);
-        // Large requests are slow, so they have seeds of their own.
         let mixture = match seed % 4 {
             0 => Mixture { oversized: 2_500, ..Mixture::default() },
             _ => Mixture { oversized: 0, ..Mixture::default() },

@@ -1,12 +1,6 @@
-//! Simulates the consensus module alone, at thousands of simulated seconds per second, to find what
-//! only long runs reach.
+//! Simulates the consensus module alone, fast enough to find what only long runs reach.
 //!
-//! Members have timers, a minimal disk and an unreliable network. The
-//! [`specification`](crate::specification) must allow each step. [`World`](crate::World) tests the
-//! real log, node and server.
-//!
-//! [`run`] injects faults, then stops them. The members must then elect a leader within
-//! [`LEADER_US`] and finish all work within [`FINISH_US`].
+//! The [`specification`](crate::specification) must allow each step.
 
 mod changes;
 mod chaos;
@@ -42,29 +36,26 @@ pub use chaos::CORE_FAULTS;
 /// The minimum election timeout. The maximum is twice that.
 pub const ELECTION_US: u64 = 1_000_000;
 
-/// The heartbeat interval, in microseconds.
+/// The heartbeat interval.
 pub const HEARTBEAT_US: u64 = 100_000;
 
-/// Once faults stop, all members must follow a leader within this time.
+/// Once faults stop, a leader must be elected within this time.
 pub const LEADER_US: u64 = 10 * ELECTION_US;
 
-/// Once faults stop, all logs must be equal and committed within this time.
+/// Once faults stop, all logs must be committed within this time.
 pub const FINISH_US: u64 = 2 * LEADER_US;
 
 const SYNC_US: (u64, u64) = (50, 500);
 
-/// Up to two election timeouts.
 const SYNC_SLOW_US: (u64, u64) = (10_000, 2_000_000);
 
-/// The delay of a fast election.
 const SOON_US: (u64, u64) = (1_000, 10_000);
 
 const ENTRY_BYTES: u64 = 100;
 
-/// The interval between log purges.
 const PURGE_US: u64 = 2_000_000;
 
-/// The cluster invariants compare whole logs, which costs more than a step.
+/// Comparing whole logs costs more than a step.
 const CLUSTER_CHECK_EVENTS: u64 = 4_096;
 
 /// The settings of a simulation.
@@ -72,42 +63,42 @@ const CLUSTER_CHECK_EVENTS: u64 = 4_096;
 pub struct CoreOptions {
     /// The number of initial voters.
     pub members: u64,
-    /// The number of further members that may be added.
+    /// How many more members may join.
     pub joiners: u64,
-    /// How many membership changes are requested in each simulated minute.
+    /// Membership changes per simulated minute.
     pub changes_per_minute: u64,
-    /// How many leadership transfers and step-downs are requested in each simulated minute.
+    /// Transfers and step-downs per simulated minute.
     pub transfers_per_minute: u64,
     /// The rate of each fault.
     pub rates: FaultRates,
     /// Occurrences of faults to suppress.
     pub suppressed: Suppressed,
-    /// How many commands are proposed in each simulated second, each in its own step.
+    /// Commands per simulated second.
     pub proposals_per_second: u64,
-    /// How many reads start in each simulated second.
+    /// Reads per simulated second.
     pub reads_per_second: u64,
-    /// How many of the newest trace lines to keep for a failed run. With 0 a run is much faster.
+    /// Trace lines to keep for a failure. 0 is much faster.
     pub lines_max: usize,
 }
 
 /// The result of a run without a violation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CoreReport {
-    /// The hash over all events of the run.
+    /// The hash of all events.
     pub trace_hash: u64,
-    /// How many events reached a member.
+    /// Events that reached a member.
     pub events: u64,
-    /// The simulated time, in microseconds.
+    /// The simulated time.
     pub simulated_us: u64,
-    /// Commands that were committed under the leader that accepted them.
+    /// Commands committed under the leader that accepted them.
     pub acknowledged: u64,
     /// Reads that succeeded.
     pub reads: u64,
-    /// How many times a member became leader.
+    /// Elections won.
     pub elections: u64,
-    /// How many times each fault happened.
+    /// The faults that happened.
     pub faults: FaultCounts,
-    /// The module's coverage marks that the run reached. Empty without debug assertions.
+    /// The coverage marks reached. Empty without debug assertions.
     pub marks: BTreeSet<&'static str>,
 }
 
@@ -129,7 +120,6 @@ enum CoreEvent {
     Heal,
 }
 
-/// What a member learns about a peer other than by messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Hint {
     Down,
@@ -137,7 +127,7 @@ enum Hint {
     Lost,
 }
 
-/// A cluster of consensus modules with its disks, network and clients.
+/// A cluster of consensus modules.
 #[derive(Clone, Debug)]
 pub struct CoreWorld {
     options: CoreOptions,
@@ -150,10 +140,8 @@ pub struct CoreWorld {
     network: Network,
     nodes: Vec<CoreNode>,
     specification: Specification,
-    /// Every configuration that a leader has created, by the term and index of its entry.
     configured: BTreeMap<Name, Configuration>,
     trace: Trace,
-    /// The member that clients take for the leader.
     believed: NodeId,
     is_calm: bool,
     acknowledged: u64,
@@ -186,10 +174,10 @@ impl Default for CoreOptions {
     }
 }
 
-/// Runs a cluster with faults for a while, then without faults until all work is finished.
+/// Runs with faults, then without until all work is finished.
 ///
 /// # Errors
-/// The first violation. A panic of the module counts as one.
+/// The first violation or panic.
 pub fn run(
     options: CoreOptions,
     choices: Choices,
@@ -230,7 +218,6 @@ impl CoreWorld {
         let injector =
             FaultInjector::new(options.rates.clone(), options.suppressed.clone(), &choices);
         let limits = match choices.below(4) {
-            // Tight limits, so that the windows fill.
             0 => Limits {
                 append_bytes_max: 3 * ENTRY_BYTES,
                 inflight_messages_max: 3,
@@ -334,7 +321,6 @@ impl CoreWorld {
         }
     }
 
-    /// Whether all members of the newest configuration follow its leader.
     fn is_led(&self) -> bool {
         let Some((leader, members)) = self.newest() else { return false };
         let follows = |raft: &Raft| raft.leader() == Some(leader.id());
@@ -481,7 +467,6 @@ impl CoreWorld {
         }
     }
 
-    /// Sends a client's request to the presumed leader and schedules the next one.
     fn asks(&mut self, next: CoreEvent, per_second: u64, input: Input) -> Result<(), Violation> {
         if self.is_calm || per_second == 0 {
             return Ok(());
@@ -593,7 +578,6 @@ impl CoreWorld {
                 }
             }
             Output::SoftStateChanged(soft_state) => {
-                // Requests to the former leader have an unknown outcome.
                 self.elections += u64::from(soft_state.role == RoleKind::Leader);
                 let node = self.node(id);
                 node.proposals.clear();
@@ -614,7 +598,6 @@ impl CoreWorld {
             Output::ConfigurationAppended { log_id, configuration } => {
                 self.keeps(log_id, *configuration)
             }
-            // The entries are in the write that follows. A client repeats a rejected request.
             Output::NoOp { .. }
             | Output::MembersChanged
             | Output::ChangeRejected(_)
@@ -668,8 +651,6 @@ impl CoreWorld {
         self.takes(member, Input::Flush)
     }
 
-    /// Purges logs up to the last index that every member holds, or up to the member's own applied
-    /// index. In the second case a lagging follower needs a snapshot.
     fn purges(&mut self) {
         let held = |node: &CoreNode| node.applied().min(node.durable());
         let least = self.nodes.iter().map(held).min().unwrap_or_default();
@@ -682,7 +663,6 @@ impl CoreWorld {
         }
     }
 
-    /// Checks the module's own cluster invariants (figure 3).
     fn check_cluster(&self) {
         let running: Vec<&Raft> = self.nodes.iter().filter_map(|node| node.raft.as_ref()).collect();
         invariants::check_cluster(&running);

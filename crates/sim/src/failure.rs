@@ -1,26 +1,26 @@
-//! The report of a failed run, in the full world and in the core world.
+//! The report of a failed run.
 
 use crate::faults::FaultCounts;
 use crate::world::timeline::Line;
 
-/// The result of a run with a violation.
+/// A run's violation.
 #[derive(Clone, Debug, Default)]
 pub struct Failure {
-    /// The violated invariant. For a panic, its source location.
+    /// The invariant, or a panic's source location.
     pub invariant: String,
-    /// The observed values, or the message of the panic.
+    /// The observed values, or the panic message.
     pub reason: String,
-    /// When it happened, in simulated microseconds.
+    /// The simulated time.
     pub simulated_us: u64,
-    /// The state of the members.
+    /// The members' state.
     pub members: String,
-    /// The events in words. Empty unless the options keep lines.
+    /// Empty unless the options keep lines.
     pub timeline: Vec<Line>,
-    /// The newest lines of the trace.
+    /// The newest trace lines.
     pub lines: Vec<String>,
-    /// How many times each fault had happened.
+    /// The faults that happened.
     pub faults: FaultCounts,
-    /// How many occurrences of each fault were drawn, including suppressed ones.
+    /// The faults drawn, including suppressed ones.
     pub struck: FaultCounts,
 }
 

@@ -1,7 +1,7 @@
-//! The faults of a run, with their rates and counts.
+//! Faults, with their rates and counts.
 //!
-//! Each seed draws its own rates, and most of them are zero. If everything failed all the time, no
-//! run would reach the bugs that need a long quiet phase first (swarm testing).
+//! Each seed enables only a few faults (swarm testing), because some bugs need a long quiet phase
+//! first.
 
 use crate::choices::Choices;
 
@@ -9,23 +9,23 @@ use crate::choices::Choices;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum Fault {
-    /// A message is lost, and its connection breaks because the stream has a gap.
+    /// A message is lost, and its connection breaks.
     MessageLost,
     /// A message arrives twice.
     MessageDuplicated,
-    /// A message overtakes earlier ones on its connection.
+    /// A message overtakes earlier ones.
     MessageReordered,
-    /// A message takes much longer than usual.
+    /// A message is very slow.
     MessageDelayed,
-    /// A connection breaks and loses its messages in flight.
+    /// A connection breaks.
     ConnectionReset,
     /// Two sets of members cannot reach each other.
     Partition,
-    /// A member receives nothing from another, which still receives its messages.
+    /// Messages pass only one way between two members.
     PartitionOneWay,
-    /// A process crashes. Its writes stay in the page cache.
+    /// A process crashes. The page cache survives.
     ProcessKilled,
-    /// A host loses power, and some unsynced writes are lost.
+    /// A host loses power.
     PowerLost,
     /// A process crashes during a disk operation.
     CrashInOperation,
@@ -33,81 +33,77 @@ pub enum Fault {
     ClusterKilled,
     /// A sync fails.
     SyncFailed,
-    /// A disk has no free space for a while.
+    /// A disk is temporarily full.
     DiskFull,
-    /// A bit of a member's log flips at rest. The member may reject such a log permanently.
+    /// A bit of the log flips at rest.
     BitFlipped,
-    /// A process is paused for a while.
+    /// A process pauses.
     Paused,
-    /// A sync takes much longer than usual.
+    /// A sync is very slow.
     SyncSlow,
-    /// A member's wall clock jumps.
+    /// A wall clock jumps.
     ClockJumped,
-    /// Two members cannot reach each other. All others reach both.
+    /// Only two members cannot reach each other.
     PairCut,
-    /// Two sets of members cannot reach each other. One further member reaches both.
+    /// A partition, but one member reaches both sides.
     PartitionBridge,
-    /// The members form a chain in which each reaches only its neighbours.
+    /// Each member reaches only its neighbours.
     PartitionChain,
-    /// Messages between two members are slow for a while, in one direction or both.
+    /// A link is temporarily slow.
     LinkSlow,
-    /// A disk completes no sync for a long time, or until a supervisor kills the process.
+    /// Syncs hang for a long time, or until a supervisor kills the process.
     SyncHung,
-    /// A member's monotonic clock runs faster or slower than the others'.
+    /// A monotonic clock drifts.
     ClockDrifted,
-    /// A process crashes during or right after a renaming, or a sync of the directory, the log or
-    /// the storage engine.
+    /// A process crashes during or right after a rename or sync.
     CrashAtWorst,
-    /// A power failure takes back a file's new name that was not synced.
+    /// A power failure loses an unsynced file name.
     NameLost,
-    /// A write fails after a part of it.
+    /// A write fails part-way.
     WriteFailed,
-    /// A write stops early for lack of space, even where space is allocated already. File systems
-    /// that never write in place do that.
+    /// A write runs out of space even where allocated, as on copy-on-write file systems.
     WriteShort,
     /// A read fails once.
     ReadFailed,
-    /// A sector that was being written during a power failure becomes unreadable.
+    /// A power failure leaves an unsynced sector unreadable.
     SectorUnreadable,
-    /// A sector of the log or the storage engine becomes unreadable at rest.
+    /// A sector becomes unreadable at rest.
     SectorSpoiled,
-    /// A write lands at a wrong place or nowhere. The right place keeps the old data.
+    /// A write lands at a wrong place or nowhere.
     WriteMisdirected,
     /// A bit of the storage engine's file flips at rest.
     EngineBitFlipped,
-    /// The operator requests a membership change: more members, fewer, or others.
+    /// The operator changes the membership.
     MembersChanged,
-    /// The operator requests a leadership transfer.
+    /// The operator transfers leadership.
     LeadershipMoved,
-    /// A disk completes no sync until its process aborts, or for longer. No supervisor ends the
-    /// process.
+    /// Syncs hang, possibly until the process aborts itself.
     DiskStalled,
-    /// A state machine applies another command than the log contains.
+    /// A state machine applies a wrong command.
     MachineErred,
-    /// The operator restarts a member with other flags.
+    /// A member restarts with other flags.
     MemberRestarted,
-    /// The operator gives one, several or all members new addresses.
+    /// Members get new addresses.
     AddressChanged,
-    /// Other files fill a member's disk until the operator frees it.
+    /// Other files fill a disk until the operator frees it.
     DiskFilled,
-    /// The operator stops a member for a long time, as for repairs.
+    /// A member is stopped for a long time.
     MemberStopped,
-    /// The operator adds, removes, promotes or moves a member through the API.
+    /// The membership is changed through the API.
     MembershipRequested,
-    /// The operator restores a disk from an older image.
+    /// A disk is restored from an older image.
     DiskRolledBack,
-    /// A member's host is cloned, and both copies run.
+    /// A host is cloned, and both copies run.
     MemberCloned,
-    /// All members but one are lost permanently, and the operator forces a new cluster from the
-    /// remaining one.
+    /// A new cluster is forced from the only surviving member.
     ClusterForced,
-    /// The operator replaces all members by a restored backup.
+    /// All members are replaced from a backup.
     BackupRestored,
-    /// A state machine on a worker takes seconds for a batch, a query or a snapshot.
+    /// A state machine on a worker takes seconds.
     MachineSlow,
-    /// The operator freezes the cluster with the alarm CORRUPT, and disarms it later.
+    /// The alarm CORRUPT is raised, and later disarmed.
     AlarmRaised,
-    /// The operator writes many large values at once.
+    /// Many large values are written at once.
     BulkLoaded,
 }
 
@@ -178,7 +174,7 @@ pub const OPERATIONS: [Fault; 11] = [
     Fault::BulkLoaded,
 ];
 
-/// Choosing the first fault of a pair enables the second.
+/// The first fault of a pair enables the second.
 const NEEDS: [(Fault, Fault); 4] = [
     (Fault::NameLost, Fault::PowerLost),
     (Fault::NameLost, Fault::CrashAtWorst),
@@ -190,10 +186,10 @@ const NEEDS: [(Fault, Fault); 4] = [
 ///
 /// - message faults: per message
 /// - slow syncs: per sync
-/// - slow state machines: per batch or query; work on snapshots is slow more often
-/// - bit flips in the log: per start of a process
-/// - lost names and unreadable sectors: per name or sector that is not durable at a power failure
-/// - all others: per fault period, and per member if the fault affects a single one
+/// - slow state machines: per batch or query
+/// - bit flips in the log: per process start
+/// - lost names and unreadable sectors: per unsynced item at a power failure
+/// - all others: per fault period, and per member where that applies
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FaultRates {
     parts: [u32; FAULTS.len()],
@@ -212,7 +208,7 @@ impl Default for FaultCounts {
 }
 
 impl Fault {
-    /// The fault's name in reports and on the command line.
+    /// The name in reports and flags.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -273,7 +269,7 @@ impl Fault {
         FAULTS.into_iter().find(|fault| fault.name() == name)
     }
 
-    /// Describes the fault in a sentence.
+    /// A one-line description.
     #[must_use]
     pub fn sentence(self) -> &'static str {
         match self {
@@ -328,8 +324,7 @@ impl Fault {
         }
     }
 
-    /// Whether the fault corrupts more on a disk than a power failure may, so that the member may
-    /// have to stop permanently. Such faults affect at most a minority.
+    /// Whether the fault corrupts a disk. Such faults affect at most a minority.
     #[must_use]
     pub fn corrupts(self) -> bool {
         matches!(
@@ -342,7 +337,7 @@ impl Fault {
         )
     }
 
-    /// Whether the fault needs an operator who uses the API.
+    /// Whether the fault needs the API.
     #[must_use]
     pub fn needs_api(self) -> bool {
         matches!(
@@ -355,21 +350,19 @@ impl Fault {
         )
     }
 
-    /// Whether the fault needs a state machine with its own file.
+    /// Whether the fault needs a storage engine.
     #[must_use]
     pub fn needs_engine(self) -> bool {
         self == Fault::EngineBitFlipped
     }
 
-    /// Whether the fault needs a state machine that runs on a worker. An inline one that takes
-    /// seconds is [`Fault::Paused`].
+    /// Whether the fault needs a state machine on a worker.
     #[must_use]
     pub fn needs_worker(self) -> bool {
         self == Fault::MachineSlow
     }
 
-    /// The highest rate that a seed draws, in parts per million. With this fault alone at this rate
-    /// a cluster still makes progress.
+    /// The highest rate that a seed draws, in parts per million. It still allows progress.
     #[must_use]
     pub fn rate_max(self) -> u32 {
         match self {
@@ -411,15 +404,14 @@ impl FaultRates {
         FaultRates { parts: [0; FAULTS.len()] }
     }
 
-    /// Draws the rates of one seed. Each allowed fault is off in three seeds of four, and otherwise
-    /// has any rate up to its maximum.
+    /// Draws one seed's rates. Each allowed fault is off in three seeds of four.
     #[must_use]
     pub fn swarm(choices: &mut Choices, allowed: &[Fault]) -> FaultRates {
         let mut rates = FaultRates::none();
-        // Runs without a worker do not depend on the faults of one.
+        // Separate, so that runs without a worker are unaffected.
         let mut of_workers = choices.apart(Fault::MachineSlow as u64);
         for fault in FAULTS {
-            // Later faults use the same sequence, so that seeds keep their meaning.
+            // Newer faults share that sequence, so that seeds keep their meaning.
             let is_later = Fault::MachineSlow <= fault;
             let choices = if is_later { &mut of_workers } else { &mut *choices };
             let on = choices.below(4) == 0;
@@ -436,7 +428,7 @@ impl FaultRates {
         rates
     }
 
-    /// The higher of two rates for each fault.
+    /// The higher rate for each fault.
     #[must_use]
     pub fn or(mut self, other: &FaultRates) -> FaultRates {
         for (parts, others) in self.parts.iter_mut().zip(&other.parts) {
@@ -465,13 +457,13 @@ impl FaultCounts {
         self.counts[fault as usize] += 1;
     }
 
-    /// How many times a fault happened.
+    /// The count of one fault.
     #[must_use]
     pub fn of(&self, fault: Fault) -> u64 {
         self.counts[fault as usize]
     }
 
-    /// How many times any fault happened.
+    /// The count of all faults.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()

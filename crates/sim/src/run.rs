@@ -1,4 +1,4 @@
-//! Runs one seed: the world with its clients, the calm phase at the end, and the report.
+//! Runs one seed.
 
 mod determinism;
 pub mod explore;
@@ -22,41 +22,40 @@ use crate::world::operator::OperatorActions;
 use crate::world::panics::caught;
 use crate::world::{World, WorldOptions};
 
-/// Covers the restart of all members, ten election timeouts for a leader, and as much again to
-/// replay the logs and finish pending work.
+/// Covers restarts, an election and the replay of the logs.
 const SETTLE_US: u64 = 30_000_000;
 
 /// The result of a run without a violation.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
-    /// The hash over all events of the run.
+    /// The hash of all events.
     pub trace_hash: u64,
     /// The number of events and effects.
     pub events: u64,
-    /// The simulated time, in microseconds.
+    /// The simulated time.
     pub simulated_us: u64,
-    /// How many commands were applied.
+    /// Commands applied.
     pub commands: usize,
-    /// How many times each fault happened.
+    /// The faults that happened.
     pub faults: FaultCounts,
-    /// The corruptions of members' files, and their consequences.
+    /// Corruptions and their outcomes.
     pub corruption: CorruptionCounts,
-    /// The highest size of each queue, window and buffer.
+    /// The peak size of each queue.
     pub bounds: Bounds,
-    /// How the run settled after the faults.
+    /// How the run settled.
     pub rest: Rest,
-    /// Counts the operator's actions, and the members' reactions to disk faults.
+    /// Operator actions and reactions to disk faults.
     pub deeds: OperatorActions,
 }
 
-/// How the members settled once faults had stopped. The slowest member counts.
+/// How the slowest member settled once faults had stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Rest {
-    /// How many members stayed disconnected or down.
+    /// Members that stayed disconnected or down.
     pub left_out: usize,
-    /// The time until the members had a leader, in microseconds.
+    /// The time to elect a leader.
     pub leader_after_us: u64,
-    /// The time until all pending work was finished and the members were equal, in microseconds.
+    /// The time to finish all work.
     pub settled_after_us: u64,
 }
 
@@ -76,7 +75,7 @@ impl std::fmt::Display for Rest {
 }
 
 impl Rest {
-    /// The slower of two, with the sum of the excluded members.
+    /// Takes the longer times and sums `left_out`.
     #[must_use]
     pub fn and(self, other: Rest) -> Rest {
         Rest {
@@ -91,10 +90,10 @@ fn seen(invariant: &'static str, seen: String) -> Violation {
     Violation { invariant, seen }
 }
 
-/// Runs a world with faults for a while, then without faults until it has settled.
+/// Runs a world with faults, then without until it settles.
 ///
 /// # Errors
-/// The first violation. A panic of the code under test counts as one.
+/// The first violation or panic.
 pub fn run<A: Application>(
     application: A,
     options: WorldOptions,
@@ -106,8 +105,7 @@ pub fn run<A: Application>(
     let result = caught(|| drive(&mut world, duration_us, clients));
     let (invariant, reason) = match result {
         Ok(Ok(rest)) => return Ok(report(&world, rest)),
-        // Copied disks have elected a leader. No guarantee holds after that, so this is no
-        // violation.
+        // No guarantee holds once copied disks have elected a leader.
         Ok(Err(_)) | Err(_) if world.is_led_by_copies() => {
             return Ok(report(&world, Rest::default()));
         }

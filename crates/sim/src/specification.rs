@@ -1,15 +1,11 @@
-//! An executable specification of Raft. It follows figures 2 and 3 of the paper and the formal
-//! specification in the thesis (thesis §8.1, appendix B).
+//! An executable specification of Raft, after figures 2 and 3 and thesis §8.1 and appendix B.
 //!
-//! It decides which actions are legal, not when to act: timers, windows, retries, pre-votes and
-//! hints map to nothing. It sees only what a step shows ([`facts()`]), and models logs, disks,
-//! votes and quorums independently of the module.
+//! It decides which actions are legal, not when to act. It models logs, disks and quorums
+//! independently of the module.
 //!
-//! Every step must map to legal actions whose result equals the member's final state
-//! ([`Fact::Is`]).
+//! Every step's [`facts()`] must be legal and lead to the member's final state.
 //!
-//! A term's history is dropped once all members have durably left it, so that states with equal
-//! futures are equal.
+//! A term is dropped once all members have durably left it, so that equivalent states are equal.
 
 mod facts;
 mod membership;
@@ -28,34 +24,29 @@ pub use facts::{Fact, Glimpse, facts, observe, recovery};
 pub use membership::Halves;
 pub use names::{Name, Splice};
 
-/// The state of a cluster according to the rules.
+/// A cluster's state according to the rules.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Specification {
-    /// The voters before the first configuration entry.
     first: Halves,
-    /// The voters in each configuration entry, by its term and index (§6).
     configurations: BTreeMap<Name, Halves>,
     members: BTreeMap<NodeId, Member>,
     terms: BTreeMap<Term, History>,
     committed: Names,
-    /// For each term, up to which index it has committed.
     committed_in: Vec<(Term, Index)>,
 }
 
-/// One member's state (figure 2).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 struct Member {
     now: Persistent,
     durable: Persistent,
-    /// Pending writes. After a crash any number of the oldest ones are durable.
+    /// Any prefix of these survives a crash.
     pending: VecDeque<Pending>,
     role: Role,
     commit: Index,
-    /// Set while the member may have lost acknowledged entries: the commit index at that time.
+    /// While recovering: the commit index at the time of the loss.
     owes: Option<Index>,
 }
 
-/// Figure 2, "persistent state".
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 struct Persistent {
     term: Term,
@@ -69,11 +60,10 @@ struct Pending {
     term: Term,
     vote: Option<NodeId>,
     splice: Option<Splice>,
-    /// The entries that replace the whole log, if the write resets it.
     reset: Option<Names>,
 }
 
-/// The paper's three roles. A pre-candidate is still a follower.
+/// A pre-candidate counts as a follower.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 enum Role {
     #[default]
@@ -86,7 +76,6 @@ enum Role {
 struct History {
     /// The durable votes, by voter.
     votes: BTreeMap<NodeId, NodeId>,
-    /// The last entry of each candidate.
     stood: BTreeMap<NodeId, Name>,
     leadership: Option<Leadership>,
 }
@@ -94,11 +83,9 @@ struct History {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 struct Leadership {
     leader: NodeId,
-    /// Its log, which only grows. Its entries may still be replicated after it stopped leading.
+    /// Its entries may still be replicated after it stopped leading.
     log: Names,
-    /// The last index of its log when it was elected.
     elected_at: Index,
-    /// Set while it leads.
     reign: Option<Reign>,
 }
 
@@ -107,9 +94,9 @@ struct Reign {
     acknowledged: BTreeMap<NodeId, Index>,
     opened: ReadRound,
     confirmed: BTreeMap<NodeId, ReadRound>,
-    /// Acknowledgements and confirmations of recovering members, which do not count.
+    /// Responses of recovering members, which do not count.
     withheld: BTreeMap<NodeId, (Index, ReadRound)>,
-    /// For each round that reads wait for: the commit index when the last of them arrived.
+    /// The commit index when each round's last read arrived.
     reads: BTreeMap<ReadRound, Index>,
 }
 
@@ -122,8 +109,7 @@ impl Specification {
         Specification::with_joiners(configuration, [])
     }
 
-    /// As [`Specification::new`], with further members that start without a configuration and may
-    /// be added.
+    /// As [`Specification::new`], with members that may join.
     #[must_use]
     pub fn with_joiners(
         configuration: &Configuration,
@@ -146,7 +132,7 @@ impl Specification {
         self.committed.last()
     }
 
-    /// Checks and applies facts about one member, in order.
+    /// Checks and applies facts in order.
     ///
     /// # Errors
     /// The first illegal one.
@@ -154,10 +140,10 @@ impl Specification {
         facts.iter().try_for_each(|fact| self.accept(member, fact))
     }
 
-    /// Checks and applies a fact about one member.
+    /// Checks and applies a fact.
     ///
     /// # Errors
-    /// If it is illegal. The violation names the rule, with its section.
+    /// If it is illegal.
     ///
     /// # Panics
     /// If the member is unknown.
@@ -216,7 +202,7 @@ impl Specification {
         pending.for_each(|write| write.number.0 = write.number.0.saturating_sub(lower_by));
     }
 
-    /// The same cluster with every member renamed by `name`.
+    /// The same cluster with renamed members.
     #[must_use]
     pub fn relabel(&self, name: &dyn Fn(NodeId) -> NodeId) -> Specification {
         fn keys<V: Clone>(
@@ -261,7 +247,6 @@ impl Specification {
         leadership.reign.as_mut().filter(|_| leadership.leader == id)
     }
 
-    /// Whether all members have durably left the term, so that its messages have no effect.
     fn is_past(&self, term: Term) -> bool {
         self.members.values().all(|member| term < member.durable.term)
     }
@@ -271,8 +256,7 @@ impl Specification {
         before.map(|(_, index)| *index).max().unwrap_or_default()
     }
 
-    /// Drops the terms that all members have left. Their committed entries count as committed from
-    /// the start.
+    /// Drops past terms. Their commits move to term 0.
     fn forget(&mut self) {
         let oldest = self.members.values().map(|member| member.durable.term).min();
         let oldest = oldest.unwrap_or_default();
@@ -299,7 +283,6 @@ impl Persistent {
 }
 
 impl Member {
-    /// Whether the disk holds this log up to `index`, regardless of which pending writes complete.
     fn holds_durably(&self, log: &Names, index: Index) -> bool {
         let splices = || self.pending.iter().filter_map(|write| write.splice.as_ref());
         let begins = self.pending.iter().any(|write| write.reset.is_some());

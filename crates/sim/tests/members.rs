@@ -1,4 +1,4 @@
-//! Runs many seeds with members on simulated disks and a simulated network.
+//! Members on simulated disks and a simulated network.
 
 use jangada_sim::application::tally::TallyApplication;
 use jangada_sim::clients::Clients;
@@ -52,7 +52,7 @@ fn every_seed_holds_with_random_faults() {
     }
 }
 
-/// Runs for 30 s with one fault. Returns how often it happened, and how many leaders there were.
+/// Returns the numbers of faults and of leaders.
 fn leaders_despite(fault: Fault, seed: u64) -> (u64, u64) {
     let rates = FaultRates::none().with(fault, fault.rate_max());
     let options = WorldOptions { rates, ..WorldOptions::default() };
@@ -67,7 +67,6 @@ fn leaders_despite(fault: Fault, seed: u64) -> (u64, u64) {
     (world.counts().of(fault), world.members().into_iter().map(leaders).max().unwrap_or(0))
 }
 
-/// A pause is what a slow call does to a member whose state machine runs inline.
 #[test]
 fn a_state_machine_that_takes_seconds_deposes_no_leader_but_a_pause_does() {
     for seed in 0..5 {
@@ -77,7 +76,6 @@ fn a_state_machine_that_takes_seconds_deposes_no_leader_but_a_pause_does() {
     assert!(1 < leaders_despite(Fault::Paused, 0).1);
 }
 
-/// Seeds that once failed, with the bug that each revealed.
 #[test]
 fn seeds_that_once_failed_hold() {
     let found = [

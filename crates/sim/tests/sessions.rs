@@ -1,5 +1,4 @@
-//! Tests that sessions apply every number once, despite crashes, leader changes, lost responses and
-//! repeated requests.
+//! Sessions apply every command once, despite faults.
 
 use jangada_sim::application::exactly_once::{ExactlyOnce, member_options};
 use jangada_sim::clients::exactly_once::ExactlyOnceClients;
@@ -32,7 +31,6 @@ fn the_counter_is_exact_with_random_faults() {
     }
 }
 
-/// `save` and `load` take seconds while members crash, lag and elect leaders.
 #[test]
 fn the_counter_is_exact_with_slow_snapshots() {
     let first = std::env::var("JANGADA_SIM_SEED").ok().and_then(|n| n.parse().ok()).unwrap_or(0);

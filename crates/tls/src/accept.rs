@@ -25,19 +25,19 @@ use crate::verify::{AllowedNames, Clients, Revoked};
 pub struct AcceptorSettings {
     /// The server certificate and its key.
     pub own: KeyPair,
-    /// The trusted certificate authorities. Without them, clients need no certificate.
+    /// The trusted CAs. Without them, clients need no certificate.
     pub trusted: Option<PathBuf>,
     /// The certificate revocation list.
     pub revoked: Option<PathBuf>,
-    /// The allowed common names of client certificates; empty for any.
+    /// Allowed common names of clients; empty for any.
     pub common_names: Vec<String>,
-    /// The allowed host names in client certificates; empty for any.
+    /// Allowed host names of clients; empty for any.
     pub host_names: Vec<String>,
     /// Whether a client's address must match its certificate ([`check_san`]).
     pub check_origin: bool,
     /// Protocol versions and cipher suites.
     pub protocol: Protocol,
-    /// The supported application protocols (ALPN); empty for any.
+    /// ALPN protocols; empty for any.
     pub spoken: Vec<Vec<u8>>,
 }
 
@@ -64,7 +64,7 @@ struct Files {
 }
 
 impl Acceptor {
-    /// Creates an acceptor, and reads its files.
+    /// Reads the files.
     ///
     /// # Errors
     /// A file cannot be read or used.
@@ -90,8 +90,7 @@ impl Acceptor {
         self.files.current().map(|files| Arc::clone(&files.revoked)).unwrap_or_default()
     }
 
-    /// Performs the handshake. Returns the stream and the client's certificate, if it has presented
-    /// one.
+    /// Performs the handshake. Also returns the client's certificate, if any.
     ///
     /// # Errors
     /// The handshake fails, or the client is rejected.

@@ -1,7 +1,7 @@
-//! A cluster's own certificate authorities (CAs), as files in one directory.
+//! A cluster's own certificate authorities (CAs).
 //!
-//! There are two, because a peer can change all data: a client's certificate must not open the peer
-//! port. Keys are ECDSA P-256, which every TLS library supports.
+//! There are two, because a client's certificate must not open the peer port. Keys are ECDSA P-256,
+//! which every TLS library supports.
 //!
 //! Invariants:
 //! 1. A key is never replaced, and only its owner can read it.
@@ -24,37 +24,37 @@ use crate::error::TlsError;
 use crate::files::{self, KeyPair};
 use crate::protocol::Protocol;
 
-/// Certificates start in the past, so that a host with a slow clock accepts them at once.
+/// Lets a host with a slow clock accept a new certificate at once.
 const BACKDATE: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The longest common name (RFC 5280, `ub-common-name`).
+/// RFC 5280, `ub-common-name`.
 const NAME_BYTES_MAX: usize = 64;
 /// Backups and health checks connect from the member's own host.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const CLIENT_CA: &str = "ca";
 const PEER_CA: &str = "peer-ca";
 
-/// The directory of a cluster's CAs, and the terms on which they issue certificates.
+/// Issues certificates.
 #[derive(Clone, Debug)]
 pub struct Authorities {
     /// Holds the CAs and all that they issue.
     pub directory: PathBuf,
-    /// How long new certificates are valid.
+    /// The validity of new certificates.
     pub days: u16,
-    /// Whether to replace existing certificates, instead of creating new ones.
+    /// Whether to replace existing certificates.
     pub renew: bool,
 }
 
 /// A new certificate.
 #[derive(Clone, Debug)]
 pub struct Issued {
-    /// Where the certificate and its key are.
+    /// The certificate and its key.
     pub files: KeyPair,
-    /// The day on which it expires, as `YYYY-MM-DD` in UTC.
+    /// `YYYY-MM-DD` in UTC.
     pub expires: String,
 }
 
-/// A certificate that is not written yet. A request signs all before it writes any.
+/// A request signs all certificates before it writes any.
 struct Signed {
     issued: Issued,
     certificate: String,
@@ -62,7 +62,7 @@ struct Signed {
 }
 
 impl Authorities {
-    /// Creates the CA of the client port and that of the peer port.
+    /// Creates the client CA and the peer CA.
     ///
     /// # Errors
     /// They exist already, or the directory cannot be written.
@@ -71,7 +71,7 @@ impl Authorities {
         self.write([sign(CLIENT_CA)?, sign(PEER_CA)?])
     }
 
-    /// Issues a member's certificates for the client port and for the peer port.
+    /// Issues a member's server and peer certificates.
     ///
     /// # Errors
     /// The name or a host is invalid, a certificate exists already, or a CA cannot be used.
@@ -89,7 +89,7 @@ impl Authorities {
         ])
     }
 
-    /// Issues a client certificate that identifies a user.
+    /// Issues a user's client certificate.
     ///
     /// # Errors
     /// The name is invalid, the certificate exists already, or the CA cannot be used.
@@ -150,7 +150,7 @@ impl Authorities {
         Ok(Signed { issued, certificate: certificate.map_err(unsigned)?.pem(), key })
     }
 
-    /// Reads a CA, and the time at which it expires.
+    /// Also returns the CA's expiry.
     fn open(&self, ca: &str) -> Result<(Issuer<'static, Key>, SystemTime), TlsError> {
         let KeyPair { certificate: path, key } = self.files(ca);
         if !path.exists() {
@@ -202,7 +202,6 @@ fn ca_params(ca: &str) -> CertificateParams {
 }
 
 fn leaf_params(name: &str, hosts: &[String]) -> Result<CertificateParams, TlsError> {
-    // The name becomes part of a file name.
     if name.is_empty() || NAME_BYTES_MAX < name.len() || name.contains('/') {
         return Err(TlsError::Setting(format!(
             "{name:?} cannot name a certificate; use 1 to {NAME_BYTES_MAX} bytes without '/'"
@@ -232,7 +231,6 @@ fn read_key(path: &Path) -> Result<Key, TlsError> {
 
 fn write_file(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let part = path.with_extension("part");
-    // An interrupted run may have left it. If it stays, the next line fails.
     let _ = fs::remove_file(&part);
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&part)?;
     file.write_all(text.as_bytes())?;

@@ -21,11 +21,11 @@ use crate::verify::AnyServer;
 /// Which server certificates to trust.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Trust {
-    /// Those signed by the authorities in this file.
+    /// Those signed by the CAs in this file.
     File(PathBuf),
-    /// Those signed by the authorities that the operating system trusts.
+    /// Those that the operating system trusts.
     System,
-    /// Any certificate: this protects from eavesdropping, but not from a man in the middle.
+    /// Any, including that of a man in the middle.
     Any,
 }
 
@@ -36,11 +36,11 @@ pub struct DialerSettings {
     pub own: Option<KeyPair>,
     /// Which server certificates to trust.
     pub trust: Trust,
-    /// The name that server certificates must be for, instead of the dialled host.
+    /// The name to verify instead of the dialled host.
     pub server_name: Option<String>,
     /// Protocol versions and cipher suites.
     pub protocol: Protocol,
-    /// The requested application protocols (ALPN).
+    /// ALPN protocols.
     pub spoken: Vec<Vec<u8>>,
 }
 
@@ -52,7 +52,7 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Creates a dialer, and reads its files.
+    /// Reads the files.
     ///
     /// # Errors
     /// A file cannot be read or used.
@@ -67,19 +67,19 @@ impl Dialer {
         Ok(Dialer { config, server_name })
     }
 
-    /// The initial state of a connection to `host`.
+    /// Starts a connection to `host`.
     ///
     /// # Errors
-    /// The host is neither a name nor an IP address, or the files cannot be used.
+    /// The host is invalid, or the files cannot be used.
     pub fn begin(&self, host: &str) -> io::Result<ClientConnection> {
         let config = self.config.current().map_err(io::Error::other)?;
         ClientConnection::new(config, self.name(host)?).map_err(io::Error::other)
     }
 
-    /// Performs the handshake with `host` over a stream.
+    /// Performs the handshake.
     ///
     /// # Errors
-    /// The handshake fails, or the server's certificate is not trusted.
+    /// The handshake fails.
     pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         host: &str,

@@ -1,4 +1,4 @@
-//! The expiry of certificates in a file.
+//! Certificate expiry.
 
 use std::path::Path;
 
@@ -12,19 +12,17 @@ use crate::files;
 pub struct Expiry {
     /// The certificate's subject.
     pub subject: String,
-    /// Its serial number in hexadecimal. Distinguishes a renewed certificate from the old one,
-    /// which has the same subject.
+    /// The serial number in hexadecimal.
     pub serial: String,
-    /// The first second of its validity, in seconds since the Unix epoch.
+    /// In Unix seconds.
     pub not_before: i64,
-    /// The last second of its validity, in seconds since the Unix epoch.
+    /// In Unix seconds, inclusive.
     pub not_after: i64,
-    /// The day of that second, as `YYYY-MM-DD` in UTC.
+    /// `not_after` as `YYYY-MM-DD` in UTC.
     pub last_day: String,
 }
 
-/// The certificates in a PEM file, in its order. Malformed ones are skipped, because TLS does not
-/// use them either.
+/// The certificates in a PEM file, except malformed ones.
 ///
 /// # Errors
 /// The file cannot be read or contains no certificate.

@@ -11,9 +11,9 @@ use crate::error::TlsError;
 /// A certificate chain and its private key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyPair {
-    /// PEM file with the certificates, beginning with the own one.
+    /// PEM file, leaf certificate first.
     pub certificate: PathBuf,
-    /// PEM file with the private key.
+    /// PEM file.
     pub key: PathBuf,
 }
 
@@ -52,7 +52,6 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::File { path: path.to_owned(), error })
 }
 
-/// Returns at least one certificate.
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const EXPECTED: &str = "certificates in PEM";
     let bytes = read(path)?;
@@ -67,13 +66,11 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 
 pub(crate) fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
-    // Distributions may ship certificates that rustls cannot use. They are skipped.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots
 }
 
-/// The serial numbers in a certificate revocation list, in PEM or DER. As in etcd, neither the
-/// list's signature nor its age is checked, because the file is local.
+/// As in etcd, neither the list's signature nor its age is checked, because the file is local.
 pub(crate) fn revoked(path: &Path) -> Result<Vec<Vec<u8>>, TlsError> {
     let bytes = read(path)?;
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)

@@ -1,4 +1,4 @@
-//! TLS versions and cipher suites, with the names that etcd's flags use.
+//! TLS versions and cipher suites, named as in etcd.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ impl TlsVersion {
     /// Parses etcd's name of a version.
     ///
     /// # Errors
-    /// A sentence that lists the valid names.
+    /// The name is invalid.
     pub fn parse(name: &str) -> Result<TlsVersion, TlsError> {
         match name {
             "TLS1.2" => Ok(TlsVersion::Tls12),
@@ -39,8 +39,7 @@ impl TlsVersion {
     }
 }
 
-/// The configurable cipher suites, with etcd's names. As in etcd, those of TLS 1.3 are always
-/// enabled with it.
+/// The supported suites. As in etcd, those of TLS 1.3 cannot be disabled.
 pub const CIPHER_SUITES: [(&str, SupportedCipherSuite); 11] = {
     use library::cipher_suite as suite;
     [
@@ -84,11 +83,10 @@ impl Default for Protocol {
 }
 
 impl Protocol {
-    /// Combines cipher suites (all if `suites` is empty) and a range of versions. Without a bound,
-    /// the range is from 1.2 to the latest version.
+    /// Empty `suites` allows all. The versions default to 1.2 and 1.3.
     ///
     /// # Errors
-    /// A sentence, if a cipher suite is unknown or not supported, or if nothing remains.
+    /// A suite is unsupported, or nothing remains.
     pub fn new(
         suites: &[String],
         oldest: Option<TlsVersion>,

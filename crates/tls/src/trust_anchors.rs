@@ -1,8 +1,7 @@
-//! Trust anchors: the authorities and self-signed certificates in a file.
+//! The CAs and self-signed certificates in a file.
 //!
-//! `openssl req -x509` marks its certificate as an authority's, which RFC 5280 does not allow for a
-//! connection. Like Go and etcd, this module accepts it if the trusted file contains the
-//! certificate itself.
+//! `openssl req -x509` creates a CA certificate, which RFC 5280 does not allow for a connection.
+//! Like etcd, this module accepts one if the trusted file contains that very certificate.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -42,8 +41,7 @@ impl TrustAnchors {
         Ok(TrustAnchors { roots: Arc::new(roots), certificates })
     }
 
-    /// Whether the file contains the certificate itself. It then needs no authority's signature,
-    /// but must be valid now and for this purpose.
+    /// Whether the file contains the certificate itself, which then needs no CA's signature.
     pub(crate) fn names(
         &self,
         shown: &CertificateDer<'_>,
@@ -148,7 +146,6 @@ mod tests {
 
     use super::*;
 
-    /// A certificate like those of `openssl req -x509`, with these purposes, valid in 2026.
     fn certificate(purposes: &[ExtendedKeyUsagePurpose]) -> rcgen::Certificate {
         let mut params = CertificateParams::new(["db".to_owned()]).expect("it is a name");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -158,7 +155,6 @@ mod tests {
         params.self_signed(&KeyPair::generate().expect("there is randomness")).expect("it is whole")
     }
 
-    /// In seconds since the Unix epoch.
     const YEAR_2026: u64 = 1_767_225_600;
 
     fn at(seconds: u64) -> UnixTime {

@@ -1,4 +1,4 @@
-//! Certificate verification: of clients, and of servers when any certificate is accepted.
+//! Certificate verification.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use crate::trust_anchors::{Purpose, TrustAnchors};
 
 pub(crate) type Revoked = Arc<HashSet<Vec<u8>>>;
 
-/// Verifies client certificates: first their authority, then revocation and names.
 #[derive(Debug)]
 pub(crate) struct Clients {
     pub(crate) trusted: TrustAnchors,
@@ -34,8 +33,7 @@ pub(crate) struct AllowedNames {
 }
 
 impl AllowedNames {
-    /// Logs nothing, since a stranger can repeat a handshake with a copy of any certificate. The
-    /// listeners log the error at a limited rate.
+    /// Logs nothing, since anyone can repeat a handshake. The listeners log at a limited rate.
     pub(crate) fn check(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
         let AllowedNames { common_names, host_names } = self;
         let refuse = |sentence: String| {
@@ -119,8 +117,7 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Accepts any server that has the key of its certificate, as etcd does for certificates that
-/// members create themselves. This protects from eavesdropping, but not from a man in the middle.
+/// Checks only that the server has its certificate's key, as etcd does for self-signed ones.
 #[derive(Debug)]
 pub(crate) struct AnyServer(pub(crate) Arc<CryptoProvider>);
 

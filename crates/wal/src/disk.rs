@@ -1,28 +1,28 @@
-//! The log's only access to files. Tests replace [`Disk`] to inject faults.
+//! File access, replaceable for fault injection.
 
 use std::io;
 
 /// A directory on a disk.
 ///
-/// Names are plain file names without a path. Changes are durable only after [`File::sync`]
-/// (contents and length) and [`Disk::sync_directory`] (names).
+/// Changes are durable only after [`File::sync`] (contents and length) and [`Disk::sync_directory`]
+/// (names).
 pub trait Disk: Send + 'static {
     /// An open file.
     type File: File;
 
-    /// Creates an empty file and opens it.
+    /// Creates an empty file.
     ///
     /// # Errors
     /// If the name exists, or the disk fails.
     fn create(&self, name: &str) -> io::Result<Self::File>;
 
-    /// Opens an existing file for reading and writing.
+    /// Opens a file for reading and writing.
     ///
     /// # Errors
-    /// If the file does not exist, or the disk fails.
+    /// If the file is missing, or the disk fails.
     fn open(&self, name: &str) -> io::Result<Self::File>;
 
-    /// Renames a file atomically, and replaces any file with the new name.
+    /// Renames atomically, replacing any file named `to`.
     ///
     /// # Errors
     /// If the disk fails.
@@ -34,7 +34,7 @@ pub trait Disk: Send + 'static {
     /// If the disk fails.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// The file names in the directory, sorted.
+    /// The file names, sorted.
     ///
     /// # Errors
     /// If the disk fails.
@@ -58,22 +58,18 @@ pub trait File: Send + 'static {
     /// Fills `buffer` from `offset`.
     ///
     /// # Errors
-    /// If the file ends before the buffer is full ([`io::ErrorKind::UnexpectedEof`]), or the disk
-    /// fails.
+    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short, or the disk's error.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
-    /// Writes the slices consecutively from `offset`, with as few system calls as possible. The
-    /// file grows if necessary.
+    /// Writes the slices consecutively, growing the file if necessary.
     ///
     /// # Errors
-    /// If the disk is full ([`io::ErrorKind::StorageFull`]) or fails. Part of the data may have
-    /// been written.
+    /// [`io::ErrorKind::StorageFull`] or the disk's error, possibly after a partial write.
     fn write_at(&self, offset: u64, slices: &[&[u8]]) -> io::Result<()>;
 
     /// Makes contents and length durable.
     ///
     /// # Errors
-    /// If the disk fails. A failed sync leaves the file in an unknown state, so the caller must
-    /// stop the process and not retry (Rebello et al., ATC '20).
+    /// If the disk fails. Stop the process and do not retry (Rebello et al., ATC '20).
     fn sync(&self) -> io::Result<()>;
 }

@@ -1,4 +1,4 @@
-//! The errors of the log, and their messages.
+//! The log's errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,46 +14,42 @@ use crate::segment::{FORMAT_VERSION, METADATA_BYTES_MAX};
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum WalError {
-    /// There is no space for another segment. The log is unchanged, and continues once there is
-    /// space.
+    /// No space for another segment. The log is unchanged and still usable.
     Full,
-    /// The disk failed, and the state of the written data is unknown. The log is poisoned, and the
-    /// process must stop (Rebello et al., ATC '20).
+    /// The disk failed, and the process must stop.
     Io(io::Error),
-    /// An entry that was read differs from what was written.
+    /// An entry is corrupt.
     Corruption {
         /// Its position.
         lsn: Lsn,
         /// The requested entry.
         index: Index,
     },
-    /// The entry's payload is corrupt, but its log ID is known: [`crate::Wal::repair`] replaces it
-    /// with a copy from another member.
+    /// The payload is corrupt; see [`crate::Wal::repair`].
     Faulty {
         /// The entry.
         log_id: LogId,
     },
-    /// An entry passed to [`crate::Wal::repair`] is not the lost one. Nothing was changed.
+    /// [`crate::Wal::repair`] received the wrong entry. Nothing was changed.
     NotTheEntry {
         /// The entry passed.
         log_id: LogId,
     },
-    /// The disk is nearly full, and the remaining space of the log is reserved for essential
-    /// batches. Nothing was written.
+    /// The remaining space is reserved for essential batches. Nothing was written.
     Reserved,
-    /// The metadata is longer than [`METADATA_BYTES_MAX`]. Nothing was written.
+    /// The metadata exceeds [`METADATA_BYTES_MAX`]. Nothing was written.
     MetadataTooLarge {
-        /// Its length in bytes.
+        /// Its length.
         bytes: usize,
     },
     /// The batch exceeds [`BATCH_BYTES_MAX`] or [`BATCH_ENTRIES_MAX`]. Nothing was written.
     BatchTooLarge {
-        /// Its size on disk in bytes.
+        /// Its size on disk.
         bytes: u64,
-        /// Its number of entries.
+        /// Its entry count.
         entries: usize,
     },
-    /// The disk failed earlier, so the log does nothing more.
+    /// The disk failed earlier.
     Poisoned,
 }
 
@@ -116,54 +112,53 @@ impl std::error::Error for WalError {
 pub enum OpenError {
     /// Another process owns the log.
     Locked {
-        /// The log's directory.
+        /// Its directory.
         directory: PathBuf,
-        /// The owner's process ID, if the lock file contains it.
+        /// The owner, if known.
         pid: Option<u32>,
     },
-    /// The [`Options`](crate::Options) cannot work, for the reason given.
+    /// The options are invalid.
     Options(String),
     /// There is a log already.
     Exists,
     /// There is no log.
     NoLog,
-    /// The newest segment is gone, with the entries, the term and the vote in it.
+    /// The newest segment is gone.
     SegmentMissing {
         /// Its file name.
         name: String,
     },
     /// The directory belongs to another program.
     Foreign {
-        /// A file name that only the other program uses.
+        /// A file of that program.
         name: String,
     },
-    /// The log has a format version that this program does not know.
+    /// The format version is unknown.
     Format {
         /// The format version.
         found: u32,
     },
-    /// An entry of a type that this version does not know. Such entries are never skipped.
+    /// An entry has an unknown type.
     UnknownEntry {
         /// The entry.
         index: Index,
-        /// The number of its type.
+        /// Its type.
         kind: u8,
     },
-    /// Entries above the state machine's durable applied index are corrupt. This member has no
-    /// other copy of them.
+    /// Entries that the state machine lacks are corrupt.
     Corruption {
-        /// The position of the corruption.
+        /// The first corrupt position.
         lsn: Lsn,
-        /// The last index before the corruption.
+        /// The last intact index.
         after: Index,
         /// The state machine's durable index.
         durable_applied: Index,
     },
-    /// The log has lost entries that the state machine lacks, and no other member has a copy.
+    /// The log has lost needed entries, and no other member has a copy.
     Alone {
-        /// The position of the corruption.
+        /// The first corrupt position.
         lsn: Lsn,
-        /// The last index before the corruption.
+        /// The last intact index.
         after: Index,
     },
     /// The log begins after entries that the state machine lacks.
@@ -182,7 +177,7 @@ pub enum OpenError {
         /// The other segment.
         lsn: Lsn,
     },
-    /// There is no space for the segment that opening a log starts.
+    /// No space for a new segment.
     Full,
     /// The disk failed.
     Io(io::Error),

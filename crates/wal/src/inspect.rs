@@ -1,7 +1,4 @@
-//! Reads a log offline without changing it, even if it is corrupt or in use.
-//!
-//! Each segment is examined on its own. After corruption, the search continues with the next valid
-//! batch. Only recovery decides what a member may do with the contents.
+//! Reads a log without changing it, even if it is corrupt or in use.
 
 use jangada_entry::Header;
 use jangada_raft::{Configuration, HardState, Index, LogId};
@@ -16,7 +13,7 @@ use crate::segment::{HeaderFault, SegmentHeader};
 use crate::verify::{BatchCheck, Expected, check_entry, record_at, segment_header, verify};
 use crate::window::Window;
 
-/// A finding in a log. Findings follow the order of the files.
+/// A finding, reported in file order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Finding {
     /// The start of a segment.
@@ -27,8 +24,7 @@ pub enum Finding {
     Entry(EntryFinding),
     /// A corruption.
     Corruption(Corruption),
-    /// A corruption that no longer counts, because a later segment starts before it. It was
-    /// repaired, dropped or overwritten (§5.3).
+    /// A corruption that no longer counts, because a later segment starts before it.
     Dropped(Corruption),
     /// The end of a segment's batches.
     End {
@@ -49,22 +45,21 @@ pub enum Finding {
 pub struct SegmentFinding {
     /// The segment's number.
     pub number: u64,
-    /// The length of its file in bytes.
+    /// Its file's length.
     pub file_bytes: u64,
-    /// The member and cluster to which the log belongs.
+    /// The log's owner.
     pub identity: Identity,
     /// In force at its first batch.
     pub hard_state: HardState,
     /// The entry before its first; entries of earlier segments after it are dropped.
     pub start: LogId,
-    /// The offset at which the previous segment ends.
+    /// The previous segment's end offset.
     pub previous_end: u64,
     /// In force at `start`.
     pub configuration: Configuration,
-    /// The length of the current metadata in bytes.
+    /// The metadata's length.
     pub metadata_bytes: usize,
-    /// Whether durable entries may be lost without a known log ID. The member then neither votes
-    /// nor counts while this is the newest segment.
+    /// Whether durable entries with unknown log IDs may be lost.
     pub recovering: bool,
 }
 
@@ -73,7 +68,7 @@ pub struct SegmentFinding {
 pub struct BatchFinding {
     /// Its position.
     pub lsn: Lsn,
-    /// Its length on disk in bytes.
+    /// Its size on disk.
     pub bytes: u64,
     /// Its sequence number.
     pub sequence: u64,
@@ -81,59 +76,59 @@ pub struct BatchFinding {
     pub hard_state: HardState,
     /// The entry before its first.
     pub after: LogId,
-    /// Its number of entries.
+    /// Its entry count.
     pub entries: usize,
-    /// The length of its metadata in bytes, if it has any.
+    /// The metadata's length.
     pub metadata_bytes: Option<usize>,
-    /// Whether both header and trailer are valid. At least one is.
+    /// Whether both header and trailer are valid.
     pub mirrored: bool,
 }
 
-/// An entry, as listed by its batch and by its own header.
+/// An entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EntryFinding {
     /// Its log ID.
     pub log_id: LogId,
     /// Its position.
     pub lsn: Lsn,
-    /// Its length in bytes.
+    /// Its length.
     pub bytes: u32,
-    /// The number of its type.
+    /// Its type.
     pub kind: u8,
-    /// Its header, if the entry is valid and of a known type.
+    /// `None` if the entry is corrupt or of an unknown type.
     pub header: Option<Header>,
 }
 
 /// A corruption.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Corruption {
-    /// Neither copy of a segment header is valid.
+    /// Both header copies are corrupt.
     SegmentHeader {
         /// The segment.
         number: u64,
     },
-    /// The segment has a format version that this program does not know.
+    /// The format version is unknown.
     Format {
         /// The segment.
         number: u64,
         /// The format version.
         found: u32,
     },
-    /// A segment's file is shorter than its header says.
+    /// A segment's file is too short.
     Truncated {
-        /// The current end of the file.
+        /// Its current end.
         lsn: Lsn,
         /// Its original length.
         file_bytes: u64,
     },
-    /// No batch is valid in this range, though at least one was written there.
+    /// A written range has no valid batch.
     Batch {
-        /// The start of the range.
+        /// Its start.
         lsn: Lsn,
-        /// The end of the range, as an offset in the same segment.
+        /// Its end offset.
         until: u64,
     },
-    /// One of the two headers of a batch is corrupt.
+    /// A batch's header or trailer is corrupt.
     Mirror {
         /// The batch.
         lsn: Lsn,
@@ -154,8 +149,7 @@ pub enum End {
     Unwritten,
     /// The next segment continues here.
     Continued,
-    /// An incomplete batch. It was being written when the process or the power failed, or the log's
-    /// owner is writing it now.
+    /// A batch is incomplete: interrupted, or still being written.
     Torn,
 }
 
@@ -166,7 +160,7 @@ pub struct Totals {
     pub segments: u64,
     /// Batches.
     pub batches: u64,
-    /// Entries, including those that a later segment drops.
+    /// Entries, including dropped ones.
     pub entries: u64,
     /// The log's last entry.
     pub last: LogId,
@@ -174,15 +168,14 @@ pub struct Totals {
     pub corrupted: u64,
     /// Corruptions that a later segment drops.
     pub dropped: u64,
-    /// Whether the newest segment with a valid header says that the member must recover.
+    /// From the newest valid segment header.
     pub recovering: bool,
 }
 
 /// Calls `visit` with every finding.
 ///
 /// # Errors
-/// If there is no log, the directory belongs to another program, or the disk fails. An unreadable
-/// sector is corruption, and not an error.
+/// If there is no log, or the disk fails. An unreadable sector is a finding, not an error.
 pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Totals, OpenError> {
     let names = disk.list()?;
     crate::newest::check(&names)?;
@@ -228,15 +221,10 @@ pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Tota
     Ok(totals)
 }
 
-/// The segments' starts and the current position, which tell which corruptions count.
 struct Starts {
-    /// The segments with a valid header, oldest first.
     starts: Vec<(u64, Index)>,
-    /// The segment that is being read.
     number: u64,
-    /// The last entry before the current position.
     last: Index,
-    /// The last entry before the current batch.
     before: Index,
 }
 
@@ -360,7 +348,6 @@ fn inspect_segment<D: Disk>(
     Ok(())
 }
 
-/// The expectations for the next valid batch at or after `from`, from its own header.
 fn next_batch<F: File>(
     window: &mut Window<'_, F>,
     number: u64,
@@ -607,7 +594,7 @@ impl std::fmt::Display for Corruption {
 }
 
 impl Finding {
-    /// The index of the entry, when it is one.
+    /// The index, if this is an entry.
     #[must_use]
     pub fn index(&self) -> Option<Index> {
         match self {

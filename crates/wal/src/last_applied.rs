@@ -1,14 +1,12 @@
-//! The state machine's progress, which a log needs for its recovery.
+//! The state machine's progress.
 
 use jangada_raft::{Configuration, LogId};
 
-/// The state machine's durable progress. Applied entries are committed, so the log can do without
-/// them.
+/// The state machine's durable progress. The log can do without applied entries.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LastApplied {
     /// The last applied entry.
     pub applied: LogId,
-    /// The configuration in force there. Before any entry is applied, this is the configuration
-    /// with which the log was created.
+    /// The configuration in force there, or else the initial one.
     pub configuration: Configuration,
 }

@@ -1,15 +1,15 @@
-//! Definitions that all formats of the log share: sectors, LSNs, little-endian fields, file names.
+//! Sectors, LSNs and file names.
 
-/// The unit that a disk writes atomically. Batches start at a sector boundary, so a power failure
-/// during a write cannot corrupt durable bytes.
+/// Disks write a sector atomically. Batches are sector-aligned, so a torn write cannot corrupt
+/// durable bytes.
 pub(crate) const SECTOR: usize = 512;
 
-/// Log sequence number: a byte position in the log, as segment number and offset in its file.
+/// Log sequence number: a byte position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Lsn {
     /// The segment's number.
     pub segment: u64,
-    /// The offset in the segment's file, in bytes.
+    /// The offset in its file.
     pub offset: u64,
 }
 

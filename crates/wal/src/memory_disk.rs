@@ -1,5 +1,4 @@
-//! A disk in memory, for in-process members without storage, and for tests. Data lives as long as a
-//! handle to the disk. Every sync succeeds and does nothing.
+//! A disk in memory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,13 +14,13 @@ pub struct MemoryDisk {
     files: Arc<Mutex<BTreeMap<String, Contents>>>,
 }
 
-/// An open file in memory.
+/// An open file.
 #[derive(Clone, Debug)]
 pub struct MemoryFile {
     contents: Contents,
 }
 
-/// A poisoned value is consistent, because every change is one statement.
+/// Every change is one statement, so a poisoned value is consistent.
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -33,7 +32,7 @@ impl MemoryDisk {
         MemoryDisk::default()
     }
 
-    /// An independent copy of the directory, like a backup.
+    /// An independent copy.
     #[must_use]
     pub fn snapshot(&self) -> MemoryDisk {
         let copy = |contents: &Contents| Arc::new(Mutex::new(lock(contents).clone()));

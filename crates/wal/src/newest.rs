@@ -1,7 +1,6 @@
-//! Reveals that the newest segments were deleted, which the remaining ones cannot show.
+//! Detects that the newest segments were deleted.
 //!
-//! An empty file has the number of a durable segment in its name. The file may be missing or lag,
-//! so it needs no sync of its own.
+//! An empty file's name records a durable segment's number. It may lag, so it needs no sync.
 
 use std::io;
 
@@ -9,7 +8,6 @@ use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::layout::{newest_name, newest_number, segment_name, segment_number};
 
-/// Fails if the directory with these files once had a later segment.
 pub(crate) fn check(names: &[String]) -> Result<(), OpenError> {
     let highest = |of: fn(&str) -> Option<u64>| names.iter().filter_map(|name| of(name)).max();
     match (highest(segment_number), highest(newest_number)) {

@@ -1,46 +1,42 @@
-//! The identity of a log, and the sizes of its files.
+//! A log's identity and sizes.
 
-/// The largest setting for the size of a segment: 1 TiB. It is far above any useful size, and
-/// offsets within such a file cannot overflow.
+/// Keeps offsets from overflowing.
 const SEGMENT_BYTES_MAX: u64 = 1 << 40;
 
-/// The member and cluster to which a log belongs. Every segment contains it, so that a copied,
-/// mixed or wrongly mounted directory is detected.
+/// A log's owner. Every segment contains it, to detect mixed-up directories.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Identity {
     /// The cluster ID.
     pub cluster: u64,
-    /// The member ID ([`jangada_raft::NodeId`]'s number).
+    /// The member ID.
     pub member: u64,
-    /// Random number of this data directory, drawn when the log is created. A member that returns
-    /// with an empty disk has a new one, which its peers notice.
+    /// Drawn when the log is created, so that peers notice a member that returns with an empty
+    /// disk.
     pub incarnation: u64,
-    /// The Raft group to which the log belongs. Every entry contains it.
+    /// The Raft group.
     pub group: u64,
 }
 
 /// The log's sizes.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The size of the first segment in bytes, rounded up to sectors.
+    /// The first segment's size, rounded up to sectors.
     pub segment_bytes_min: u64,
-    /// Segments double up to this size in bytes.
+    /// Segments double up to this size.
     pub segment_bytes_max: u64,
-    /// How many segments are prepared in advance. The next roll uses one. With a second one, a full
-    /// disk is noticed before the log needs the space.
+    /// How many segments are prepared in advance. With two, a full disk is noticed early.
     pub spares: usize,
-    /// The source of salts and incarnations; `None` uses the operating system's random numbers. A
-    /// simulator passes a new seed at each opening, so that equal runs write equal bytes.
+    /// Seeds salts and incarnations in simulations, and must differ at each opening. `None` uses
+    /// the system's random numbers.
     pub seed: Option<u64>,
 }
 
 impl Default for Options {
     fn default() -> Options {
         Options {
-            // Small enough to be created inline within a few milliseconds.
+            // Small enough to create inline.
             segment_bytes_min: 1 << 20,
-            // Large enough for rare rolls, small enough for purging whole segments to free space
-            // soon.
+            // Rolls are rare, yet purging frees space soon.
             segment_bytes_max: 64 << 20,
             spares: 2,
             seed: None,
@@ -89,7 +85,7 @@ impl Entropy {
     }
 }
 
-/// The SplitMix64 generator (Steele, Lea, Flood, OOPSLA 2014).
+/// SplitMix64 (Steele et al., OOPSLA 2014).
 fn splitmix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;

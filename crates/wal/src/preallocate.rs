@@ -1,8 +1,7 @@
 //! Prepares segments in advance, so that no write waits for one.
 //!
-//! A prepared segment, new or reused, is filled with durable zeros. A sync then changes no
-//! metadata, which was measured to be 1.3 to 3 times faster. Recovery can also tell an unwritten
-//! sector from a corrupt one.
+//! They are filled with zeros, so a sync changes no metadata (1.3 to 3 times faster). Recovery can
+//! also tell unwritten sectors from corrupt ones.
 
 use std::io;
 
@@ -14,8 +13,7 @@ const FILL_BYTES: usize = 1 << 20;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// A job for a background thread. Call [`Preallocation::run`] with a handle to the log's disk, and
-/// pass the result to [`crate::Wal::prepared`].
+/// A job for a background thread. Pass its result to [`crate::Wal::prepared`].
 #[derive(Debug)]
 pub struct Preallocation {
     pub(crate) remove: Vec<String>,
@@ -32,7 +30,6 @@ pub(crate) struct Make {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SegmentSource {
     New,
-    /// A file of a released segment.
     Recycled,
 }
 
@@ -49,7 +46,7 @@ pub struct Prepared {
 }
 
 impl Preallocation {
-    /// Runs the job. This takes as long as the disk needs to write a segment.
+    /// Runs the job, which writes a whole segment.
     #[must_use]
     pub fn run<D: Disk>(self, disk: &D) -> Prepared {
         Prepared { result: self.try_run(disk).map_err(WalError::from) }
@@ -66,8 +63,6 @@ impl Preallocation {
         match make.run(disk) {
             Ok((spare, _)) => Ok(Some(spare)),
             Err(error) => {
-                // A partial file would use scarce space. If removing it fails, the next opening
-                // finds it.
                 let _ = disk.remove(&make.name);
                 Err(error)
             }
@@ -76,7 +71,6 @@ impl Preallocation {
 }
 
 impl Make {
-    /// Creates or opens the file, fills it with zeros, and makes both durable.
     pub(crate) fn run<D: Disk>(&self, disk: &D) -> io::Result<(Spare, D::File)> {
         let file = match self.origin {
             SegmentSource::New => disk.create(&self.name)?,

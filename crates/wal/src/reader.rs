@@ -1,9 +1,7 @@
-//! Reads the batches of a log, oldest first, and accepts those that the recovery table allows. It
-//! builds the log's in-memory state after a crash or corruption, and changes no file.
+//! Rebuilds a log's state from the batches that the recovery table accepts.
 //!
-//! Invariants: (1) The accepted entries are contiguous. (2) Lost entries are not needed, as the
-//! table and the applied index prove. Otherwise the log is marked as recovering, or opening fails.
-//! (3) A term or vote that was found anywhere is never taken back.
+//! Invariants: (1) The accepted entries are contiguous. (2) If needed entries are lost, the log is
+//! marked as recovering, or opening fails. (3) A term or vote found anywhere is never taken back.
 
 use std::ops::Range;
 
@@ -24,14 +22,12 @@ use crate::table::{Decision, Observed};
 use crate::verify::{BatchCheck, Expected, records, verify, was_begun};
 use crate::window::Window;
 
-/// Bounds the replacements that a repair holds in memory. Corruption usually affects a few sectors.
-/// Above this limit the log ends before it, and the member recovers by replication.
+/// Bounds the memory of a repair. Beyond it, the member recovers by replication.
 const FAULTY_BYTES_MAX: u64 = 64 << 20;
 
 struct Step {
     decision: Decision,
     check: BatchCheck,
-    /// The later segment with which the log continues, if the decision requires one.
     target: Option<usize>,
 }
 
@@ -39,7 +35,6 @@ enum Left {
     AtEnd,
     /// The rest of the segment does not count: the log continues with this opening.
     For(usize),
-    /// The rest of the log is lost.
     Lost,
 }
 
@@ -52,16 +47,12 @@ pub(crate) struct Reader<'a> {
     last_batch: Option<BatchHeader>,
     last_is_faulty: bool,
     faulty_bytes: u64,
-    /// The first corruption with known log IDs, and the entry before its batch.
     first_fault: Option<Lost>,
     sequence: u64,
     crc: u32,
-    /// Whether a segment has been entered, so that the state is the log's.
     entered: bool,
-    /// Whether entries between the log's end and the next segment's start are lost.
     hole: bool,
-    /// Whether the first batch of the newest segment was certainly durable: the segment is the only
-    /// one, or another one was about to follow.
+    /// Whether the newest segment's first batch was certainly durable.
     newest_is_begun: bool,
     report: Report,
 }
@@ -106,8 +97,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// The newest segment may have a name but no batch, and then does not count. The very first
-    /// segment always has one, because it gets its name only when it is complete.
+    /// Drops a newest segment without a batch. The first segment is always complete before it is
+    /// named.
     pub(crate) fn drop_unbegun<D: Disk>(
         &mut self,
         disk: &D,
@@ -148,7 +139,6 @@ impl<'a> Reader<'a> {
         OpenError::Corruption { lsn, after: after.index, durable_applied: self.progress.applied() }
     }
 
-    /// `next` is the segment that follows.
     fn step<F: File>(
         &self,
         window: &mut Window<'_, F>,
@@ -201,8 +191,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The first segment from `next` on that starts within the entries read so far. It drops all
-    /// entries after its start, and restates what was in force.
+    /// The first segment from `next` on that starts within the entries read so far.
     fn superseding(&self, next: Option<usize>) -> Option<usize> {
         let known = |header: &SegmentHeader| {
             self.entered
@@ -212,7 +201,6 @@ impl<'a> Reader<'a> {
         self.first_from(next?, known)
     }
 
-    /// The first segment from `next` on that starts within the applied entries.
     fn restating(&self, next: Option<usize>) -> Option<usize> {
         self.first_from(next?, |header| header.start.index <= self.progress.applied())
     }
@@ -286,13 +274,11 @@ impl<'a> Reader<'a> {
         Left::For(target)
     }
 
-    /// Enters a segment: its header is in force, and the log's entries after its start are dropped.
-    /// `forced` means that the reader skipped corruption, so the chain of CRCs is broken.
+    /// `forced` means that corruption was skipped, which breaks the CRC chain.
     fn enter(&mut self, header: &SegmentHeader, forced: bool) {
         let start = header.start;
         let chained = (header.sequence, header.previous_crc) == (self.sequence, self.crc);
-        // A segment started after a loss continues the log as it was readable then, whatever is
-        // readable now.
+        // A segment started after a loss continues the log as it was readable then.
         let follows = !self.entered || forced || chained || header.recovering;
         let known = self.state.term_at(start.index) == Some(start.term);
         if !self.hole && follows && known {
@@ -310,7 +296,7 @@ impl<'a> Reader<'a> {
         self.crc = header.previous_crc;
     }
 
-    /// Returns where the segment's batches end, and how it was left.
+    /// Also returns where the segment's batches end.
     fn walk_segment<F: File>(
         &mut self,
         window: &mut Window<'_, F>,
@@ -319,8 +305,7 @@ impl<'a> Reader<'a> {
     ) -> Result<(u64, Left), OpenError> {
         let next_header = next.and_then(|next| self.openings[next].header.as_ref());
         let limit = next_header.map_or(u64::MAX, |next| next.previous_end);
-        // With a lost header of the next segment, the end is unknown. Complete batches are
-        // accepted.
+        // If the next segment's header is lost, the end is unknown.
         let mut offset = header.opening_bytes();
         while offset < limit {
             let step = self.step(window, header, next, offset)?;
@@ -363,12 +348,11 @@ impl<'a> Reader<'a> {
         Ok((offset, Left::AtEnd))
     }
 
-    /// Continues with a later batch in `offsets`, if the state machine has all entries before it.
-    /// Returns its offset.
+    /// Skips to a batch whose predecessors are all applied. Returns its offset.
     ///
     /// The lost batches may hold metadata and configurations. So the batch must restate the
-    /// metadata, and the state machine's configuration must be in force before it. A member without
-    /// peers takes any batch, since it could not start otherwise.
+    /// metadata, and the state machine's configuration must be in force before it. A sole voter
+    /// takes any batch, since it could not start otherwise.
     fn skip_gap<F: File>(
         &mut self,
         decision: Decision,
@@ -414,7 +398,6 @@ impl<'a> Reader<'a> {
         configurations: Vec<(Index, Configuration)>,
         lsn: Lsn,
     ) -> Result<(), OpenError> {
-        // A valid batch that belongs here follows the entry before it.
         if list.after != self.state.last_log_id() {
             return Err(self.corruption(lsn));
         }
@@ -426,8 +409,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Some entries of the accepted batch are corrupt, with known log IDs. The log begins after
-    /// those that the state machine has applied, because they are not needed.
+    /// Applied corrupt entries are purged, and the others await repair.
     fn keep_faulty(&mut self, bad: &[LogId], lsn: Lsn) {
         let applied = self.progress.applied();
         let (held, missing) = bad.split_at(bad.partition_point(|entry| entry.index <= applied));
@@ -440,7 +422,6 @@ impl<'a> Reader<'a> {
         self.last_is_faulty = true;
     }
 
-    /// The batch's entries are lost, but applied: the log begins after them.
     fn purge_through(
         &mut self,
         list: &BatchHeader,
@@ -463,16 +444,13 @@ impl<'a> Reader<'a> {
         self.report.purged = Some(PurgedCorruption { lsn, base: self.state.base });
     }
 
-    /// The rest of the opening at `at`, from the corruption on, and all later ones are lost. The
-    /// log ends before the corruption, and is marked. Term, vote and metadata are the newest that
-    /// are found anywhere.
+    /// Ends the log before the corruption. Keeps the newest term, vote and metadata found anywhere.
     fn lose<D: Disk>(&mut self, disk: &D, at: usize) -> Result<(), OpenError> {
         let Lost { lsn, .. } = self.report.lost.expect("the loss has been noted");
         let Some(last_applied) = self.progress.last_applied() else {
             return Err(self.corruption(lsn));
         };
         if !self.entered {
-            // The log's start is unknown, but the state machine has the earlier entries.
             self.state.reset(last_applied.applied, last_applied.configuration.clone());
             let applied = HardState { term: last_applied.applied.term, vote: None };
             self.state.hard_state = higher(self.state.hard_state, applied);
@@ -481,7 +459,7 @@ impl<'a> Reader<'a> {
         self.report.lost = Some(Lost { lsn, after: self.state.last_log_id() });
         self.state.recovering = true;
         for (later, opening) in self.openings[at..].iter().enumerate() {
-            // Sequence numbers are used again after a loss, so a later segment is always newer.
+            // Sequence numbers are reused after a loss, so a later segment always wins.
             let mut sequence = if later == 0 { self.sequence } else { 0 };
             let header = opening.header.as_ref();
             if let Some(header) = header {
@@ -501,18 +479,15 @@ impl<'a> Reader<'a> {
                 }
             });
         }
-        // A vote of this term may be lost. Recording a vote for this member itself, which does not
-        // campaign in this term, keeps it from voting for any other.
+        // This term's vote may be lost. Voting for itself keeps the member from voting for another.
         self.state.hard_state.vote.get_or_insert(NodeId(self.identity.member));
         Ok(())
     }
 
-    /// Rejects a log with lost entries that cannot be recovered.
     fn check_what_is_missing(&self) -> Result<(), OpenError> {
         let applied = self.progress.applied();
         let base = self.state.base.index;
-        // A state machine without entries next to a purged log has been lost. It receives another
-        // member's state; the log is complete.
+        // An empty state machine next to a purged log was lost, and will receive a snapshot.
         let machine_is_lost = self.progress.last_applied().is_some() && applied == Index(0);
         if applied < base && !machine_is_lost {
             return Err(OpenError::Missing { base, durable_applied: applied });
@@ -528,7 +503,6 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Whether this member is the only voter of every known configuration.
     fn is_alone(&self, machines: &Configuration) -> bool {
         let stated = self.openings.iter().filter_map(|opening| opening.header.as_ref());
         let configurations = stated
@@ -562,7 +536,6 @@ fn bytes_of(list: &BatchHeader, entries: &[LogId]) -> u64 {
     entries.iter().map(|log_id| u64::from(list.entries[at(log_id)].length)).sum()
 }
 
-/// The later hard state; for equal terms, the one with a vote.
 fn higher(one: HardState, other: HardState) -> HardState {
     let votes = one.term == other.term && one.vote.is_none();
     let newer = one.term < other.term || votes;

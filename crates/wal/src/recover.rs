@@ -1,4 +1,4 @@
-//! Determines the contents of a log after a crash, without changing any file.
+//! Recovers a log without changing any file.
 
 use std::collections::BTreeSet;
 
@@ -17,48 +17,46 @@ use crate::state::LogState;
 use crate::verify::segment_header;
 use crate::window::Window;
 
-/// The contents of a log when it was opened.
+/// A log's contents at opening.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovered {
-    /// The member and cluster to which the log belongs.
+    /// The log's owner.
     pub identity: Identity,
     /// The durable term and vote.
     pub hard_state: HardState,
-    /// The newest metadata; empty if none was ever written.
+    /// The newest metadata, or empty.
     pub metadata: Bytes,
-    /// In force at the end of the log (§6: as soon as it is appended).
+    /// In force at the log's end (§6).
     pub configuration: Configuration,
-    /// In force at the start of the log.
+    /// In force at the log's start.
     pub base_configuration: Configuration,
-    /// The configurations of the log's entries, by index.
+    /// The configuration entries.
     pub configurations: Vec<(Index, Configuration)>,
-    /// The log IDs of the entries; `prev` is the entry before the first retained one.
+    /// The entries' log IDs.
     pub range: LogIdRange,
-    /// The entries with corrupt payloads but known log IDs. [`crate::Wal::repair`] replaces them
-    /// with copies from other members.
+    /// Corrupt entries that await [`crate::Wal::repair`].
     pub faulty: Vec<LogId>,
-    /// Durable entries may be lost without a known log ID, since this start or an earlier one. The
-    /// member neither votes nor counts until it again holds the entries of a leader. Then it calls
-    /// [`crate::Wal::end_recovering`].
+    /// Durable entries with unknown log IDs may be lost. The member neither votes nor counts until
+    /// it holds a leader's entries and calls [`crate::Wal::end_recovering`].
     pub recovering: bool,
-    /// The findings of the recovery.
+    /// The recovery's findings.
     pub report: Report,
 }
 
-/// The findings of a recovery, in addition to the log's contents.
+/// A recovery's findings.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
-    /// The position of a torn write, which was never durable.
+    /// A torn write, which was never durable.
     pub torn: Option<Lsn>,
-    /// Corruption in entries that the state machine does not need. The log begins after them.
+    /// Corruption in applied entries, which were purged.
     pub purged: Option<PurgedCorruption>,
-    /// Corruption that lost entries without a known log ID. The log ends before them.
+    /// The log ends before this corruption.
     pub lost: Option<Lost>,
     /// The number of corrupt entries with known log IDs.
     pub faulty: u64,
-    /// The state machine was ahead of the log, which was reset to start after this entry.
+    /// The log was reset to start after this entry, because the state machine was ahead.
     pub reset: Option<LogId>,
-    /// The number of complete batches with one corrupt copy of their header.
+    /// Batches with one corrupt header copy.
     pub repaired: u64,
 }
 
@@ -73,18 +71,18 @@ impl Report {
 /// Corruption in purged entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PurgedCorruption {
-    /// The position of the last corruption.
+    /// The last corrupt position.
     pub lsn: Lsn,
-    /// The log's new base, the entry before its first.
+    /// The log's new base.
     pub base: LogId,
 }
 
-/// Corruption that lost entries without a known log ID.
+/// Corruption that lost entries with unknown log IDs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Lost {
     /// Its position.
     pub lsn: Lsn,
-    /// The last entry before it, which is now the log's last.
+    /// The log's new last entry.
     pub after: LogId,
 }
 
@@ -143,18 +141,14 @@ impl std::fmt::Display for Report {
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentLocation {
     pub(crate) number: u64,
-    /// The entry before its first; [`SegmentLocation::NOWHERE`] if none of its entries count.
     pub(crate) start: LogId,
-    /// The end of its last batch.
     pub(crate) end: u64,
 }
 
 impl SegmentLocation {
-    /// The start of a segment without entries that count. The segment stays, so that the segment
-    /// numbers have no gap, until all earlier ones are released.
+    /// Marks a segment that stays only to avoid a gap in the numbers.
     const NOWHERE: LogId = LogId { index: Index(u64::MAX), term: jangada_raft::Term(0) };
 
-    /// A segment without entries that count.
     pub(crate) fn void(number: u64) -> SegmentLocation {
         SegmentLocation { number, start: SegmentLocation::NOWHERE, end: 0 }
     }
@@ -164,19 +158,13 @@ impl SegmentLocation {
 pub(crate) struct Survey {
     pub(crate) identity: Identity,
     pub(crate) state: LogState,
-    /// The segments in use, oldest first; at least one.
     pub(crate) segments: Vec<SegmentLocation>,
-    /// The newest segment's number, and its header if that is valid.
     pub(crate) newest: Opening,
-    /// Whether the newest batch is partly corrupt, so that it cannot be copied.
     pub(crate) last_is_faulty: bool,
-    /// The newest accepted batch, if it is the log's last. Later records state that all other
-    /// batches are durable.
+    /// The log's last batch, if accepted. All earlier ones are known to be durable.
     pub(crate) last_batch: Option<BatchHeader>,
-    /// The sequence number and the previous CRC for the next batch.
     pub(crate) sequence: u64,
     pub(crate) crc: u32,
-    /// Files that do not count: left over from a purge, or never started.
     pub(crate) leftovers: Vec<String>,
     pub(crate) spare_number: u64,
     pub(crate) report: Report,
@@ -185,10 +173,8 @@ pub(crate) struct Survey {
 /// Two segment headers, and a batch's header and trailer.
 pub(crate) const SEGMENT_BYTES_LEAST: u64 = 4 * SECTOR as u64;
 
-/// File names that only an etcd data directory has.
 const FOREIGN: [&str; 3] = ["member", "snap", "wal"];
 
-/// Fails if the directory belongs to another program.
 pub(crate) fn segment_numbers(names: &[String]) -> Result<BTreeSet<u64>, OpenError> {
     let numbers: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     let is_foreign = |name: &&String| FOREIGN.contains(&name.as_str()) || name.ends_with(".wal");
@@ -198,12 +184,11 @@ pub(crate) fn segment_numbers(names: &[String]) -> Result<BTreeSet<u64>, OpenErr
     }
 }
 
-/// The state machine's progress, as far as the caller knows it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Progress<'a> {
-    /// Its durable applied index. Lost entries after it are an error.
+    /// Lost entries after it are an error.
     Index(Index),
-    /// Index, term and configuration. Lost entries after it are recovered from the other members.
+    /// Lost entries after it are recovered from peers.
     LastApplied(&'a LastApplied),
 }
 
@@ -242,8 +227,7 @@ pub(crate) fn survey<D: Disk>(disk: &D, progress: Progress<'_>) -> Result<Survey
     Ok(reader.finish(leftovers, spare_number))
 }
 
-/// The newest segment numbers without a gap. Segments before a gap are left over from a purge. If
-/// not, the log's base is above the state machine's applied index, which is rejected later.
+/// The newest gapless run. Earlier segments are purge leftovers, or else opening fails later.
 fn run_of(numbers: &BTreeSet<u64>) -> Vec<u64> {
     let mut run: Vec<u64> = Vec::new();
     for number in numbers.iter().rev() {
@@ -259,7 +243,6 @@ fn run_of(numbers: &BTreeSet<u64>) -> Vec<u64> {
 #[derive(Debug)]
 pub(crate) struct Opening {
     pub(crate) number: u64,
-    /// `None` if neither copy is valid, or the header belongs to another segment.
     pub(crate) header: Option<SegmentHeader>,
 }
 

@@ -1,4 +1,4 @@
-//! The binary format of a segment header.
+//! The segment header format.
 
 use bytes::Bytes;
 use jangada_entry::{
@@ -10,12 +10,10 @@ use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, Term};
 use crate::layout::{SECTOR, put_u32, put_u64, sectors, u32_at, u64_at};
 use crate::options::Identity;
 
-/// The most bytes of metadata. It contains the peers' incarnations, 16 bytes each, and every
-/// segment header has it twice.
+/// The largest metadata. Every segment header holds it twice.
 pub const METADATA_BYTES_MAX: usize = 16 << 10;
 
-/// The newest version of the format. Higher versions are rejected. A header without the features of
-/// version 2 is written as version 1, so that each header has a single encoding.
+/// The newest version. A header is written in the lowest version that can express it.
 pub(crate) const FORMAT_VERSION: u32 = 2;
 
 const MAGIC: [u8; 8] = *b"jangada\0";
@@ -28,50 +26,36 @@ const CONFIGURATION_BYTES_MAX: usize = 12
     + 4 * 8 * CONFIGURATION_MEMBERS_MAX
     + CONFIGURATION_MEMBERS_MAX * (10 + MEMBER_ADDRESSES_MAX * (2 + ADDRESS_BYTES_MAX));
 
-/// The fixed fields, a full configuration and full metadata.
 const HEADER_BYTES_MAX: usize = FIXED_BYTES + CONFIGURATION_BYTES_MAX + METADATA_BYTES_MAX;
 
 pub(crate) const HEADER_SECTORS_MAX: u64 = HEADER_BYTES_MAX.div_ceil(SECTOR) as u64;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentHeader {
-    /// Random number that every batch of the segment repeats.
     pub(crate) salt: u64,
     pub(crate) number: u64,
     pub(crate) identity: Identity,
-    /// In force at the segment's first batch.
     pub(crate) hard_state: HardState,
-    /// The entry after which the segment's entries follow. Later entries of earlier segments are
-    /// dropped.
+    /// The entry before its first. Earlier segments' entries after it are dropped.
     pub(crate) start: LogId,
-    /// Where the previous segment ends: its bytes from this offset on are ignored.
+    /// The previous segment is ignored from this offset on.
     pub(crate) previous_end: u64,
-    /// The sequence number of the segment's first batch.
     pub(crate) sequence: u64,
-    /// The CRC of the batch before the first.
     pub(crate) previous_crc: u32,
-    /// The length of the file, all of which was durable before the segment was started. A shorter
-    /// file has lost data.
+    /// The file's durable length. A shorter file has lost data.
     pub(crate) capacity: u64,
-    /// In force as of `start`.
     pub(crate) configuration: Configuration,
-    /// In force at the segment's first batch.
     pub(crate) metadata: Bytes,
-    /// Durable entries may be lost without a known log ID. In force until a later segment says
-    /// otherwise.
     pub(crate) recovering: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HeaderFault {
-    /// Not a header, or a corrupt one.
     Bad,
-    /// A valid header of another format version.
     Format(u32),
 }
 
 impl SegmentHeader {
-    /// A single copy of the header, without padding.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let configuration = encode_configuration(&self.configuration);
         assert!(self.metadata.len() <= METADATA_BYTES_MAX, "metadata is checked before");
@@ -105,7 +89,6 @@ impl SegmentHeader {
         bytes
     }
 
-    /// The lowest format version that can express this header.
     fn version(&self) -> u32 {
         let Configuration { pending_voters, addresses, forced, .. } = &self.configuration;
         let is_plain =
@@ -113,7 +96,6 @@ impl SegmentHeader {
         if is_plain { 1 } else { FORMAT_VERSION }
     }
 
-    /// The start of a segment: the header twice, each copy in sectors of its own.
     pub(crate) fn opening(&self) -> Vec<u8> {
         let mut bytes = self.encode();
         bytes.resize(usize::try_from(sectors(bytes.len() as u64)).expect("it is bounded"), 0);
@@ -127,7 +109,6 @@ impl SegmentHeader {
         2 * sectors((FIXED_BYTES + configuration + self.metadata.len()) as u64)
     }
 
-    /// The size of the header that starts with `sector`; `None` if none does.
     pub(crate) fn peek(sector: &[u8]) -> Option<usize> {
         if sector[..8] != MAGIC {
             return None;
@@ -136,7 +117,6 @@ impl SegmentHeader {
         (FIXED_BYTES..=HEADER_BYTES_MAX).contains(&length).then_some(length)
     }
 
-    /// Decodes a header of the size that [`SegmentHeader::peek`] returned.
     pub(crate) fn decode(bytes: &[u8]) -> Result<SegmentHeader, HeaderFault> {
         if bytes.len() < FIXED_BYTES || u32_at(bytes, 8) != crc32c::crc32c(&bytes[12..]) {
             return Err(HeaderFault::Bad);
@@ -182,7 +162,7 @@ impl SegmentHeader {
     }
 }
 
-/// Whether all unused bits are zero. Otherwise a newer format may have given them a meaning.
+/// Unused bits must be zero, since a newer format may use them.
 fn is_canonical(bytes: &[u8]) -> bool {
     let flags = u32_at(bytes, 20);
     let vote = flags & VOTE != 0 || u64_at(bytes, 80) == 0;

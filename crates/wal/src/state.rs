@@ -1,4 +1,4 @@
-//! The in-memory state of the log. It has one item per batch and one per term, but none per entry.
+//! The log's in-memory state, which holds nothing per entry.
 
 use std::collections::VecDeque;
 
@@ -9,12 +9,11 @@ use crate::batch::BatchHeader;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct BatchLocation {
-    /// The first entry of the batch, even if the log no longer has it.
+    /// May already be purged.
     pub(crate) first: Index,
-    /// The last entry of the batch that is still in the log.
+    /// The last entry that was not dropped.
     pub(crate) last: Index,
     pub(crate) segment: u64,
-    /// The offset of a valid copy of the batch header.
     pub(crate) list_at: u64,
     pub(crate) header_bytes: u32,
     pub(crate) entries_at: u64,
@@ -25,7 +24,6 @@ pub(crate) struct BatchLocation {
 pub(crate) struct LogState {
     pub(crate) base: LogId,
     pub(crate) last: Index,
-    /// Where terms start after the base.
     term_starts: VecDeque<TermStart>,
     pub(crate) batches: VecDeque<BatchLocation>,
     base_configuration: Configuration,
@@ -33,7 +31,6 @@ pub(crate) struct LogState {
     faulty: VecDeque<Index>,
     pub(crate) hard_state: HardState,
     pub(crate) metadata: Bytes,
-    /// Durable entries may be lost without a known log ID.
     pub(crate) recovering: bool,
 }
 
@@ -68,7 +65,7 @@ impl LogState {
         self.faulty.clear();
     }
 
-    /// Must be called in the order of the entries.
+    /// Must be called in index order.
     pub(crate) fn keep_faulty(&mut self, bad: &[LogId]) {
         self.faulty.extend(bad.iter().map(|log_id| log_id.index));
     }
@@ -81,7 +78,6 @@ impl LogState {
         self.faulty.get(self.faulty.partition_point(|index| *index < from)).copied()
     }
 
-    /// Covers the base, too; `None` outside the log.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base.index {
             return Some(self.base.term);
@@ -93,12 +89,10 @@ impl LogState {
         Some(self.term_starts[after - 1].term)
     }
 
-    /// The base counts, too.
     pub(crate) fn holds(&self, log_id: LogId) -> bool {
         self.term_at(log_id.index) == Some(log_id.term)
     }
 
-    /// `index` must be in the log or be the base.
     pub(crate) fn log_id_at(&self, index: Index) -> LogId {
         let term = self.term_at(index).expect("the index lies within the log");
         LogId { index, term }
@@ -108,7 +102,6 @@ impl LogState {
         self.log_id_at(self.last)
     }
 
-    /// The configuration in force once the log has the entry at `index` (§6).
     pub(crate) fn configuration_at(&self, index: Index) -> &Configuration {
         let after = self.configurations.partition_point(|(at, _)| *at <= index);
         match after.checked_sub(1) {
@@ -137,7 +130,6 @@ impl LogState {
         }
     }
 
-    /// `list_at` is the offset of a valid copy of the batch's header.
     pub(crate) fn append(
         &mut self,
         header: &BatchHeader,
@@ -175,7 +167,6 @@ impl LogState {
         self.configurations.extend(configurations);
     }
 
-    /// Purges the entries up to `base`, which must be in the log.
     pub(crate) fn advance_base(&mut self, base: LogId) {
         assert!(self.term_at(base.index) == Some(base.term), "the new base lies within the log");
         self.base_configuration = self.configuration_at(base.index).clone();

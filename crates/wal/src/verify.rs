@@ -1,5 +1,4 @@
-//! Examines the position where a batch is expected, and reports what is there. `table.rs` decides
-//! what follows.
+//! Examines a batch for the recovery table.
 
 use jangada_entry::{EntryError, HEADER_BYTES, Header, decode_configuration};
 use jangada_raft::{Configuration, Index, LogId};
@@ -10,7 +9,6 @@ use crate::layout::{Lsn, SECTOR, sectors, u32_at};
 use crate::segment::{HEADER_SECTORS_MAX, HeaderFault, SegmentHeader};
 use crate::window::Window;
 
-/// What a batch must contain to belong to its position.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expected {
     pub(crate) salt: u64,
@@ -18,7 +16,6 @@ pub(crate) struct Expected {
     pub(crate) sequence: u64,
     pub(crate) previous_crc: u32,
     pub(crate) group: u64,
-    /// Where the segment's batches end.
     pub(crate) limit: u64,
 }
 
@@ -26,31 +23,25 @@ pub(crate) struct Expected {
 pub(crate) struct BatchCheck {
     pub(crate) header_good: bool,
     pub(crate) trailer_good: bool,
-    /// A valid copy of the header, if there is one, and its offset.
     pub(crate) list: Option<(BatchHeader, u64)>,
     pub(crate) entries: EntryChecks,
     pub(crate) blank: bool,
-    /// A later batch of the same segment states that this position was durable, or the file has
-    /// become shorter.
+    /// A later batch states that this position was durable, or the file has shrunk.
     pub(crate) stated: bool,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct EntryChecks {
     pub(crate) bad: Vec<LogId>,
-    /// Whether a corrupt entry is a configuration.
     pub(crate) configuration_bad: bool,
-    /// A valid entry that this version does not understand, with the number of its type.
     pub(crate) unknown: Option<(Index, u8)>,
     pub(crate) configurations: Vec<(Index, Configuration)>,
-    /// Whether a whole sector of a corrupt entry is zeros.
     blank: bool,
 }
 
 pub(crate) enum Found {
     Good(Header),
     Bad,
-    /// Valid, but of a type that this version does not know.
     Unknown(u8),
 }
 
@@ -77,13 +68,11 @@ impl Expected {
     }
 }
 
-/// The valid batch header at `offset`, whether or not it belongs there.
 pub(crate) fn record_at<F: File>(window: &mut Window<'_, F>, offset: u64) -> Option<BatchHeader> {
     let bytes = BatchHeader::peek(window.sector(offset)?)?;
     BatchHeader::decode(window.bytes(offset, bytes as u64)?)
 }
 
-/// The segment header at the start of the file, from either copy.
 pub(crate) fn segment_header<F: File>(
     window: &mut Window<'_, F>,
 ) -> Result<SegmentHeader, HeaderFault> {
@@ -133,8 +122,7 @@ pub(crate) fn verify<F: File>(
     BatchCheck { header_good: false, trailer_good: true, list, entries, blank, stated }
 }
 
-/// Searches the rest of the file for the trailer of the expected batch, and for a later batch that
-/// states that this position was durable.
+/// Returns the expected trailer, and whether a later batch states that this position was durable.
 fn scan<F: File>(
     window: &mut Window<'_, F>,
     expected: &Expected,
@@ -161,8 +149,7 @@ fn scan<F: File>(
     (trailer, false)
 }
 
-/// Visits every valid header and trailer of a batch in the segment's file that is at its own
-/// position. If the segment's salt is known, they must have it.
+/// Visits every valid batch header and trailer that is at its own position.
 pub(crate) fn records<F: File>(
     window: &mut Window<'_, F>,
     number: u64,
@@ -182,11 +169,10 @@ pub(crate) fn records<F: File>(
     }
 }
 
-/// Whether a segment with a lost header was ever started, so that the loss is corruption.
+/// Whether a segment without a valid header was ever started.
 ///
-/// A power failure during a roll may leave the first batch without the header. Then a sector of the
-/// header is still zeros, and no record in the file states that the first batch was durable.
-/// Otherwise, a batch with the segment's number shows that there was a header.
+/// A power failure during a roll may persist the first batch but leave a header sector blank. Such
+/// a segment counts only if a record states that the batch was durable.
 pub(crate) fn was_begun<F: File>(window: &mut Window<'_, F>, number: u64) -> bool {
     let header_bytes = window.sector(0).and_then(SegmentHeader::peek).unwrap_or(SECTOR);
     let header_torn =
@@ -254,7 +240,7 @@ pub(crate) fn check_entry(bytes: &[u8], summary: &Summary, index: Index, group: 
     let header = match Header::decode(bytes) {
         Ok(header) => header,
         Err(EntryError::Kind(kind)) => return Found::Unknown(kind),
-        // Its checksum is valid, so this is not corruption: a later version wrote it.
+        // The checksum is valid, so a later version wrote it.
         Err(EntryError::Reserved) => return Found::Unknown(summary.kind),
         Err(_) => return Found::Bad,
     };

@@ -1,4 +1,4 @@
-//! The log's API: open, append, read, purge.
+//! The log's API.
 
 mod purge;
 mod read;
@@ -32,34 +32,29 @@ pub use self::reset::LogReset;
 use self::roll::{Beginning, Setting};
 use self::spares::is_spare;
 
-/// Fills the last sector of a header or of a batch's entries.
 static PADDING: [u8; SECTOR] = [0; SECTOR];
 
-/// One write to the log, which one sync makes durable.
+/// One write to the log.
 #[derive(Clone, Debug)]
 pub struct Batch<'a> {
     /// The current term and vote.
     pub hard_state: HardState,
-    /// The member's metadata, opaque to the log, if it changes. At most [`METADATA_BYTES_MAX`]
-    /// bytes.
+    /// New metadata, at most [`METADATA_BYTES_MAX`] bytes.
     pub metadata: Option<Bytes>,
-    /// Drop every entry after this index, then append the new ones. The log's last index to drop
-    /// nothing.
+    /// Entries after this index are dropped first.
     pub after: Index,
-    /// The new entries, contiguous from `after`.
+    /// Contiguous from `after`.
     pub entries: &'a [Entry],
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Pending {
     Nothing,
-    /// Contents of the active segment.
     Contents,
-    /// The same, and the segment's file name.
     ContentsAndName,
 }
 
-/// The write-ahead log. One process owns it, and one thread calls it.
+/// The write-ahead log.
 #[derive(Debug)]
 pub struct Wal<D: Disk> {
     disk: D,
@@ -67,42 +62,36 @@ pub struct Wal<D: Disk> {
     entropy: Entropy,
     identity: Identity,
     state: LogState,
-    /// The segments in use, oldest first; the last one is active.
     segments: Vec<SegmentLocation>,
     file: D::File,
     salt: u64,
-    /// The length of the active segment's file.
     capacity: u64,
-    /// The sequence number and the previous CRC for the next batch.
     sequence: u64,
     crc: u32,
     pending: Pending,
     poisoned: bool,
     segment_bytes: u64,
     spares: Vec<Spare>,
-    /// Released files, which can become spares or be removed.
     recycled: Vec<String>,
     preparing: bool,
-    /// Counts down to the next attempt to make a spare after a lack of space; otherwise 0.
+    /// Delays the next spare after a lack of space.
     batches_until_retry: u32,
     spare_number: u64,
-    /// The segment that [`Wal::record_newest`] has last recorded.
     recorded: u64,
-    /// Whether the last attempt to make a segment found no space.
+    /// The last attempt to make a segment found no space.
     short: bool,
-    /// Whether the last write that needed a segment got none. It may have needed a larger one than
-    /// the spares.
+    /// The last write that needed a segment got none.
     starved: bool,
-    /// Replacements for corrupt entries, until all have arrived.
+    /// Replacements, held until all have arrived.
     repaired: BTreeMap<Index, Entry>,
 }
 
-/// Whether the disk has space for the log to grow.
+/// Whether the log can grow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Space {
     /// There is enough space.
     Plenty,
-    /// The next segments could not be made. The remaining ones are reserved for essential batches.
+    /// The remaining segments are reserved for essential batches.
     Reserve,
 }
 
@@ -111,25 +100,23 @@ pub enum Space {
 pub enum Weight {
     /// Rejected when only the reserve is left.
     Ordinary,
-    /// Needed to free space, or to stay in the cluster meanwhile: term and vote, a no-op, a
-    /// configuration, a compaction, a deletion, an alarm.
+    /// Needed to free space or to stay in the cluster, such as a vote or a compaction.
     Essential,
 }
 
 impl<D: Disk> Wal<D> {
-    /// Whether the directory contains a log, valid or not.
+    /// Whether there is a log, valid or not.
     ///
     /// # Errors
-    /// If the directory belongs to another program, or the disk fails.
+    /// If the directory is foreign, or the disk fails.
     pub fn exists(disk: &D) -> Result<bool, OpenError> {
         Ok(!segment_numbers(&disk.list()?)?.is_empty())
     }
 
-    /// Creates an empty log, which is durable on return. An `identity` with incarnation 0 gets a
-    /// random one.
+    /// Durably creates an empty log. Incarnation 0 is replaced by a random one.
     ///
     /// # Errors
-    /// If there is a log already, the directory belongs to another program, or the disk fails.
+    /// If a log exists, the directory is foreign, or the disk fails.
     pub fn create(
         disk: D,
         options: Options,
@@ -170,15 +157,13 @@ impl<D: Disk> Wal<D> {
         Ok((wal, recovered))
     }
 
-    /// Opens the log of a single member, or when only the applied index of its state machine is
-    /// known. Checks the whole log before it changes any file. It then starts a segment with a copy
-    /// of the last batch, which is durable on return.
+    /// Opens a log, checking all of it before changing any file. The last batch is durable on
+    /// return.
     ///
-    /// Corrupt entries up to the state machine's `durable_applied` are purged; later ones are an
-    /// error.
+    /// Corrupt entries up to `durable_applied` are purged. Later ones are an error.
     ///
     /// # Errors
-    /// An error that says what is wrong with the log.
+    /// If the log is unusable.
     pub fn open(
         disk: D,
         options: Options,
@@ -189,20 +174,16 @@ impl<D: Disk> Wal<D> {
         Wal::open_surveyed(disk, options, survey, None)
     }
 
-    /// Opens the log of a cluster member, together with its state machine. Like [`Wal::open`], with
-    /// two differences.
+    /// Like [`Wal::open`], for a member whose peers can replace corrupt entries.
     ///
-    /// The other members can replace corrupt entries that the state machine lacks. If their log IDs
-    /// are known, they stay in the log and are [`Recovered::faulty`]. Otherwise the log ends before
-    /// them, and is durably marked as [`Recovered::recovering`].
+    /// Corrupt entries that the state machine lacks become [`Recovered::faulty`] if their log IDs
+    /// are known. Otherwise the log ends before them and is [`Recovered::recovering`].
     ///
-    /// A crash between a snapshot installation and [`Wal::reset_to_snapshot`] leaves a state
-    /// machine that is ahead of the log. The log is then reset to start after the last applied
-    /// entry.
+    /// Resets the log if the state machine is ahead, as after a crash before
+    /// [`Wal::reset_to_snapshot`].
     ///
     /// # Errors
-    /// An error that says what is wrong with the log: [`OpenError::Alone`] if entries are lost and
-    /// this member is the only voter.
+    /// If the log is unusable, or a sole voter has lost entries ([`OpenError::Alone`]).
     pub fn open_with_progress(
         disk: D,
         options: Options,
@@ -231,11 +212,10 @@ impl<D: Disk> Wal<D> {
             previous_crc: crc,
         };
         if last_is_faulty {
-            // It cannot be copied, so its remaining bytes must be durable where they are.
+            // It cannot be copied, so it must be durable in place.
             disk.open(&segment_name(newest.number))?.sync()?;
         }
-        // A state machine that ends before the log's start has lost its state. The log is then all
-        // there is.
+        // A state machine that ends before the log's start has lost its state.
         let lost = |last_applied: &&LastApplied| last_applied.applied.index < state.base.index;
         let ahead = last_applied.filter(|m| !state.holds(m.applied) && !lost(m));
         let beginning = match (ahead, last_batch, &newest.header) {
@@ -248,7 +228,7 @@ impl<D: Disk> Wal<D> {
                 report.reset = Some(*applied);
                 behind(*applied)
             }
-            // The newest segment contains only this batch, so a copy replaces it.
+            // The segment holds only this batch, so a copy replaces it.
             (None, Some(last), Some(newest)) if last.lsn.offset == newest.opening_bytes() => {
                 entries = copy_of(&disk, &state, &last)?;
                 segments.pop();
@@ -274,7 +254,7 @@ impl<D: Disk> Wal<D> {
             (None, None, _) => behind(state.last_log_id()),
         };
         if leftovers.contains(&segment_name(beginning.number + 1)) {
-            // The log now ends with a lower number, and the dropped segment is not missing.
+            // The dropped segment must not count as missing.
             crate::newest::forget(&disk)?;
         }
         report.faulty = state.faulty().len() as u64;
@@ -304,7 +284,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Writes a batch and makes it durable: [`Wal::write`] and [`Wal::sync`].
+    /// [`Wal::write`], then [`Wal::sync`].
     ///
     /// # Errors
     /// Those of the two.
@@ -312,26 +292,23 @@ impl<D: Disk> Wal<D> {
         self.append_as(Weight::Essential, batch)
     }
 
-    /// Like [`Wal::append`], but an ordinary batch does not use the reserve.
+    /// [`Wal::write_as`], then [`Wal::sync`].
     ///
     /// # Errors
-    /// Those of [`Wal::write_as`] and [`Wal::sync`].
+    /// Those of the two.
     pub fn append_as(&mut self, weight: Weight, batch: &Batch<'_>) -> Result<(), WalError> {
         self.write_as(weight, batch)?;
         self.sync()
     }
 
-    /// Writes a batch. It is durable once [`Wal::sync`] has returned.
+    /// Writes a batch without syncing it.
     ///
     /// # Errors
-    /// [`WalError::Full`], [`WalError::MetadataTooLarge`] and [`WalError::BatchTooLarge`] leave the
-    /// log unchanged. On a file system without in-place writes, space may run out at the very end.
-    /// The batch may then exist after a restart, like any unacknowledged one. After
-    /// [`WalError::Io`], the log is unusable.
+    /// [`WalError::Io`] poisons the log. Other errors leave it unchanged, though on a full
+    /// copy-on-write file system the batch may reappear after a restart.
     ///
     /// # Panics
-    /// If the previous batch is not durable yet (log invariant 1), the entries do not follow
-    /// `after` (2), or term or vote go back (3).
+    /// If the batch violates log invariant 1, 2 or 3.
     pub fn write(&mut self, batch: &Batch<'_>) -> Result<(), WalError> {
         self.write_as(Weight::Essential, batch)
     }
@@ -339,8 +316,7 @@ impl<D: Disk> Wal<D> {
     /// Like [`Wal::write`], but an ordinary batch does not use the reserve.
     ///
     /// # Errors
-    /// Those of [`Wal::write`]. [`WalError::Reserved`] for an ordinary batch while [`Wal::space`]
-    /// is [`Space::Reserve`], or if the batch would need the reserve.
+    /// Those of [`Wal::write`], and [`WalError::Reserved`].
     ///
     /// # Panics
     /// Like [`Wal::write`].
@@ -372,7 +348,7 @@ impl<D: Disk> Wal<D> {
     /// Makes written batches durable.
     ///
     /// # Errors
-    /// [`WalError::Io`] if the disk fails. The log is then poisoned, and the process must stop.
+    /// If the disk fails. The process must then stop.
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.usable()?;
         let synced = match self.pending {
@@ -391,7 +367,7 @@ impl<D: Disk> Wal<D> {
         self.state.base
     }
 
-    /// The index of the log's first entry, or of the next one when the log is empty.
+    /// The index after the base.
     #[must_use]
     pub fn first_index(&self) -> Index {
         self.state.base.index.next()
@@ -403,14 +379,14 @@ impl<D: Disk> Wal<D> {
         self.state.last_log_id()
     }
 
-    /// The written bytes of the segments in use.
+    /// The bytes in use.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.end).sum()
     }
 
-    /// The lowest purge index that keeps at most `bytes` bytes of entries, at the granularity of
-    /// batches. Takes time proportional to the number of kept batches.
+    /// The lowest purge index, at a batch boundary, that keeps at most `bytes` of entries. Takes
+    /// linear time.
     #[must_use]
     pub fn index_keeping(&self, bytes: u64) -> Index {
         let mut kept = 0;
@@ -423,19 +399,19 @@ impl<D: Disk> Wal<D> {
         self.state.base.index
     }
 
-    /// The log ID of the entry at `index`, or of the base; `None` outside the log.
+    /// The log ID of an entry or of the base; otherwise `None`.
     #[must_use]
     pub fn log_id_at(&self, index: Index) -> Option<LogId> {
         self.state.term_at(index).map(|term| LogId { index, term })
     }
 
-    /// Whether the member must recover before it votes or counts: see [`Recovered::recovering`].
+    /// See [`Recovered::recovering`].
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.state.recovering
     }
 
-    /// The member and cluster to which the log belongs.
+    /// The log's owner.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
@@ -454,7 +430,6 @@ impl<D: Disk> Wal<D> {
         WalError::Io(error)
     }
 
-    /// A lack of space leaves the log unchanged. Any other error poisons it.
     fn failed_write(&mut self, error: io::Error) -> WalError {
         match WalError::from(error) {
             WalError::Io(error) => self.poison(error),
@@ -535,7 +510,6 @@ fn configurations_of(entries: &[Entry]) -> Vec<(Index, Configuration)> {
     entries.iter().filter(is_configuration).map(configuration).collect()
 }
 
-/// Writes `opening` and then the batch at `offset`. The entries are written from their own buffers.
 fn write_batch<F: File>(
     file: &F,
     offset: u64,

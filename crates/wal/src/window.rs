@@ -1,5 +1,4 @@
-//! Reads a whole file in pieces. An unreadable sector is a finding and not an error: it reads as a
-//! pattern that is neither zero nor valid.
+//! Reads a file in pieces. An unreadable sector reads as a pattern that is neither zero nor valid.
 
 use std::io;
 
@@ -26,7 +25,6 @@ impl<'a, F: File> Window<'a, F> {
         self.length
     }
 
-    /// `None` past the end of the file.
     pub(crate) fn bytes(&mut self, offset: u64, bytes: u64) -> Option<&[u8]> {
         let end = offset.checked_add(bytes)?;
         if self.length < end {
@@ -43,7 +41,6 @@ impl<'a, F: File> Window<'a, F> {
         self.bytes(offset, SECTOR as u64)
     }
 
-    /// A blank sector was not written since its preallocation.
     pub(crate) fn is_blank(&mut self, offset: u64) -> bool {
         self.sector(offset).is_none_or(|sector| sector.iter().all(|byte| *byte == 0))
     }

@@ -1,4 +1,4 @@
-//! Bytes of other or earlier logs: they cause no panic, and are never accepted as new entries.
+//! Stale bytes are never accepted as entries.
 
 mod leftovers;
 mod support;
@@ -28,7 +28,6 @@ fn a_segment_under_another_name_is_refused() {
     assert!(matches!(opened, Err(OpenError::Corruption { .. })));
 }
 
-/// A payload may contain a whole segment of the log to which it is written.
 #[test]
 fn a_copy_of_the_log_inside_a_payload_never_passes() {
     let (disk, last) = log(1);
@@ -77,8 +76,7 @@ fn changes() -> impl Strategy<Value = Vec<(usize, Change)>> {
 }
 
 proptest! {
-    /// Opening and inspecting never panic. A log that opens is a part of the original one, and
-    /// opens again.
+    /// A log that opens is a part of the original.
     #[test]
     fn a_randomly_corrupted_log_opens_correctly_or_not_at_all(
         corruption in changes(),

@@ -1,5 +1,4 @@
-//! The log notices a full disk early, keeps a reserve to free space, and continues once there is
-//! space again.
+//! The log on a full disk.
 
 mod support;
 
@@ -54,7 +53,6 @@ fn no_space_is_known_before_the_active_segment_is_full_and_the_reserve_is_kept()
     assert!(matches!(append(&mut wal, Weight::Ordinary), Err(WalError::Reserved)));
     assert_eq!(wal.last_log_id(), last, "nothing was written");
     append(&mut wal, Weight::Essential).expect("the active segment has room");
-    // A segment of 4 KiB has room for some of these batches, and one segment is in reserve.
     let mut written = 0;
     let refused = loop {
         match append(&mut wal, Weight::Essential) {
@@ -109,7 +107,6 @@ fn space_released_by_a_purge_is_reused() {
     assert!(wal.preallocation().is_none(), "it is not tried at once");
     let last = wal.last_log_id().index.0;
     wal.purge(log_id(last, 1), &configuration()).expect("works");
-    // The reserve alone is not enough, and no file can grow. The released file need not grow.
     prepare(&disk, &mut wal).expect("the file is there");
     assert_eq!((wal.spares_ready(), wal.space()), (2, Space::Plenty));
     append(&mut wal, Weight::Ordinary).expect("there is space again");
@@ -224,7 +221,6 @@ fn a_deleted_newest_segment_is_noticed_and_a_deleted_directory_counts_as_full() 
     assert_eq!(std::fs::read_dir(&path).expect("it exists").count(), 0, "it is another one");
 }
 
-/// A log of small segments in real files, with 40 entries.
 fn of_several_segments(disk: &FileDisk) -> (Wal<FileDisk>, Options) {
     let options = Options { segment_bytes_max: 8192, ..options(1) };
     let (mut wal, _) = Wal::create(disk.clone(), options.clone(), identity(), configuration())

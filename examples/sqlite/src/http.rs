@@ -43,7 +43,6 @@ pub fn serve<const RELEASE: u16>(
                 let response = api.respond(&mut request).unwrap_or_else(|Failure(status, why)| {
                     text(format!("{why}\n")).with_status_code(status)
                 });
-                // The client may be gone.
                 let _ = request.respond(response);
             }
         })?;
@@ -51,7 +50,6 @@ pub fn serve<const RELEASE: u16>(
     Ok(())
 }
 
-/// A status code and a sentence.
 struct Failure(u16, String);
 
 fn invalid(why: impl ToString) -> Failure {
@@ -66,7 +64,6 @@ fn text(body: String) -> ResponseBox {
     Response::from_string(body).boxed()
 }
 
-/// The query string of a URL.
 struct Parameters<'a>(&'a str);
 
 impl Parameters<'_> {
@@ -146,7 +143,6 @@ impl<const RELEASE: u16> Api<RELEASE> {
         rows.wait().map_err(unavailable)?.map(text)
     }
 
-    /// Adds the member with this address, or removes it.
     fn change_member(&self, id: u64, peer: Option<String>) -> Result<ResponseBox, Failure> {
         self.handle.read_barrier().wait().map_err(unavailable)?;
         let (id, membership) = (NodeId(id), self.handle.membership());

@@ -61,8 +61,8 @@ pub fn execute(connection: &mut Connection, command: &Entry) -> Result<Result<u6
     Ok(Ok(changed))
 }
 
-/// The schema changes with the first command of version 2, and not when a member is upgraded. So it
-/// changes at the same entry on every member.
+/// The first version 2 command creates the table, so the schema changes at the same entry on every
+/// member.
 fn audit(connection: &Connection, time_ms: u64, author: &str, sql: &str) -> Result<(), Error> {
     connection.execute_batch(
         "CREATE TABLE IF NOT EXISTS jangada_audit (time_ms INTEGER, author TEXT, sql TEXT)",

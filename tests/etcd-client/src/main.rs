@@ -1,5 +1,5 @@
-//! The crate `etcd-client` against the cluster at `JANGADA_TEST_ENDPOINTS` (`host:port`, separated
-//! by commas). It removes what it wrote; only its compaction remains.
+//! Runs the crate `etcd-client` against `JANGADA_TEST_ENDPOINTS` (`host:port,...`). It compacts the
+//! store.
 
 mod watching;
 
@@ -217,7 +217,6 @@ async fn see_the_cluster(client: &mut Client) -> Result<(), Error> {
         assert!(members.members().iter().any(|member| member.id() == status.leader()));
         assert!(!status.version().is_empty() && 0 < status.raft_index());
         assert!(status.errors().is_empty(), "{:?}", status.errors());
-        // Health means a linearizable read of any key, and no alarm.
         one.get("health", None).await?;
         assert!(
             one.alarm(etcd_client::AlarmAction::Get, etcd_client::AlarmType::None, None)

@@ -1,5 +1,4 @@
-//! Watchers: many on one stream, from the past and from now on, with previous values, progress and
-//! their end.
+//! Watches.
 
 use etcd_client::{Client, Error, EventType, WatchOptions, WatchResponse, WatchStream};
 

@@ -1,15 +1,14 @@
-//! The interface that both implementations have, so that one schedule drives either.
+//! The common interface of both implementations.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The election timeout in ticks. The heartbeat interval is one tick.
 pub const ELECTION_TICKS: u64 = 10;
 
-/// A cluster must settle within this many messages.
 const MESSAGES_MAX: usize = 1_000_000;
 
-/// A cluster of one implementation, with its disks, payloads and network. Members are numbered from
-/// one. Elections begin only when the schedule says so.
+/// A cluster with its disks and network. Members are numbered from one, and only the schedule
+/// starts elections.
 pub trait Cluster {
     /// Advances a member's clock by one tick.
     fn tick(&mut self, member: u64);
@@ -17,14 +16,13 @@ pub trait Cluster {
     /// Lets a member's election timer fire.
     fn campaign(&mut self, member: u64);
 
-    /// Proposes a command. Returns whether the member accepted it.
+    /// Returns whether the member accepted the command.
     fn propose(&mut self, member: u64, command: u64) -> bool;
 
-    /// Delivers at most this many messages on each link, and drops those on cut links. Returns
-    /// whether there were any.
+    /// Delivers up to `each` messages per link. Returns whether there were any.
     fn deliver(&mut self, links: &Links, each: usize) -> bool;
 
-    /// Ends a member's process. Its disk holds everything that was written.
+    /// Ends a member's process, losing no write.
     fn crash(&mut self, member: u64);
 
     /// Starts it again.
@@ -39,7 +37,7 @@ pub trait Cluster {
     /// The commands that it has applied, in order.
     fn applied(&self, member: u64) -> &[u64];
 
-    /// The commands whose proposers have seen them committed, in that order.
+    /// The acknowledged commands, in order.
     fn acknowledged(&self) -> &[u64];
 
     /// Delivers messages until there are none.
@@ -90,7 +88,7 @@ impl<M> Network<M> {
         self.links.entry((from, to)).or_default().push_back(message);
     }
 
-    /// Takes at most this many messages from each link. Those on cut links are lost.
+    /// Takes up to `each` messages per link, dropping those on cut links.
     pub fn take(&mut self, links: &Links, each: usize) -> (bool, Vec<(u64, u64, M)>) {
         let (mut any, mut taken) = (false, Vec::new());
         for ((from, to), link) in &mut self.links {

@@ -1,9 +1,7 @@
-//! Runs a schedule on two clusters, and reports where they differ or are wrong.
+//! Compares two clusters under one schedule.
 //!
-//! Each cluster applies commands at most once and in proposal order, including all acknowledged
-//! ones. Once faults stop, it accepts commands and its members converge. A determined schedule
-//! gives both the same leaders, acknowledgements and sequences. After an open one, both end with
-//! the last commands.
+//! Each must apply commands at most once, in proposal order, and converge once faults stop. A
+//! determined schedule must give both the same leaders, acknowledgements and sequences.
 
 use std::collections::BTreeSet;
 
@@ -12,20 +10,18 @@ use crate::schedule::{Action, Kind, LONG_TICKS, Schedule};
 
 const LAST_COMMANDS: u64 = 3;
 
-/// How often each member may then try to become the leader.
 const ROUNDS_MAX: u64 = 5;
 
-/// Numbers that no command of a schedule has.
 const LAST_FIRST: u64 = 1 << 32;
 
 /// The result of a schedule.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outcome {
-    /// Acknowledged commands, in both clusters together.
+    /// Acknowledged commands of both clusters.
     pub acknowledged: u64,
-    /// Commands that a member accepted and that were lost in the end, in both clusters together.
+    /// Accepted but lost commands of both clusters.
     pub lost: u64,
-    /// How often a member became the leader, in the first cluster.
+    /// Elections won in the first cluster.
     pub elections: u64,
 }
 
@@ -40,7 +36,7 @@ struct Under<'a> {
 /// Runs a schedule on two clusters.
 ///
 /// # Errors
-/// A sentence: what differs, or what is wrong.
+/// The clusters differ, or one is wrong.
 pub fn compare<'a>(
     schedule: &Schedule,
     one: (&'static str, &'a mut dyn Cluster),
@@ -127,7 +123,6 @@ impl Under<'_> {
         }
     }
 
-    /// Between two ticks, all messages in flight can arrive, or some of them.
     fn pass(&mut self, kind: Kind, links: &Links) {
         match kind {
             Kind::Determined => self.cluster.settle(links),
@@ -156,8 +151,6 @@ impl Under<'_> {
         self.leaders = leaders;
     }
 
-    /// All faults stop: a leader must be elected and accept commands, and all members must apply
-    /// them.
     fn heal(&mut self, members: u64) -> Result<(), String> {
         let links = Links::default();
         (1..=members).for_each(|member| self.cluster.restart(member));

@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, ELECTION_TICKS, Links, Network};
 
 const ENTRY_BYTES: u64 = 16;
 
-/// An entry on the disk: its term, and its command, unless the leader itself has added it.
+/// Term and command; `None` for a no-op.
 type Entry = (Term, Option<u64>);
 
 #[derive(Debug)]
@@ -25,7 +25,6 @@ struct Member {
     raft: Option<Raft>,
     hard_state: HardState,
     log: Vec<Entry>,
-    /// How many entries the state machine has applied, and their commands.
     applied_index: u64,
     applied: Vec<u64>,
     ticks: u64,
@@ -95,7 +94,6 @@ impl Jangada {
         }
     }
 
-    /// `commands` are the payloads of the input's entries. Returns whether another flush is due.
     fn step(&mut self, id: u64, input: Input, commands: &[Option<u64>]) -> bool {
         let Some(raft) = self.member(id).raft.as_mut() else { return false };
         let is_flush = input == Input::Flush;
@@ -149,7 +147,7 @@ impl Jangada {
                     member.deadlines.insert(timer, at);
                 }
                 Output::NoOp { .. } | Output::ProposalRejected(_) => {}
-                // Here, neither members nor leaders are changed from outside, and no log is purged.
+                // Schedules never change members, transfer leadership or purge.
                 Output::ConfigurationAppended { .. }
                 | Output::MembersChanged
                 | Output::ChangeRejected(_)
@@ -166,7 +164,6 @@ impl Jangada {
         more
     }
 
-    /// All writes up to this one are durable, and what waits for them is sent.
     fn persisted(&mut self, id: u64, write: WriteNumber, last: LogId) {
         let held = std::mem::take(&mut self.member(id).held);
         let (released, held) = held.into_iter().partition(|(after, ..)| *after <= write);

@@ -1,12 +1,10 @@
-//! Jangada's consensus module and the crate `raft` under the same schedules: with the same
-//! commands, cut links and crashes, both must commit the same sequences. See `compare.rs` for what
-//! is compared.
+//! Runs Jangada's consensus module and the crate `raft` under the same schedules.
 //!
 //! ```text
 //! jangada-raft-differential [SCHEDULES] [FIRST_SEED]
 //! ```
 //!
-//! First, some bugs are added to Jangada's driver, each of which the comparison must detect.
+//! It first plants bugs in Jangada's driver, which the comparison must detect.
 
 mod cluster;
 mod compare;

@@ -1,4 +1,4 @@
-//! The crate `raft` under the schedule, driven as its documentation says, with synchronous storage.
+//! The crate `raft`, with synchronous storage.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,10 +9,9 @@ use slog::{Discard, Logger, o};
 
 use crate::cluster::{Cluster, ELECTION_TICKS, Links, Network};
 
-/// So many ticks that no election begins by itself.
 const NEVER_TICKS: usize = 1_000_000_000;
 
-/// The most bytes of entries in a message, and the most messages in flight to a peer.
+/// Bytes per message, and messages in flight.
 const WINDOW: (u64, usize) = (1 << 20, 256);
 
 struct Member {
@@ -20,7 +19,7 @@ struct Member {
     storage: MemStorage,
     applied_index: u64,
     applied: Vec<u64>,
-    /// Index, term and command of what was proposed here and is not committed.
+    /// Index, term and command of uncommitted proposals.
     proposed: VecDeque<(u64, u64, u64)>,
 }
 
@@ -147,7 +146,6 @@ impl Cluster for RaftRs {
         let (any, taken) = self.network.take(links, each);
         for (_, to, message) in taken {
             if let Some(node) = &mut self.member(to).node {
-                // An error means that the node has no use for the message.
                 let _ignored = node.step(message);
             }
             self.ready(to);

@@ -1,17 +1,15 @@
-//! Schedules: what clients do and which faults occur. A seed decides this, and nothing that an
-//! implementation does.
+//! Seeded schedules of commands and faults.
 
 /// An event in both clusters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Every leader gets a command of its own. The numbers start with this one, and there is one
-    /// for each member.
+    /// Every leader gets its own command, numbered from this one.
     Propose(u64),
     /// A member's election timer fires.
     Campaign(u64),
-    /// All clocks advance by one tick, this many times.
+    /// All clocks advance by this many ticks.
     Tick(u64),
-    /// These links lose everything from now on, in one direction each.
+    /// Cuts these one-way links.
     Cut(Vec<(u64, u64)>),
     /// All links work.
     Heal,
@@ -19,16 +17,15 @@ pub enum Action {
     Crash(u64),
     /// A process begins.
     Restart(u64),
-    /// This many messages arrive on each link, and all others wait.
+    /// Delivers this many messages per link.
     Deliver(usize),
 }
 
 /// How much a schedule leaves open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// All messages are delivered after each action. Links are cut in both directions, and enough
-    /// time passes before they work again. So the schedule decides everything that Raft leaves
-    /// open, and both clusters must do the same, step by step.
+    /// All messages arrive after each action, and cuts are symmetric and long. Both clusters must
+    /// then agree step by step.
     Determined,
     /// Anything may happen, and the clusters may differ in what they lose.
     Open,

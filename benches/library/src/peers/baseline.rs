@@ -1,4 +1,4 @@
-//! No replication: a task that applies what clients send to it.
+//! The baseline: no replication.
 
 use tokio::sync::{mpsc, oneshot};
 
@@ -16,7 +16,6 @@ impl Baseline {
         tokio::spawn(async move {
             let mut store = Store::default();
             while let Some((put, reply)) = inbox.recv().await {
-                // The client has stopped while it waited.
                 let _ = reply.send(store.apply(put));
             }
         });

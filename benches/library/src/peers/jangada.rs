@@ -1,4 +1,4 @@
-//! Jangada: the library's own cluster in memory, on a thread of its own or as a task.
+//! Jangada's in-memory cluster.
 
 use jangada::{
     ApplyResult, Entry, Handle, LocalCluster, LocalMembers, Options, Placement, ProposeError,
@@ -32,13 +32,12 @@ enum Keeper {
     Task { _task: JoinHandle<()> },
 }
 
-/// A cluster, with the handle of its leader.
+/// A running cluster.
 pub struct Jangada {
     leader: Handle<StoreMachine>,
     _keeper: Keeper,
 }
 
-/// The election timeout is short, since every run waits for an election.
 fn options() -> Options {
     Options { election_timeout_us: 100_000, heartbeat_interval_us: 20_000, ..Options::default() }
 }

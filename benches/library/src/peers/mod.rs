@@ -1,4 +1,4 @@
-//! The libraries, each with the code that its documentation requires from a user.
+//! The libraries under test.
 
 pub mod baseline;
 pub mod jangada;

@@ -1,4 +1,4 @@
-//! Runs each node as a task, which raft-rs and omnipaxos leave to their users.
+//! Runs raft-rs and omnipaxos nodes as tasks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,41 +16,40 @@ const TICK: Duration = Duration::from_millis(10);
 
 const NO_NODE: usize = usize::MAX;
 
-/// A node of a library. Its ID is its position plus one.
+/// A node. Its ID is its position plus one.
 pub trait Node: Send + 'static {
     type Message: Send + 'static;
 
-    /// The node at a position. What it requests at once is carried out before any event.
+    /// Creates the node at a position.
     fn new(place: usize) -> Self;
 
-    /// A put by a client of this node, which waits under this number.
+    /// Proposes a put, identified by `number`.
     fn propose(&mut self, put: Put, number: u64);
 
     fn receive(&mut self, message: Self::Message);
 
     fn tick(&mut self);
 
-    /// Does what is due: sends messages, and reports which of this node's own puts were applied.
+    /// Sends messages and reports applied puts.
     fn carry_out(&mut self, post: &mut Post<'_, Self::Message>);
 
     fn leads(&self) -> bool;
 }
 
-/// What a node sends to others and to its clients.
+/// A node's output.
 pub struct Post<'a, M> {
     outboxes: &'a [mpsc::UnboundedSender<Event<M>>],
     waiting: &'a mut HashMap<u64, oneshot::Sender<u64>>,
 }
 
 impl<M> Post<'_, M> {
-    /// Sends a message to the node with this ID.
+    /// Sends to a node ID.
     pub fn send(&self, to: u64, message: M) {
         let place = usize::try_from(to - 1).expect("one of a few nodes");
-        // At the end nodes stop one after the other.
         let _ = self.outboxes[place].send(Event::Message(message));
     }
 
-    /// The put of this number was applied.
+    /// Completes a put.
     pub fn answer(&mut self, number: u64, revision: u64) {
         if let Some(reply) = self.waiting.remove(&number) {
             let _ = reply.send(revision);
@@ -63,7 +62,7 @@ enum Event<M> {
     Message(M),
 }
 
-/// The inbox of the leader.
+/// The leader's inbox.
 pub struct Nodes<N: Node> {
     leader: mpsc::UnboundedSender<Event<N::Message>>,
 }
@@ -123,7 +122,6 @@ async fn run<N: Node>(
             event = inbox.recv() => {
                 let Some(event) = event else { return };
                 take(&mut node, event);
-                // Takes everything that has arrived before anything is carried out.
                 while let Ok(event) = inbox.try_recv() {
                     take(&mut node, event);
                 }

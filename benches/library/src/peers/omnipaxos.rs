@@ -1,4 +1,4 @@
-//! omnipaxos, with its storage in memory.
+//! omnipaxos with in-memory storage.
 
 use omnipaxos::messages::Message;
 use omnipaxos::storage::{Entry, NoSnapshot};
@@ -10,14 +10,13 @@ use super::nodes::{self, Nodes, Post};
 use crate::MEMBERS;
 use crate::store::{Put, Store};
 
-/// Far longer than a thread waits for a core on a busy machine. If a leader is given up, its
-/// pending commands are lost, and their clients get no response.
+/// Generous, because a leader change loses pending commands.
 const ELECTION_TICKS: u64 = 20;
 
-/// A cluster of it.
+/// An omnipaxos cluster.
 pub type OmniPaxos = Nodes<Node>;
 
-/// A put, with the number of the client that waits for it.
+/// A put and its origin.
 #[derive(Clone, Debug)]
 pub struct Command {
     put: Put,
@@ -29,7 +28,7 @@ impl Entry for Command {
     type Snapshot = NoSnapshot;
 }
 
-/// A node, and what its entries are applied to.
+/// A node and its store.
 pub struct Node {
     place: usize,
     paxos: omnipaxos::OmniPaxos<Command, MemoryStorage<Command>>,

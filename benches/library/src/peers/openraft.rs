@@ -1,4 +1,4 @@
-//! openraft: log, state machine and network in memory, `client_write` on the leader.
+//! openraft, all in memory.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug, Display};
@@ -47,7 +47,6 @@ impl Display for Put {
     }
 }
 
-/// All nodes, once they have started: the network.
 type Nodes = Arc<OnceLock<Vec<Node>>>;
 
 /// A cluster whose first node leads.
@@ -107,7 +106,6 @@ impl Cluster for OpenRaft {
     }
 }
 
-// ---- the network ----
 
 struct Network {
     nodes: Nodes,
@@ -144,7 +142,7 @@ impl RaftNetworkV2<Types> for Connection {
         self.target().append_entries(request).await.map_err(lost)
     }
 
-    /// Pipelines appends. By default, each waits for the response to the one before.
+    /// Pipelines appends, unlike the default.
     fn stream_append<S>(
         &mut self,
         requests: S,
@@ -176,19 +174,16 @@ impl RaftNetworkV2<Types> for Connection {
     }
 }
 
-/// A node that has stopped does not respond.
 fn lost<E: std::error::Error + 'static>(error: E) -> RPCError<Types> {
     RPCError::Network(NetworkError::new(&error))
 }
 
-// ---- the log ----
 
 #[derive(Clone, Default)]
 struct Log {
     kept: Arc<Mutex<Kept>>,
 }
 
-/// A log that begins at index 0 and is never purged, only truncated.
 #[derive(Default)]
 struct Kept {
     entries: Vec<Entry>,
@@ -267,7 +262,6 @@ impl RaftLogStorage<Types> for Log {
     }
 }
 
-// ---- the state machine ----
 
 #[derive(Default)]
 struct StoreMachine {
@@ -276,7 +270,6 @@ struct StoreMachine {
     membership: StoredMembershipOf<Types>,
 }
 
-/// Never used, because snapshots are off.
 struct Builder;
 
 impl RaftSnapshotBuilder<Types> for Builder {

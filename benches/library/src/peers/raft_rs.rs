@@ -1,4 +1,4 @@
-//! raft-rs, with its storage in memory. Each `Ready` is handled as its documentation says.
+//! raft-rs with in-memory storage.
 
 use raft::eraftpb::{Entry, Message};
 use raft::storage::MemStorage;
@@ -9,10 +9,10 @@ use super::nodes::{self, Nodes, Post};
 use crate::MEMBERS;
 use crate::store::{Put, Store};
 
-/// A cluster of it.
+/// A raft-rs cluster.
 pub type RaftRs = Nodes<Node>;
 
-/// A node, and what its entries are applied to.
+/// A node and its store.
 pub struct Node {
     place: usize,
     raft: RawNode<MemStorage>,
@@ -89,7 +89,6 @@ fn send(post: &Post<'_, Message>, messages: Vec<Message>) {
 impl Node {
     fn apply(&mut self, entries: Vec<Entry>, post: &mut Post<'_, Message>) {
         for entry in entries {
-            // A new leader's first entry is empty.
             if entry.data.is_empty() {
                 continue;
             }

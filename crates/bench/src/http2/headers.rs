@@ -11,15 +11,14 @@ use tonic::Status;
 const REMEMBERED_MAX: usize = 64;
 
 pub(super) struct Requests {
-    /// The fields of every request, with the index of the name in the static table, if it is there.
+    /// Static table index of the name (or 0), name and value.
     common: Vec<(usize, &'static str, Vec<u8>)>,
-    /// The fields in the server's dynamic table, the oldest first.
+    /// The server's dynamic table, oldest first.
     table: Vec<(&'static str, Vec<u8>)>,
     table_bytes: usize,
     table_max: usize,
     /// Whether the server knows the size of the table.
     announced: bool,
-    /// The block of each path, once all its fields are in the table.
     blocks: HashMap<&'static str, Vec<u8>>,
 }
 
@@ -46,8 +45,7 @@ impl Requests {
         }
     }
 
-    /// Must be called before the first request. If the server's table is smaller than usual, the
-    /// client uses none, which is simpler.
+    /// Disables the table if the server's is unusually small. Must precede the first request.
     pub(super) fn shrink(&mut self, table_max: u32) {
         if (table_max as usize) < TABLE_BYTES {
             (self.table_max, self.announced) = (0, false);
@@ -59,12 +57,12 @@ impl Requests {
             return out.extend_from_slice(block);
         }
         if !self.announced {
-            // A change of the table's size to zero (section 6.3).
+            // Sets the table size to zero (section 6.3).
             out.push(0x20);
             self.announced = true;
         }
         let (begin, entries) = (out.len(), self.table.len());
-        // Fields with a colon come first (RFC 9113, section 8.3).
+        // Pseudo-headers come first (RFC 9113, section 8.3).
         self.field(4, ":path", path.as_bytes(), out);
         for (index, name, value) in self.common.clone() {
             self.field(index, name, &value, out);
@@ -100,17 +98,15 @@ impl Requests {
     }
 }
 
-/// What the header fields of a response say about the call.
 #[derive(Clone, Debug)]
 pub(super) enum Said {
-    /// Nothing yet: more will follow.
     Nothing,
     Status(Status),
 }
 
 pub(super) struct Answers {
     decoder: Decoder,
-    /// The meaning of blocks that consist only of indexes, as long as the table does not change.
+    /// Fully indexed blocks, valid until the table changes.
     remembered: HashMap<Vec<u8>, Said>,
 }
 
@@ -119,9 +115,8 @@ impl Answers {
         Answers { decoder: Decoder::default(), remembered: HashMap::new() }
     }
 
-    /// The meaning of a block; `None` if it is invalid.
     pub(super) fn read(&mut self, block: &[u8]) -> Option<Said> {
-        // Each byte is an indexed field (section 6.1), which does not change the table.
+        // Indexed fields (section 6.1) leave the table unchanged.
         let indexed = block.iter().all(|byte| (0x80..0xff).contains(byte));
         if indexed {
             if let Some(said) = self.remembered.get(block) {

@@ -1,4 +1,4 @@
-//! Options for DNS discovery of endpoints, as in etcdctl.
+//! DNS discovery options, as in etcdctl.
 
 use std::net::SocketAddr;
 
@@ -27,22 +27,19 @@ pub(crate) struct Discover {
     insecure_discovery: Option<bool>,
 }
 
-/// The discovered endpoints.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Found {
-    /// The members' endpoints.
     pub(crate) endpoints: Vec<String>,
-    /// The name that the members' certificates must have, if not that of the host.
+    /// The name to expect in certificates, if not the host's.
     pub(crate) server_name: Option<String>,
 }
 
 impl Discover {
-    /// Whether discovered endpoints must prove themselves, which is the default of the gateway.
+    /// Whether the gateway must verify discovered endpoints.
     pub(crate) fn needs_verification(&self) -> bool {
         self.discovery_srv.is_some() && self.insecure_discovery != Some(true)
     }
 
-    /// Queries DNS if a domain was given.
     pub(crate) fn find(&self) -> Result<Option<Found>, String> {
         let domain = self.discovery_srv.clone().or_else(|| variable("DISCOVERY_SRV"));
         let Some(domain) = domain else { return Ok(None) };
@@ -77,7 +74,6 @@ fn chosen(domain: String, mut endpoints: Vec<String>, insecure: bool) -> Result<
     Ok(Found { endpoints, server_name: Some(domain) })
 }
 
-/// An environment variable with Jangada's prefix, or else with etcdctl's.
 fn variable(name: &str) -> Option<String> {
     ["JANGADA_", "ETCDCTL_"]
         .iter()

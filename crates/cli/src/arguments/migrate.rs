@@ -7,7 +7,6 @@ use clap::Args;
 
 use super::{Client, Login, Tls, duration};
 
-/// What `jangada migrate --help` says at the end.
 pub(crate) const MIGRATE_AFTER_HELP: &str = "\
 Examples:
   jangada snapshot save etcd.db --endpoints old:2379
@@ -63,7 +62,6 @@ pub(crate) struct Migrate {
 }
 
 impl Migrate {
-    /// The source's connection options. Both sides have the same users.
     pub(crate) fn source(&self, target: &Client) -> Client {
         let files = [self.from_cacert.clone(), self.from_cert.clone(), self.from_key.clone()];
         let login = match &self.from_user {

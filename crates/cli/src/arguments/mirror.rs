@@ -1,4 +1,4 @@
-//! The options of `make-mirror`: etcdctl's, and those for the destination.
+//! The options of `make-mirror`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -8,7 +8,6 @@ use clap::Args;
 
 use super::{Client, Discover, Login, Tls, duration};
 
-/// What `jangada make-mirror --help` says at the end.
 pub(crate) const MIRROR_AFTER_HELP: &str = "\
 Examples:
   jangada make-mirror --endpoints a:2379,b:2379 mirror:2379
@@ -57,7 +56,6 @@ pub(crate) struct MakeMirror {
 }
 
 impl MakeMirror {
-    /// The destination's connection options, without environment variables.
     pub(crate) fn destination(&self, source: &Client) -> Client {
         let DestinationTls { cacert, cert, key, skip_verify, insecure_transport } = &self.secured;
         let (cacert, cert, key) = (cacert.clone(), cert.clone(), key.clone());
@@ -105,7 +103,6 @@ struct DestinationLogin {
     password: Option<String>,
 }
 
-/// Passwords must not be printed.
 impl std::fmt::Debug for DestinationLogin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "DestinationLogin(user given: {})", self.user.is_some())

@@ -38,8 +38,7 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Only these options, without environment variables. The files are the CA certificates, the
-    /// certificate and its key.
+    /// Ignores environment variables. `files` are the CA, the certificate and its key.
     pub(crate) fn alone(
         files: [Option<PathBuf>; 3],
         skip_verify: bool,
@@ -58,13 +57,10 @@ impl Tls {
         }
     }
 
-    /// Sets the name that certificates must have, if there is one.
     pub(crate) fn expect(&mut self, server_name: Option<String>) {
         self.server_name = server_name;
     }
 
-    /// Whether to connect to an endpoint over TLS. The endpoint's scheme decides or, without one,
-    /// whether there are TLS options.
     pub(crate) fn secures(&self, endpoint: &str) -> bool {
         match endpoint.split_once(":/") {
             Some((scheme, _)) => matches!(scheme, "https" | "unixs"),
@@ -77,12 +73,10 @@ impl Tls {
         named || !self.flag("INSECURE_TRANSPORT", self.insecure_transport, true)
     }
 
-    /// Creates the dialer for these options.
     pub(crate) fn dialer(&self) -> Result<Dialer, String> {
         self.dialer_for(b"h2")
     }
 
-    /// The same for another application protocol (ALPN) than gRPC's.
     pub(crate) fn dialer_for(&self, application: &[u8]) -> Result<Dialer, String> {
         let own = match (self.file("CERT"), self.file("KEY")) {
             (Some(certificate), Some(key)) => Some(KeyPair { certificate, key }),
@@ -102,8 +96,8 @@ impl Tls {
         Dialer::open(settings).map_err(|error| error.to_string())
     }
 
-    /// Why members may close the connections of this client. With TLS 1.3 they do so after the
-    /// handshake, and their reason rarely arrives.
+    /// With TLS 1.3, members reject a certificate after the handshake, and their reason rarely
+    /// arrives.
     pub(crate) fn certificate_problem(&self) -> Option<String> {
         let path = self.file("CERT")?;
         Some(match jangada_tls::check_unexpired(&path) {
@@ -129,7 +123,6 @@ impl Tls {
         said.unwrap_or(default)
     }
 
-    /// An environment variable with Jangada's prefix, or else with etcdctl's.
     fn variable(&self, name: &str) -> Option<String> {
         ["JANGADA_", "ETCDCTL_"]
             .iter()

@@ -4,7 +4,6 @@ use std::ffi::OsString;
 
 use clap::{Args, ValueEnum};
 
-/// What `jangada watch --help` says at the end.
 pub(crate) const WATCH_AFTER_HELP: &str = "\
 Examples:
   jangada watch greeting

@@ -1,7 +1,6 @@
 //! The `jangada` binary.
 //!
-//! The package in `tests/` builds this file, too, because Cargo gives a test only the paths of its
-//! own package's binaries.
+//! `tests/` builds this file too, because Cargo gives tests only their own package's binaries.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! Adds a remedy to the cluster's error messages, for users who do not know etcd's texts.
+//! Adds remedies to etcd's error messages.
 
 use jangada_server::errors::ApiError;
 

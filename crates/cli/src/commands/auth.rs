@@ -41,7 +41,7 @@ pub(crate) fn run(options: &arguments::Client, auth: &Auth) -> Result<(), Failur
     }
 }
 
-/// Like etcdctl, grants the role root to the user root if only that is missing.
+/// Like etcdctl, grants root its role if that is missing.
 async fn enable(client: &Client) -> Result<Option<pb::ResponseHeader>, Failure> {
     let once = || {
         client.write(async |channel| {

@@ -1,4 +1,4 @@
-//! `cert`: creates certificate authorities, and certificates for members and clients.
+//! `cert`: creates CAs and certificates.
 
 use std::io::{self, Write};
 
@@ -9,11 +9,10 @@ use crate::arguments::{self, Cert, CertCommand, Format};
 use crate::failure::Failure;
 use crate::output;
 
-/// The default validities are those of kubeadm, whose users renew once a year.
+/// kubeadm's defaults.
 const CA_DAYS: u16 = 3650;
 const LEAF_DAYS: u16 = 365;
 
-/// Writes the files and prints their paths.
 pub(crate) fn run(options: &arguments::Client, cert: &Cert) -> Result<(), Failure> {
     let authorities = |days| Authorities {
         directory: cert.dir.clone(),

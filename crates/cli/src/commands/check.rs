@@ -1,4 +1,4 @@
-//! `check perf`: whether a cluster can take a load, with etcdctl's criteria.
+//! `check perf`, with etcdctl's criteria.
 
 use std::cell::RefCell;
 use std::io::{self, Write};
@@ -14,14 +14,13 @@ use crate::client::{Channel, Client};
 use crate::failure::Failure;
 use crate::output;
 
-/// The size of keys and values, as in etcdctl.
+/// As in etcdctl.
 const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
 
 const CLIENTS_PER_CONNECTION: usize = 50;
 
-/// etcdctl's criteria: the minimum part of the requested rate, the maximum duration of a request,
-/// and the maximum standard deviation, both in seconds.
+/// etcdctl's criteria. Times are in seconds.
 const RATE_PART_MIN: f64 = 0.9;
 const SLOWEST_MAX: f64 = 0.5;
 const DEVIATION_MAX: f64 = 0.1;
@@ -32,7 +31,7 @@ pub(crate) fn run(options: &arguments::Client, check: &ClusterCheck) -> Result<(
     }
 }
 
-/// The rate of writes per second, and the number of clients, for each load.
+/// Writes per second, and the number of clients.
 fn figures(load: PerfLoad) -> (u32, usize) {
     match load {
         PerfLoad::S => (150, 50),
@@ -42,7 +41,7 @@ fn figures(load: PerfLoad) -> (u32, usize) {
     }
 }
 
-/// The durations of requests, in seconds.
+/// Request durations, in seconds.
 #[derive(Clone, Copy, Default)]
 struct Taken {
     done: u64,
@@ -67,7 +66,6 @@ impl Taken {
     }
 }
 
-/// Schedules requests at a constant rate; the next idle client sends the next one.
 struct Pace {
     begin: Instant,
     end: Instant,
@@ -111,7 +109,7 @@ fn perf(options: &arguments::Client, perf: &CheckPerf) -> Result<(), Failure> {
     evaluate(options, perf, rate, &taken)
 }
 
-/// The command deletes its prefix at the end, so there must be no other keys.
+/// The prefix is deleted at the end, so it must start empty.
 async fn check_empty(endpoint: &str, channel: Channel, prefix: &str) -> Result<(), Failure> {
     let request = pb::RangeRequest {
         key: prefix.to_owned().into(),
@@ -144,7 +142,7 @@ fn failed(endpoint: &str, status: &tonic::Status) -> Failure {
     Failure::Failed(format!("{endpoint}: {}", status.message()))
 }
 
-/// The prefix is text, and so has no byte 0xff.
+/// UTF-8 has no byte 0xff.
 fn end_of(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {

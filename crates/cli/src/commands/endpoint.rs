@@ -32,7 +32,6 @@ async fn endpoints(client: &Client, cluster: bool) -> Result<Vec<String>, Failur
     client_urls(&member::list(client).await?.members)
 }
 
-/// Fails if two members advertise the same URL: one would answer for both.
 pub(super) fn client_urls(members: &[pb::Member]) -> Result<Vec<String>, Failure> {
     let mut owners = BTreeMap::new();
     for member in members {
@@ -57,7 +56,6 @@ fn all_succeeded<T>(answers: &[(String, Result<T, String>)], what: &str) -> Resu
     Err(Failure::Failed(format!("{failed} of {} endpoints {what}", answers.len())))
 }
 
-/// Fails if the endpoints that have answered belong to different clusters.
 pub(super) fn of_one_cluster<T>(
     answers: &[(String, Result<T, String>)],
     header: impl Fn(&T) -> Option<pb::ResponseHeader>,
@@ -130,9 +128,8 @@ fn print_health(format: Format, answers: &[Health]) -> io::Result<()> {
     Ok(())
 }
 
-/// The duration of a linearizable read. A permission error counts as a success, too. An endpoint is
-/// unhealthy if its status contains an alarm: the cluster's, or its own for a full disk. The list
-/// of alarms would also contain other members' full disks.
+/// Times a linearizable read. Alarms come from the endpoint's status, because the alarm list also
+/// has other members' full disks.
 async fn judge_health(client: &Client, endpoint: &str) -> Result<Duration, String> {
     let begin = Instant::now();
     let read = async |channel| {
@@ -238,7 +235,7 @@ fn compare_hashes(answers: &[Hashed]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The latest revision that every endpoint has; 0 if it is unknown.
+/// 0 if unknown.
 async fn common_revision(client: &Client, endpoints: &[String]) -> i64 {
     let mut lowest = i64::MAX;
     for endpoint in endpoints {

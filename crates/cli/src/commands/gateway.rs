@@ -14,19 +14,17 @@ use crate::client::{CONNECT_TIMEOUT, Client, authority_of};
 use crate::failure::Failure;
 use crate::signals::Signals;
 
-/// How long a connection stays open after the member has closed its side. Closing a socket with
-/// unread bytes resets it, and the client could lose the last response.
+/// Closing a socket with unread bytes resets it, and the client could lose the last response.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Files that are left for the listener, the runtime and name lookups.
+/// Reserved for the listener, the runtime and DNS.
 const OWN_FILES: u64 = 32;
 
-/// How long to wait after accept failed for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 struct Member {
     address: String,
-    /// When the last connection failed, unless one has succeeded since.
+    /// The last failure, cleared on success.
     failed: Mutex<Option<Instant>>,
 }
 
@@ -53,8 +51,7 @@ pub(crate) fn run(client: &arguments::Client, options: &GatewayStart) -> Result<
     })
 }
 
-/// The members' addresses. DNS is not authenticated, so those from SRV records must show a
-/// certificate first.
+/// DNS is not authenticated, so discovered members must show a certificate first.
 async fn addresses(
     client: &arguments::Client,
     options: &GatewayStart,
@@ -82,7 +79,7 @@ async fn listen(address: &str, members: &[String]) -> Result<TcpListener, Failur
     let unusable = |error| {
         Failure::Failed(format!("cannot listen on {address}: {error}; check --listen-addr"))
     };
-    // In Go, an address without a host means all addresses.
+    // In Go, an empty host means all addresses.
     let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
     let listener = TcpListener::bind(format!("{host}{address}")).await.map_err(unusable)?;
     let own = listener.local_addr().map_err(unusable)?;
@@ -122,8 +119,7 @@ async fn accept(listener: TcpListener, members: Arc<[Member]>, retry_delay: Dura
     }
 }
 
-/// Copies in both directions. A client that never closes must not keep its slot after the member
-/// has dismissed it.
+/// A client that never closes must not keep its slot after the member has closed.
 async fn relay(client: &mut TcpStream, member: &mut TcpStream) -> Option<()> {
     async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> Option<()> {
         tokio::io::copy(&mut from, &mut to).await.ok()?;
@@ -144,8 +140,7 @@ async fn relay(client: &mut TcpStream, member: &mut TcpStream) -> Option<()> {
     }
 }
 
-/// Tries all members, from `first` on. Those that have failed recently come last, so a cluster that
-/// returns is reachable at once.
+/// Recently failed members are still tried, last, so a recovered cluster is reachable at once.
 async fn connect(members: &[Member], first: usize, retry_delay: Duration) -> Option<TcpStream> {
     let mut order: Vec<&Member> = members.iter().collect();
     order.rotate_left(first);

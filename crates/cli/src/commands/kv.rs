@@ -19,10 +19,8 @@ use crate::client::{Channel, Client};
 use crate::failure::Failure;
 use crate::output::{self, KEY_HEADING};
 
-/// Above any server's limit.
 const VALUE_BYTES_MAX: u64 = 1 << 30;
 
-/// A client of the KV service without a limit for responses.
 pub(crate) fn kv_client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(usize::MAX)
 }
@@ -172,7 +170,7 @@ pub(crate) fn delete_request(delete: &Del) -> Result<DeleteRangeRequest, Failure
     Ok(DeleteRangeRequest { key, range_end, prev_kv: delete.prev_kv })
 }
 
-/// The encoded key and range end. A single zero byte stands for "no end", or for the first key.
+/// The key and range end. A single zero byte means unbounded.
 pub(crate) fn range(
     key: &OsStr,
     range_end: Option<&OsStr>,

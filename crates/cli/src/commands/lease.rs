@@ -1,4 +1,4 @@
-//! `lease`: grants, renews, lists and revokes leases.
+//! The `lease` commands.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -164,12 +164,11 @@ async fn keep_alive(
     id: i64,
     once: bool,
 ) -> Result<(), Failure> {
-    // The lease lives at least until then, so an outage is no reason to give up earlier.
+    // Retry for as long as the lease is known to live.
     let mut ends = Instant::now();
     let mut is_reported = false;
     loop {
         let sent_at = Instant::now();
-        // Each renewal has the command's whole time limit, whichever member responds.
         let renewed = match renew(options, id).await {
             Err(failure) if Instant::now() < ends => {
                 if !std::mem::replace(&mut is_reported, true) {
@@ -207,11 +206,10 @@ pub(crate) fn pause(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or_default()) / 3
 }
 
-/// How long a renewal waits for one member before it asks the next one, too. A frozen member must
-/// not use up a short TTL.
+/// The delay before also asking the next member, so that a frozen one cannot use up a short TTL.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
-/// Renews a lease. Several members may receive the request, which is idempotent.
+/// Renewals are idempotent, so several members may receive one.
 pub(crate) async fn renew(
     options: &arguments::Client,
     id: i64,

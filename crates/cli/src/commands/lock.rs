@@ -1,7 +1,6 @@
-//! `lock` and `elect`: mutual exclusion and leader election among clients that may crash.
+//! `lock` and `elect` (`docs/locks-and-elections.md`).
 //!
-//! Both keep a lease alive, which holds their key, and revoke it at the end. They print the key's
-//! create revision, which is a fencing token (`docs/locks-and-elections.md`).
+//! Both hold their key with a lease, and print its create revision as a fencing token.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -38,7 +37,7 @@ use crate::signals::{Signals, Wake};
 const KEY_VARIABLE: &str = "JANGADA_LOCK_KEY";
 const REVISION_VARIABLE: &str = "JANGADA_LOCK_REV";
 
-/// A holder reads its key this often, because a member that is cut off sends no events.
+/// The holder also polls, because a partitioned member sends no events.
 const RECHECK: Duration = Duration::from_secs(10);
 
 pub(crate) fn lock(options: &arguments::Client, lock: &Lock) -> Result<(), Failure> {
@@ -51,7 +50,7 @@ pub(crate) fn lock(options: &arguments::Client, lock: &Lock) -> Result<(), Failu
     })
 }
 
-/// Keeps the lock while the command runs, even if this process receives a signal.
+/// Keeps the lock while the command runs, even after a signal.
 async fn locked(
     options: &arguments::Client,
     lock: &Lock,
@@ -113,13 +112,11 @@ async fn locked(
             }
         };
         if let Some(signal) = signal {
-            // An error means that the command has just exited.
             let _ = kill_process(Pid::from_child(&child), signal);
         }
     }
 }
 
-/// Shells add this to the number of the signal that killed a command.
 const SIGNALLED: u8 = 128;
 const SIGHUP: u8 = 1;
 const SIGINT: u8 = 2;
@@ -133,7 +130,7 @@ fn status_of(status: ExitStatus) -> u8 {
     }
 }
 
-/// Waits for the lock. Returns its key and create revision.
+/// Returns the lock's key and create revision.
 async fn take(
     options: &arguments::Client,
     lock: &Lock,
@@ -151,8 +148,7 @@ async fn take(
     Ok((key, created.ok_or_else(lost)?))
 }
 
-/// Resolves once the holder's key is deleted, which can happen while its lease lives. Errors are
-/// ignored: without a connection, the lease's TTL decides.
+/// Resolves once the key is deleted. Ignores errors: without a connection, the lease's TTL decides.
 async fn deleted(options: &arguments::Client, key: &Bytes, created: i64) -> Failure {
     let watch_if_held = async |channel: Channel| {
         let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
@@ -189,8 +185,8 @@ async fn deleted(options: &arguments::Client, key: &Bytes, created: i64) -> Fail
     Failure::Failed(format!("the key {} was deleted, and the lock is lost", key.escape_ascii()))
 }
 
-/// Repeats a long request on the next member, with a new login, whenever that may help. The request
-/// must be idempotent. If no member has ever answered, the endpoints may be wrong: then it fails.
+/// Retries an idempotent request across members. Fails if none has ever answered, since the
+/// endpoints may be wrong.
 async fn insist<T>(
     options: &arguments::Client,
     has_connected: bool,
@@ -276,7 +272,7 @@ async fn listen(options: &arguments::Client, name: Bytes) -> Result<(), Failure>
         let mut last = (Bytes::new(), 0);
         let mut has_connected = false;
         loop {
-            // Without its channel, the connection sends no pings and never notices a frozen member.
+            // Without its channel, the connection sends no pings and misses a frozen member.
             let (mut answers, _channel) = insist(options, has_connected, async |channel| {
                 let request = LeaderRequest { name: name.clone() };
                 let answers = ElectionClient::new(channel.clone()).observe(request).await?;
@@ -291,7 +287,7 @@ async fn listen(options: &arguments::Client, name: Bytes) -> Result<(), Failure>
                     Err(status) if is_transient(&status) => break,
                     Err(status) => return Err(failed(status)),
                 };
-                // After a reconnect, the stream begins with the current leader again.
+                // A new stream repeats the current leader.
                 let shown = (kv.key.clone(), kv.mod_revision);
                 if std::mem::replace(&mut last, shown.clone()) != shown {
                     print_leader(options, &kv.key, &kv.value, kv.create_revision)?;
@@ -329,7 +325,7 @@ struct Held<'a> {
     options: &'a arguments::Client,
     id: i64,
     ttl: i64,
-    /// The earliest time at which the lease's TTL can have begun.
+    /// The earliest possible start of the TTL.
     sent_at: Instant,
 }
 
@@ -344,8 +340,6 @@ impl<'a> Held<'a> {
         Ok(Held { options, id: granted.id, ttl: granted.ttl, sent_at })
     }
 
-    /// Renews the lease until it has expired or may have, because no member has responded. Returns
-    /// the reason.
     async fn keep_alive(&self) -> Failure {
         let ttl = Duration::from_secs(u64::try_from(self.ttl).unwrap_or_default());
         let mut ends = self.sent_at + ttl;
@@ -371,7 +365,6 @@ impl<'a> Held<'a> {
         }
     }
 
-    /// Revokes the lease. If that fails, it expires by itself.
     async fn end(&self) {
         let client = Client::new(self.options);
         let request = LeaseRevokeRequest { id: self.id };

@@ -1,4 +1,4 @@
-//! `log dump` and `log check`: read a member's log offline, even if it is corrupted.
+//! `log dump` and `log check`: read a log offline.
 
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -11,7 +11,6 @@ use crate::arguments::{self, Format, Log, LogCommand};
 use crate::failure::Failure;
 use crate::output;
 
-/// The log's folder in a data directory, unless `--wal-dir` was set.
 const WAL_FOLDER: &str = "wal";
 
 pub(crate) fn run(options: &arguments::Client, log: &Log) -> Result<(), Failure> {

@@ -56,7 +56,7 @@ pub(crate) async fn list(client: &Client) -> Result<MemberListResponse, Failure>
     list_as(client, true).await
 }
 
-/// Fetches the member list that one member has applied, even without a leader.
+/// One member's view, which needs no leader.
 pub(crate) async fn known_to_one(client: &Client) -> Result<MemberListResponse, Failure> {
     list_as(client, false).await
 }
@@ -70,7 +70,7 @@ async fn list_as(client: &Client, linearizable: bool) -> Result<MemberListRespon
         .await
 }
 
-/// Takes a name or an ID. Accepts an unknown ID, because the cluster's error says more.
+/// Accepts an unknown ID, because the cluster's error says more.
 pub(crate) async fn find(client: &Client, word: &str) -> Result<u64, Failure> {
     let id = u64::from_str_radix(word.trim_start_matches("0x"), 16).ok();
     match (known_to_one(client).await, id) {
@@ -110,7 +110,6 @@ fn named(members: &[Member], word: &str, id: Option<u64>) -> Result<u64, String>
     }
 }
 
-/// Without a leader, falls back to the list that some member has applied.
 async fn known(options: &arguments::Client) -> Result<MemberListResponse, Failure> {
     let failure = match list(&Client::new(options)).await {
         Ok(members) => return Ok(members),
@@ -155,7 +154,6 @@ fn print_list(format: Format, response: &MemberListResponse) -> Result<(), Failu
     Ok(())
 }
 
-/// Prints the new member and, as etcdctl does, the environment variables to start it with.
 fn print_added(
     format: Format,
     add: &MemberAdd,
@@ -178,7 +176,6 @@ fn environment(add: &MemberAdd, member: &Member, members: &[Member]) -> String {
     let mut initial = Vec::new();
     for other in members {
         let name = if other.id == member.id { &add.name } else { &other.name };
-        // A member that has not started has no name, and cannot tell the new one anything.
         if !name.is_empty() {
             initial.extend(other.peer_ur_ls.iter().map(|url| format!("{name}={url}")));
         }
@@ -205,7 +202,6 @@ fn print_change(
     Ok(writeln!(io::stdout().lock(), "{sentence} cluster {cluster:x}")?)
 }
 
-/// Each URL has its own line, so that the table fits into 80 columns.
 fn table_row(member: &Member) -> Vec<String> {
     let status = match (member.name.is_empty(), member.is_learner) {
         (true, _) => "unstarted",
@@ -223,7 +219,6 @@ fn table_row(member: &Member) -> Vec<String> {
     ]
 }
 
-/// A member that has not started has no name.
 fn row(member: &Member) -> Vec<String> {
     vec![
         format!("{:x}", member.id),

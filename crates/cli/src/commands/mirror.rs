@@ -1,12 +1,11 @@
 //! `make-mirror`: copies keys to another cluster, and keeps them up to date.
 //!
-//! Does not guarantee exactly one write per change. If a write's outcome is in doubt, the mirror
-//! stops and prints the revision to continue from, because the write may take effect after later
-//! ones.
+//! If a write's outcome is unknown, the mirror stops, because that write could take effect after
+//! later ones.
 //!
 //! Invariants:
-//! 1. Changes are written in the order of the source's revisions.
-//! 2. A revision is reported as mirrored only when all its changes are at the destination.
+//! 1. Changes are written in revision order.
+//! 2. A revision is reported only when all its changes are mirrored.
 //! 3. Repeating changes from the reported revision is safe.
 
 use std::cell::Cell;
@@ -30,11 +29,10 @@ use crate::client::{Channel, Client, is_refusal};
 use crate::failure::Failure;
 use crate::output;
 
-/// The initial and the maximum number of keys per page; etcdctl's.
+/// The initial and maximum page size.
 const PAGE_KEYS: (i64, i64) = (100, 1000);
-/// Small compared with the memory, and large compared with a request's overhead.
 const PAGE_BYTES: usize = 4 << 20;
-/// The most bytes per transaction of the initial copy: two thirds of the servers' default limit.
+/// Two thirds of the servers' default request limit.
 const COPY_BYTES_MAX: usize = 1 << 20;
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -72,7 +70,6 @@ pub(crate) fn run(options: &arguments::Client, mirror: &MakeMirror) -> Result<()
         };
         progress.print(options)?;
         let next = progress.next.get();
-        // JSON output contains the revision already.
         if done.is_ok() && 0 < next && options.output != Some(Format::Json) {
             tell!("everything before revision {next} is mirrored; continue with --rev={next}");
         }
@@ -102,9 +99,8 @@ async fn print_at_intervals(
 #[derive(Default)]
 struct Progress {
     mirrored: Cell<u64>,
-    /// The first revision that is not mirrored; 0 during the initial copy.
+    /// The first unmirrored revision; 0 during the initial copy.
     next: Cell<i64>,
-    /// Whether the next revision was compacted at the source.
     is_gone: Cell<bool>,
 }
 
@@ -119,7 +115,6 @@ impl Progress {
         }
     }
 
-    /// Adds the revision to continue from.
     fn explain(&self, failure: Failure) -> Failure {
         if self.is_gone.get() {
             return failure;
@@ -139,7 +134,6 @@ impl Progress {
     }
 }
 
-/// Maps the source's key prefix to the destination's.
 struct Names {
     from: Bytes,
     to: Bytes,
@@ -156,7 +150,7 @@ impl Names {
         name.freeze()
     }
 
-    /// Whether the mirror would see its own writes if both clusters were the same.
+    /// Whether a mirror within one cluster would see its own writes.
     fn feed_themselves(&self) -> bool {
         self.to.starts_with(&self.from)
     }
@@ -164,7 +158,6 @@ impl Names {
 
 struct Mirror<'a> {
     source: &'a arguments::Client,
-    /// The first key, and the end of the range.
     keys: (Bytes, Bytes),
     names: Names,
     operations_max: usize,
@@ -173,7 +166,6 @@ struct Mirror<'a> {
 }
 
 impl Mirror<'_> {
-    /// Copies and follows the source. Returns why it cannot continue.
     async fn run(&mut self, rev: i64) -> Failure {
         let (Ok(failure) | Err(failure)) = self.begin(rev).await;
         failure
@@ -181,7 +173,7 @@ impl Mirror<'_> {
 
     async fn begin(&mut self, rev: i64) -> Result<Failure, Failure> {
         self.refuse_itself().await?;
-        // As in etcdctl, revision 1 means a full copy, because there is nothing before it.
+        // As in etcdctl, revision 1 means a full copy.
         let copied = if rev <= 1 { self.copy().await? } else { rev - 1 };
         self.progress.next.set(copied + 1);
         loop {
@@ -193,7 +185,6 @@ impl Mirror<'_> {
         }
     }
 
-    /// Rejects a mirror into its own source, which would never end.
     async fn refuse_itself(&mut self) -> Result<(), Failure> {
         let request = pb::RangeRequest {
             key: self.keys.0.clone(),
@@ -210,7 +201,7 @@ impl Mirror<'_> {
             response.await
         };
         let source = ask(self.source).await.map_err(|failure| of("source", failure))?;
-        // A user with write permission for the destination may lack read permission.
+        // The destination's user may lack read permission.
         let destination = ask(self.destination.options).await.unwrap_or_default();
         if source == destination && self.names.feed_themselves() {
             return Err(Failure::Usage(
@@ -222,7 +213,7 @@ impl Mirror<'_> {
         Ok(())
     }
 
-    /// Copies all keys at one revision, and returns that.
+    /// Returns the revision copied.
     async fn copy(&mut self) -> Result<i64, Failure> {
         let (mut key, range_end) = self.keys.clone();
         let (mut revision, (mut limit, limit_max)) = (0, PAGE_KEYS);
@@ -284,8 +275,7 @@ impl Mirror<'_> {
             key: self.keys.0.clone(),
             range_end: self.keys.1.clone(),
             start_revision: self.progress.next.get(),
-            // Progress notifications prevent an idle range's revision from being compacted before a
-            // reconnect.
+            // Keeps an idle range's revision ahead of compaction.
             progress_notify: true,
             fragment: true,
             ..pb::WatchCreateRequest::default()
@@ -311,7 +301,7 @@ impl Mirror<'_> {
     }
 
     async fn follow(&mut self, mut stream: Streaming<pb::WatchResponse>) -> Followed {
-        // The current revision's changes so far; the next fragment may have more.
+        // A revision may span fragments.
         let mut changes: Vec<pb::RequestOp> = Vec::new();
         let mut revision = 0;
         loop {
@@ -398,7 +388,7 @@ struct Destination<'a> {
 }
 
 impl Destination<'_> {
-    /// Writes once. Retries only if nothing was proposed.
+    /// Retries only if nothing was proposed.
     async fn write(&mut self, operations: Vec<pb::RequestOp>) -> Result<(), Failure> {
         let request = pb::TxnRequest { success: operations, ..pb::TxnRequest::default() };
         let time = self.options.timeout;
@@ -438,8 +428,6 @@ impl Destination<'_> {
     }
 }
 
-/// Whether nothing was proposed, so that the write may be repeated on another member or with a new
-/// token.
 fn is_repeatable(status: &Status) -> bool {
     is_refusal(status) || status.message() == ApiError::InvalidAuthToken.text()
 }

@@ -1,4 +1,4 @@
-//! The commands that call a cluster, read a log or run simulations.
+//! The commands.
 
 pub(crate) mod advice;
 pub(crate) mod alarm;

@@ -1,6 +1,6 @@
-//! Replaces the commands of the feature `lab` in a build without it.
+//! Stands in for the `lab` commands in a build without that feature.
 //!
-//! The simulator and the benchmarks take about as long to build as the server, which needs neither.
+//! They would about double the build time.
 
 use crate::failure::Failure;
 

@@ -37,7 +37,6 @@ struct Saved {
     bytes: u64,
 }
 
-/// Writes to a temporary file, which gets its final name only when it is complete.
 fn save(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
@@ -73,14 +72,13 @@ fn unwritable(path: &Path, error: &io::Error) -> Failure {
     Failure::Failed(format!("{} cannot be written: {error}", path.display()))
 }
 
-/// Opens the temporary file, and locks it against another save to the same name.
 fn open_alone(part: &Path) -> Result<File, Failure> {
-    // Only the owner may read the file, because it contains password hashes.
+    // The file contains password hashes.
     let opened = File::options().write(true).create(true).truncate(false).mode(0o600).open(part);
     let file = opened.map_err(|error| unwritable(part, &error))?;
     // A file system without locks must not prevent backups.
     let is_busy = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
-    // The other save may have given the file its final name before it released the lock.
+    // Another save may have renamed the file before releasing the lock.
     let inode = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| found.ino());
     if is_busy || inode(file.metadata()) != inode(part.metadata()) {
         let part = part.display();
@@ -89,14 +87,14 @@ fn open_alone(part: &Path) -> Result<File, Failure> {
     Ok(file)
 }
 
-/// The endpoints, silent ones last. Fails if they belong to different clusters: a server that was
-/// reinstalled would supply an empty snapshot.
+/// Lists silent endpoints last. Rejects mixed clusters, since a reinstalled server would supply an
+/// empty snapshot.
 async fn sources(options: &arguments::Client) -> Result<Vec<String>, Failure> {
     let endpoints = options.endpoints();
     if endpoints.len() < 2 {
         return Ok(endpoints);
     }
-    // Each has its own login, because another cluster has other tokens.
+    // A login each, because another cluster has other tokens.
     let ask = async |endpoint: &String| super::status::ask(&Client::new(options), endpoint).await;
     let mut answers = futures_util::future::join_all(endpoints.iter().map(ask)).await;
     of_one_cluster(&answers, |status| status.header)?;
@@ -104,8 +102,7 @@ async fn sources(options: &arguments::Client) -> Result<Vec<String>, Failure> {
     Ok(answers.into_iter().map(|(endpoint, _)| endpoint).collect())
 }
 
-/// Takes the first complete snapshot, and returns its revision, too. A member without a leader may
-/// be far behind, so it is the last resort.
+/// Also returns the revision. A member without a leader may be far behind, so it comes last.
 async fn receive_from_any(
     options: &arguments::Client,
     file: &mut File,
@@ -130,7 +127,6 @@ async fn receive_from_any(
             }
             Err(problem) => Err(Failure::Unanswered(problem)),
         };
-        // The checksum at the end shows whether the file is complete.
         let verified = received.and_then(|saved| match etcd_file::status(path) {
             Ok(status) => Ok((saved, status.revision)),
             Err(error) => Err(Failure::Unanswered(error.to_string())),
@@ -178,10 +174,8 @@ async fn receive(
     Ok(Saved { endpoint: endpoint.to_owned(), version, bytes })
 }
 
-/// Names the files that operators mistake for snapshots. `--skip-hash-check` helps with none.
 fn check_kind(path: &Path) -> Result<(), Failure> {
     let mut start = [0; 4];
-    // The caller opens the file again, and reports errors.
     let _ = File::open(path).and_then(|mut file| file.read_exact(&mut start));
     let problem = match &start {
         _ if path.is_dir() => "is a directory; name a file that 'snapshot save' has written",
@@ -227,7 +221,7 @@ fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Fa
         ));
     }
     check_kind(&what.file)?;
-    // Passes the options to the server's own parser, so that they mean the same in both.
+    // Uses the server's parser, so that the options mean the same.
     let flag = |name: &str, value: &OsString| {
         let mut word = OsString::from(format!("--{name}="));
         word.push(value);

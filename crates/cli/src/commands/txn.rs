@@ -12,7 +12,6 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// Above any server's limit.
 const TEXT_BYTES_MAX: u64 = 1 << 30;
 
 pub(crate) fn run(options: &arguments::Client, txn: &Txn) -> Result<(), Failure> {

@@ -1,5 +1,4 @@
-//! Parses etcdctl's text format of transactions: comparisons, an empty line, the operations if all
-//! of them hold, an empty line, the operations if not.
+//! Parses etcdctl's text format of transactions.
 
 use std::io;
 
@@ -31,7 +30,6 @@ pub(super) enum Operation {
     Del(Del),
 }
 
-/// A parsed transaction, with its operations for printing the response.
 #[derive(Clone, Debug)]
 pub(super) struct Transaction {
     /// The encoded request.
@@ -42,11 +40,6 @@ pub(super) struct Transaction {
     pub failure: Vec<Operation>,
 }
 
-/// Parses a transaction.
-///
-/// # Errors
-///
-/// A sentence with the number of the invalid line.
 pub(super) fn parse(text: &str) -> Result<Transaction, Failure> {
     let mut parts: [Vec<(usize, &str)>; 3] = Default::default();
     let mut part = 0;
@@ -57,7 +50,6 @@ pub(super) fn parse(text: &str) -> Result<Transaction, Failure> {
             continue;
         }
         let Some(lines) = parts.get_mut(part) else {
-            // Empty lines at the end are allowed, but no further part.
             return Err(wrong(number, "there are three parts: compares, then, else"));
         };
         lines.push((number, line));
@@ -77,7 +69,6 @@ fn wrong(number: usize, problem: &str) -> Failure {
     Failure::Usage(format!("line {} of the transaction: {problem}", number + 1))
 }
 
-/// Parses `target("key") = "operand"`.
 fn parse_compare(line: &str) -> Result<Compare, String> {
     let malformed =
         || format!("'{line}' is no compare; write one as mod(\"key\") > \"0\", with quotes");
@@ -143,7 +134,7 @@ fn parse_operation(line: &str) -> Result<Operation, String> {
 
 fn request_of(operation: &Operation) -> Result<RequestOp, Failure> {
     let request = match operation {
-        // Standard input contains the transaction itself, so a put needs its value here.
+        // Standard input is taken by the transaction.
         Operation::Put(put) if put.value.is_none() && !put.ignore_value => {
             return Err(Failure::Usage("a put needs a value here".to_owned()));
         }
@@ -158,8 +149,7 @@ fn request_of(operation: &Operation) -> Result<RequestOp, Failure> {
     Ok(RequestOp { request: Some(request) })
 }
 
-/// Parses a string in double quotes at the beginning. Returns it and the rest. Supports the escapes
-/// of Go that matter for keys and values: `\" \\ \n \r \t \0 \xHH`.
+/// Parses a leading quoted string with Go's common escapes. Also returns the rest.
 fn quoted(text: &str) -> Option<(Vec<u8>, &str)> {
     let inner = text.strip_prefix('"')?;
     let mut bytes = Vec::new();
@@ -186,8 +176,6 @@ fn quoted(text: &str) -> Option<(Vec<u8>, &str)> {
     None
 }
 
-/// Splits a line into words. Quotes of either kind group words, and in double quotes a backslash
-/// escapes the next character. `None` if a quote is not closed.
 fn words(line: &str) -> Option<Vec<String>> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -303,7 +291,6 @@ mod tests {
         check("\n\n\nput a b\n", 4, "three parts");
     }
 
-    /// Any text is either rejected with an error or parsed with one operation per line.
     #[test]
     fn any_text_is_a_transaction_or_a_sentence() {
         const PIECES: [&str; 30] = [
@@ -363,7 +350,6 @@ mod tests {
         assert!(100 < taken && 100 < refused, "{taken} taken, {refused} refused");
     }
 
-    /// Any bytes of a key can be written in quotes.
     #[test]
     fn every_key_can_be_quoted() {
         let mut random = fastrand::Rng::with_seed(8);

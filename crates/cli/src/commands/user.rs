@@ -38,7 +38,7 @@ fn add(options: &arguments::Client, add: &UserAdd) -> Result<(), Failure> {
                 .to_owned(),
         ));
     }
-    // Created after the prompt, so that typing does not use up the time limit.
+    // After the prompt, so that typing does not use up the time limit.
     let client = Client::new(options);
     let request = pb::AuthUserAddRequest {
         name: name.clone(),
@@ -139,8 +139,7 @@ fn new_password(name: &str, interactive: bool) -> Result<String, Failure> {
     Ok(first)
 }
 
-/// Prompts for a password without showing it. `otherwise` tells the user what to do without a
-/// terminal.
+/// `otherwise` is the advice if there is no terminal.
 pub(crate) fn typed(prompt: &str, otherwise: &str) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::Usage(format!(
@@ -163,7 +162,6 @@ fn first_line() -> Result<String, Failure> {
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Hides the terminal's input until this is dropped.
 struct Hidden {
     before: rustix::termios::Termios,
 }
@@ -183,7 +181,6 @@ impl Hidden {
 impl Drop for Hidden {
     fn drop(&mut self) {
         use rustix::termios::{OptionalActions, tcsetattr};
-        // If this fails, the terminal stays silent, and there is no way to report it.
         let _ = tcsetattr(io::stdin(), OptionalActions::Flush, &self.before);
     }
 }

@@ -56,7 +56,6 @@ pub(crate) fn run(options: &arguments::Client, watch: &Watch) -> Result<(), Fail
             match watching.follow(stream).await {
                 Ok(()) => return Ok(()),
                 Err(Broken::Failed(failure)) => return Err(failure),
-                // The member has disconnected; another one continues from the next revision.
                 Err(Broken::Lost) => losses += 1,
             }
             // An unhealthy member ends each new watch at once.
@@ -84,7 +83,6 @@ fn create_request(watch: &Watch) -> Result<pb::WatchCreateRequest, Failure> {
     })
 }
 
-/// A single request, after which the client's side stays open.
 struct Requests(Option<pb::WatchRequest>);
 
 impl Stream for Requests {
@@ -119,9 +117,7 @@ impl From<io::Error> for Broken {
 struct Watching<'a> {
     format: Format,
     command: Vec<&'a OsStr>,
-    /// How many more events to print; `None` for no limit.
     left: Option<u64>,
-    /// The revision to continue from.
     next: i64,
 }
 
@@ -168,8 +164,7 @@ impl Watching<'_> {
             self.run_command(event, revision)?;
         }
         if !response.fragment {
-            // The header's revision may be later than the events: etcd's is, while a watcher
-            // catches up.
+            // While a watcher catches up, etcd's header revision is ahead of the events.
             let last = response.events.last().and_then(|event| event.kv.as_ref());
             let shown = last.map_or(revision, |kv| kv.mod_revision);
             self.next = self.next.max(shown + 1);
@@ -201,7 +196,6 @@ impl Watching<'_> {
     }
 }
 
-/// Whether another member may be able to continue the watch.
 pub(super) fn is_loss(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
 }
@@ -223,7 +217,7 @@ fn kind(event: &Event) -> &'static str {
     }
 }
 
-/// Prints events, or a progress notification, in etcdctl's format.
+/// Uses etcdctl's format.
 fn print(out: &mut impl Write, events: &[Event], revision: i64) -> io::Result<()> {
     if events.is_empty() {
         writeln!(out, "progress notify: {revision}")?;
@@ -240,7 +234,6 @@ fn print(out: &mut impl Write, events: &[Event], revision: i64) -> io::Result<()
     out.flush()
 }
 
-/// A response as JSON in etcdctl's format.
 fn response_json(response: &pb::WatchResponse, events: &[Event]) -> Value {
     let events: Vec<Value> = events.iter().map(event_json).collect();
     json!({
@@ -275,7 +268,7 @@ fn key_json(kv: &KeyValue) -> Value {
     value
 }
 
-/// Quotes and escapes bytes as etcdctl does for programs.
+/// Quotes bytes as etcdctl does.
 fn quoted(bytes: &[u8]) -> String {
     let mut text = String::from("\"");
     for chunk in bytes.utf8_chunks() {

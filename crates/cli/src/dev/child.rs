@@ -46,7 +46,7 @@ impl Child {
             .stdin(Stdio::null())
             .stdout(output.try_clone().map_err(|error| failed(&log, error))?)
             .stderr(output)
-            // So a terminal's Ctrl-C reaches only this process, which then stops its members.
+            // Keeps the terminal's Ctrl-C from reaching the members.
             .process_group(0);
         for (variable, _) in std::env::vars_os() {
             if variable.to_string_lossy().starts_with("ETCD_") {
@@ -80,14 +80,13 @@ impl Child {
         &self.log
     }
 
-    /// Whether it was running at the last check.
     pub(super) fn runs(&self) -> bool {
         self.status.is_none()
     }
 
     pub(super) fn still_runs(&mut self) -> bool {
         if self.status.is_none() {
-            // An error means that the exit status was collected before.
+            // On an error, the status was already collected.
             self.status = self.process.try_wait().unwrap_or(Some(ExitStatus::from_raw(0)));
         }
         self.status.is_none()
@@ -105,7 +104,7 @@ impl Child {
         })
     }
 
-    /// Whether it has exited successfully, or its end was reported before.
+    /// Also true if its end was already reported.
     pub(super) fn ended_well(&self) -> bool {
         self.is_reported || self.status.is_some_and(|status| status.success())
     }
@@ -125,13 +124,11 @@ impl Child {
 
     pub(super) fn terminate(&mut self) {
         if self.still_runs() {
-            // An error means that it has just exited.
             let _ = kill_process(Pid::from_child(&self.process), Signal::TERM);
         }
     }
 
     pub(super) fn kill(&mut self) {
-        // An error means that it has exited already; `wait` collects its status in any case.
         let _ = self.process.kill();
         self.status = self.process.wait().ok();
     }
@@ -141,7 +138,6 @@ fn append(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// With all settings in one file, a short command restarts the member by hand.
 fn config_text(member: &Member, plan: &Plan, data: &Path) -> String {
     let quoted = |text: &str| serde_json::to_string(text).expect("a text is always JSON");
     let client = quoted(&format!("http://{}", member.endpoint()));

@@ -1,6 +1,4 @@
-//! The file in which `jangada dev` records its members and their processes.
-//!
-//! It also marks the folder as created by `jangada dev`.
+//! The file that marks a `jangada dev` folder and lists its members.
 
 use std::path::{Path, PathBuf};
 
@@ -12,9 +10,7 @@ const NAME: &str = "jangada-dev.json";
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterFile {
-    /// The ID of the parent process.
     pub(crate) pid: u32,
-    /// The members, in the order of their ports.
     pub(crate) members: Vec<DevMember>,
 }
 
@@ -22,9 +18,7 @@ pub(crate) struct ClusterFile {
 pub(crate) struct DevMember {
     pub(crate) name: String,
     pub(crate) pid: u32,
-    /// Its client address, as `host:port`.
     pub(crate) endpoint: String,
-    /// Its peer address, as `host:port`.
     pub(crate) peer: String,
 }
 
@@ -40,7 +34,6 @@ impl ClusterFile {
             .map_err(|problem| unusable(&path, &problem))
     }
 
-    /// Writes atomically, so that no reader sees a partial file.
     pub(crate) fn write(&self, folder: &Path) -> Result<(), Failure> {
         let path = ClusterFile::path(folder);
         let other = path.with_extension("json.new");

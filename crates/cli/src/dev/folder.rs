@@ -1,5 +1,4 @@
-//! The folder of a development cluster: created with a marker file, and deleted only if that
-//! exists.
+//! A development cluster's folder, deleted only if it has the marker file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -40,7 +39,7 @@ impl Folder {
         fs::create_dir_all(path).map_err(unusable)?;
         let folder = Folder { path: fs::canonicalize(path).map_err(unusable)? };
         if !ClusterFile::path(&folder.path).exists() {
-            // The marker file comes first, so that all later files may be deleted.
+            // The marker comes first, so that all later files may be deleted.
             ClusterFile { pid: std::process::id(), members: Vec::new() }.write(&folder.path)?;
         }
         Ok(folder)
@@ -63,8 +62,7 @@ impl Folder {
     }
 }
 
-/// After a reboot, another program may have the process ID, so the executables are compared. A
-/// process that has exited has none.
+/// Process IDs are reused, so the executables are compared.
 fn refuse_running(file: &ClusterFile) -> Result<(), String> {
     let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
     let Some(own) = program(std::process::id()) else { return Ok(()) };
@@ -102,7 +100,6 @@ mod tests {
         Plan::new(count, 2379).expect("they fit")
     }
 
-    /// A folder from an earlier run whose processes have all exited.
     fn used(path: &Path, count: u16) {
         let members = plan(count).members.into_iter().map(|member| DevMember {
             name: member.name.clone(),
@@ -153,7 +150,6 @@ mod tests {
     fn a_folder_in_use_is_left_alone() {
         let home = tempfile::tempdir().expect("a temporary directory");
         used(home.path(), 3);
-        // Another process of this test program stands for a running cluster.
         let program = std::env::current_exe().expect("this program has a path");
         let mut other = std::process::Command::new(program)
             .args(["--exact", "dev::folder::tests::waits_for_its_input", "--nocapture"])

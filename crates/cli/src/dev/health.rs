@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Timeout of one check. A member without a leader responds only after its own timeout.
+/// A member without a leader responds only after its own timeout.
 const ANSWER: Duration = Duration::from_secs(2);
 const ANSWER_BYTES_MAX: u64 = 4096;
 
@@ -26,7 +26,6 @@ async fn ask(endpoint: &str) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-/// The body is `{"health":"true","reason":""}`.
 fn check_health(answer: &str) -> Result<(), String> {
     let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     let object = body.find('{').zip(body.rfind('}')).and_then(|(from, to)| body.get(from..=to));

@@ -1,10 +1,10 @@
 //! `dev`: a durable cluster of child processes on this host.
 //!
-//! It does not restart members: the command exists for killing a member and restarting it by hand.
+//! It does not restart members, so that users can kill and restart them by hand.
 //!
 //! Invariants:
-//! 1. Only folders that this command has created are written to or deleted.
-//! 2. No member outlives this process, however that ends.
+//! 1. It changes or deletes only folders that it created.
+//! 2. No member outlives this process.
 
 mod child;
 pub(crate) mod cluster_file;
@@ -28,11 +28,8 @@ use folder::Folder;
 use plan::Plan;
 
 const POLL: Duration = Duration::from_millis(50);
-/// After this time, a line explains what a member is waiting for.
 const SLOW: Duration = Duration::from_secs(3);
-/// Timeout for finding the leader.
 const ANSWER: Duration = Duration::from_secs(2);
-/// How long a member may take to stop: it transfers leadership and closes its log.
 const STOP: Duration = Duration::from_secs(10);
 
 pub(crate) fn run(options: &Dev, program: &OsString) -> Result<(), Failure> {
@@ -105,7 +102,7 @@ impl Cluster {
         Err(Failure::Failed("all members have ended; their logs say why".to_owned()))
     }
 
-    /// Returns [`Wake::Child`] when all members are ready, otherwise the signal to stop.
+    /// Returns [`Wake::Child`] once all are ready, or else the stop signal.
     async fn wait_ready(&mut self, signals: &mut Signals) -> Result<Wake, Failure> {
         let mut reported_at = self.begin;
         let mut waiting: Vec<usize> = (0..self.children.len()).collect();
@@ -137,7 +134,6 @@ impl Cluster {
         }
     }
 
-    /// How the first member ended that exited before all were ready.
     fn first_ended(&mut self) -> Option<String> {
         let ended = self.children.iter_mut().find_map(|child| {
             child.ended().map(|how| format!("{} {how} before it was ready", child.name()))
@@ -215,7 +211,6 @@ impl Cluster {
         out.flush()
     }
 
-    /// Stops all members at the same time, and kills those that exceed the timeout.
     async fn stop(&mut self, signals: &mut Signals) -> Result<(), Failure> {
         tell!("stopping");
         self.children.iter_mut().for_each(Child::terminate);

@@ -2,14 +2,13 @@
 
 use crate::failure::Failure;
 
-/// The distance between members' ports, as in etcd's documentation.
+/// As in etcd's documentation.
 const STEP: u32 = 10_000;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Member {
-    /// `m1`, `m2`, ...
     pub(crate) name: String,
-    /// Its client port; the next one is the peer port.
+    /// The client port; the peer port is one higher.
     pub(crate) port: u16,
 }
 
@@ -25,12 +24,10 @@ impl Member {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Plan {
-    /// The members, in the order of their ports.
     pub(crate) members: Vec<Member>,
 }
 
 impl Plan {
-    /// Assigns the ports 2379, 22379, 32379 and so on for a base port of 2379.
     pub(crate) fn new(count: u16, base_port: u16) -> Result<Plan, Failure> {
         let members = (0..u32::from(count))
             .map(|number| {

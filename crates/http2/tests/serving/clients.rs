@@ -1,4 +1,4 @@
-//! Tests with the client of the crate `h2`.
+//! Tests with the `h2` client.
 
 use std::sync::Arc;
 
@@ -73,7 +73,7 @@ async fn a_successful_call_has_a_message_and_a_status_trailer() {
     }
 }
 
-/// All calls of a connection run in one task, whose cooperative budget in Tokio is limited.
+/// Exceeds Tokio's cooperative budget.
 #[tokio::test]
 async fn an_answer_of_very_many_steps_comes_to_its_end() {
     let (socket, _server) = serve(LIMITS, |_, _| async {

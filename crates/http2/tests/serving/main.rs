@@ -1,5 +1,4 @@
-//! Whole connections: with the client of the crate `h2`, and with a client that violates the
-//! protocol.
+//! Tests of whole connections.
 
 mod clients;
 mod rules;

@@ -1,4 +1,4 @@
-//! A client that sends raw frames, among them invalid ones.
+//! Tests with raw and invalid frames.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -46,7 +46,6 @@ impl Client {
         self.socket.write_all(bytes).await.expect("the server listens");
     }
 
-    /// `None` at the end of the stream.
     async fn hear(&mut self) -> Option<(FrameHeader, Vec<u8>)> {
         let mut head = [0; HEADER_BYTES];
         self.socket.read_exact(&mut head).await.ok()?;
@@ -65,7 +64,6 @@ impl Client {
         }
     }
 
-    /// Reads until `calls` responses are complete. Returns their size in bytes.
     async fn answered(&mut self, calls: usize) -> usize {
         let (mut bytes, mut ended) = (0, 0);
         while ended < calls {
@@ -101,7 +99,6 @@ fn number(code: u32) -> [u8; 4] {
     code.to_be_bytes()
 }
 
-/// RFC 9113 defines the error code of each case, RFC 7541 what is malformed.
 #[tokio::test]
 async fn connection_errors_close_the_connection() {
     let begun = |stream| request(stream, GET, 0);
@@ -210,7 +207,7 @@ async fn a_head_that_is_too_large_is_refused_by_name() {
     assert!(block.ends_with(b"431"), "{block:?}");
 }
 
-/// Rapid reset (CVE-2023-44487): streams that are opened and reset at once leave no state.
+/// Rapid reset (CVE-2023-44487).
 #[tokio::test]
 async fn requests_that_are_given_up_at_once_cost_only_their_frames() {
     let begun = Arc::new(AtomicUsize::new(0));
@@ -239,7 +236,6 @@ async fn requests_that_are_given_up_at_once_cost_only_their_frames() {
     assert!(50 * 50 <= begun.load(Ordering::SeqCst));
 }
 
-/// Unknown frame types are ignored (section 4.1), and so are priorities.
 #[tokio::test]
 async fn unknown_frames_and_priorities_are_ignored() {
     let mut client = Client::connect(LIMITS, |_, _| async { answer("well") }).await;
@@ -312,8 +308,7 @@ async fn a_client_that_only_asks_and_too_often_is_sent_away() {
     assert!(client.hear().await.is_none());
 }
 
-/// No body is long enough to open its own stream's window again, and together they exceed the
-/// connection's window.
+/// No body reopens its stream's window, but together they exceed the connection's.
 #[tokio::test]
 async fn bodies_that_come_together_do_not_wait_for_one_another() {
     const PARTS: usize = 28;
@@ -370,7 +365,6 @@ async fn a_window_that_is_opened_by_little_lets_one_answer_after_the_other_go_on
     assert_eq!(bytes, streams.len() * ANSWER_BYTES);
 }
 
-/// Responses that flow control holds back take memory, too.
 #[tokio::test]
 async fn no_more_is_made_for_a_client_whose_windows_are_shut_until_they_are_open() {
     const ANSWER_BYTES: usize = 64 << 10;
@@ -410,7 +404,7 @@ async fn a_client_that_changes_its_windows_again_and_again_is_sent_away() {
     assert_eq!(end[4..8], number(11));
 }
 
-/// Each frame is allowed, but not at this rate (RFC 9113, section 10.5).
+/// RFC 9113, section 10.5.
 #[tokio::test(start_paused = true)]
 async fn a_flood_of_frames_that_ask_for_nothing_ends_the_connection() {
     let limits = Limits { client_ping_interval_min: Duration::ZERO, ..LIMITS };
@@ -466,7 +460,6 @@ async fn a_flood_of_frames_that_ask_for_nothing_ends_the_connection() {
     }
 }
 
-/// Clients open windows, ping and reset streams for as long as they are served.
 #[tokio::test]
 async fn frames_that_go_with_answers_are_taken_for_ever() {
     let limits = Limits { client_ping_interval_min: Duration::ZERO, ..LIMITS };
@@ -523,7 +516,6 @@ async fn large_bodies_come_one_after_the_other_if_the_budget_is_small() {
     }
 }
 
-/// Incomplete bodies on as many streams as the client may open.
 #[tokio::test(start_paused = true)]
 async fn requests_that_never_end_are_bounded_together_and_their_client_is_sent_away() {
     const BUDGET_BYTES: usize = 4 << 20;
@@ -605,7 +597,7 @@ async fn a_burst_of_calls_leaves_others_their_turn() {
     let calls: Vec<u8> = (0..CALLS).flat_map(|call| get(1 + 2 * call as u32)).collect();
     client.say(&calls).await;
     let most = other.await.expect("it does not panic");
-    // The connection may run twice between two runs of the other task.
+    // The connection may run twice in between.
     assert!(most <= 2 * 512, "{most} calls without a turn for others");
 }
 
@@ -618,7 +610,6 @@ async fn calls_that_take_long_leave_others_their_turn() {
     let limits = Limits { streams_max: u32::MAX, ..LIMITS };
     let mut client = Client::connect(limits, move |_, _| {
         let (counted, gate) = (Arc::clone(&counted), Arc::clone(&gate));
-        // Takes longer than a time slice, both before and after the call waits.
         let work = move || {
             let began = std::time::Instant::now();
             while began.elapsed() < Duration::from_millis(1) {}
@@ -648,6 +639,6 @@ async fn calls_that_take_long_leave_others_their_turn() {
     let calls: Vec<u8> = (0..CALLS).flat_map(|call| get(1 + 2 * call as u32)).collect();
     client.say(&calls).await;
     let most = other.await.expect("it does not panic");
-    // A slice may start one call and continue another, and there may be two slices in between.
+    // Two slices may pass, each starting one call and continuing another.
     assert!(most <= 4, "{most} calls without a turn for others");
 }

@@ -1,4 +1,4 @@
-//! A server on one end of an in-memory pipe, and its request handlers.
+//! A server on an in-memory pipe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,6 @@ use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Limits that a test reaches only on purpose.
 pub(crate) const LIMITS: Limits = Limits {
     streams_max: 100,
     stream_window_bytes: 1 << 20,
@@ -32,7 +31,6 @@ pub(crate) struct Server {
     pub(crate) stop: watch::Sender<bool>,
 }
 
-/// Starts a server and returns the client's end of its connection.
 pub(crate) fn serve<S, F>(limits: Limits, service: S) -> (DuplexStream, Server)
 where
     S: Fn(Arc<Parts>, Incoming) -> F + Send + 'static,
@@ -72,7 +70,6 @@ pub(crate) async fn echo(_: Arc<Parts>, body: Incoming) -> ServerResponse<Full<B
     answer(body.collect().await.expect("the client stays").to_bytes())
 }
 
-/// Never responds, and reads nothing.
 pub(crate) async fn never(_: Arc<Parts>, body: Incoming) -> ServerResponse<Full<Bytes>> {
     std::future::pending::<()>().await;
     drop(body);

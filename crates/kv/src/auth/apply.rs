@@ -1,5 +1,4 @@
-//! Executes the auth commands with etcd's checks, in etcd's order, and its rules for the auth
-//! revision.
+//! Executes auth commands with etcd's checks, in etcd's order.
 
 use bytes::Bytes;
 
@@ -10,7 +9,6 @@ use crate::data::api::KvError;
 use crate::data::auth::{AuthCommand, PasswordHash, Permission, TokenKey};
 use crate::data::interval::Interval;
 
-/// The rows that a command changes. If there are none, the auth revision stays.
 type AuthRows = Result<Vec<AuthRow>, KvError>;
 
 impl Auth {
@@ -40,8 +38,7 @@ impl Auth {
         }
     }
 
-    /// Keeps the auth revision, as etcd does. Each enabling installs a new key, so that tokens of
-    /// an earlier time are invalid.
+    /// Keeps the auth revision, as etcd does. A new key invalidates earlier tokens.
     fn enable(&self, key: TokenKey) -> AuthRows {
         let settings = self.settings;
         if settings.enabled && settings.key.is_some() {
@@ -88,8 +85,7 @@ impl Auth {
         self.with_next_revision(AuthRow::User(name, user))
     }
 
-    /// The role `root` can be granted without having been added. Granting a role twice changes
-    /// nothing.
+    /// The role `root` can be granted without having been added.
     fn user_grant_role(&self, name: String, role: String) -> AuthRows {
         let mut user = self.user(&name)?.clone();
         if role != ROOT_ROLE {
@@ -142,8 +138,8 @@ impl Auth {
         Ok(notes)
     }
 
-    /// Replaces the role's permission for the same range. etcd compares only the first range with
-    /// the same key, so there a second one may keep a permission that was to be replaced.
+    /// Replaces the permission for the same range. etcd checks only the first range with that key,
+    /// and may miss it.
     fn role_grant_permission(&self, role: String, permission: Permission) -> AuthRows {
         let Permission { key, range_end, .. } = &permission;
         let holds_none = matches!(Interval::new(key, range_end), Interval::Empty);
@@ -191,7 +187,6 @@ impl Auth {
     }
 }
 
-/// The settings at the next auth revision (auth invariant 1).
 fn raised(settings: Settings) -> AuthRow {
     AuthRow::Settings(Settings { revision: settings.revision + 1, ..settings })
 }

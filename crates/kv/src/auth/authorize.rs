@@ -1,9 +1,8 @@
-//! The only place that decides which user may do what.
+//! All authorisation decisions.
 //!
-//! Every member checks a command when it applies it, so that all members decide alike. A member
-//! checks a read when it serves it. The rules are etcd's, with its fixes: a transaction needs
-//! permission for all its branches at every depth (CVE-2026-33343), and compaction and what members
-//! report about themselves depend on the caller (CVE-2026-33413).
+//! Commands are checked when applied, so all members decide alike. The rules are etcd's, including
+//! its fixes for nested transactions (CVE-2026-33343) and for compaction and member status
+//! (CVE-2026-33413).
 
 use super::Auth;
 use super::spans::Spans;
@@ -16,25 +15,25 @@ use crate::lease::{LeaseKeys, Leases};
 /// An operation that may need a permission.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access<'a> {
-    /// Permitted to every authenticated user.
+    /// Any authenticated user may do it.
     Known,
-    /// Permitted only to users with the role `root`.
+    /// Needs the role `root`.
     Root,
-    /// Reads or watches a range of keys.
+    /// Reads or watches a range.
     Read(&'a [u8], &'a [u8]),
     /// Reads the keys of a lease.
     LeaseRead(i64),
-    /// Lists the leases. Needs read permission for all keys of all of them.
+    /// Lists leases. Needs read permission for all their keys.
     Leases,
-    /// Renews or ends a lease, or attaches a key to it. Needs write permission for all its keys.
+    /// Renews, ends or attaches to a lease. Needs write permission for all its keys.
     LeaseWrite(i64),
     /// Deletes a range of keys.
     Delete(&'a DeleteRangeRequest),
     /// Runs a transaction.
     Txn(&'a TxnRequest),
-    /// Reads a user. Permitted to that user and to `root`.
+    /// Reads a user, as that user or `root`.
     User(&'a str),
-    /// Reads a role. Permitted to its users and to `root`.
+    /// Reads a role, as its holder or `root`.
     Role(&'a str),
 }
 
@@ -51,8 +50,7 @@ enum Verb {
 }
 
 impl AccessControl<'_> {
-    /// Always succeeds while authentication is disabled. Fails with [`KvError::AuthOldRevision`] if
-    /// permissions changed after the token was issued.
+    /// Fails with [`KvError::AuthOldRevision`] if permissions changed after the token was issued.
     pub(crate) fn permit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         let auth = self.auth;
         if !auth.is_enabled() {
@@ -76,9 +74,8 @@ impl AccessControl<'_> {
         }
     }
 
-    /// Checks a request before the member proposes or serves it. The user must exist even if the
-    /// operation needs no permission. Commands in the log skip this extra check: older builds lack
-    /// it, and all members must reach the same result.
+    /// Checks a request on arrival, and also that its user exists. Applying a command must skip
+    /// that extra check: older builds lack it, and members would diverge.
     pub(crate) fn admit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         if let Access::Known | Access::LeaseRead(_) | Access::Leases | Access::LeaseWrite(_) =
             access
@@ -93,8 +90,7 @@ impl AccessControl<'_> {
         self.permit(auth_info, access)
     }
 
-    /// Checks a command. Commands that members propose by themselves name no user: they are
-    /// maintenance and never change a client's keys.
+    /// Members' own commands name no user.
     pub(crate) fn permit_command(
         &self,
         auth_info: Option<&AuthInfo>,
@@ -106,8 +102,7 @@ impl AccessControl<'_> {
             Command::Put(put) => self.permit_put(named, put),
             Command::DeleteRange(delete) => self.auth.permit_delete(named, delete),
             Command::Txn(txn) => self.permit(named, Access::Txn(txn)),
-            // An imported state may lack the key for tokens. A member then proposes one; nothing
-            // else changes.
+            // An imported state may lack a token key, which a member then proposes.
             Command::Auth(AuthCommand::Enable { .. })
                 if auth_info.is_none() && self.auth.token_key().is_none() =>
             {
@@ -170,8 +165,6 @@ impl AccessControl<'_> {
         keys.try_for_each(|keys| self.auth.permit_keys(auth_info, Verb::Read, keys))
     }
 
-    /// A missing lease has no keys. Ending a lease deletes its keys, so a caller needs write
-    /// permission for all of them.
     fn permit_lease(&self, auth_info: &AuthInfo, verb: Verb, id: i64) -> Result<(), KvError> {
         if auth_info.is_anonymous() {
             return Err(KvError::UserEmpty);
@@ -211,7 +204,6 @@ impl Auth {
         }
     }
 
-    /// Equivalent to checking each key separately.
     fn permit_keys(
         &self,
         auth_info: &AuthInfo,
@@ -227,7 +219,7 @@ impl Auth {
         }
     }
 
-    /// The ranges that a caller may read or write; `None` if there is no restriction.
+    /// `None` if there is no restriction.
     fn spans_of(&self, auth_info: &AuthInfo, verb: Verb) -> Result<Option<&Spans>, KvError> {
         if auth_info.is_anonymous() {
             return Err(KvError::UserEmpty);
@@ -251,8 +243,8 @@ impl Auth {
             return Err(KvError::UserEmpty);
         }
         let user = self.users().get(&auth_info.user).ok_or(KvError::UserNotFound)?;
-        // A lagging member may have issued the token before it learned that the user was deleted or
-        // got a new password.
+        // A lagging member may have issued the token after the user was deleted or changed
+        // passwords.
         if auth_info.revision < user.generation {
             return Err(KvError::AuthOldRevision);
         }

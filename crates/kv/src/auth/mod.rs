@@ -1,15 +1,13 @@
-//! Users, roles and permissions: etcd's Auth service as replicated state.
+//! etcd's Auth service as replicated state.
 //!
-//! Passwords arrive as hashes, and tokens are issued elsewhere, since nothing here may use a clock
-//! or random numbers.
+//! Hashing passwords and issuing tokens happen elsewhere, since they need a clock and randomness.
 //!
 //! Invariants:
-//! 1. The auth revision starts at 1 and never falls. Every change of users, roles and permissions
-//!    raises it, and so does disabling authentication.
-//! 2. The ranges that a user may access are the merged ranges of the user's roles. Every change
-//!    computes them again.
-//! 3. While authentication is enabled, there is a user `root` with the role `root`, and a key for
-//!    tokens. An imported state gets its key with the first login.
+//! 1. The auth revision starts at 1 and never falls. Changing users, roles or permissions raises
+//!    it, as does disabling authentication.
+//! 2. A user's ranges are always the merged ranges of the user's roles.
+//! 3. While authentication is enabled, the user `root` has the role `root`, and a token key exists.
+//!    An imported state gets its key at the first login.
 
 mod apply;
 mod authorize;
@@ -29,31 +27,28 @@ pub use parts::AuthParts;
 pub(crate) use rows::{AuthRow, Settings};
 use spans::Spans;
 
-/// The user that must exist before authentication can be enabled.
+/// The user that authentication requires.
 pub const ROOT_USER: &str = "root";
 
 /// The role that permits everything.
 pub const ROOT_ROLE: &str = "root";
 
-/// The most users, and the most roles. All of them are kept in memory and sent in one chunk of a
-/// snapshot. At some hundred bytes each, that is ten megabytes.
+/// The most users, and the most roles. All are kept in memory and sent in one snapshot chunk.
 pub const AUTH_NAMES_MAX: usize = 1 << 17;
 
-/// The most permissions of a role. Access checks do not read them, but each change of the role
-/// merges them again for every user who has it.
+/// The most permissions of a role. Each change merges them again for all its users.
 pub const ROLE_PERMISSIONS_MAX: usize = 1 << 12;
 
 /// A user.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct User {
-    /// The hash of the password; empty for a user without one.
+    /// The password's hash, or empty.
     pub password: PasswordHash,
-    /// Whether the user has no password, and so can only authenticate with a certificate.
+    /// Whether the user can authenticate only by certificate.
     pub no_password: bool,
-    /// The auth revision at which the user was added or last got a new password. Tokens issued
-    /// before it are invalid.
+    /// The auth revision of the user's creation or last password change. Older tokens are invalid.
     pub generation: u64,
-    /// The names of the roles.
+    /// The role names.
     pub roles: BTreeSet<String>,
 }
 
@@ -70,7 +65,6 @@ pub struct Auth {
     settings: Settings,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// By user (invariant 2). Users without a role have no entry.
     permissions: BTreeMap<String, RangePermissions>,
 }
 
@@ -93,20 +87,18 @@ impl Auth {
         self.settings.revision
     }
 
-    /// See [`ReadHandle::auth_version`](crate::ReadHandle::auth_version).
     pub(crate) fn version(&self) -> u64 {
         if self.settings.enabled { self.settings.revision } else { 0 }
     }
 
-    /// Whether a token is still valid for its user. It is not if the user was deleted, or has got a
-    /// new password since.
+    /// Whether the token's user still exists, with the same password.
     #[must_use]
     pub fn knows(&self, auth_info: &AuthInfo) -> bool {
         let user = self.users.get(&auth_info.user);
         user.is_some_and(|user| user.generation <= auth_info.revision)
     }
 
-    /// The key that signs tokens; `None` until authentication is enabled for the first time.
+    /// The key that signs tokens, if any.
     #[must_use]
     pub fn token_key(&self) -> Option<&TokenKey> {
         self.settings.key.as_ref()
@@ -124,7 +116,6 @@ impl Auth {
         &self.roles
     }
 
-    /// Applies a changed row (invariant 2).
     pub(crate) fn take(&mut self, auth_row: &AuthRow) {
         match auth_row {
             AuthRow::Settings(settings) => {

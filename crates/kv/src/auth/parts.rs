@@ -1,19 +1,18 @@
-//! Validates users and roles from another store, such as a snapshot of etcd.
+//! Validates imported users and roles.
 
 use std::collections::BTreeMap;
 
 use super::{AUTH_NAMES_MAX, Auth, AuthRow, ROLE_PERMISSIONS_MAX, ROOT_USER, Role, Settings, User};
 use crate::data::auth::TokenKey;
 
-/// Users and roles, and the settings of authentication.
+/// Users, roles and auth settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AuthParts {
     /// Whether authentication is enabled.
     pub enabled: bool,
-    /// The auth revision. A value below the first revision counts as that.
+    /// The auth revision, raised to 1 if lower.
     pub revision: u64,
-    /// The key that signs tokens. It may be missing even if authentication is enabled. A member
-    /// then creates one with the first login.
+    /// The key that signs tokens. If missing, the first login creates it.
     pub key: Option<TokenKey>,
     /// The users, by name.
     pub users: BTreeMap<String, User>,
@@ -25,7 +24,7 @@ impl Auth {
     /// Builds the state from its parts.
     ///
     /// # Errors
-    /// A sentence that says what is missing, or what exceeds a limit.
+    /// Root is missing, or a limit is exceeded.
     pub fn of_parts(parts: AuthParts) -> Result<Auth, &'static str> {
         let AuthParts { enabled, revision, key, users, roles } = parts;
         if AUTH_NAMES_MAX < users.len().max(roles.len()) {

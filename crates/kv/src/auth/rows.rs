@@ -1,5 +1,4 @@
-//! The rows of users, roles and settings: in the engine, in snapshots and in the running hash
-//! (`docs/store-format.md`).
+//! The rows of users, roles and settings (`docs/store-format.md`).
 //!
 //! Invariants:
 //! 1. A row decodes to what was encoded. Invalid bytes are rejected.
@@ -10,7 +9,7 @@ use super::{Auth, Role, User};
 use crate::data::auth::{PasswordHash, Permission, TokenKey};
 use crate::data::command::{COMMAND_VERSION, DecodeError, Reader, field, unsigned};
 
-/// The auth revision before any change, as etcd has it.
+/// As in etcd.
 const FIRST_REVISION: u64 = 1;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,7 +25,6 @@ impl Default for Settings {
     }
 }
 
-/// A change of one row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum AuthRow {
     Settings(Settings),
@@ -80,7 +78,6 @@ impl AuthRow {
         Some(row.freeze())
     }
 
-    /// What the running hash covers of this change.
     pub(crate) fn digest(&self) -> u64 {
         let row = self.row();
         let row = row.as_ref().map_or(u64::MAX, |row| u64::from(crc32c::crc32c(row)));

@@ -1,7 +1,7 @@
-//! A union of key ranges in normal form.
+//! A normalised union of key ranges.
 //!
 //! Invariants:
-//! 1. Spans ascend, none is empty, and between two of them lies at least one key.
+//! 1. Spans ascend, are not empty, and do not touch.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
@@ -51,7 +51,7 @@ impl Spans {
         last <= &end[..]
     }
 
-    /// There may be a million keys, so this looks only at the first one in each span.
+    /// Checks only the first key in each span, since there may be a million.
     pub(super) fn cover_all(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
@@ -70,10 +70,8 @@ impl Spans {
 }
 
 impl Span {
-    /// `None` if the range contains no key.
     fn of(key: &Bytes, range_end: &Bytes) -> Option<Span> {
-        // Old versions of etcd accepted permissions without a key. They permit nothing there,
-        // either.
+        // Old etcd versions accepted permissions without a key, which permit nothing.
         if key.is_empty() {
             return None;
         }
@@ -85,7 +83,6 @@ impl Span {
         Some(Span { start: key.clone(), end })
     }
 
-    /// Whether no key lies between this span and a span that starts at `start` or later.
     fn reaches(&self, start: &Bytes) -> bool {
         self.end.as_ref().is_none_or(|end| start <= end)
     }
@@ -100,7 +97,6 @@ impl Span {
     }
 }
 
-/// The next key in byte order.
 fn behind(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
@@ -148,7 +144,6 @@ mod tests {
         assert!(!some.cover(b"d", b"a") && !some.cover(b"a", b"a"));
     }
 
-    /// Keys of one or two bytes, with the byte that also means "no end" of a range.
     const KEYS: [&[u8]; 14] = [
         b"\0", b"\0\0", b"\0a", b"a", b"a\0", b"aa", b"ab", b"b", b"b\0", b"ba", b"bb", b"c",
         b"c\0", b"ca",
@@ -176,8 +171,6 @@ mod tests {
             asked in any_range(),
         ) {
             let union = spans(&ranges);
-            // Nothing changes between two neighbouring bounds, so one key after each bound is
-            // enough.
             let mut probes: Vec<Bytes> = Vec::new();
             for key in KEYS {
                 probes.push(Bytes::copy_from_slice(key));

@@ -1,21 +1,21 @@
-//! Requests and responses of the store. Fields have the meanings and limits of etcd's `rpc.proto`.
+//! The store's requests and responses, as in etcd's `rpc.proto`.
 
 use bytes::Bytes;
 
-/// A key, its value and its revisions.
+/// A key-value pair.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KeyValue {
     /// The key; never empty.
     pub key: Bytes,
-    /// The revision that created the key, since it was last deleted.
+    /// The revision of the key's last creation.
     pub create_revision: i64,
     /// The revision of the last change.
     pub mod_revision: i64,
-    /// The number of changes since the key was created, starting at 1.
+    /// Counts changes since creation, from 1.
     pub version: i64,
     /// The value.
     pub value: Bytes,
-    /// The lease the key is attached to, or 0.
+    /// The attached lease, or 0.
     pub lease: i64,
 }
 
@@ -38,7 +38,7 @@ pub enum SortTarget {
 /// The direction of a sort.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SortOrder {
-    /// As the store has it; ascending for a target other than the key.
+    /// Key order, or ascending for another target.
     #[default]
     None,
     /// Smallest first.
@@ -52,38 +52,38 @@ pub enum SortOrder {
 pub struct RangeRequest {
     /// The first key.
     pub key: Bytes,
-    /// One past the last key; empty for `key` alone, a single zero byte for "no end".
+    /// The exclusive end; empty for `key` alone, a zero byte for no end.
     pub range_end: Bytes,
     /// The most keys to return; 0 for all.
     pub limit: i64,
-    /// The revision to read at; 0 or less for the newest.
+    /// The revision to read; 0 or less for the newest.
     pub revision: i64,
     /// The sort's direction.
     pub sort_order: SortOrder,
     /// What to sort by.
     pub sort_target: SortTarget,
-    /// Leave the values out.
+    /// Omit the values.
     pub keys_only: bool,
     /// Return only the count.
     pub count_only: bool,
-    /// Leave out keys changed before this revision; 0 for none.
+    /// Inclusive; 0 for no bound.
     pub min_mod_revision: i64,
-    /// Leave out keys changed after this revision; 0 for none.
+    /// Inclusive; 0 for no bound.
     pub max_mod_revision: i64,
-    /// Leave out keys created before this revision; 0 for none.
+    /// Inclusive; 0 for no bound.
     pub min_create_revision: i64,
-    /// Leave out keys created after this revision; 0 for none.
+    /// Inclusive; 0 for no bound.
     pub max_create_revision: i64,
 }
 
-/// The response to a [`RangeRequest`].
+/// A read's result.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RangeResponse {
     /// The keys, at most `limit`.
     pub kvs: Vec<KeyValue>,
-    /// Whether there are more keys than the limit.
+    /// Whether the limit omitted keys.
     pub more: bool,
-    /// The keys in range, before the limit and before the revision filters.
+    /// The keys in range, ignoring limit and filters.
     pub count: i64,
 }
 
@@ -96,18 +96,18 @@ pub struct PutRequest {
     pub value: Bytes,
     /// The lease to attach to; 0 detaches.
     pub lease: i64,
-    /// Return the previous key-value pair.
+    /// Return the previous pair.
     pub prev_kv: bool,
-    /// Keep the value, change the rest.
+    /// Keep the value.
     pub ignore_value: bool,
     /// Keep the lease.
     pub ignore_lease: bool,
 }
 
-/// The response to a [`PutRequest`].
+/// A write's result.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PutResponse {
-    /// The previous key-value pair, if it was requested and existed.
+    /// The previous pair, if requested.
     pub prev_kv: Option<KeyValue>,
 }
 
@@ -118,20 +118,20 @@ pub struct DeleteRangeRequest {
     pub key: Bytes,
     /// As in [`RangeRequest::range_end`].
     pub range_end: Bytes,
-    /// Return the deleted key-value pairs.
+    /// Return the deleted pairs.
     pub prev_kv: bool,
 }
 
-/// The response to a [`DeleteRangeRequest`].
+/// A deletion's result.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DeleteRangeResponse {
     /// The number of keys deleted.
     pub deleted: i64,
-    /// The deleted key-value pairs in key order, if requested.
+    /// The deleted pairs in key order, if requested.
     pub prev_kvs: Vec<KeyValue>,
 }
 
-/// How a comparison's two sides must relate.
+/// A comparison's operator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum CompareResult {
     /// Equal.
@@ -145,7 +145,7 @@ pub enum CompareResult {
     NotEqual,
 }
 
-/// Which field of a key is compared, and with which value.
+/// The compared field and its operand.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CompareTarget {
     /// The version.
@@ -165,11 +165,11 @@ pub enum CompareTarget {
 pub struct Compare {
     /// The relation.
     pub result: CompareResult,
-    /// The target and the operand.
+    /// The field and operand.
     pub target: CompareTarget,
     /// The first key.
     pub key: Bytes,
-    /// As in [`RangeRequest::range_end`]; the condition must hold for every key in range.
+    /// As in [`RangeRequest::range_end`]. Every key must match.
     pub range_end: Bytes,
 }
 
@@ -186,18 +186,18 @@ pub enum RequestOp {
     Txn(TxnRequest),
 }
 
-/// If all compares hold then `success`, else `failure`, in one revision.
+/// Runs `success` if all comparisons hold, else `failure`, in one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TxnRequest {
-    /// The conditions; none of them means true.
+    /// The conditions.
     pub compare: Vec<Compare>,
-    /// What to do if they hold.
+    /// Runs if they hold.
     pub success: Vec<RequestOp>,
-    /// What to do if not.
+    /// Runs otherwise.
     pub failure: Vec<RequestOp>,
 }
 
-/// The result of one operation of a transaction.
+/// The result of one operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ResponseOp {
     /// Of a read.
@@ -210,33 +210,33 @@ pub enum ResponseOp {
     Txn(TxnResponse),
 }
 
-/// The response to a [`TxnRequest`].
+/// A transaction's result.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TxnResponse {
     /// Whether the compares held.
     pub succeeded: bool,
-    /// One result for each operation of the branch that was executed.
+    /// One per executed operation.
     pub responses: Vec<ResponseOp>,
 }
 
-/// Why a request was rejected. Deterministic: every member returns the same error.
+/// Why a request was rejected. All members agree on it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum KvError {
-    /// A key that must be given is empty.
+    /// A required key is empty.
     EmptyKey,
-    /// `ignore_value` or `ignore_lease` on a key that does not exist, or an operation left unset.
+    /// `ignore_value` or `ignore_lease` on a missing key, or an unset operation.
     KeyNotFound,
     /// `ignore_value` together with a value.
     ValueProvided,
     /// `ignore_lease` together with a lease.
     LeaseProvided,
-    /// The request has more operations than allowed.
+    /// There are too many operations.
     TooManyOps,
     /// One transaction writes a key twice.
     DuplicateKey,
-    /// The requested revision is compacted.
+    /// The revision is compacted.
     Compacted,
-    /// The requested revision does not exist yet.
+    /// The revision does not exist yet.
     FutureRevision,
     /// The lease does not exist.
     LeaseNotFound,
@@ -246,15 +246,15 @@ pub enum KvError {
     Corrupt,
     /// The lease ID is in use.
     LeaseExists,
-    /// The requested time to live of a lease is too long, or not positive.
+    /// The TTL is too long, or not positive.
     LeaseTtlTooLarge,
-    /// Authentication cannot be enabled: there is no user `root`.
+    /// There is no user `root`.
     RootUserNotExist,
-    /// Authentication cannot be enabled: the user `root` lacks the role `root`.
+    /// The user `root` lacks the role `root`.
     RootRoleNotExist,
     /// The user exists.
     UserAlreadyExists,
-    /// The request names no user, or the caller is anonymous.
+    /// No user is named, or the caller is anonymous.
     UserEmpty,
     /// The user does not exist.
     UserNotFound,
@@ -266,15 +266,15 @@ pub enum KvError {
     RoleEmpty,
     /// The user may not do this.
     PermissionDenied,
-    /// The user does not have the role.
+    /// The user lacks the role.
     RoleNotGranted,
-    /// The role does not have the permission.
+    /// The role lacks the permission.
     PermissionNotGranted,
-    /// This change of users or roles is not allowed, or the permission's range contains no key.
+    /// The change is not allowed, or the permission's range is empty.
     InvalidAuthManagement,
-    /// Permissions changed after the caller's token was issued.
+    /// Permissions changed after the token was issued.
     AuthOldRevision,
-    /// The store is a standby, whose keys and leases clients cannot change.
+    /// A standby rejects clients' changes.
     Standby,
 }
 

@@ -1,5 +1,4 @@
-//! Auth commands, the header that names a command's caller, and their encoding
-//! (`docs/store-format.md`).
+//! Auth commands and their encoding (`docs/store-format.md`).
 
 use std::fmt;
 
@@ -7,14 +6,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::command::{Command, DecodeError, Reader, field, unsigned};
 
-/// The length of the key that signs tokens.
+/// The length of a token key.
 pub const TOKEN_KEY_BYTES: usize = 32;
 
-/// The bcrypt hash of a user's password. Never printed.
+/// A bcrypt hash. Never printed.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct PasswordHash(pub Bytes);
 
-/// The key that signs this cluster's tokens. Never printed.
+/// The key that signs tokens. Never printed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct TokenKey(pub [u8; TOKEN_KEY_BYTES]);
 
@@ -30,24 +29,23 @@ pub enum PermissionKind {
     ReadWrite = 2,
 }
 
-/// A permission as it was granted to a role.
+/// A role's permission.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Permission {
     /// What it allows.
     pub kind: PermissionKind,
     /// The first key.
     pub key: Bytes,
-    /// One past the last key; empty for `key` alone, a single zero byte for "no end".
+    /// The exclusive end; empty for `key` alone, a zero byte for no end.
     pub range_end: Bytes,
 }
 
 /// The caller of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AuthInfo {
-    /// The user's name; empty for an anonymous caller.
+    /// The user's name; empty if anonymous.
     pub user: String,
-    /// The auth revision at which the user's token was issued. The token is invalid once
-    /// permissions have changed since.
+    /// The auth revision at which the token was issued.
     pub revision: u64,
 }
 
@@ -65,12 +63,12 @@ impl AuthInfo {
     }
 }
 
-/// A change of users, roles or permissions, or of whether authentication is enabled.
+/// A change to the auth state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AuthCommand {
     /// Enables authentication.
     Enable {
-        /// The key that signs tokens from now on. The member that received the request creates it.
+        /// The new token key, created by the proposing member.
         key: TokenKey,
     },
     /// Disables authentication.
@@ -79,7 +77,7 @@ pub enum AuthCommand {
     UserAdd {
         /// The user.
         name: String,
-        /// The hash of the password.
+        /// The password's hash.
         password: PasswordHash,
         /// Whether the user has no password.
         no_password: bool,
@@ -93,7 +91,7 @@ pub enum AuthCommand {
     UserChangePassword {
         /// The user.
         name: String,
-        /// The hash of the password.
+        /// The password's hash.
         password: PasswordHash,
     },
     /// Grants a role to a user.
@@ -120,7 +118,7 @@ pub enum AuthCommand {
         /// The role.
         role: String,
     },
-    /// Grants a permission to a role. It replaces one for the same range.
+    /// Grants a permission, replacing any for the same range.
     RoleGrantPermission {
         /// The role.
         role: String,
@@ -138,8 +136,7 @@ pub enum AuthCommand {
     },
 }
 
-/// Names the caller of the command that follows. A command has at most one header, and only if
-/// authentication was enabled when a member proposed it.
+/// Names a command's caller. Present only if authentication was enabled at proposal time.
 #[derive(Debug)]
 pub struct RequestHeader;
 
@@ -157,7 +154,7 @@ const TAG_ROLE_GRANT_PERMISSION: u8 = 34;
 const TAG_ROLE_REVOKE_PERMISSION: u8 = 35;
 
 impl RequestHeader {
-    /// Whether a command's bytes begin with a header.
+    /// Whether a command begins with a header.
     #[must_use]
     pub fn is_first_of(command: &[u8]) -> bool {
         command.first() == Some(&TAG_REQUEST_HEADER)
@@ -169,14 +166,13 @@ impl RequestHeader {
         1 + 10 + auth_info.user.len() + 10
     }
 
-    /// Appends the header. The command's own bytes must follow.
+    /// Appends the header. The command must follow.
     pub fn encode(buffer: &mut BytesMut, auth_info: &AuthInfo) {
         buffer.put_u8(TAG_REQUEST_HEADER);
         field(buffer, auth_info.user.as_bytes());
         unsigned(buffer, auth_info.revision);
     }
 
-    /// Reads the caller from the header, if there is one.
     pub(crate) fn open<'a, T, F: Fn(&'a [u8]) -> T>(
         reader: &mut Reader<'a, F>,
     ) -> Result<Option<AuthInfo>, DecodeError> {
@@ -189,8 +185,7 @@ impl RequestHeader {
 }
 
 impl AuthCommand {
-    /// The auth command in these bytes, and its caller. Returns `None` for every other command,
-    /// without decoding it.
+    /// Decodes an auth command and its caller; `None` for other commands.
     #[must_use]
     pub fn find(command: &[u8], version: u16) -> Option<(Option<AuthInfo>, AuthCommand)> {
         let mut reader = Reader::new(command, version, |_| ()).ok()?;
@@ -248,7 +243,6 @@ impl AuthCommand {
         }
     }
 
-    /// Reads what follows a tag for which [`AuthCommand::has_tag`] holds.
     pub(crate) fn decode<'a, F: Fn(&'a [u8]) -> Bytes>(
         tag: u8,
         reader: &mut Reader<'a, F>,
@@ -304,10 +298,10 @@ impl Permission {
 }
 
 impl PermissionKind {
-    /// The kind of this number in etcd's `authpb.Permission.Type`.
+    /// Converts etcd's `authpb.Permission.Type`.
     ///
     /// # Errors
-    /// A number that this build does not know.
+    /// The number is unknown.
     pub fn of(number: u8) -> Result<PermissionKind, DecodeError> {
         match number {
             0 => Ok(PermissionKind::Read),

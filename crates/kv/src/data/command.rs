@@ -1,11 +1,11 @@
-//! The commands in the log and their encoding (`docs/store-format.md`).
+//! Commands and their encoding (`docs/store-format.md`).
 //!
-//! The entry's header contains the version of the encoding. An unknown version or tag must stop the
-//! process: skipping the command would make the members diverge.
+//! An unknown version or tag must stop the process: skipping the command would make members
+//! diverge.
 //!
 //! Invariants:
-//! 1. Decoding never panics and never allocates more than a constant times the payload's length.
-//! 2. `decode(encode(command)) == command`, and no byte of a payload is left over.
+//! 1. Decoding never panics, and its allocations are linear in the payload's length.
+//! 2. `decode(encode(command)) == command`, with no bytes left over.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -18,7 +18,7 @@ use super::lease::{LEASE_TAGS, LeaseCommand, decode_lease, encode_lease};
 use super::standby::{STANDBY_TAGS, StandbyCommand};
 use super::validate::TXN_DEPTH_MAX;
 
-/// The version of the encoding that this build writes.
+/// The encoding version that this build writes.
 pub const COMMAND_VERSION: u16 = 1;
 
 /// A change to the replicated state.
@@ -30,25 +30,25 @@ pub enum Command {
     DeleteRange(DeleteRangeRequest),
     /// A transaction that may write.
     Txn(TxnRequest),
-    /// Removes the versions that were superseded at or before a revision.
+    /// Removes versions superseded at or before a revision.
     Compact {
         /// The oldest revision that stays readable.
         revision: i64,
-        /// The client waits until the space is freed. The state machine ignores this.
+        /// Whether the client waits for the space to be freed. The state machine ignores this.
         physical: bool,
     },
     /// Raises or clears an alarm.
     Alarm {
         /// What to do.
         action: AlarmAction,
-        /// The member the alarm is about; 0 in a deactivation means every member.
+        /// The affected member; 0 deactivates for all.
         member: u64,
-        /// The type of the alarm.
+        /// The alarm's type.
         kind: AlarmKind,
     },
     /// Publishes a member's name and client URLs.
     Member(MemberAttributes),
-    /// Removes what the member with this ID has published, after it left the cluster.
+    /// Removes a former member's attributes.
     RemoveMemberAttributes(u64),
     /// Changes leases.
     Lease(LeaseCommand),
@@ -56,20 +56,20 @@ pub enum Command {
     Auth(AuthCommand),
     /// Changes a standby.
     Standby(StandbyCommand),
-    /// Another command with its caller. The inner command has no caller of its own.
+    /// A command with its caller. Cannot be nested.
     Authenticated(AuthInfo, Box<Command>),
 }
 
 /// A committed command.
 #[derive(Clone, Copy, Debug)]
 pub struct CommittedCommand<'a> {
-    /// Its index in the log.
+    /// Its log index.
     pub index: u64,
-    /// The term of the leader that proposed it.
+    /// Its entry's term.
     pub term: u64,
-    /// The cluster's time, in milliseconds since the Unix epoch.
+    /// The cluster's Unix time.
     pub time_ms: u64,
-    /// The version of the command's encoding.
+    /// The encoding version.
     pub version: u16,
     /// The command's bytes.
     pub payload: &'a [u8],
@@ -84,30 +84,28 @@ pub enum AlarmAction {
     Deactivate,
 }
 
-/// The alarms of etcd's Maintenance service.
+/// An alarm's type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum AlarmKind {
-    /// A member is out of space. Writes that need more of it are rejected.
+    /// A member is out of space, so writes that need more are rejected.
     NoSpace = 1,
-    /// A member's data differ from the others'. The store rejects changes.
+    /// Members' data differ, so changes are rejected.
     Corrupt = 2,
-    /// Marks a standby, with its epoch in place of a member. It is stored like an alarm, but no
-    /// alarm command can name it, and no list of alarms shows it.
+    /// Marks a standby, with its epoch in place of a member. Alarm commands and lists never see it.
     Standby = 3,
 }
 
-/// An alarm that is raised.
+/// A raised alarm.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Alarm {
-    /// The type of the alarm.
+    /// The alarm's type.
     pub kind: AlarmKind,
-    /// The member it is about.
+    /// The affected member.
     pub member: u64,
 }
 
 impl Alarm {
-    /// The mark of a standby in this epoch.
     pub(crate) fn standby(epoch: u64) -> Alarm {
         Alarm { kind: AlarmKind::Standby, member: epoch }
     }
@@ -118,7 +116,7 @@ impl Alarm {
     }
 }
 
-/// What a member publishes about itself. Raft's configuration is kept only in the log.
+/// What a member publishes about itself.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemberAttributes {
     /// The member's ID.
@@ -129,18 +127,17 @@ pub struct MemberAttributes {
     pub client_urls: Vec<String>,
 }
 
-/// Why bytes are not a command. The caller must stop: an entry that cannot be decoded must never be
-/// skipped.
+/// Why bytes are not a command. The caller must stop, never skip the entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// A version that this build does not know.
+    /// An unknown version.
     Version(u16),
-    /// A command, operation or enumeration number that this build does not know.
+    /// An unknown command, operation or enum number.
     Tag(u8),
     /// The bytes end inside a field.
     Short,
-    /// A number is not encoded as this format encodes it.
+    /// A number is malformed.
     Number,
     /// A text is not UTF-8.
     Text,
@@ -176,7 +173,7 @@ impl std::fmt::Display for DecodeError {
 
 impl std::error::Error for DecodeError {}
 
-/// The options of a put, as one byte of the encoding.
+/// A put's options, as one byte.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PutFlags(u8);
 
@@ -197,7 +194,7 @@ impl PutFlags {
     pub const IGNORE_VALUE: PutFlags = PutFlags(2);
     /// [`PutRequest::ignore_lease`].
     pub const IGNORE_LEASE: PutFlags = PutFlags(4);
-    /// A lease follows. Set by the encoder.
+    /// A lease follows.
     const LEASE: PutFlags = PutFlags(8);
 
     /// The flags of a request.
@@ -216,7 +213,7 @@ impl PutFlags {
         flags
     }
 
-    /// These flags and those.
+    /// The union of both.
     #[must_use]
     pub const fn with(self, other: PutFlags) -> PutFlags {
         PutFlags(self.0 | other.0)
@@ -227,7 +224,7 @@ impl PutFlags {
     }
 }
 
-/// A put, borrowed from its payload: the most frequent command costs no reference count.
+/// A borrowed put, which avoids reference counting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PutView<'a> {
     pub(crate) key: &'a [u8],
@@ -238,7 +235,7 @@ pub(crate) struct PutView<'a> {
     pub(crate) ignore_lease: bool,
 }
 
-/// Appends a put without building a request first.
+/// Appends a put without building a request.
 pub fn encode_put(buffer: &mut BytesMut, key: &[u8], value: &[u8], lease: i64, flags: PutFlags) {
     buffer.reserve(put_bytes_max(key, value));
     buffer.put_u8(TAG_PUT);
@@ -303,23 +300,22 @@ impl Command {
         }
     }
 
-    /// Reads a command. Keys and values share the payload's memory.
+    /// Decodes a command, sharing the payload's memory.
     ///
     /// # Errors
-    /// The bytes are not a command of this version; the caller must stop.
+    /// The bytes are invalid. The caller must stop.
     pub fn decode(payload: &Bytes, version: u16) -> Result<Command, DecodeError> {
         let reader = Reader::new(payload, version, |field| payload.slice_ref(field))?;
         reader.command()
     }
 
-    /// Copies keys and values, so that the store never keeps a receive buffer in memory.
+    /// Copies, so that the store never pins a receive buffer.
     pub(crate) fn decode_copied(payload: &[u8], version: u16) -> Result<Command, DecodeError> {
         let reader = Reader::new(payload, version, Bytes::copy_from_slice)?;
         reader.command()
     }
 }
 
-/// Reads a put in place; `None` if the payload holds another command.
 pub(crate) fn view_put(payload: &[u8], version: u16) -> Result<Option<PutView<'_>>, DecodeError> {
     if payload.first() != Some(&TAG_PUT) {
         return Ok(None);
@@ -331,7 +327,6 @@ pub(crate) fn view_put(payload: &[u8], version: u16) -> Result<Option<PutView<'_
     Ok(Some(put))
 }
 
-/// Appends a member's attributes, as both a command and a row contain them.
 pub(crate) fn member_body(buffer: &mut BytesMut, member: &MemberAttributes) {
     unsigned(buffer, member.id);
     field(buffer, member.name.as_bytes());
@@ -461,7 +456,6 @@ pub(crate) fn unsigned(buffer: &mut BytesMut, mut number: u64) {
     buffer.put_u8(number as u8);
 }
 
-/// Zigzag, so that small negative numbers are short too.
 pub(crate) fn signed(buffer: &mut BytesMut, number: i64) {
     unsigned(buffer, ((number << 1) ^ (number >> 63)) as u64);
 }
@@ -471,8 +465,6 @@ pub(crate) fn field(buffer: &mut BytesMut, bytes: &[u8]) {
     buffer.put_slice(bytes);
 }
 
-/// Reads fields from the front of a payload. `keep` converts a field to the type that the command
-/// has.
 pub(crate) struct Reader<'a, F> {
     rest: &'a [u8],
     keep: F,
@@ -519,7 +511,7 @@ impl<'a, T, F: Fn(&'a [u8]) -> T> Reader<'a, F> {
             }
             number |= bits << shift;
             if byte & 0x80 == 0 {
-                // One number has one encoding: no padding with empty groups.
+                // Each number has exactly one encoding.
                 let padded = byte == 0 && shift > 0;
                 return if padded { Err(DecodeError::Number) } else { Ok(number) };
             }
@@ -552,8 +544,7 @@ impl<'a, T, F: Fn(&'a [u8]) -> T> Reader<'a, F> {
         std::str::from_utf8(slice).map(str::to_owned).map_err(|_| DecodeError::Text)
     }
 
-    /// The number of items that follow. Each takes at least one byte, which bounds the memory
-    /// (invariant 1).
+    /// Each item takes at least one byte, which bounds the count (invariant 1).
     pub(crate) fn count(&mut self) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.unsigned()?).map_err(|_| DecodeError::Short)?;
         if count > self.rest.len() { Err(DecodeError::Short) } else { Ok(count) }
@@ -716,7 +707,6 @@ impl<'a, F: Fn(&'a [u8]) -> Bytes> Reader<'a, F> {
 }
 
 impl AlarmKind {
-    /// As [`AlarmKind::of`], for a stored state, which may be a standby's.
     pub(crate) fn of_stored(number: u8) -> Result<AlarmKind, DecodeError> {
         if number == AlarmKind::Standby as u8 {
             Ok(AlarmKind::Standby)
@@ -725,10 +715,10 @@ impl AlarmKind {
         }
     }
 
-    /// The alarm of this number in etcd's `AlarmType`.
+    /// Converts etcd's `AlarmType`.
     ///
     /// # Errors
-    /// A number that this build does not know.
+    /// The number is unknown.
     pub fn of(number: u8) -> Result<AlarmKind, DecodeError> {
         match number {
             1 => Ok(AlarmKind::NoSpace),

@@ -1,21 +1,21 @@
-//! Leases, the commands about them and their bytes (`docs/store-format.md`).
+//! Lease commands and their encoding (`docs/store-format.md`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::command::{DecodeError, Reader, signed, unsigned};
 
-/// The bytes that a lease counts towards the quota, as in etcd.
+/// A lease's cost towards the quota, as in etcd.
 pub const LEASE_BYTES: u64 = 64;
 
-/// The longest time to live of a lease, in seconds, as in etcd.
+/// The longest TTL in seconds, as in etcd.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
-/// Identifies one lease. Never used again.
+/// Identifies a lease; never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LeaseUid {
-    /// The ID that clients use. It can be granted again after the lease has ended.
+    /// The clients' ID, which can be reused.
     pub id: i64,
-    /// The log index of the entry that granted the lease.
+    /// The log index of the grant.
     pub granted: u64,
 }
 
@@ -24,13 +24,13 @@ pub struct LeaseUid {
 pub struct Lease {
     /// Its unique ID.
     pub uid: LeaseUid,
-    /// The granted time to live, in seconds.
+    /// The granted TTL, in seconds.
     pub ttl: i64,
     /// The remaining seconds, from which a new leader counts down.
     pub remaining: i64,
 }
 
-/// The response to a [`LeaseCommand`] that succeeded.
+/// The result of a [`LeaseCommand`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LeaseResponse {
     /// The lease exists.
@@ -44,29 +44,28 @@ pub enum LeaseResponse {
 /// A change of leases.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaseCommand {
-    /// Grants a lease to a client.
+    /// Grants a lease.
     Grant {
-        /// Its ID, chosen by the client or by the member that received the request; not 0.
+        /// Its ID; not 0.
         id: i64,
-        /// The time to live, in seconds.
+        /// In seconds.
         ttl: i64,
     },
-    /// Revokes a lease for a client.
+    /// Revokes a lease.
     Revoke {
         /// Its id.
         id: i64,
     },
-    /// Ends expired leases. Proposed by the lessor; takes effect only in its term.
+    /// Ends expired leases.
     Expire {
-        /// The term in which the lessor leads.
+        /// The lessor's term; the command is ignored in any other.
         term: u64,
         /// The leases.
         leases: Vec<LeaseUid>,
     },
-    /// Stores the remaining seconds of leases. Proposed by the lessor; takes effect only in its
-    /// term.
+    /// Stores the remaining seconds of leases.
     Checkpoint {
-        /// The term in which the lessor leads.
+        /// The lessor's term; the command is ignored in any other.
         term: u64,
         /// The leases and their remaining seconds.
         leases: Vec<(LeaseUid, i64)>,

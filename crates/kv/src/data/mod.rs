@@ -1,4 +1,4 @@
-//! The store's data types, their encoding, and checks that need no state.
+//! Data types, their encoding, and stateless checks.
 
 pub(crate) mod api;
 pub(crate) mod auth;

@@ -1,34 +1,30 @@
 //! The quota limits the size of the store.
 //!
-//! Applying a command does not check the quota but only the NOSPACE alarm, which is replicated. The
-//! member that receives a request compares the quota with
-//! [`ReadGuard::size_in_use`](crate::ReadGuard::size_in_use) and [`cost`](crate::cost), and
-//! proposes to raise the alarm. The leader proposes to clear it.
+//! Applying a command checks only the replicated NOSPACE alarm. The member that receives a request
+//! checks the quota and proposes the alarm. The leader proposes to clear it.
 
-/// The leader clears the alarm once the store has been below this part of the quota, in percent,
-/// for [`LOW_WATERMARK_MS`]. 90, so that the alarm does not change with every write.
+/// The leader clears the alarm once the store has stayed below this part of the quota for
+/// [`LOW_WATERMARK_MS`].
 pub const LOW_WATERMARK_PERCENT: u64 = 90;
 
-/// How long the store must have been below [`LOW_WATERMARK_PERCENT`] of the quota. One minute, so
-/// that clients that resume at once have room for a while.
+/// How long the store must stay below [`LOW_WATERMARK_PERCENT`].
 pub const LOW_WATERMARK_MS: u64 = 60_000;
 
-/// How many bytes the store may take; `None` is no limit.
+/// The store's size limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quota {
-    /// The limit, in bytes of rows.
+    /// In bytes of rows; `None` for no limit.
     pub bytes: Option<u64>,
 }
 
 impl Quota {
-    /// Whether a command with this [cost](crate::cost) may be proposed while the store has this
-    /// size. A command that costs nothing is always admitted.
+    /// Whether a command with this [cost](crate::cost) fits. Cost 0 always does.
     #[must_use]
     pub fn admits(self, size: u64, cost: u64) -> bool {
         cost == 0 || self.bytes.is_none_or(|bytes| size.saturating_add(cost) < bytes)
     }
 
-    /// Whether a store of this size is far enough below the quota to clear the alarm.
+    /// Whether this size allows clearing the alarm.
     #[must_use]
     pub fn is_below_low_watermark(self, size: u64) -> bool {
         self.bytes.is_none_or(|bytes| size < bytes / 100 * LOW_WATERMARK_PERCENT)

@@ -1,10 +1,10 @@
-//! The result of an applied command: a response for its client, and a digest.
+//! The results of applied commands.
 
 use super::api::{DeleteRangeResponse, KvError, PutResponse, TxnResponse};
 use super::command::Alarm;
 use super::lease::LeaseResponse;
 
-/// The response to a command that succeeded.
+/// A successful command's response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CommandResponse {
     /// To [`Command::Put`](crate::Command::Put).
@@ -25,17 +25,17 @@ pub enum CommandResponse {
     Lease(LeaseResponse),
     /// To [`Command::Auth`](crate::Command::Auth).
     Auth,
-    /// To [`Command::Standby`](crate::Command::Standby): the epoch afterwards, or `None` if the
-    /// store is no standby.
+    /// To [`Command::Standby`](crate::Command::Standby): the resulting epoch, or `None` if the
+    /// store is not a standby.
     Standby(Option<u64>),
 }
 
-/// The reply to the client that waits for a command.
+/// The reply to a command's client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reply {
-    /// The store's revision for the response header: the command's own if it changed anything.
+    /// The store's revision after the command.
     pub revision: i64,
-    /// The response, or why the command was rejected. A rejected command changed nothing.
+    /// A rejected command has changed nothing.
     pub result: Result<CommandResponse, KvError>,
 }
 
@@ -44,6 +44,6 @@ pub struct Reply {
 pub struct ApplyResult {
     /// The reply to the client.
     pub reply: Reply,
-    /// A digest of the effects: the rows written and removed, and the response.
+    /// A digest of the changed rows and the response.
     pub digest: u64,
 }

@@ -1,7 +1,6 @@
-//! Rows: the versions of keys as the engine stores them (`docs/store-format.md`).
+//! Rows: stored versions of keys (`docs/store-format.md`).
 //!
-//! A row is etcd's, byte for byte, except that the CRC-32C of the row's key and message follows the
-//! `mvccpb.KeyValue` message.
+//! A row is etcd's `mvccpb.KeyValue`, followed by a CRC-32C of the row's key and message.
 //!
 //! Invariants:
 //! 1. Row keys sort as their revisions do.
@@ -14,15 +13,15 @@ pub(crate) const ROW_KEY_BYTES: usize = 17;
 
 pub(crate) const ROW_CRC_BYTES: usize = 4;
 
-/// Sub-revisions are below this limit, so that the index can mark tombstones with the next bit.
+/// Bounds sub-revisions, so that the index can mark tombstones with this bit.
 pub(crate) const SUB_END: u32 = 1 << 31;
 
-/// Identifies a change: the revision of the store, and the position within it.
+/// Identifies a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Revision {
     /// The store's revision.
     pub main: i64,
-    /// The position among the changes of that revision, starting at 0.
+    /// The position within that revision, from 0.
     pub sub: u32,
 }
 
@@ -32,7 +31,7 @@ pub(crate) struct RowKey {
     tombstone: bool,
 }
 
-/// A row's message, borrowed: `KeyValue` of etcd's API.
+/// A borrowed `KeyValue` message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RowView<'a> {
     pub(crate) key: &'a [u8],
@@ -74,7 +73,6 @@ impl RowKey {
         &self.bytes[..ROW_KEY_BYTES + usize::from(self.tombstone)]
     }
 
-    /// The bytes by which row keys are sorted.
     pub(crate) fn order(&self) -> &[u8; ROW_KEY_BYTES + 1] {
         &self.bytes
     }
@@ -97,7 +95,7 @@ impl RowKey {
 }
 
 impl RowView<'_> {
-    /// Appends the message; fields at zero are left out.
+    /// Appends the message, omitting zero fields.
     pub fn encode(&self, buffer: &mut Vec<u8>) {
         bytes_field(buffer, 1, self.key);
         number_field(buffer, 2, self.create);
@@ -107,7 +105,7 @@ impl RowView<'_> {
         number_field(buffer, 6, self.lease);
     }
 
-    /// Appends the row's value, checksum included, and returns the checksum.
+    /// Also appends and returns the checksum.
     pub(crate) fn encode_sealed(&self, row_key: &RowKey, buffer: &mut Vec<u8>) -> u32 {
         let start = buffer.len();
         self.encode(buffer);
@@ -117,7 +115,6 @@ impl RowView<'_> {
     }
 }
 
-/// Checks the checksum of a row's value and returns the message without it.
 pub(crate) fn unseal<'a>(row_key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], RowError> {
     let length = sealed.len().checked_sub(ROW_CRC_BYTES).ok_or(RowError::Checksum)?;
     let (message, crc) = sealed.split_at(length);
@@ -144,7 +141,6 @@ pub(crate) fn decode_message(mut rest: &[u8]) -> Result<RowView<'_>, RowError> {
     if row.key.is_empty() { Err(RowError::Message) } else { Ok(row) }
 }
 
-/// Appends an encoded message and its checksum, which together are a row's value.
 pub(crate) fn seal(row_key: &[u8], message: &[u8], buffer: &mut Vec<u8>) {
     buffer.extend_from_slice(message);
     buffer.put_u32_le(row_crc(row_key, message));

@@ -1,18 +1,17 @@
-//! The commands for a standby, and their bytes (`docs/store-format.md`).
+//! Standby commands and their encoding (`docs/store-format.md`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::command::{DecodeError, Reader, field, signed, unsigned};
 
-/// A step of a migration. It has no effect in a cluster that is no standby.
+/// A migration step, which affects only a standby.
 ///
-/// Propose it only after the store was seen to be a standby. Members of other clusters may run a
-/// build that does not know it. Such a build cannot open or receive a standby's store.
+/// Propose it only to a known standby: other clusters may run builds that cannot decode it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StandbyCommand {
-    /// Repeats revisions of the source. Skips those that the store has, and stops at a gap.
+    /// Replays the source's revisions. Skips known ones, and stops at a gap.
     Replay {
-        /// The number of the first revision.
+        /// The first revision.
         first: i64,
         /// The changes of consecutive revisions.
         revisions: Vec<Vec<KeyChange>>,
@@ -23,16 +22,16 @@ pub enum StandbyCommand {
     Fence,
     /// Creates, changes and removes leases.
     SetLeases {
-        /// The command takes effect only in this epoch.
+        /// The required epoch.
         epoch: u64,
         /// IDs and TTLs. A TTL of 0 removes the lease, unless it has keys.
         leases: Vec<(i64, i64)>,
     },
     /// Ends the standby mode for good.
     Open {
-        /// The command takes effect only in this epoch.
+        /// The required epoch.
         epoch: u64,
-        /// The command takes effect only at this revision.
+        /// The required revision.
         revision: i64,
     },
 }

@@ -1,7 +1,6 @@
-//! Checks of requests that need no state, made before anything is proposed.
+//! Stateless checks of requests.
 //!
-//! The checks and their order are etcd's, so that a request with two errors gets the same response
-//! from both.
+//! They run in etcd's order, so that a request with two errors gets the same response.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -16,16 +15,14 @@ use super::command::Command;
 use super::lease::{LEASE_BYTES, LeaseCommand};
 use super::standby::{KeyChange, StandbyCommand};
 
-/// The deepest nesting of transactions, which bounds the recursion over a request. For etcd's
-/// clients, protobuf's own limit is lower.
+/// The deepest nesting of transactions, which bounds recursion.
 pub const TXN_DEPTH_MAX: usize = 128;
 
-/// How many times the limit of one level a transaction may have at all levels together. Under
-/// etcd's rule alone, nesting allows any number. With 128 a level, two levels have at most half as
-/// many.
+/// A whole transaction may have this many times one level's limit. etcd's rule alone lets nesting
+/// exceed any bound.
 pub const TXN_OPS_FACTOR: usize = 64;
 
-/// What a put costs in addition to its key and value, compared with the quota; etcd's number.
+/// etcd's overhead per put.
 const PUT_COST_BYTES: u64 = 256;
 
 /// Checks a read.
@@ -59,8 +56,7 @@ pub fn check_delete(delete: &DeleteRangeRequest) -> Result<(), KvError> {
     check_key(&delete.key)
 }
 
-/// Checks a transaction: the number of operations, then each operation, then the keys written
-/// twice.
+/// Checks a transaction.
 ///
 /// # Errors
 /// [`KvError::TooManyOps`], the errors of the operations, [`KvError::DuplicateKey`].
@@ -75,14 +71,13 @@ pub fn check_txn(txn: &TxnRequest, max_ops: usize) -> Result<(), KvError> {
     Ok(())
 }
 
-/// Whether the transaction needs no log entry, because both branches contain only ranges. A nested
-/// transaction counts as a write, as in etcd.
+/// Whether both branches contain only ranges. A nested transaction counts as a write, as in etcd.
 #[must_use]
 pub fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op, RequestOp::Range(_)))
 }
 
-/// The most that the command adds to the store, as etcd compares it with the quota.
+/// The command's cost towards the quota, as in etcd.
 #[must_use]
 pub fn cost(command: &Command) -> u64 {
     match command {
@@ -101,7 +96,6 @@ pub fn cost(command: &Command) -> u64 {
     }
 }
 
-/// Whether a transaction contains a put, at any depth.
 pub(crate) fn contains_put(txn: &TxnRequest) -> bool {
     txn_cost(txn) > 0
 }
@@ -121,7 +115,6 @@ fn replay_cost(revisions: &[Vec<KeyChange>]) -> u64 {
     revisions.iter().flatten().map(cost).sum()
 }
 
-/// The cost of the more expensive branch.
 fn txn_cost(txn: &TxnRequest) -> u64 {
     let branch_cost = |branch: &[RequestOp]| -> u64 {
         branch
@@ -167,15 +160,12 @@ fn count_ops(txn: &TxnRequest) -> usize {
     txn.compare.len() + each.sum::<usize>()
 }
 
-/// What a branch writes: the keys it may put and the intervals it may delete.
+/// The keys that a branch may put, and the intervals that it may delete.
 ///
-/// Two puts of one key, or a put inside a deleted interval, are rejected. Overlapping deletions are
-/// allowed. Three details are etcd's:
-/// - The two branches of a nested transaction exclude each other, so both may put the same key.
-/// - A nested transaction is compared with the deletions of this level and of earlier siblings. A
-///   later sibling may delete what an earlier one puts.
-/// - An interval whose end is not after its start contains nothing here, even if the end means "no
-///   end".
+/// A put must not overlap another put or a deletion. As in etcd:
+/// - Both branches of a nested transaction may put the same key.
+/// - A later nested sibling may delete what an earlier one puts.
+/// - An interval whose end is not after its start is empty, even if the end means "no end".
 #[derive(Default)]
 struct Written<'a> {
     puts: BTreeSet<&'a Bytes>,
@@ -223,14 +213,11 @@ impl<'a> Written<'a> {
     }
 }
 
-/// A union of intervals of keys, none of which touch.
 #[derive(Default)]
 struct Intervals<'a> {
-    /// Maps the first key of each interval to its end.
     ends: BTreeMap<&'a [u8], IntervalEnd<'a>>,
 }
 
-/// Where an interval ends. The order is the order of the keys that it excludes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IntervalEnd<'a> {
     Before(&'a [u8]),
@@ -250,7 +237,6 @@ impl<'a> Intervals<'a> {
             return;
         }
         let (mut first, mut last) = (start, end);
-        // An earlier interval that reaches into this one is merged with it.
         if let Some((&before, &IntervalEnd::Before(before_end))) =
             self.ends.range::<[u8], _>((Unbounded, Included(start))).next_back()
             && start <= before_end
@@ -265,7 +251,6 @@ impl<'a> Intervals<'a> {
             .collect();
         for key in inside {
             match self.ends[key] {
-                // A point right after the end remains a separate interval.
                 IntervalEnd::Point if last <= key => {}
                 IntervalEnd::Point => {
                     self.ends.remove(key);

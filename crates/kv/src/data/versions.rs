@@ -1,21 +1,18 @@
 //! Which commands may be proposed while members run different builds.
 //!
-//! A member stops at a command whose version it does not know. So a version is proposed only once
-//! the cluster version shows that all members know it. Applying a command does not check the
-//! cluster version.
+//! A member stops at an unknown command version, so a version is proposed only once the cluster
+//! version allows it. Applying does not check this.
 
 use super::command::{COMMAND_VERSION, Command};
 
-/// Each command version, and the lowest cluster version at which it may be proposed. A new command
-/// version needs a new line here. It also needs a new cluster version, unless the same build
-/// already has one for another reason.
+/// Each command version, and the lowest cluster version that allows it. A new command version needs
+/// a cluster version that no earlier build has.
 pub const COMMAND_VERSIONS: &[(u16, u32)] = &[(1, 1)];
 
 /// The highest cluster version that this crate knows.
 pub const CLUSTER_VERSION: u32 = COMMAND_VERSIONS[COMMAND_VERSIONS.len() - 1].1;
 
-/// The newest command version that may be proposed at a cluster version; `None` if there is no such
-/// cluster version.
+/// The newest command version allowed at a cluster version, if any.
 #[must_use]
 pub fn command_version_max(cluster_version: u32) -> Option<u16> {
     let known = COMMAND_VERSIONS.iter().rev();
@@ -23,8 +20,7 @@ pub fn command_version_max(cluster_version: u32) -> Option<u16> {
 }
 
 impl Command {
-    /// The lowest version of the encoding that includes this command. The command is proposed with
-    /// it.
+    /// The lowest encoding version that includes this command.
     #[must_use]
     pub fn version(&self) -> u16 {
         match self {

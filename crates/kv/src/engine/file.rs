@@ -1,4 +1,4 @@
-//! The engine's file on a real disk. The caller must ensure that only one process opens it.
+//! The engine's file. The caller must ensure that only one process opens it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,9 +12,8 @@ use redb::backends::FileBackend;
 use super::EngineError;
 use super::redb_engine::RedbEngine;
 
-/// Opens the engine's file, or creates it with access for its owner only. A new file gets its name
-/// once it is complete. Otherwise a crash could leave half a file, which the next process would
-/// take for a corrupt one.
+/// Opens or creates the engine's file. A new file is renamed into place once complete, so that a
+/// crash cannot leave half a file.
 ///
 /// # Errors
 /// The file cannot be opened or created.
@@ -30,34 +29,33 @@ pub fn open_file(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
         std::fs::rename(&new, path)?;
     }
     // The last process may have crashed between a rename and its sync. A power failure would then
-    // bring back the replaced file, without the commits that follow.
+    // restore the replaced file.
     sync_folder(path)?;
     open_as_it_is(path)
 }
 
-/// A second file next to the engine's, which a defragmentation fills and then gives the first one's
-/// name.
+/// The file that a defragmentation fills and then renames over the engine's.
 pub trait Replacement: Send {
-    /// Creates the file, empty. It will take at most about `bytes`.
+    /// Creates the empty file, for at most about `bytes`.
     ///
     /// # Errors
-    /// The file cannot be created or would fill the disk. The store continues with its own file.
+    /// The file cannot be created or would fill the disk. The store continues.
     fn create(&mut self, bytes: u64) -> io::Result<Box<dyn StorageBackend>>;
 
-    /// Gives the file the engine's name, atomically and durably. Both files stay open and readable.
+    /// Renames the file atomically and durably. Both files stay readable.
     ///
     /// # Errors
     /// [`io::ErrorKind::StorageFull`] only if no name has changed. Any other error stops the store.
     fn install(&mut self) -> io::Result<()>;
 
-    /// Removes the file, if it exists and can be removed.
+    /// Removes the file, ignoring errors.
     fn remove(&mut self);
 }
 
-/// The space that a defragmentation leaves free, so that the log does not run out of it.
+/// Space that a defragmentation leaves free for the log.
 const RESERVE_BYTES: u64 = 32 << 20;
 
-/// The [`Replacement`] of a file on a real disk. Its name has the extension `defrag`.
+/// A [`Replacement`] on a real disk.
 #[derive(Debug)]
 pub struct ReplacementFile {
     engine: PathBuf,
@@ -65,7 +63,7 @@ pub struct ReplacementFile {
 }
 
 impl ReplacementFile {
-    /// `engine` is the path of the engine's file.
+    /// Takes the path of the engine's file.
     #[must_use]
     pub fn of(engine: &Path) -> ReplacementFile {
         ReplacementFile { engine: engine.to_owned(), path: engine.with_extension("defrag") }
@@ -94,7 +92,6 @@ impl Replacement for ReplacementFile {
     }
 
     fn remove(&mut self) {
-        // The next `create` reports the error.
         drop(remove_if_present(&self.path));
     }
 }
@@ -115,30 +112,26 @@ fn open_as_it_is(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     Ok(Box::new(InPieces::new(backend, PIECE_BYTES_MAX)))
 }
 
-/// How long the disk should take for what is written between two syncs. A sync of the log waits for
-/// everything else that the disk has to write, so a longer one would delay every client.
+/// The target duration of one sync. The log's syncs queue behind it, so a longer one would delay
+/// every client.
 const PIECE_TIME: Duration = Duration::from_millis(4);
 
-/// Each sync takes processor time, too, so even a slow disk gets this much at a time.
+/// Each sync also costs CPU time.
 const PIECE_BYTES_MIN: u64 = 256 << 10;
 
-/// An ordinary commit fits.
 const PIECE_BYTES_MAX: u64 = 4 << 20;
 
-/// The size of the next piece, after a sync of `bytes`. It rises at once and falls slowly: a sync
-/// also seems slow if its thread has waited for a processor.
+/// Rises at once but falls slowly: a sync also seems slow if its thread was descheduled.
 fn next_piece_bytes(piece_bytes: u64, bytes: u64, took: Duration) -> u64 {
     let fits = bytes as f64 * PIECE_TIME.div_duration_f64(took);
     (fits as u64).max(piece_bytes - piece_bytes / 32).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
 }
 
-/// Syncs large commits to a simulated file as [`open_file`] does on a slow disk: after each 256
-/// KiB, whatever the real time that a sync takes.
+/// For simulation: syncs after every 256 KiB, as [`open_file`] does on a slow disk.
 pub fn in_smallest_pieces(backend: impl StorageBackend) -> Box<dyn StorageBackend> {
     Box::new(InPieces::new(backend, PIECE_BYTES_MIN))
 }
 
-/// A file that syncs large commits in pieces.
 #[derive(Debug)]
 struct InPieces<B> {
     backend: B,
@@ -191,7 +184,7 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
         if unsynced < self.piece_bytes.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // Never retried: after a failed sync, it is unknown what is on the disk.
+        // Never retried: a failed sync leaves the disk's state unknown.
         self.sync_data().map_err(|error| io::Error::other(format!("the sync failed: {error}")))
     }
 
@@ -200,24 +193,22 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
     }
 }
 
-/// Renames a corrupt file, so that an operator can examine it and a new one can be created.
-/// Replaces a file that was set aside earlier. Returns the new path.
+/// Sets a corrupt file aside for inspection, replacing any earlier one. Returns the new path.
 ///
 /// # Errors
-/// The file cannot be renamed, or its folder cannot be synced.
+/// The rename or its sync fails.
 pub fn rename_corrupt_file(path: &Path) -> io::Result<PathBuf> {
     let aside = path.with_extension("damaged");
     rename(path, &aside)?;
     Ok(aside)
 }
 
-/// Renames a file durably.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)?;
     sync_folder(to)
 }
 
-/// Its error never means a full disk, because a failed sync must not be retried.
+/// Never reports a full disk, because a failed sync must not be retried.
 fn sync_folder(file: &Path) -> io::Result<()> {
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
     let synced = std::fs::File::open(folder.unwrap_or(Path::new("."))).and_then(|f| f.sync_all());
@@ -228,7 +219,6 @@ fn sync_folder(file: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// A slow disk that records how many bytes were written before each sync.
     #[derive(Debug, Default)]
     struct Syncs {
         written: AtomicU64,

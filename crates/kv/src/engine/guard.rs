@@ -1,9 +1,7 @@
 //! Turns a panic of the engine into an error.
 //!
-//! redb checks its file when it opens it after a crash, and trusts it otherwise. A page that the
-//! disk has corrupted can make it index out of bounds. The member must then stop with a message.
-//! After any error but a lack of space, the owner gives up the engine, so that nothing uses the
-//! state that a panic left.
+//! A corrupt page can make redb panic. After any error but a full disk, the owner drops the engine,
+//! so nothing uses the state that a panic left.
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,12 +18,11 @@ pub(crate) fn guarded<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result
     })
 }
 
-/// Like [`guarded`], and a page that has changed on the disk is an error.
+/// Like [`guarded`], but also verifies the pages read.
 pub(crate) fn verified<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
     verifying(|| guarded(act))
 }
 
-/// A part of the engine that can be dropped even after a panic.
 pub(crate) struct Guarded<T> {
     part: Option<T>,
 }
@@ -57,7 +54,6 @@ impl<T> DerefMut for Guarded<T> {
 impl<T> Drop for Guarded<T> {
     fn drop(&mut self) {
         let part = self.part.take();
-        // The error that made the engine fail was reported when it occurred.
         let _ = verified(|| {
             drop(part);
             Ok(())

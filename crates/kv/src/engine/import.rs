@@ -1,12 +1,10 @@
-//! Fills a new engine with etcd's rows.
+//! Fills a new engine with etcd's rows, which are untrusted.
 //!
-//! The rows come in revision order from an untrusted file, so each is checked. The caller creates
-//! the log for the store.
+//! The caller creates the store's log.
 //!
 //! Invariants:
-//! 1. Nothing takes effect before everything is written. A crash leaves an empty store.
-//! 2. If an existing key has a lease, the lease exists. etcd keeps keys whose lease is missing, so
-//!    such leases are created, with the longest time to live.
+//! 1. A crash before the end leaves an empty store.
+//! 2. Every key's lease exists. Leases missing in etcd are created with the longest TTL.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,28 +20,26 @@ use crate::data::command::Alarm;
 use crate::data::lease::{LEASE_TTL_MAX, Lease, LeaseUid};
 use crate::data::row::{Revision, RowKey, decode_message, seal};
 
-/// Rows are written to the transaction once this many bytes are collected.
 const SLICE_BYTES: usize = 1 << 20;
 
 /// Bounds the memory that a commit takes.
 const COMMIT_BYTES: usize = 32 << 20;
 
-/// The store's first revision, as etcd's.
 const FIRST_REVISION: i64 = 1;
 
 /// Why an import failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// The engine's file cannot be written.
+    /// The file cannot be written.
     Engine(EngineError),
-    /// The engine's file already contains a state.
+    /// The file already contains a state.
     Exists,
     /// A row is invalid.
     Row {
-        /// The revision of the last row before it.
+        /// The previous row's revision.
         after: i64,
-        /// What is wrong with it.
+        /// The problem.
         reason: String,
     },
 }
@@ -82,14 +78,13 @@ pub struct Import {
     engine: RedbEngine,
     transaction: Option<Box<dyn Transaction>>,
     committing_bytes: usize,
-    /// Collected rows: their keys, and where each sealed value ends.
+    /// Each row's key, and where its sealed value ends.
     gathered: Vec<(RowKey, usize)>,
     sealed: Vec<u8>,
     stats: TableStats,
     last: Revision,
-    /// The newest revision, including those of rows that exist only to raise it.
+    /// Includes rows that only raise the revision.
     revision: i64,
-    /// The leases of existing keys.
     leased: BTreeMap<Bytes, i64>,
 }
 
@@ -106,15 +101,14 @@ pub struct ImportMetadata {
     pub applied: u64,
     /// The node's record at that index.
     pub record: Bytes,
-    /// The compacted revision, if there is one. The store removes the rows that it does not keep
-    /// after it is opened. If it is above all rows, it is the store's revision.
+    /// The compacted revision. If it is above all rows, it becomes the store's revision.
     pub compacted: Option<i64>,
     /// The leases: ID, granted seconds, remaining seconds.
     pub leases: Vec<(i64, i64, i64)>,
     /// Users, roles, and whether authentication is enabled.
     pub auth: Auth,
-    /// Whether the store is a standby. Its leases then have their full TTL, since clients may have
-    /// renewed them at the source.
+    /// Whether the store is a standby. Leases then get their full TTL, since the source may have
+    /// renewed them.
     pub standby: bool,
 }
 
@@ -125,7 +119,7 @@ pub struct Imported {
     pub revision: i64,
     /// The number of rows.
     pub rows: u64,
-    /// How many leases were created because a key's lease was missing.
+    /// Missing leases that were created.
     pub leases_recreated: usize,
 }
 
@@ -152,11 +146,10 @@ impl Import {
         })
     }
 
-    /// Adds a row: etcd's key and its `mvccpb.KeyValue`. Rows that etcd's tools write only to raise
-    /// the revision are not stored.
+    /// Adds etcd's row key and `mvccpb.KeyValue`. Rows that only raise the revision are not stored.
     ///
     /// # Errors
-    /// The row is invalid or does not follow the previous one, or the file cannot be written.
+    /// The row is invalid or out of order, or writing fails.
     pub fn row(&mut self, row_key: &[u8], message: &[u8]) -> Result<(), ImportError> {
         let after = self.last.main;
         let bad = |reason: &str| ImportError::Row { after, reason: reason.to_owned() };
@@ -193,7 +186,7 @@ impl Import {
         self.revision
     }
 
-    /// Identifies the rows added so far. Other rows have the same digest once in 2^64 cases.
+    /// A digest of the rows so far.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let TableStats { rows, sum } = self.stats;
@@ -231,7 +224,7 @@ impl Import {
         }
         let leases_recreated = leases.len() - known;
         let revision = self.revision.max(rest.compacted.unwrap_or_default());
-        // Without a compaction, the revision of the last row is that of the store.
+        // Without a compaction, the last row defines the store's revision.
         let raised = (self.last.main.max(FIRST_REVISION) < revision).then_some(revision);
         let meta = Meta {
             commits: 1,

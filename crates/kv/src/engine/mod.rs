@@ -1,4 +1,4 @@
-//! The interface of the storage engine: snapshots to read from, and transactions to write in.
+//! The storage engine's interface.
 
 pub(crate) mod file;
 pub(crate) mod guard;
@@ -18,48 +18,38 @@ use crate::data::lease::Lease;
 use crate::data::row::{Revision, RowError, RowKey};
 use table_stats::TableStats;
 
-/// The metadata that the engine stores next to the rows, as of the last commit.
+/// The metadata as of the last commit.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Meta {
-    /// The number of commits. It tells whether a commit that failed took effect after all.
+    /// Shows whether a failed commit took effect after all.
     pub(crate) commits: u64,
-    /// The last log index whose effects are stored.
     pub(crate) applied: u64,
-    /// The node's record as of that index.
     pub(crate) record: Bytes,
-    /// The store's revision as of that index.
     pub(crate) revision: i64,
-    /// The last requested compaction.
     pub(crate) compact_scheduled: Option<i64>,
-    /// The last compaction whose rows are all removed.
     pub(crate) compact_finished: Option<i64>,
     pub(crate) stats: TableStats,
     pub(crate) members: Vec<MemberAttributes>,
     pub(crate) alarms: Vec<Alarm>,
-    /// Ordered by ID. The copy that the writer keeps between commits omits them.
+    /// Ordered by ID. Omitted from the writer's copy.
     pub(crate) leases: Vec<Lease>,
-    /// Users and roles. The writer's copy does not include them, either.
+    /// Omitted from the writer's copy.
     pub(crate) auth: Auth,
 }
 
 pub(crate) trait Engine: Send + Sync {
-    /// The present state, which later commits do not change.
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError>;
-    /// Starts a transaction. There is at most one at a time.
+    /// At most one transaction exists at a time.
     fn begin(&self) -> Result<Box<dyn Transaction>, EngineError>;
-    /// Opens the same file for reading only, after this engine failed because the disk is full.
+    /// Reopens the file for reading after the disk has filled up.
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError>;
-    /// Whether [`Engine::read_only`] has opened it.
     fn is_read_only(&self) -> bool;
-    /// The bytes that the engine occupies on disk.
     fn size(&self) -> u64;
-    /// Whether any of its snapshots still exists.
     fn has_snapshots(&self) -> bool;
-    /// Stops all writes to a file that is no longer needed. Otherwise closing it would commit.
+    /// Stops all writes, since closing would otherwise commit.
     fn discard(&self);
 }
 
-/// Called with the key and the sealed value of each row.
 pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Next, EngineError> + 'a;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,15 +61,13 @@ pub(crate) enum Next {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Table {
     Rows,
-    /// The rows of another member's state, which is not installed yet.
+    /// A received state that is not installed yet.
     Staged,
 }
 
 pub(crate) trait Snapshot: Send {
-    /// One row's sealed value.
     fn row(&self, row_key: &RowKey) -> Result<Option<Bytes>, EngineError>;
-    /// Visits the rows after the given one, or all rows, in revision order, until the visitor
-    /// stops.
+    /// Visits rows in revision order; all of them if `after` is `None`.
     fn rows_after(
         &self,
         table: Table,
@@ -88,34 +76,32 @@ pub(crate) trait Snapshot: Send {
     ) -> Result<(), EngineError>;
     /// `None` in a new engine.
     fn meta(&self) -> Result<Option<Meta>, EngineError>;
-    /// The number of commits, which an engine counts before it has any metadata.
+    /// Counted even before there is any metadata.
     fn commits(&self) -> Result<u64, EngineError>;
 }
 
-/// Writes that become durable together.
 pub(crate) trait Transaction: Send {
-    /// Appends rows. They must come in revision order, also from one transaction to the next.
+    /// Rows must ascend by revision, also across transactions.
     fn append(
         &mut self,
         table: Table,
         rows: &mut dyn Iterator<Item = (RowKey, &[u8])>,
     ) -> Result<(), EngineError>;
-    /// Removes rows and returns their size and checksum. A missing row means corruption.
+    /// A missing row means corruption.
     fn remove(&mut self, table: Table, rows: &[RowKey]) -> Result<Removed, EngineError>;
-    /// Drops the staged rows, and the rows that a staged state has replaced.
+    /// Also drops the rows that a staged state replaced.
     fn drop_staged(&mut self) -> Result<(), EngineError>;
-    /// Replaces the rows with the staged ones, and the metadata with `meta`.
+    /// Replaces the rows with the staged ones.
     fn put_staged_in_force(&mut self, meta: &Meta) -> Result<(), EngineError>;
     fn set_member(&mut self, member: &MemberAttributes) -> Result<(), EngineError>;
     fn remove_member(&mut self, id: u64) -> Result<(), EngineError>;
     fn set_alarm(&mut self, alarm: Alarm, raised: bool) -> Result<(), EngineError>;
-    /// Stores leases, or removes those that have ended, in this order.
+    /// Applies the changes in order; `None` removes a lease.
     fn set_leases(&mut self, leases: &[(i64, Option<Lease>)]) -> Result<(), EngineError>;
     fn set_auth(&mut self, auth_row: &AuthRow) -> Result<(), EngineError>;
-    /// Stores the metadata that has no method of its own. Before anything is applied, that is only
-    /// the number of commits.
+    /// Stores the remaining metadata; only the commit count if nothing is applied yet.
     fn set_meta(&mut self, meta: &Meta) -> Result<(), EngineError>;
-    /// Stores all metadata, in tables that are empty.
+    /// The tables must be empty.
     fn set_all(&mut self, meta: &Meta) -> Result<(), EngineError> {
         meta.members.iter().try_for_each(|member| self.set_member(member))?;
         meta.alarms.iter().try_for_each(|alarm| self.set_alarm(*alarm, true))?;
@@ -124,7 +110,6 @@ pub(crate) trait Transaction: Send {
         meta.auth.rows().try_for_each(|auth_row| self.set_auth(&auth_row))?;
         self.set_meta(meta)
     }
-    /// Makes the transaction durable.
     fn commit(self: Box<Self>) -> Result<(), EngineError>;
 }
 
@@ -134,16 +119,15 @@ pub(crate) struct Removed {
     pub(crate) stats: TableStats,
 }
 
-/// Why the engine failed. Clients never receive these errors, because the member must stop. The
-/// exception is [`EngineError::NoSpace`], after which the engine can be opened again.
+/// Why the engine failed. The member must stop, except after [`EngineError::NoSpace`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum EngineError {
-    /// The disk is full. What was not committed is still in memory.
+    /// The disk is full. Uncommitted changes are still in memory.
     NoSpace(String),
     /// Reading or writing failed.
     Io(String),
-    /// The engine failed earlier and is not open again yet.
+    /// The engine has not reopened since a failure.
     Unavailable,
     /// The engine's file is corrupt.
     Corrupted(String),
@@ -151,14 +135,14 @@ pub enum EngineError {
     CorruptedRow {
         /// The row.
         revision: Revision,
-        /// What is wrong with it.
+        /// The problem.
         reason: String,
     },
     /// A required row is missing.
     Missing(Revision),
     /// The metadata contradict the rows.
     Meta(String),
-    /// The file was written in a format that this build does not know.
+    /// The file's format is unknown.
     Format(u64),
 }
 
@@ -167,9 +151,7 @@ impl EngineError {
         EngineError::CorruptedRow { revision, reason: error.to_string() }
     }
 
-    /// Whether the file is corrupt: it can be read, but is not what was written. A member that has
-    /// peers can set the file aside, open a new one and install a snapshot. After any other error
-    /// that would not help: the disk fails or is full, or a newer build has written the file.
+    /// Whether the file is corrupt, so that replacing it with a peer's snapshot would help.
     #[must_use]
     pub fn is_corruption(&self) -> bool {
         match self {
@@ -185,7 +167,7 @@ impl EngineError {
     }
 }
 
-/// Never a copy of another member's directory, which would make this member its clone.
+/// Must not suggest copying another member's directory, which would clone that member.
 const REMEDY: &str =
     "a member with peers repairs this when it starts, and a single member needs a backup";
 
@@ -229,7 +211,6 @@ impl std::fmt::Display for EngineError {
 
 impl std::error::Error for EngineError {}
 
-/// Stands for a failed engine that cannot even be read, until it is open again.
 pub(crate) struct Unavailable;
 
 impl Engine for Unavailable {

@@ -1,13 +1,11 @@
 //! Reads the engine's file while the disk is full.
 //!
-//! A command may need an old version while the engine waits for space. After a failed write, redb
-//! returns nothing more, and opening its file again writes to it. So the file is opened with all
-//! writes kept in memory.
+//! After a failed write, redb refuses reads, and reopening the file writes to it. So it is reopened
+//! with all writes kept in memory.
 //!
 //! Invariants:
 //! 1. The file is not written.
-//! 2. Nothing is read from the file once this is closed: the next engine that writes it may use its
-//!    pages again.
+//! 2. Nothing is read after closing, because the next engine may reuse the pages.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,11 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use redb::StorageBackend;
 
-/// Writes are kept in blocks of this size. The engine's pages are not smaller.
 const BLOCK_BYTES: u64 = 4096;
 
-/// The most blocks kept. Opening writes a header and the allocator's tables, which are some pages
-/// for each gigabyte.
+/// Opening writes only a few pages per gigabyte.
 const BLOCKS_MAX: usize = 16 << 10;
 
 pub(crate) struct Overlay {
@@ -31,7 +27,6 @@ pub(crate) struct Overlay {
 
 struct Changes {
     length: u64,
-    /// By number, each of [`BLOCK_BYTES`].
     blocks: BTreeMap<u64, Vec<u8>>,
 }
 
@@ -41,7 +36,7 @@ impl Overlay {
         Ok(Overlay { file, open: RwLock::new(true), changes: Mutex::new(changes) })
     }
 
-    /// Reads from the file. Bytes after its end are zeros (invariant 2).
+    /// Bytes past the end are zeros.
     fn read_file(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         if !*open {
@@ -63,8 +58,7 @@ pub(crate) fn is_closed(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotConnected
 }
 
-/// Splits a range by blocks. Returns the number of each block, the offset of the part within it,
-/// and the part of the range.
+/// Yields each block's number, the offset within it, and its part of the range.
 fn parts(offset: u64, length: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
@@ -114,7 +108,6 @@ impl StorageBackend for Overlay {
         Ok(())
     }
 
-    /// Invariant 1.
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         for (number, within, part) in parts(offset, data.len()) {

@@ -1,10 +1,10 @@
 //! Verifies the pages that redb reads while it opens, commits or closes.
 //!
-//! redb trusts a page that it reads. With a corrupt list of freed pages, a commit would free pages
-//! that are in use, or panic again while it unwinds, which aborts the process without a message.
+//! redb trusts its pages. A corrupt free list would make a commit free live pages, or abort the
+//! process with a double panic.
 //!
-//! Other reads are not verified. Rows have checksums of their own, and after a failed read redb
-//! would return none of the intact rows either.
+//! Other reads are not verified: rows have their own checksums, and a failed read would make redb
+//! refuse the intact rows too.
 
 use std::cell::Cell;
 use std::io;
@@ -17,7 +17,7 @@ thread_local! {
     static IS_VERIFYING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Verifies the pages that `act` reads on this thread. `act` must not unwind.
+/// Verifies the pages that `act` reads. `act` must not unwind.
 pub(crate) fn verifying<T>(act: impl FnOnce() -> T) -> T {
     let outer = IS_VERIFYING.replace(true);
     let result = act();
@@ -25,8 +25,7 @@ pub(crate) fn verifying<T>(act: impl FnOnce() -> T) -> T {
     result
 }
 
-/// The checksum of each page as it was last written or first verified. Takes 1 MiB for each GiB of
-/// the file.
+/// Each page's checksum, as last written or first verified: 1 MiB per GiB.
 #[derive(Default)]
 pub(crate) struct PageChecksums {
     by_page: Mutex<Vec<u32>>,
@@ -57,7 +56,7 @@ impl PageChecksums {
         Ok(())
     }
 
-    /// May precede the write: redb does not read a page from the disk that it has failed to write.
+    /// May precede the write: redb never reads back a page that it failed to write.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) {
         let mut by_page = self.covering(offset, bytes);
         let Some(first) = first_page(offset, bytes) else {
@@ -85,7 +84,6 @@ impl PageChecksums {
     }
 }
 
-/// `None` unless the bytes are whole pages.
 fn first_page(offset: u64, bytes: &[u8]) -> Option<usize> {
     let offset = offset as usize;
     let is_whole = offset.is_multiple_of(PAGE_BYTES) && bytes.len().is_multiple_of(PAGE_BYTES);

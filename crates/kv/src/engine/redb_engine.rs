@@ -1,7 +1,6 @@
-//! The storage engine on redb. `docs/store-format.md` describes the tables.
+//! The storage engine on redb (`docs/store-format.md`).
 //!
-//! All commits are durable. Opening the file checks the checksum of every page. With redb's quick
-//! repair, this works after a crash without rebuilding anything.
+//! All commits are durable, and opening verifies every page's checksum.
 
 use std::fmt;
 use std::io;
@@ -26,19 +25,15 @@ use crate::data::command::{Alarm, AlarmKind, MemberAttributes, decode_member, me
 use crate::data::lease::{Lease, LeaseUid};
 use crate::data::row::{ROW_CRC_BYTES, RowKey};
 
-/// The version of the tables and their contents.
 pub(crate) const FORMAT_VERSION: u64 = 2;
 
-/// Few pages are hot: current values are read from memory, and rows are appended at the end of
-/// their table. With 500,000 puts, 8 MiB were as fast as 32.
+/// Few pages are hot: current values are in memory, and rows are only appended.
 const CACHE_BYTES: usize = 4 << 20;
 
 const KEY: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("key");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const MEMBERS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("members");
-/// The rows of another member's state, until it is complete.
 const STAGED: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("staged");
-/// The rows that such a state has replaced, until they are dropped.
 const REPLACED: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("replaced");
 /// Alarm kind and member.
 const ALARM: TableDefinition<'_, (u8, u64), ()> = TableDefinition::new("alarm");
@@ -77,7 +72,6 @@ enum Access {
     Read,
 }
 
-/// A backend that keeps the [`FileState`] up to date.
 struct Sized {
     backend: Arc<dyn StorageBackend>,
     state: Arc<FileState>,
@@ -88,17 +82,15 @@ struct RedbSnapshot(Guarded<ReadTransaction>, #[expect(dead_code, reason = "coun
 struct RedbTransaction(Guarded<WriteTransaction>);
 
 impl RedbEngine {
-    /// Opens the file, or creates the tables in an empty backend.
     pub(crate) fn open(file: Arc<dyn StorageBackend>) -> Result<RedbEngine, EngineError> {
         RedbEngine::open_if(file, |database| {
-            // If the disk wrote a page to the wrong place, an older page is left in the right one.
-            // That page is valid by itself; only the checksums in its parent pages reveal it. A
-            // two-phase commit is never rolled back, so a corrupt one is an error.
+            // A misdirected write leaves an older page, which only its parents' checksums reveal. A
+            // corrupt two-phase commit is an error, never rolled back.
             database.check_integrity().map(|_| ()).map_err(database_error)
         })
     }
 
-    /// Opens a file that this process has opened before, without checking every page.
+    /// Skips the page checks, for a file that this process has opened before.
     pub(crate) fn open_again(file: Arc<dyn StorageBackend>) -> Result<RedbEngine, EngineError> {
         RedbEngine::open_if(file, |_| Ok(()))
     }
@@ -132,8 +124,6 @@ impl RedbEngine {
         })
     }
 
-    /// Creates the tables of a new file. In an existing file, checks the format and drops the
-    /// remains of a staged state, which cannot be resumed.
     fn prepare(&self) -> Result<(), EngineError> {
         let transaction = self.begin_write()?;
         {
@@ -248,7 +238,6 @@ impl Snapshot for RedbSnapshot {
     ) -> Result<(), EngineError> {
         guarded(|| {
             let table = match self.0.open_table(definition(table)) {
-                // A state without rows has not created this table.
                 Err(TableError::TableDoesNotExist(_)) if table == Table::Staged => return Ok(()),
                 opened => opened.map_err(table_error)?,
             };
@@ -501,8 +490,7 @@ fn insert(
     Ok(())
 }
 
-/// Stores a revision, or removes it: an installed state may lack a revision that the replaced state
-/// has.
+/// An installed state may lack a revision that the replaced one had.
 fn insert_or_remove(
     table: &mut redb::Table<'_, &'static str, &'static [u8]>,
     name: &str,
@@ -522,7 +510,7 @@ fn definition(table: Table) -> TableDefinition<'static, &'static [u8], &'static 
     }
 }
 
-/// Also drops replaced rows. Returns whether there were any rows to drop.
+/// Returns whether there was anything to drop.
 fn drop_staged(transaction: &WriteTransaction) -> Result<bool, EngineError> {
     let staged = transaction.delete_table(STAGED).map_err(table_error)?;
     let replaced = transaction.delete_table(REPLACED).map_err(table_error)?;
@@ -545,13 +533,12 @@ fn decode_sealed_member(sealed: &[u8]) -> Option<MemberAttributes> {
     decode_member(unsealed(sealed)?).ok()
 }
 
-/// A row without its checksum, if the checksum matches.
 fn unsealed(sealed: &[u8]) -> Option<&[u8]> {
     let (row, crc) = sealed.split_at_checked(sealed.len().checked_sub(4)?)?;
     (crc32c::crc32c(row).to_le_bytes() == *crc).then_some(row)
 }
 
-/// The bytes of a lease before its checksum: granting index, time to live, remaining seconds.
+/// Granting index, TTL and remaining seconds.
 const LEASE_BODY_BYTES: usize = 24;
 
 fn sealed_lease(lease: &Lease) -> [u8; LEASE_BODY_BYTES + ROW_CRC_BYTES] {
@@ -583,7 +570,7 @@ pub(crate) fn io_error(error: &io::Error) -> EngineError {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             EngineError::NoSpace(error.to_string())
         }
-        // A page has changed, or the file's first page is not redb's.
+        // A page has changed, or the file is not redb's.
         io::ErrorKind::InvalidData => EngineError::Corrupted(error.to_string()),
         _ if is_closed(error) => EngineError::Unavailable,
         _ => EngineError::Io(error.to_string()),
@@ -658,8 +645,8 @@ impl StorageBackend for Sized {
         Ok(())
     }
 
-    /// After a failed sync, it is unknown what is on the disk. So it is never retried, even if the
-    /// disk was only full.
+    /// A failed sync leaves the disk's state unknown, so it is never retried, even if the disk was
+    /// only full.
     fn sync_data(&self) -> io::Result<()> {
         self.state.check_writable()?;
         self.backend

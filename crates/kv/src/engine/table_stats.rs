@@ -1,11 +1,8 @@
 //! The number of rows, and a sum over their checksums.
 //!
-//! A walk over all rows must give the same numbers. They reveal what a row's own checksum cannot: a
-//! missing or extra row, left by a misdirected write or sent by a diverged member.
+//! They reveal a missing or extra row, which a row's own checksum cannot.
 //!
-//! Checksums are not summed directly: the same bit errors in two rows would cancel each other out
-//! once in ten thousand cases. [`spread`] prevents this. One wrong row in 2^32 remains undetected,
-//! and so does deliberate manipulation.
+//! In a plain sum, the same bit errors in two rows could cancel out. [`spread`] prevents this.
 
 use super::EngineError;
 use crate::data::row::ROW_CRC_BYTES;
@@ -13,7 +10,6 @@ use crate::data::row::ROW_CRC_BYTES;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct TableStats {
     pub(crate) rows: u64,
-    /// The sum of their checksums, each [`spread`] over 64 bits.
     pub(crate) sum: u64,
 }
 
@@ -39,13 +35,11 @@ impl TableStats {
     }
 }
 
-/// 0 if the bytes are too short for a row.
 fn checksum(sealed: &[u8]) -> u32 {
     sealed.last_chunk::<ROW_CRC_BYTES>().map_or(0, |crc| u32::from_le_bytes(*crc))
 }
 
-/// Maps a checksum to a number in which every bit depends on all bits of the checksum
-/// (`docs/store-format.md`).
+/// Mixes the bits of a checksum, as specified in `docs/store-format.md`.
 fn spread(checksum: u32) -> u64 {
     let mut number = u64::from(checksum).wrapping_add(SPREAD[0]);
     for factor in SPREAD {
@@ -54,7 +48,6 @@ fn spread(checksum: u32) -> u64 {
     number ^ (number >> 32)
 }
 
-/// Odd, with their bits well mixed: the golden ratio's fraction, and the square root of three's.
 const SPREAD: [u64; 2] = [0x9e37_79b9_7f4a_7c15, 0xbb67_ae85_84ca_a73b];
 
 #[cfg(test)]
@@ -72,7 +65,7 @@ mod tests {
 
     #[test]
     fn equal_bit_errors_do_not_cancel_out() {
-        // This bit changes eleven of a checksum, and so is missed more often than most.
+        // A plain sum misses this bit more often than most.
         let mut missed = 0;
         for pair in 0..50_000_i64 {
             let of = |flips: u8| {

@@ -1,8 +1,6 @@
-//! Rebuilds the index from rows in revision order, which decides how fast a restart is.
+//! Rebuilds the index from rows at a restart.
 //!
-//! Searching the index for each row would keep missing the cache. So rows are collected, sorted by
-//! key and merged in one walk. The sort compares eight bytes of each key at a time, stored next to
-//! the rows' numbers, so that it reads each key only once or twice.
+//! A search per row would miss the cache, so rows are sorted by key and merged in one walk.
 //!
 //! Invariants:
 //! 1. Rows of one key come in revision order, and keep it.
@@ -12,21 +10,15 @@ use super::key_index::{KeyIndex, VersionId};
 use super::mvcc_index::MvccIndex;
 use crate::data::row::RowView;
 
-/// Keeps the number of merges low, and is little compared with the memory of a store that has so
-/// many rows.
 const GATHERED_BYTES_MIN: usize = 32 << 20;
 
-/// Rows are merged once they amount to the merged bytes divided by this number. Each merge moves
-/// all keys, so the size of merges must grow with the index.
+/// Each merge moves all keys, so the size of merges must grow with the index.
 const GATHERED_PART: usize = 4;
 
-/// Runs of rows up to this length are sorted by their whole keys.
 const SHORT_RUN: usize = 16;
 
-/// Rows that are not merged yet.
 #[derive(Default)]
 pub(crate) struct Bulk {
-    /// Each of them has one version.
     rows: Vec<KeyIndex>,
     bytes: usize,
     merged_bytes: usize,
@@ -40,7 +32,6 @@ impl Bulk {
             .push(KeyIndex::new(version_id, if version_id.tombstone { &deletion } else { row }));
     }
 
-    /// Adds a row that is no deletion, without its value.
     pub(crate) fn add_evicted(&mut self, version_id: VersionId, row: &RowView<'_>) {
         self.bytes += size_of::<KeyIndex>() + row.key.len();
         self.rows.push(KeyIndex::evicted(version_id, row));
@@ -67,13 +58,12 @@ impl Bulk {
     }
 }
 
-/// The numbers of the rows, sorted by key and, within a key, in the order in which they came
-/// (invariant 1).
+/// Row numbers, stably sorted by key (invariant 1).
 fn order(rows: &[KeyIndex]) -> Vec<usize> {
     let mut words: Vec<(u64, u32)> = Vec::with_capacity(rows.len());
     words.extend((0..rows.len()).map(|at| (0, u32::try_from(at).expect("rows fit in memory"))));
     let key = |at: u32| rows[at as usize].key();
-    // Runs that are not sorted yet, each with the length of a prefix that all its keys share.
+    // Unsorted runs, each with the length of its shared prefix.
     let mut runs = vec![(0..rows.len(), 0)];
     while let Some((run, known)) = runs.pop() {
         let words = &mut words[run.clone()];
@@ -96,8 +86,7 @@ fn order(rows: &[KeyIndex]) -> Vec<usize> {
         for tied in words.chunk_by_mut(|a, b| a.0 == b.0) {
             let (from, length) = (start, tied.len());
             start += length;
-            // A key that ends within the word can be equal so far to a key that continues with
-            // zeros.
+            // A short key can tie with a key that continues with zeros.
             if tied.iter().any(|&(_, at)| key(at).len() < skip + size_of::<u64>()) {
                 tied.sort_unstable_by(|a, b| {
                     key(a.1)[skip..].cmp(&key(b.1)[skip..]).then(a.1.cmp(&b.1))
@@ -119,7 +108,6 @@ mod tests {
     use super::*;
     use crate::data::row::Revision;
 
-    /// Keys that share prefixes of many lengths, end early and hold zeros.
     fn key() -> impl Strategy<Value = Vec<u8>> {
         let head =
             prop_oneof![Just("a long prefix that many share/"), Just("a long pre"), Just("")];

@@ -1,6 +1,4 @@
-//! Fields that few keys have: a lease, and versions before the newest.
-//!
-//! They take almost no memory: a key without them needs none, and any other key one allocation.
+//! Fields that few keys have: a lease and older versions.
 //!
 //! ```text
 //!  lease: two words | names: how many | a name: main revision in two, sub-revision | … | room
@@ -11,19 +9,14 @@
 
 use super::key_index::{VersionId, pack_sub, unpack};
 
-/// The words before the first version ID.
 const HEAD: usize = 3;
 
-/// The word that counts the version IDs.
 const COUNT: usize = 2;
 
-/// The words of a version ID.
 const VERSION_ID: usize = 3;
 
-/// A [`VersionId`] in twelve bytes.
 type Packed = [u32; VERSION_ID];
 
-/// A key's lease and the IDs of its older versions.
 #[derive(Debug, Default)]
 pub(crate) struct ColdFields {
     words: Box<[u32]>,
@@ -45,12 +38,10 @@ impl ColdFields {
         (self.words[0], self.words[1]) = halves(lease);
     }
 
-    /// The oldest comes first.
     pub(crate) fn version_ids(&self) -> impl DoubleEndedIterator<Item = VersionId> + '_ {
         self.packed().iter().map(|packed| version_id(*packed))
     }
 
-    /// The newest ID at or before a revision.
     pub(crate) fn at(&self, revision: i64) -> Option<VersionId> {
         let packed = self.packed();
         let end = packed.partition_point(|[high, low, _]| join(*high, *low) <= revision);
@@ -62,8 +53,7 @@ impl ColdFields {
         let count = self.packed().len();
         let end = HEAD + count * VERSION_ID;
         if self.words.len() <= end {
-            // Grows slowly: many keys have few versions, and each would waste the room for several
-            // more.
+            // Grows slowly, since most keys have few versions.
             self.resize(count + 1 + count / 4);
         }
         let (high, low) = halves(version_id.revision.main);
@@ -71,7 +61,6 @@ impl ColdFields {
         self.words[COUNT] += 1;
     }
 
-    /// Removes this many IDs, the oldest first.
     pub(crate) fn forget(&mut self, version_ids: usize) {
         if version_ids == 0 {
             return;

@@ -1,28 +1,22 @@
 //! Speeds up the search in a sorted list of keys.
 //!
-//! Keys are scattered over memory, so a binary search misses the cache at every step. Here, the
-//! eight bytes of each key that follow the shared prefix are stored contiguously, and searched
-//! first.
+//! A binary search over scattered keys misses the cache at every step. So the eight bytes after the
+//! shared prefix are stored contiguously and searched first.
 //!
 //! Invariants:
 //! 1. There is one word for each key, in the order of the keys, and words never decrease.
 //! 2. Every key begins with `prefix`.
 
-/// How many words are compared one by one to find equal ones: as many as fit into a cache line.
 const NEARBY: usize = 8;
 
-/// The square root of the number of keys in a full chunk.
 const STRIDE: usize = 16;
 
-/// The words of a sorted list of distinct keys. The owner holds the keys themselves.
 #[derive(Default)]
 pub(crate) struct Hints {
     prefix: Box<[u8]>,
     words: Vec<u64>,
 }
 
-/// The eight bytes of a key after its first `skip`, padded with zeros. If a key is not above
-/// another, neither is its word.
 pub(crate) fn word(key: &[u8], skip: usize) -> u64 {
     let rest = &key[skip..];
     let mut bytes = [0; 8];
@@ -31,8 +25,8 @@ pub(crate) fn word(key: &[u8], skip: usize) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// How many of the ascending words are below `word`. Each step of a binary search waits for its own
-/// cache miss. The loads of each of these two passes are independent, so their misses overlap.
+/// Unlike in a binary search, the loads of each pass are independent, so their cache misses
+/// overlap.
 fn count_below(words: &[u64], word: u64) -> usize {
     if STRIDE * STRIDE < words.len() {
         return words.partition_point(|other| *other < word);
@@ -51,13 +45,10 @@ impl Hints {
     pub(crate) fn of<'a>(mut keys: impl DoubleEndedIterator<Item = &'a [u8]> + Clone) -> Hints {
         let all = keys.clone();
         let Some(first) = keys.next() else { return Hints::default() };
-        // All keys share what the first and the last one share. A single key shares everything with
-        // itself. The next key then shows which bytes differ.
         let skip = keys.next_back().map_or(first.len(), |last| shared(first, last));
         Hints { prefix: first[..skip].into(), words: all.map(|key| word(key, skip)).collect() }
     }
 
-    /// The position of a key, or where it would be. `at` returns the key at a position.
     pub(crate) fn find<'a>(
         &self,
         key: &[u8],
@@ -66,13 +57,11 @@ impl Hints {
         let skip = self.prefix.len();
         let head = &key[..skip.min(key.len())];
         if *head != *self.prefix {
-            // A key that ends within the prefix is less, too: it comes before all longer ones.
             return Err(if *head < *self.prefix { 0 } else { self.words.len() });
         }
         let word = word(key, skip);
         let mut low = count_below(&self.words, word);
         let rest = &self.words[low..];
-        // Usually there is one equal word, or none. A binary search would read memory further away.
         let nearby = rest.iter().take(NEARBY).take_while(|other| **other == word).count();
         let same =
             if nearby < NEARBY { nearby } else { rest.partition_point(|other| *other == word) };
@@ -88,7 +77,7 @@ impl Hints {
         Err(low)
     }
 
-    /// Returns `false` if the key lacks the shared prefix. The caller must then build new hints.
+    /// Returns `false` if the caller must rebuild the hints.
     #[must_use]
     pub(crate) fn insert(&mut self, place: usize, key: &[u8]) -> bool {
         if self.words.is_empty() || !key.starts_with(&self.prefix) {
@@ -116,7 +105,6 @@ mod tests {
 
     use super::*;
 
-    /// Keys that share prefixes, end early and hold zeros.
     fn key() -> impl Strategy<Value = Vec<u8>> {
         let tail = vec(prop_oneof![Just(0u8), Just(1), Just(255)], 0..12);
         (prop_oneof![Just("shared/"), Just("shared"), Just("")], tail)

@@ -1,7 +1,6 @@
 //! One key and its versions in memory.
 //!
-//! The newest value shares one allocation with the key, unless it is evicted. Of an older version
-//! only the ID is stored; `store/history.rs` finds its content.
+//! The newest value shares one allocation with the key. Older versions keep only their ID.
 //!
 //! Invariants:
 //! 1. Revisions ascend from the oldest to the newest.
@@ -22,14 +21,13 @@ pub(crate) struct Content {
     pub(crate) lease: i64,
 }
 
-/// A version's revision, and whether it is a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct VersionId {
     pub(crate) revision: Revision,
     pub(crate) tombstone: bool,
 }
 
-/// Marks an evicted value in `key_bytes`. A request, and so a key, has at most 1 GiB.
+/// A key has at most 1 GiB, so this bit is free.
 const EVICTED: u32 = 1 << 31;
 
 #[derive(Debug, Default)]
@@ -37,7 +35,7 @@ pub(crate) struct KeyIndex {
     main: i64,
     create: i64,
     version: i64,
-    /// The key, followed by the value of the newest version. If that is evicted, by its length.
+    /// The key, then the newest value or, if evicted, its length.
     pair: Bytes,
     /// The key's length, and the bit [`EVICTED`].
     key_bytes: u32,
@@ -48,11 +46,8 @@ pub(crate) struct KeyIndex {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Found<'a> {
-    /// The newest one, which is in memory.
     Newest(&'a KeyIndex),
-    /// The newest one, whose value must be looked up.
     Evicted(&'a KeyIndex),
-    /// An older one, whose content must be looked up.
     Older(Revision),
 }
 
@@ -76,7 +71,6 @@ impl KeyIndex {
         &self.pair[..(self.key_bytes & !EVICTED) as usize]
     }
 
-    /// A key whose value is not loaded.
     pub(crate) fn evicted(version_id: VersionId, row: &RowView<'_>) -> KeyIndex {
         let length = length_bytes(row.value.len());
         let mut record = KeyIndex::new(version_id, &RowView { value: &length, ..*row });
@@ -88,21 +82,18 @@ impl KeyIndex {
         self.key_bytes & EVICTED != 0
     }
 
-    /// Frees the newest value.
     pub(crate) fn evict(&mut self) {
         let length = length_bytes(self.loaded_value().len());
         self.pair = [self.key(), &length].concat().into();
         self.key_bytes |= EVICTED;
     }
 
-    /// Takes back the evicted value.
     pub(crate) fn load(&mut self, value: &[u8]) {
         assert!(self.is_evicted() && self.value_bytes() == value.len(), "record: another value");
         self.pair = [self.key(), value].concat().into();
         self.key_bytes &= !EVICTED;
     }
 
-    /// The length of the newest value, evicted or not.
     pub(crate) fn value_bytes(&self) -> usize {
         let evicted = || self.pair.last_chunk().map_or(0, |length| u32::from_le_bytes(*length));
         self.value().map_or_else(|| evicted() as usize, <[u8]>::len)
@@ -112,7 +103,6 @@ impl KeyIndex {
         unpack(self.main, self.sub)
     }
 
-    /// Whether the key exists at the newest revision.
     pub(crate) fn is_live(&self) -> bool {
         self.sub & SUB_END == 0
     }
@@ -125,7 +115,6 @@ impl KeyIndex {
         self.version
     }
 
-    /// `None` if it is evicted.
     pub(crate) fn value(&self) -> Option<&[u8]> {
         (!self.is_evicted()).then(|| &self.pair[self.key_bytes as usize..])
     }
@@ -134,7 +123,6 @@ impl KeyIndex {
         self.value().expect("record invariant 3")
     }
 
-    /// 0 for none.
     pub(crate) fn lease(&self) -> i64 {
         self.cold.lease()
     }
@@ -149,7 +137,7 @@ impl KeyIndex {
         }
     }
 
-    /// Returns the content of the superseded version, without its value if that is evicted.
+    /// Returns the superseded content, without an evicted value.
     pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> Content {
         let newest = self.newest();
         assert!(newest.revision < version_id.revision, "record invariant 1");
@@ -161,7 +149,6 @@ impl KeyIndex {
         Content { create, version, value, lease }
     }
 
-    /// Returns the same as [`KeyIndex::push`].
     pub(crate) fn delete(&mut self, version_id: VersionId) -> Content {
         let key = Bytes::copy_from_slice(self.key());
         self.push(version_id, &RowView { key: &key, ..RowView::default() })
@@ -193,7 +180,6 @@ impl KeyIndex {
         self.cold.set_lease(row.lease);
     }
 
-    /// `None` if the key did not exist at that revision.
     pub(crate) fn find(&self, revision: i64) -> Option<Found<'_>> {
         if self.main <= revision {
             let found = if self.is_evicted() { Found::Evicted(self) } else { Found::Newest(self) };
@@ -203,13 +189,11 @@ impl KeyIndex {
         (!version_id.tombstone).then_some(Found::Older(version_id.revision))
     }
 
-    /// The oldest comes first.
     pub(crate) fn version_ids(&self) -> impl Iterator<Item = VersionId> + '_ {
         self.cold.version_ids().chain(std::iter::once(self.newest()))
     }
 
-    /// The version at or before `revision` that a compaction keeps: the newest one, but a deletion
-    /// only if it is exactly at `revision`.
+    /// The version at or before `revision` that a compaction keeps.
     pub(crate) fn kept(&self, revision: i64) -> Option<VersionId> {
         let version_id = self
             .version_ids()
@@ -218,11 +202,8 @@ impl KeyIndex {
         (!version_id.tombstone || version_id.revision.main == revision).then_some(version_id)
     }
 
-    /// Removes the versions that a compaction at `revision` does not keep, the oldest first and
-    /// `names_max` at most. Adds their names to `removed` and returns what is left of the key.
-    ///
-    /// A version exactly at `revision` stays until the next compaction, even if the same
-    /// transaction has replaced it: a watcher may start at this revision and must receive it.
+    /// A version exactly at `revision` stays even if its own transaction replaced it: a watcher may
+    /// start there.
     pub(crate) fn compact(
         &mut self,
         revision: i64,
@@ -276,7 +257,7 @@ impl KeyIndex {
         content.key_value(self.shared_key(), self.main)
     }
 
-    /// The result keeps the newest value in memory, so copy it to keep it for long.
+    /// The result pins the newest value in memory.
     pub(crate) fn shared_key(&self) -> Bytes {
         self.pair.slice(..(self.key_bytes & !EVICTED) as usize)
     }
@@ -288,11 +269,9 @@ fn length_bytes(length: usize) -> [u8; 4] {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Remainder {
-    /// At least one version.
     Some,
-    /// At least one version, and more remain to be removed.
+    /// More versions remain to be removed.
     More,
-    /// No version: the key must be removed.
     Nothing,
 }
 

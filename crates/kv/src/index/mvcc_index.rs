@@ -1,8 +1,6 @@
 //! The ordered map from keys to their versions.
 //!
-//! Keys are stored in chunks, which are sorted vectors and waste less memory than a tree. An
-//! insertion moves half a chunk, in well under a microsecond. At any revision since its last
-//! change, a whole chunk is counted without visiting its keys.
+//! Keys are stored in chunks: sorted vectors, which waste less memory than a tree.
 //!
 //! Invariants:
 //! 1. Keys ascend within a chunk and from chunk to chunk. No chunk is empty or above its maximum.
@@ -21,18 +19,15 @@ use super::hints::Hints;
 use super::key_index::{KeyIndex, Remainder};
 use crate::data::interval::Bounds;
 
-/// Keys per chunk. With larger chunks, counting is faster and inserting slower. A key takes 80
-/// bytes.
+/// Larger chunks make counting faster and inserting slower.
 const CHUNK_KEYS: usize = 256;
 
-/// How much a full vector grows at a time. Small, so that little of it is unused.
 const GROWTH: usize = 8;
 
 pub(crate) struct MvccIndex<const MAX: usize = CHUNK_KEYS> {
     chunks: Vec<Chunk>,
-    /// One for each chunk.
     separators: Vec<Box<[u8]>>,
-    /// For all separators but the first, which may be out of order.
+    /// Omits the first separator, which may be out of order.
     separator_hints: Hints,
 }
 
@@ -44,7 +39,6 @@ struct Chunk {
     evicted_at: Option<i64>,
 }
 
-/// A position between keys: before this key of this chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Cursor {
     chunk: usize,
@@ -61,7 +55,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         Some(&self.chunks[cursor.chunk].records[cursor.record])
     }
 
-    /// Changes the key at a position where it was found.
     pub(crate) fn change<T>(
         &mut self,
         cursor: Cursor,
@@ -76,7 +69,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         result
     }
 
-    /// Gives a key its evicted value back.
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) {
         let cursor = self.find(key).expect("keys: a key with an evicted value is in the index");
         let chunk = &mut self.chunks[cursor.chunk];
@@ -84,9 +76,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         chunk.evicted_at = None;
     }
 
-    /// Calls `evict` for the keys from `hand` on, in a circle, until it returns true or has seen
-    /// them all. Skips the chunks that have not changed since it saw them. The hand may be from
-    /// before a change of the keys, since its exact position does not matter.
+    /// Calls `evict` on keys from `hand` on, wrapping around, until it returns true. A stale hand
+    /// is harmless.
     pub(crate) fn evict(
         &mut self,
         hand: &mut Cursor,
@@ -110,7 +101,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
-    /// Inserts a key at the position where it was not found.
     pub(crate) fn insert(&mut self, mut cursor: Cursor, record: KeyIndex) {
         if self.chunks.is_empty() {
             self.add_chunk(0, record.key(), Vec::new());
@@ -170,8 +160,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         self.separator_hints = Hints::of(looked_at.map(|separator| &**separator));
     }
 
-    /// Appends keys after all others, as one chunk or, if there are too many, as several that are
-    /// about three quarters full.
     fn push_merged(&mut self, records: Vec<KeyIndex>, separator: &[u8]) {
         let pieces = if records.len() <= MAX { 1 } else { records.len().div_ceil(MAX * 3 / 4) };
         let length = records.len().div_ceil(pieces);
@@ -234,7 +222,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         count
     }
 
-    /// How many keys of a range are in the index, including deleted ones.
     pub(crate) fn records(&self, bounds: Bounds<'_>) -> u64 {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
@@ -242,12 +229,10 @@ impl<const MAX: usize> MvccIndex<MAX> {
         parts.map(|(at, chunk)| chunk.part(at + start.chunk, start, end).len() as u64).sum()
     }
 
-    /// Includes deleted keys.
     pub(crate) fn len(&self) -> u64 {
         self.chunks.iter().map(|chunk| chunk.records.len() as u64).sum()
     }
 
-    /// How many keys exist at the newest revision.
     pub(crate) fn live(&self) -> u64 {
         self.chunks.iter().map(|chunk| chunk.live).sum()
     }
@@ -267,10 +252,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
-    /// Visits all keys of the chunks from `start` on, until it has visited at least `keys`, and
-    /// removes those of which `keep` leaves nothing. Returns the key to continue from; earlier keys
-    /// of the same chunk have been visited. Stops at a key that has more versions to remove, and
-    /// then returns that key.
+    /// Visits whole chunks, until it has seen `keys` keys or a key has more versions to remove.
+    /// Returns the key to continue from.
     pub(crate) fn sweep(
         &mut self,
         start: Option<&[u8]>,
@@ -303,7 +286,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         next
     }
 
-    /// Merges chunks that have become small, among those with these numbers.
     fn join(&mut self, first: usize, end: usize) {
         for at in (first..end).rev() {
             let length = self.chunks[at].records.len();
@@ -313,8 +295,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             }
             let mut chunk = self.chunks.remove(at);
             self.separators.remove(at);
-            // If the first chunk is removed, the second becomes the first, and its separator is not
-            // used.
+            // The first chunk's separator has no hint.
             if self.separator_hints.len() > 0 {
                 self.separator_hints.remove(at.saturating_sub(1));
             }
@@ -329,7 +310,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
-    /// Makes room for a key in a full chunk. Returns the position of the key.
     fn split(&mut self, cursor: Cursor, key: &[u8]) -> Cursor {
         let Cursor { chunk: at, record } = cursor;
         if at + 1 == self.chunks.len() && record == MAX {
@@ -371,7 +351,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
     }
 
-    /// The position of a key, or where it would be. Valid until the next insertion.
+    /// The cursor is valid until the next insertion.
     pub(crate) fn find(&self, key: &[u8]) -> Result<Cursor, Cursor> {
         let at = self.chunk_of(key);
         let Some(chunk) = self.chunks.get(at) else {
@@ -382,7 +362,6 @@ impl<const MAX: usize> MvccIndex<MAX> {
         found.map(cursor).map_err(cursor)
     }
 
-    /// The positions before the first key of a range and after its last.
     fn cursors(&self, (from, to): Bounds<'_>) -> (Cursor, Cursor) {
         let either = |found: Result<Cursor, Cursor>| found.unwrap_or_else(|cursor| cursor);
         let behind = |found: Result<Cursor, Cursor>| match found {
@@ -434,14 +413,12 @@ impl Chunk {
         self.changed = self.changed.max(main);
     }
 
-    /// The keys of this chunk between two positions. `at` is the number of the chunk.
     fn part(&self, at: usize, start: Cursor, end: Cursor) -> &[KeyIndex] {
         let (from, to) = cut(self.records.len(), at, start, end);
         &self.records[from..to]
     }
 }
 
-/// Which keys of chunk `at` lie between two positions.
 fn cut(length: usize, at: usize, start: Cursor, end: Cursor) -> (usize, usize) {
     let from = if at == start.chunk { start.record } else { 0 };
     let to = if at == end.chunk { end.record.min(length) } else { length };
@@ -478,7 +455,6 @@ mod tests {
         ]
     }
 
-    /// For each key, the revisions at which it was created and deleted.
     type Lives = BTreeMap<Bytes, Vec<(i64, bool)>>;
 
     fn count(lives: &Lives, from: &Bytes, to: &Bytes, revision: i64) -> u64 {

@@ -1,11 +1,9 @@
-//! Reports changes of leases to the lessor, which counts their time. Not part of the replicated
-//! state.
+//! Reports lease changes to the lessor. Not replicated.
 
 use super::Leases;
 use crate::data::lease::Lease;
 
-/// A lessor that lags by more changes has to read all leases again. This many take some megabytes,
-/// and are more than are granted between its calls.
+/// A lessor that lags by more must read all leases again.
 const CHANGES_MAX: usize = 1 << 16;
 
 /// A change of a lease.
@@ -19,7 +17,6 @@ pub enum LeaseChange {
 
 #[derive(Debug, Default)]
 pub(super) enum LeaseChangefeed {
-    /// No lessor follows the leases.
     #[default]
     Idle,
     Since(Vec<LeaseChange>),
@@ -46,13 +43,11 @@ impl LeaseChangefeed {
 }
 
 impl Leases {
-    /// Returns all leases, ordered by ID, and records their changes from now on.
     pub(crate) fn subscribe(&mut self) -> Vec<Lease> {
         *self.changefeed() = LeaseChangefeed::Since(Vec::new());
         self.iter().collect()
     }
 
-    /// The changes since the last call, in order; `None` if they are not known.
     pub(crate) fn take_changes(&mut self) -> Option<Vec<LeaseChange>> {
         self.changefeed().take()
     }

@@ -1,12 +1,9 @@
-//! Leases: keys that live as long as a client renews their lease.
+//! The replicated state of leases.
 //!
-//! This folder holds the replicated state of leases; `store/leases.rs` executes their commands. No
-//! clock is read here. The lessor on the leader counts the time and proposes what is due. The state
-//! keeps the remaining time, from which a new leader continues to count.
+//! No clock is read here. The leader's lessor counts the time and proposes expiries and
+//! checkpoints. A new leader continues from the checkpointed remaining time.
 //!
-//! A lease has the time to live that was granted, and a *remaining* time, which is the same until a
-//! checkpoint lowers it. It is identified by its ID and by the log index of the entry that granted
-//! it. Clients can grant an ID again, and a proposal of the lessor must not affect the new lease:
+//! Clients can reuse an ID, so a lease is also identified by the log index of its grant:
 //!
 //! ```text
 //!   lessor: lease 7 has expired; proposes its end    client: revokes 7, grants 7 again

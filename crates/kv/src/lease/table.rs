@@ -1,4 +1,4 @@
-//! The table of leases and the index from a lease to its keys.
+//! Leases and their keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,6 @@ struct Held {
 }
 
 impl Leases {
-    /// The leases of a stored state. Their keys are attached one by one.
     pub(crate) fn restored(leases: &[Lease]) -> Leases {
         let held = |lease: &Lease| Held { lease: *lease, keys: LeaseKeys::new() };
         let by_id = leases.iter().map(|lease| (lease.uid.id, held(lease))).collect();
@@ -45,7 +44,6 @@ impl Leases {
         self.by_id.contains_key(&id)
     }
 
-    /// In the order of their ids.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Lease> {
         self.by_id.values().map(|held| held.lease)
     }
@@ -54,7 +52,6 @@ impl Leases {
         self.by_id.len()
     }
 
-    /// The bytes that leases count towards the size in use.
     pub(crate) fn bytes(&self) -> u64 {
         self.by_id.len() as u64 * LEASE_BYTES
     }
@@ -86,7 +83,6 @@ impl Leases {
         }
     }
 
-    /// Adds a lease, unless its ID is in use.
     pub(crate) fn add(&mut self, lease: Lease) -> bool {
         if self.contains(lease.uid.id) {
             return false;
@@ -96,7 +92,6 @@ impl Leases {
         true
     }
 
-    /// Adds a lease, or replaces the one with its ID and keeps the keys.
     pub(crate) fn set(&mut self, lease: Lease) {
         let new = Held { lease, keys: LeaseKeys::new() };
         self.by_id.entry(lease.uid.id).or_insert(new).lease = lease;
@@ -114,7 +109,6 @@ impl Leases {
         Some(held.keys)
     }
 
-    /// Returns the lease if this changes it.
     pub(crate) fn set_remaining(&mut self, uid: LeaseUid, remaining: i64) -> Option<Lease> {
         let held = self.by_id.get_mut(&uid.id).filter(|held| held.lease.uid == uid)?;
         let remaining = remaining.clamp(1, held.lease.ttl); // lease invariant 2

@@ -1,5 +1,5 @@
-//! Returns unused space to the file system: copies the rows into a new file, which then replaces
-//! the engine's. Commands, commits and reads continue meanwhile.
+//! Copies the rows into a new file, which replaces the engine's. Commands, commits and reads
+//! continue meanwhile.
 //!
 //! ```text
 //!  file         ─ commit ─ commit ─ commit ─┐ serves its remaining readers, then is closed
@@ -28,21 +28,17 @@ use crate::engine::table_stats::TableStats;
 use crate::engine::{Engine, EngineError, Meta, Next, Table, Transaction};
 use crate::snapshot::stream::checked;
 
-/// A slice of the copy is this part of a commit's bytes, so that batches do not wait long for it.
 const SLICES_PER_COMMIT: usize = 8;
 
-/// The copy is committed once it has this many times a commit's bytes. Nothing waits for these
-/// commits, and each costs two syncs.
 const COMMITS_JOINED: usize = 4;
 
-/// For each byte that is committed, this many are copied. So a copy ends under any load.
+/// Bytes copied per byte committed, so that a copy ends under any load.
 const COPY_PACE: usize = 2;
 
-/// A row takes up to twice its size, because the sizes of pages are powers of two.
+/// A row takes up to twice its size, since page sizes are powers of two.
 const PAGE_OVERHEAD: u64 = 2;
 
-/// A file without unused pages is at most this many times as long as its rows: it also grows by
-/// doubling.
+/// The file grows by doubling.
 const FILE_OVERHEAD: u64 = 2 * PAGE_OVERHEAD;
 
 /// The progress of this member's defragmentations.
@@ -50,9 +46,9 @@ const FILE_OVERHEAD: u64 = 2 * PAGE_OVERHEAD;
 pub struct DefragmentStatus {
     /// Whether rows are being copied.
     pub is_running: bool,
-    /// How many defragmentations have ended, with or without success.
+    /// How many have ended, including failures.
     pub ended: u64,
-    /// Why the last one was abandoned, if it was. The store then continues with its file.
+    /// Why the last one failed, if it did.
     pub error: Option<EngineError>,
 }
 
@@ -64,8 +60,8 @@ pub struct Defragmentation {
 }
 
 impl ReadHandle {
-    /// Requests a defragmentation. It starts once the engine has persisted the log up to `applied`
-    /// and has removed the rows of all compactions.
+    /// Requests a defragmentation, which starts once `applied` is persisted and all compacted rows
+    /// are removed.
     #[must_use]
     pub fn defragment(&self, applied: u64) -> Defragmentation {
         self.commit_soon(applied);
@@ -94,17 +90,15 @@ impl Defragmentation {
     }
 }
 
-/// What the engine's writer shares with the readers.
 #[derive(Default)]
 pub(crate) struct DefragmentRequests(Mutex<Requests>);
 
 #[derive(Default)]
 struct Requests {
     is_supported: bool,
-    /// The number of the last request, and of the last one that has ended.
+    /// The numbers of the last request made and the last one served.
     requested: u64,
     served: u64,
-    /// The log index that the engine must persist first.
     applied: u64,
     status: DefragmentStatus,
 }
@@ -115,23 +109,21 @@ impl DefragmentRequests {
     }
 }
 
-/// The writer's state.
 #[derive(Default)]
 pub(crate) struct Defragmenter {
     replacement: Option<Box<dyn Replacement>>,
     /// The most bytes of rows that the file has had room for.
     peak_bytes: u64,
-    /// The file's length when it was last seen.
     file_bytes: u64,
     is_fragmented: bool,
     fragmented_since_ms: Option<u64>,
     copy: Option<Copying>,
-    /// Replaced engines that still have readers. Closing an engine would fail their reads.
+    /// Closing a replaced engine would fail its remaining readers.
     retired: Vec<Arc<dyn Engine>>,
 }
 
 struct Copying {
-    /// The last request that this copy serves. A later one may follow a later compaction.
+    /// The last request that this copy serves. Later requests may follow a later compaction.
     serves: u64,
     transaction: Option<Box<dyn Transaction>>,
     engine: RedbEngine,
@@ -139,9 +131,8 @@ struct Copying {
     after: Option<RowKey>,
     stats: TableStats,
     uncommitted_bytes: usize,
-    /// What must be copied before the writer takes the next batch.
+    /// To be copied before the next batch.
     owed_bytes: usize,
-    /// Whether the last slice reached the end of the committed rows.
     has_caught_up: bool,
 }
 
@@ -150,7 +141,6 @@ impl Defragmenter {
         self.copy.is_some()
     }
 
-    /// Whether the writer must be called again, even if no batch arrives.
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_fragmented || !self.retired.is_empty()
     }
@@ -165,7 +155,7 @@ impl EngineWriter {
         self.measure_fragmentation(0);
     }
 
-    /// The work that precedes the next transaction. Returns whether there was anything to do.
+    /// Runs before each transaction. Returns whether it did any work.
     pub(crate) fn defragment_first(&mut self, now_ms: u64) -> Result<bool, EngineError> {
         let Defragmenter { is_fragmented, fragmented_since_ms, retired, .. } =
             &mut self.defragmenter;
@@ -184,7 +174,6 @@ impl EngineWriter {
         }
     }
 
-    /// Whether a copy can start or end once the open transaction is committed.
     pub(crate) fn defragment_awaits_commit(&self, now_ms: u64) -> bool {
         match &self.defragmenter.copy {
             Some(copy) => copy.has_caught_up,
@@ -192,8 +181,7 @@ impl EngineWriter {
         }
     }
 
-    /// Copies some rows. After the last one, replaces the file. Returns whether there was anything
-    /// to do.
+    /// Returns whether it did any work.
     pub(crate) fn defragment_slice(&mut self) -> Result<bool, EngineError> {
         let is_open = self.is_open();
         let Some(copy) = &mut self.defragmenter.copy else { return Ok(false) };
@@ -224,7 +212,6 @@ impl EngineWriter {
         Ok(true)
     }
 
-    /// Called after each commit, which has added `committed_bytes`.
     pub(crate) fn measure_fragmentation(&mut self, committed_bytes: usize) {
         let this = &mut self.defragmenter;
         if this.replacement.is_none() {
@@ -244,7 +231,6 @@ impl EngineWriter {
             in_use.max(self.options.defragment_bytes_min) <= this.peak_bytes - in_use;
     }
 
-    /// Drops the copy. Its requests stay pending.
     pub(crate) fn abandon_copy(&mut self) {
         let Some(copy) = self.defragmenter.copy.take() else { return };
         copy.engine.discard();
@@ -253,7 +239,6 @@ impl EngineWriter {
         self.reader.defragment_requests().lock().status.is_running = false;
     }
 
-    /// Drops the copy, and fails all pending requests.
     pub(crate) fn fail_defragmentation(&mut self, error: EngineError) {
         let Requests { requested, served, .. } = *self.reader.defragment_requests().lock();
         if self.defragmenter.is_copying() || served < requested {
@@ -323,7 +308,6 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// After a failure, an automatic defragmentation waits for its whole delay again.
     fn end_defragmentation(&mut self, served: u64, error: Option<EngineError>) {
         self.defragmenter.fragmented_since_ms = None;
         let mut requests = self.reader.defragment_requests().lock();

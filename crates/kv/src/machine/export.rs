@@ -1,11 +1,11 @@
-//! Exports one state of the store in etcd's format, for snapshots that etcd's tools can read.
+//! Exports the store in etcd's format.
 //!
 //! Invariants:
-//! 1. Everything comes from one read transaction of the engine and the batches that follow it, and
-//!    so has one applied index. An export writes nothing, so it also works on a full disk.
-//! 2. Each row of the engine passes its checksum before it is returned.
-//! 3. The writer does not open the file again while an export reads it through a read-only engine.
-//!    A commit would reuse its pages.
+//! 1. All data comes from one read transaction and the batches after it. An export writes nothing,
+//!    so it works on a full disk.
+//! 2. Each row's checksum is verified.
+//! 3. The writer does not reopen a read-only engine during an export: a commit would reuse its
+//!    pages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,12 +26,12 @@ use crate::store::memory::MemoryRow;
 
 /// One state of the store.
 ///
-/// Until this is dropped, the engine's file keeps the pages of that state and grows with every
-/// change. A store whose disk was full does not continue to write until then.
+/// While this exists, the file grows with every change, and a store whose disk was full does not
+/// resume writing.
 pub struct Export {
     meta: Meta,
     rows: Rows,
-    /// Learns of corrupt rows, so that the member stops as after any other read of them.
+    /// Receives corruption errors, which stop the member.
     reader: Option<ReadHandle>,
 }
 
@@ -45,20 +45,17 @@ enum Rows {
     Engine {
         snapshot: Box<dyn Snapshot>,
         batches: Vec<Arc<Batch>>,
-        /// Invariant 3: the engine, and a clone of `Gauges::read_only_exports`.
+        /// Invariant 3.
         _read_only: Option<(Arc<dyn Engine>, Arc<()>)>,
     },
-    /// Of a store without an engine: keys and messages.
     Memory(Vec<(RowKey, Vec<u8>)>),
 }
 
 impl ReadHandle {
-    /// The state as of the last batch of commands that was applied, whether the engine has
-    /// persisted it or not.
+    /// Exports the last applied batch's state, persisted or not.
     ///
     /// # Errors
-    /// [`KvError::Corrupt`] if the engine cannot be read; [`KvError::NoSpace`] while the writer
-    /// tries a full disk again, or waits for earlier exports to do so.
+    /// [`KvError::Corrupt`], or [`KvError::NoSpace`] while the writer recovers from a full disk.
     pub fn export(&self) -> Result<Export, KvError> {
         self.export_state().map_err(|error| self.fail(error))
     }
@@ -71,7 +68,7 @@ impl ReadHandle {
                 let mut batches: Vec<_> = guard.waiting_batches().cloned().collect();
                 let exports = &self.gauges().read_only_exports;
                 let _read_only = engine.is_read_only().then(|| (engine.clone(), exports.clone()));
-                // The write will probably fail again, and take the engine's snapshots with it.
+                // The write will probably fail again and invalidate the engine's snapshots.
                 let is_trying =
                     _read_only.is_none() && self.is_short_of_space() && !batches.is_empty();
                 if is_trying || self.gauges().awaits_exports.load(Ordering::Relaxed) {
@@ -110,7 +107,6 @@ impl ReadHandle {
     }
 }
 
-/// Changes the metadata as a commit of these batches would.
 fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
     let Some(last) = batches.last() else { return };
     (meta.applied, meta.record, meta.revision) = (last.applied, last.record.clone(), last.revision);
@@ -134,23 +130,22 @@ fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
     meta.alarms.extend(alarms);
 }
 
-/// Called with each row's key and value.
 type Visit<'a, E> = dyn FnMut(&[u8], &[u8]) -> Result<(), E> + 'a;
 
 impl Export {
-    /// Lets the store continue if the export finds a corrupt row. For a member without peers, which
-    /// could not start again, and can still serve its other rows.
+    /// Keeps the store running if the export finds corruption. Meant for a member without peers,
+    /// which could not restart.
     pub fn tolerate_corruption(&mut self) {
         self.reader = None;
     }
 
-    /// The log index of the state; 0 if the engine has no metadata.
+    /// The applied index.
     #[must_use]
     pub fn applied(&self) -> u64 {
         self.meta.applied
     }
 
-    /// The node's record at that index; empty if the engine has no metadata.
+    /// The node's record at that index.
     #[must_use]
     pub fn record(&self) -> &Bytes {
         &self.meta.record
@@ -169,13 +164,13 @@ impl Export {
         compact_scheduled.map(|revision| (revision, *compact_finished == Some(revision)))
     }
 
-    /// What the members publish about themselves.
+    /// The members' published attributes.
     #[must_use]
     pub fn members(&self) -> &[MemberAttributes] {
         &self.meta.members
     }
 
-    /// The alarms that are raised.
+    /// The active alarms.
     #[must_use]
     pub fn alarms(&self) -> &[Alarm] {
         &self.meta.alarms
@@ -187,16 +182,16 @@ impl Export {
         &self.meta.leases
     }
 
-    /// Users, roles, and whether authentication is enabled.
+    /// The auth state.
     #[must_use]
     pub fn auth(&self) -> &Auth {
         &self.meta.auth
     }
 
-    /// Visits all rows in revision order: etcd's row key, and its `mvccpb.KeyValue`.
+    /// Visits etcd's row keys and `mvccpb.KeyValue`s in revision order.
     ///
     /// # Errors
-    /// The engine cannot be read or is corrupt, or `visit` has failed.
+    /// The engine or `visit` fails.
     pub fn rows<E: From<EngineError>>(&self, visit: &mut Visit<'_, E>) -> Result<(), E> {
         let (snapshot, batches) = match &self.rows {
             Rows::Engine { snapshot, batches, .. } => (snapshot, batches),

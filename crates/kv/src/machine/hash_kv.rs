@@ -5,17 +5,14 @@ use crate::data::api::KvError;
 use crate::store::hash::{HashKv, HashPlan, SLICE_KEYS};
 use crate::store::range::ReadError;
 
-/// How often a walk restarts because of a compaction, before it holds the lock until its end.
+/// After this many restarts, a walk holds the lock until its end.
 const BEGINNINGS_MAX: usize = 8;
 
 impl ReadHandle {
-    /// Hashes the rows at and before a revision, as etcd's HashKV does; 0 means the newest one. It
-    /// visits the keys in slices, so that writers wait only briefly, and releases the lock while it
-    /// reads and hashes rows.
+    /// etcd's HashKV at a revision (0 for the newest). Locks the state in short slices.
     ///
     /// # Errors
-    /// [`KvError::FutureRevision`], [`KvError::Compacted`]; [`KvError::Corrupt`] if the engine
-    /// cannot be read.
+    /// [`KvError::FutureRevision`], [`KvError::Compacted`], [`KvError::Corrupt`].
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, KvError> {
         let plan = self.plan_hash(revision, SLICE_KEYS).map_err(|error| match error {
             ReadError::Kv(error) => error,
@@ -30,7 +27,6 @@ impl ReadHandle {
         loop {
             let guard = self.read();
             let store = guard.store();
-            // Which rows count depends on the last compaction, and on the state.
             if !walk.is_of(store) {
                 walk = store.begin_hash(revision)?;
                 beginnings += 1;
@@ -84,7 +80,6 @@ mod tests {
                 assert_eq!(hash(slice), expected, "revision {revision}, slices of {slice}");
             }
         }
-        // A walk that is overtaken by a compaction restarts.
         let mut walk =
             reader.read().store().begin_hash(0).unwrap_or_else(|_| panic!("it is there"));
         assert!(!walk.go_on(reader.read().store(), 5));

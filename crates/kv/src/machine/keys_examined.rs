@@ -1,8 +1,6 @@
-//! Counts how many keys a transaction examines, so that a member can check a limit before it
-//! proposes.
+//! Estimates a transaction's cost before it is proposed.
 //!
-//! A request of a few bytes can name every key, and a transaction can do so thousands of times.
-//! Meanwhile no other command is applied, and every member holds the result in memory.
+//! A tiny request can name every key thousands of times, and would stall every member.
 
 use std::cell::Cell;
 
@@ -14,16 +12,13 @@ use crate::data::interval::Interval;
 use crate::index::key_index::KeyIndex;
 use crate::store::range::{Direction, direction, has_filter, needs_sort, needs_values};
 
-/// A transaction may always examine this many keys: some hundred milliseconds of work.
 const KEYS_EXAMINED_MIN: u64 = 1 << 20;
 
-/// Keys per chunk, roughly. At the newest revision, whole chunks are counted at once.
 const COUNTED_AT_ONCE: u64 = 128;
 
-/// This many bytes count as much as a key, because they are copied, compared or hashed.
+/// This many bytes count as one key.
 const COPIED_BYTES: u64 = 2 << 10;
 
-/// Outside a transaction, a range of more keys counts as long whatever their sizes are.
 const WEIGHED_KEYS_MAX: u64 = 4096;
 
 /// How much larger than the average the copied versions may be.
@@ -33,9 +28,8 @@ const SKEW: u64 = 64;
 const VERSION_BYTES_MAX: u64 = 2 << 20;
 
 impl ReadGuard<'_> {
-    /// How many keys a transaction examines, whichever branches it takes. Large keys and values,
-    /// and older versions, count more. `None` if this is more than the whole store counts, and more
-    /// than a million.
+    /// The keys examined in the worst case, weighted by size. `None` if this exceeds both the whole
+    /// store and a million.
     #[must_use]
     pub fn keys_examined(&self, txn: &TxnRequest) -> Option<u64> {
         let within =
@@ -44,7 +38,7 @@ impl ReadGuard<'_> {
         within(KEYS_EXAMINED_MIN).or_else(|| within(KEYS_EXAMINED_MIN.max(whole())))
     }
 
-    /// `visits` limits the keys that this estimate itself visits, in all branches together.
+    /// `visits` limits the work of the estimate itself.
     fn left_after(&self, txn: &TxnRequest, left: u64, visits: &Cell<u64>) -> Option<u64> {
         let visit = |keys: u64| visits.get().checked_sub(keys).map(|rest| visits.set(rest));
         let compared = txn.compare.iter().try_fold(left, |left, compare| {
@@ -72,13 +66,12 @@ impl ReadGuard<'_> {
         Some(after(&txn.success)?.min(after(&txn.failure)?))
     }
 
-    /// How many keys a range examines, to return or to count them. Large ones count more.
+    /// The keys that a range examines, weighted by size.
     #[must_use]
     pub fn keys_examined_by(&self, range: &RangeRequest) -> u64 {
         self.examined(range, WEIGHED_KEYS_MAX)
     }
 
-    /// Ignores sizes above `weighed_max` keys, since each must be visited to learn its size.
     fn examined(&self, range: &RangeRequest, weighed_max: u64) -> u64 {
         let keys = self.keys_in(&range.key, &range.range_end);
         let answered = match u64::try_from(range.limit) {
@@ -87,7 +80,6 @@ impl ReadGuard<'_> {
             _ => keys,
         };
         let is_by_value = range.sort_target == SortTarget::Value;
-        // A sort compares each value about this often.
         let passes = if is_by_value { 1 + u64::from(keys.max(1).ilog2()) } else { 1 };
         if range.revision <= 0 || self.revision() <= range.revision {
             let weight = if answered <= weighed_max { self.weight(range, answered) } else { 0 };
@@ -100,7 +92,6 @@ impl ReadGuard<'_> {
         keys + answered.max((passes * copied).min(in_use) / COPIED_BYTES)
     }
 
-    /// What the sizes of a range's first `count` keys add.
     fn weight(&self, range: &RangeRequest, count: u64) -> u64 {
         let (keys, with_values) = (self.store().keys(), needs_values(range));
         let bounds = match Interval::new(&range.key, &range.range_end) {
@@ -115,8 +106,7 @@ impl ReadGuard<'_> {
         }
     }
 
-    /// The number and the bytes of the stored values that a transaction's puts write again, because
-    /// they have `ignore_value`. Counts both branches.
+    /// The count and bytes of the values that `ignore_value` rewrites, in both branches.
     #[must_use]
     pub fn values_kept(&self, txn: &TxnRequest) -> (usize, u64) {
         let each = txn.success.iter().chain(&txn.failure).map(|op| match op {
@@ -127,13 +117,12 @@ impl ReadGuard<'_> {
         each.fold((0, 0), |sum, (count, bytes)| (sum.0 + count, sum.1 + bytes))
     }
 
-    /// The length of a key's newest value; 0 if there is none.
+    /// The length of a key's newest value, or 0.
     #[must_use]
     pub fn value_bytes(&self, key: &[u8]) -> u64 {
         self.store().keys().get(key).map_or(0, |record| record.value_bytes() as u64)
     }
 
-    /// Includes deleted keys that are not compacted.
     fn keys_in(&self, key: &[u8], range_end: &[u8]) -> u64 {
         match Interval::new(key, range_end) {
             Interval::One(_) => 1,

@@ -1,10 +1,10 @@
-//! The writer's side of the state machine: apply, batches, recovery. It knows nothing of consensus.
+//! The writer's side of the state machine.
 //!
 //! Invariants:
-//! 1. Indexes never fall, and no entry at or below the recovered index is applied again. Only a
-//!    state that is installed from another member starts at another index.
+//! 1. Indexes never fall, and no entry is applied twice. Only installing a snapshot starts at
+//!    another index.
 //! 2. The write lock is taken once for a run of commands.
-//! 3. No command is applied while such a state is being installed.
+//! 3. No command is applied while a snapshot is being installed.
 
 pub(crate) mod defragment;
 pub(crate) mod export;
@@ -45,46 +45,37 @@ use scrub::Scrub;
 use signal::Signal;
 use writer::{EngineWriter, StepResult};
 
-/// How many keys a state machine without an engine visits for a compaction with every batch. Small,
-/// so that no batch is delayed.
 const FORGET_KEYS: usize = 1024;
 
 /// The smallest budget for [`Options::within`], in bytes.
 pub const MEMORY_BUDGET_MIN: u64 = 64 << 20;
 
-/// The engine's pages: its cache, an open transaction, and the same for a defragmentation.
+/// The engine's cache and open transaction, and the same for a defragmentation.
 const ENGINE_BYTES: u64 = 12 << 20;
 
-/// The batches that wait for the engine get this part of a budget.
 const LAG_PART: u64 = 4;
 
-/// When the engine commits and defragments, and how much memory the store uses.
+/// Commit, defragmentation and memory settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
-    /// A commit is due once this many bytes of effects wait. 2 MiB: a commit takes a few
-    /// milliseconds to sync, which are then shared by some five thousand small rows. Waiting
-    /// effects take memory twice, here and in the engine's pages.
+    /// Commit once this many bytes are pending. They take memory twice: here and in the engine.
     pub commit_bytes: usize,
-    /// A commit is due once an effect has waited this long. 2 s: limits how much a restart replays,
-    /// and how far the purge of the log lags.
+    /// Commit once a change has waited this long. Limits replay after a restart.
     pub commit_after_ms: u64,
-    /// Above this many waiting bytes, proposals should be rejected as *busy*. 256 MiB: the memory
-    /// that is granted to a disk that lags.
+    /// Above this many pending bytes, proposals should be rejected as busy.
     pub engine_lag_bytes_max: u64,
-    /// The file is defragmented without a request once compactions have removed half of its rows,
-    /// and at least this many bytes. 8 MiB: less is not worth a copy.
+    /// Defragment once compactions have removed half of the rows and at least this many bytes.
     pub defragment_bytes_min: u64,
-    /// How long that must have been so. 30 s: a busy store soon uses the space again.
+    /// The delay before an automatic defragmentation. A busy store soon reuses the space.
     pub defragment_after_ms: u64,
-    /// The memory for the keys' newest values, in bytes. The others are read from the engine.
+    /// The memory for the keys' newest values.
     pub value_cache_bytes: u64,
-    /// Shorter values always stay in memory and do not count. 128: evicting one would save less
-    /// than its key takes in the index.
+    /// Shorter values stay in memory and do not count.
     pub evicted_value_bytes_min: usize,
 }
 
 impl Options {
-    /// The defaults, as a constant.
+    /// The defaults.
     pub const DEFAULT: Options = Options {
         commit_bytes: 2 << 20,
         commit_after_ms: 2_000,
@@ -95,11 +86,10 @@ impl Options {
         evicted_value_bytes_min: 128,
     };
 
-    /// The defaults, with `budget` bytes for values, waiting batches, recent events and the
-    /// engine's pages together. The index of the keys is not part of it.
+    /// The defaults, scaled to `budget` bytes of memory. The key index is not included.
     ///
     /// # Panics
-    /// If the budget is below [`MEMORY_BUDGET_MIN`].
+    /// Below [`MEMORY_BUDGET_MIN`].
     #[must_use]
     pub fn within(budget: u64) -> Options {
         assert!(MEMORY_BUDGET_MIN <= budget, "the memory budget is too small");
@@ -115,13 +105,12 @@ impl Default for Options {
     }
 }
 
-/// An entry that cannot be applied, because this build does not know its command. The member must
-/// stop.
+/// This build cannot decode an entry. The member must stop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ApplyError {
-    /// The entry.
+    /// The entry's index.
     pub index: u64,
-    /// What is wrong with it.
+    /// The cause.
     pub error: DecodeError,
 }
 
@@ -154,28 +143,23 @@ impl std::fmt::Debug for WriteHandle {
     }
 }
 
-/// Where superseded versions are kept, and so what removes them.
 pub(crate) enum Keeping {
-    /// In memory. The state machine removes them itself, and keeps the record of the last batch.
     Memory { forgetting: Forgetting, record: Bytes, ended: u64 },
-    /// In the engine, whose writer removes them.
     Engine,
 }
 
-/// The progress of a compaction without an engine.
 pub(crate) enum Forgetting {
     Nothing,
     From(i64, Option<Bytes>),
 }
 
 impl WriteHandle {
-    /// Opens the state machine over a file or, without one, in memory.
+    /// Opens the state machine on a file, or in memory.
     ///
     /// # Errors
-    /// The file cannot be read, is corrupt, or has a format that this build does not know. After
-    /// [corruption](EngineError::is_corruption), a member that has peers can [set the file
-    /// aside](crate::rename_corrupt_file) and open a new one, to be filled by a
-    /// [snapshot](WriteHandle::restore).
+    /// The file is unreadable, corrupt or of an unknown format. After
+    /// [corruption](EngineError::is_corruption), a member with peers can [set the file
+    /// aside](crate::rename_corrupt_file) and restore a [snapshot](WriteHandle::restore).
     pub fn open(
         backend: Option<Box<dyn StorageBackend>>,
         options: Options,
@@ -189,8 +173,7 @@ impl WriteHandle {
         let history = History::Engine { engine: Arc::clone(&engine), queue: VecDeque::new() };
         let cache = ValueCache::new(options.value_cache_bytes, options.evicted_value_bytes_min);
         let rebuild = Rebuild::new(history).with_cache(cache);
-        // Corruption can also leave valid rows that contradict each other, which break the store's
-        // own invariants.
+        // Corruption can leave valid rows that break the store's invariants.
         let (store, meta, durable) = guarded(|| restart(rebuild, engine.as_ref()))?;
         let reader = ReadHandle::new(store);
         reader.gauges().durable.store(durable.applied, Ordering::Release);
@@ -221,7 +204,7 @@ impl WriteHandle {
         }
     }
 
-    /// Enables defragmentation. Without it, the engine's file reuses its space but hardly shrinks.
+    /// Enables defragmentation.
     ///
     /// # Panics
     /// If there is no engine, or its [writer](WriteHandle::take_writer) is taken.
@@ -230,7 +213,7 @@ impl WriteHandle {
         writer.set_replacement(replacement);
     }
 
-    /// Whether the engine lags so far that nothing more should be applied until it has caught up.
+    /// Whether applying should pause until the engine catches up.
     #[must_use]
     pub fn is_write_stalled(&self) -> bool {
         self.lag_bytes_max < self.reader.engine_lag_bytes()
@@ -248,7 +231,7 @@ impl WriteHandle {
         matches!(self.keeping, Keeping::Engine)
     }
 
-    /// The record of the last batch that was durable when the state machine was opened.
+    /// The node's record, as recovered from the engine.
     #[must_use]
     pub fn recovered(&self) -> Option<Bytes> {
         self.recovered.clone()
@@ -257,8 +240,7 @@ impl WriteHandle {
     /// Applies committed commands in order.
     ///
     /// # Errors
-    /// An entry is not a command that this build knows. Neither this entry nor any later one is
-    /// applied, and the member must stop.
+    /// A command is unknown. Applying ends there, and the member must stop.
     pub fn apply<'a>(
         &mut self,
         entries: impl IntoIterator<Item = CommittedCommand<'a>>,
@@ -281,7 +263,7 @@ impl WriteHandle {
         Ok(outcomes)
     }
 
-    /// Applies one command. For several, [`WriteHandle::apply`] takes the lock only once.
+    /// Applies one command.
     ///
     /// # Errors
     /// As [`WriteHandle::apply`].
@@ -290,9 +272,8 @@ impl WriteHandle {
         Ok(outcomes.pop().expect("machine: one entry has one outcome"))
     }
 
-    /// Ends a batch: `applied` is its last index, and `record` the node's record at that index.
-    /// With an engine, both are stored in one transaction with the batch's effects, once
-    /// [`WriteHandle::log_durable`] has reached `applied`.
+    /// Ends a batch at `applied`. It is persisted atomically with the node's `record`, once
+    /// [`WriteHandle::log_durable`] reaches that index.
     pub fn end_batch(&mut self, applied: u64, record: Bytes) {
         assert!(self.applied <= applied, "machine invariant 1");
         self.refuse_while_finishing();
@@ -318,7 +299,7 @@ impl WriteHandle {
         }
     }
 
-    /// Reports that this member's own log is durable up to `index`.
+    /// Reports that the local log is durable up to `index`.
     pub fn log_durable(&mut self, index: u64) {
         let before = self.reader.gauges().log_durable.fetch_max(index, Ordering::AcqRel);
         if before < index {
@@ -326,15 +307,13 @@ impl WriteHandle {
         }
     }
 
-    /// The last index whose batch the engine has persisted; 0 without an engine. The log may be
-    /// purged only up to this index.
+    /// The last persisted index, or 0 without an engine. The log may be purged only up to it.
     #[must_use]
     pub fn durable_index(&self) -> u64 {
         self.reader.durable_index()
     }
 
-    /// Does one slice of the engine's work, for a caller that drives the engine itself and has not
-    /// taken the [writer](WriteHandle::take_writer). Without an engine there is nothing to do.
+    /// Does one slice of the engine's work, unless the [writer](WriteHandle::take_writer) is taken.
     ///
     /// # Errors
     /// See [`EngineWriter::step`].
@@ -342,15 +321,13 @@ impl WriteHandle {
         self.writer.as_mut().map_or(Ok(StepResult::Idle), |writer| writer.step(now_ms))
     }
 
-    /// A walk over the engine's rows that looks for corruption, while commands are applied.
+    /// Starts a background check of the engine's rows.
     #[must_use]
     pub fn scrub(&self) -> Scrub {
         Scrub::new(self.reader())
     }
 
-    /// Returns the engine's writer, to be run elsewhere, such as by
-    /// [`EngineThread`](crate::EngineThread). `None` without an engine, and from the second call
-    /// on.
+    /// Takes the engine's writer, if any, to run it elsewhere.
     pub fn take_writer(&mut self) -> Option<EngineWriter> {
         self.writer.take()
     }
@@ -365,7 +342,6 @@ impl WriteHandle {
 }
 
 impl Forgetting {
-    /// The unfinished compaction of an installed state.
     pub(crate) fn due(meta: &Meta) -> Forgetting {
         match meta.compact_scheduled {
             Some(revision) if meta.compact_finished != Some(revision) => {
@@ -375,9 +351,8 @@ impl Forgetting {
         }
     }
 
-    /// Removes some of the versions that the last compaction does not keep.
     fn advance(&mut self, store: &mut Store) {
-        // hash invariant 1. All at once, because a store without an engine is small.
+        // Hash invariant 1. Not sliced, since a store without an engine is small.
         while let Some(hash) = hash_of_compaction(store) {
             store.hashes_mut().remember(hash);
         }
@@ -396,8 +371,7 @@ impl Forgetting {
     }
 }
 
-/// Rebuilds the store from the engine and checks each row. Returns the store, the stored metadata,
-/// and the metadata to continue from, which exist even in a new engine.
+/// Returns the store, the stored metadata, and the metadata to continue from.
 fn restart(
     mut rebuild: Rebuild,
     engine: &dyn Engine,

@@ -30,18 +30,16 @@ use crate::store::range::{Fetched, Plan, ReadError, Slice, is_plain};
 use crate::store::value_cache::ValueCache;
 use crate::watch::{RangeWatch, StreamRegistry, WatchMetrics, WatchStream, WatchableStore};
 
-/// One page for each of four tables. etcd reports a similar size for an empty store, and tools take
-/// 0 for a missing field.
+/// etcd reports a similar size for an empty store, and tools take 0 for a missing field.
 const EMPTY_BYTES: u64 = 4 * 4096;
 
-/// The largest value that is encoded without copying it first: a few microseconds under the lock.
+/// Larger values are copied, to keep the lock short.
 const LENT_BYTES_MAX: usize = 32 << 10;
 
-/// The state, for readers on any thread. Clones share it.
+/// A shared handle for readers on any thread.
 ///
-/// The methods of this type do not wait for the disk while they hold the lock, except to compare an
-/// evicted value (see [`ReadHandle::prefetch`]). Those of [`ReadGuard`] hold the lock until their
-/// result is complete, even while they read from the engine.
+/// Unlike [`ReadGuard`], this handle reads the disk without the lock, except to compare an evicted
+/// value.
 #[derive(Clone)]
 pub struct ReadHandle {
     inner: Arc<Inner>,
@@ -54,46 +52,39 @@ impl std::fmt::Debug for ReadHandle {
 }
 
 struct Inner {
-    /// Shared with the watch streams.
     watchable: Arc<WatchableStore>,
     gauges: Gauges,
     staging: Staging,
     defragment_requests: DefragmentRequests,
-    /// Wakes the engine's thread.
     signal: Arc<Signal>,
 }
 
-/// Numbers that change with every batch and are read without the lock.
 #[derive(Default)]
 pub(crate) struct Gauges {
     pub(crate) log_durable: AtomicU64,
-    /// The last index that the engine has persisted.
     pub(crate) durable: AtomicU64,
-    /// The bytes of batches that the engine has not persisted.
     pub(crate) lag_bytes: AtomicU64,
-    /// Whether the engine waits for disk space.
     pub(crate) no_space: AtomicBool,
     auth_version: AtomicU64,
-    /// The engine should soon commit everything up to this index.
     pub(crate) wanted: AtomicU64,
     /// Each export from a read-only engine holds a clone.
     pub(crate) read_only_exports: Arc<()>,
-    /// Whether the writer waits for these exports. No more begin meanwhile.
+    /// While this is set, no export begins.
     pub(crate) awaits_exports: AtomicBool,
 }
 
-/// The use of the memory for the keys' newest values.
+/// Metrics of the value cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ValueCacheMetrics {
-    /// The size of the values in memory that count towards the limit.
+    /// The bytes that count towards the limit.
     pub bytes: u64,
     /// [`Options::value_cache_bytes`](crate::Options).
     pub bytes_max: u64,
-    /// How often a value was evicted, or was not loaded with its key.
+    /// Values evicted, or never loaded.
     pub evictions: u64,
 }
 
-/// A consistent view of the state. Commands wait while it exists, so keep it only briefly.
+/// A consistent view of the state. It blocks commands, so keep it briefly.
 pub struct ReadGuard<'a> {
     store: RwLockReadGuard<'a, Store>,
     reader: &'a ReadHandle,
@@ -121,8 +112,7 @@ impl ReadHandle {
         ReadGuard { store: self.store_lock().read(), reader: self }
     }
 
-    /// Reads keys. Also returns the newest revision for the response header. Releases the lock
-    /// before it reads rows from the engine.
+    /// Reads keys. Also returns the newest revision.
     ///
     /// # Errors
     /// [`KvError::FutureRevision`], [`KvError::Compacted`], [`KvError::Corrupt`].
@@ -170,8 +160,8 @@ impl ReadHandle {
         Some((revision, plan.and_then(|plan| self.finish_txn(plan))))
     }
 
-    /// Reads evicted values back into memory, so that a command or a comparison need not wait for
-    /// the disk under the lock. It is only a hint: the values may be evicted again at once.
+    /// Loads evicted values, so that commands need not read the disk under the lock. They may be
+    /// evicted again at once.
     pub fn prefetch(&self, keys: Vec<Bytes>) {
         for key in keys {
             // The read that needs the value reports any error.
@@ -179,10 +169,8 @@ impl ReadHandle {
         }
     }
 
-    /// Reads one key at the newest revision without copying it: calls `answer` with that revision
-    /// and the key's row, if the key exists. Returns `None` without a call if the range requests
-    /// anything else, if the value is evicted or so large that others would wait, or if reads are
-    /// rejected. [`ReadHandle::range`] handles these cases.
+    /// Calls `answer` with the newest revision and one key's row, without copying. `None` if the
+    /// read needs [`ReadHandle::range`].
     ///
     /// `answer` holds the lock, so it must be quick.
     pub fn with_latest<T>(
@@ -203,7 +191,7 @@ impl ReadHandle {
         is_small.then(|| answer(guard.revision(), row))
     }
 
-    /// Runs a read-only transaction, otherwise like [`ReadHandle::range`].
+    /// Runs a read-only transaction.
     ///
     /// # Errors
     /// As [`ReadHandle::range`].
@@ -218,7 +206,6 @@ impl ReadHandle {
         (revision, plan.and_then(|plan| self.finish_txn(plan)))
     }
 
-    /// Returns the newest revision, and the branch that a read-only transaction takes at it.
     pub(crate) fn chosen(&self, txn: &TxnRequest) -> (i64, Result<Chosen, KvError>) {
         let guard = self.read();
         let revision = guard.revision();
@@ -239,14 +226,12 @@ impl ReadHandle {
         self.inner.gauges.durable.load(Ordering::Acquire)
     }
 
-    /// Asks the engine's writer to commit everything up to `index` without waiting for more, as
-    /// soon as the log holds it durably. [`ReadHandle::durable_index`] tells when this is done.
+    /// Requests a commit up to `index` as soon as the log holds it durably.
     pub fn commit_soon(&self, index: u64) {
         self.inner.gauges.wanted.fetch_max(index, Ordering::AcqRel);
     }
 
-    /// The bytes of effects that wait for the engine. Above
-    /// [`Options::engine_lag_bytes_max`](crate::Options), proposals should be rejected as *busy*.
+    /// The bytes that wait for the engine.
     #[must_use]
     pub fn engine_lag_bytes(&self) -> u64 {
         self.inner.gauges.lag_bytes.load(Ordering::Relaxed)
@@ -258,15 +243,14 @@ impl ReadHandle {
         self.inner.gauges.no_space.load(Ordering::Relaxed)
     }
 
-    /// Whether authentication is enabled. Does not wait for a command that is being applied.
+    /// Whether authentication is enabled. Lock-free.
     #[must_use]
     pub fn is_auth_enabled(&self) -> bool {
         self.auth_version() != 0
     }
 
-    /// The auth revision while authentication is enabled, and 0 while it is disabled. Permissions
-    /// can change only when this number does. It changes before any event of a later revision can
-    /// be read, and every change wakes the watch streams that wait.
+    /// The auth revision, or 0 while authentication is disabled. It changes before any later event
+    /// can be read, and each change wakes the watch streams.
     #[must_use]
     pub fn auth_version(&self) -> u64 {
         self.inner.gauges.auth_version.load(Ordering::Acquire)
@@ -278,28 +262,26 @@ impl ReadHandle {
         self.watch_registry().metrics()
     }
 
-    /// Why the engine could not be read, once that has happened. The member must stop.
+    /// The engine's read error, if any. The member must then stop.
     #[must_use]
     pub fn fault(&self) -> Option<EngineError> {
         self.store_lock().fault()
     }
 
-    /// All leases, ordered by ID. Their changes are recorded from now on, for
-    /// [`ReadHandle::lease_changes`].
+    /// Returns all leases and starts recording their changes.
     #[must_use]
     pub fn subscribe_to_leases(&self) -> Vec<Lease> {
         self.write().leases_mut().subscribe()
     }
 
-    /// The changes of leases since the last call, in order. `None` if they are not known: the
-    /// caller does not [follow](ReadHandle::subscribe_to_leases) the leases, there were too many
-    /// changes, or the whole state was replaced.
+    /// The changes since the last call. `None` without a subscription, after too many changes, or
+    /// after a restore.
     #[must_use]
     pub fn lease_changes(&self) -> Option<Vec<LeaseChange>> {
         self.write().leases_mut().take_changes()
     }
 
-    /// Stops recording changes of leases.
+    /// Stops recording lease changes.
     pub fn unsubscribe_from_leases(&self) {
         self.write().leases_mut().unsubscribe();
     }
@@ -312,8 +294,7 @@ impl ReadHandle {
         self.store_lock().write()
     }
 
-    /// Updates the auth version; the caller holds the write lock. Returns whether it has changed.
-    /// The caller must then wake the watch streams once the lock is released.
+    /// Needs the write lock. If it returns true, wake the watch streams after unlocking.
     pub(crate) fn gauge_auth(&self, store: &Store) -> bool {
         let version = store.auth().version();
         self.inner.gauges.auth_version.swap(version, Ordering::AcqRel) != version
@@ -339,8 +320,7 @@ impl ReadHandle {
         &self.inner.watchable.registry
     }
 
-    /// Replaces the present state and returns it. The caller must wake the watch streams once the
-    /// lock is released.
+    /// Returns the old state. Wake the watch streams after unlocking.
     pub(crate) fn replace(&self, present: &mut Store, mut store: Store) -> Store {
         store.cache.succeed(&present.cache);
         store.set_interest(self.watch_registry().interest());
@@ -369,7 +349,7 @@ impl ReadHandle {
     ) -> Result<RangeResponse, KvError> {
         let caches_in = plan.caches_in;
         let response = plan.finish(range, fetched).map_err(|error| self.fail(error))?;
-        // Caching is optional, so it does not wait for the lock, which the caller may even hold.
+        // Caching is optional, and the caller may hold the lock.
         if let Some(generation) = caches_in
             && let Some(mut store) = self.store_lock().try_write()
         {
@@ -393,7 +373,6 @@ pub(crate) struct Chosen {
     pub(crate) ranges: Vec<RangeRequest>,
 }
 
-/// A read-only transaction whose keys have been found.
 struct TxnPlan<'r> {
     succeeded: bool,
     ranges: Vec<(&'r RangeRequest, Plan)>,
@@ -432,25 +411,25 @@ impl ReadGuard<'_> {
         self.store.compact_revision()
     }
 
-    /// The alarms that are raised, by kind and member.
+    /// The active alarms.
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
         self.store.alarms().iter().copied().filter(Alarm::is_listed).collect()
     }
 
-    /// The epoch of a standby; `None` if the store accepts clients' writes.
+    /// `None` unless the store is a standby.
     #[must_use]
     pub fn standby_epoch(&self) -> Option<u64> {
         self.store.standby_epoch()
     }
 
-    /// Whether an alarm of this type is raised for any member.
+    /// Whether any member has this alarm.
     #[must_use]
     pub fn is_raised(&self, kind: AlarmKind) -> bool {
         self.store.is_raised(kind)
     }
 
-    /// What the members have published, ordered by ID.
+    /// The members' attributes, ordered by ID.
     #[must_use]
     pub fn members(&self) -> Vec<MemberAttributes> {
         self.store.members().values().cloned().collect()
@@ -468,13 +447,13 @@ impl ReadGuard<'_> {
         self.store.leases().iter().collect()
     }
 
-    /// How many leases there are.
+    /// The number of leases.
     #[must_use]
     pub fn lease_count(&self) -> usize {
         self.store.leases().len()
     }
 
-    /// The keys that hold a lease, in order; `None` if there is no such lease.
+    /// A lease's keys, in order, if it exists.
     #[must_use]
     pub fn lease_keys(&self, id: i64) -> Option<impl ExactSizeIterator<Item = &Bytes>> {
         self.store.leases().keys(id).map(|keys| keys.iter())
@@ -486,24 +465,22 @@ impl ReadGuard<'_> {
         self.store.auth()
     }
 
-    /// Checks whether a caller may read something or manage the cluster. Commands that change the
-    /// store are checked when they are applied.
+    /// Authorises a read or a cluster operation. Writes are checked when applied.
     ///
     /// # Errors
     /// [`KvError::UserEmpty`], [`KvError::AuthOldRevision`], [`KvError::UserNotFound`],
-    /// [`KvError::PermissionDenied`]; none while authentication is disabled.
+    /// [`KvError::PermissionDenied`].
     pub fn permit(&self, auth_info: &AuthInfo, access: Access<'_>) -> Result<(), KvError> {
         self.store.access_control().admit(auth_info, access)
     }
 
-    /// The bytes of all rows that are not removed, of the leases, and of an empty store. The quota
-    /// limits this number. It is the same on every member once compactions are complete.
+    /// The bytes that count towards the quota. Equal on all members once compactions are complete.
     #[must_use]
     pub fn size_in_use(&self) -> u64 {
         EMPTY_BYTES + self.store.bytes() + self.store.leases().bytes()
     }
 
-    /// The bytes that the store occupies: the engine's file or, without an engine, the rows.
+    /// The bytes of the engine's file or, without one, of the rows.
     #[must_use]
     pub fn size(&self) -> u64 {
         match self.store.history() {
@@ -512,28 +489,27 @@ impl ReadGuard<'_> {
         }
     }
 
-    /// The number of keys that exist at the newest revision.
+    /// The number of live keys.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.store.live()
     }
 
-    /// Without an engine nothing counts, and there is no limit.
+    /// Metrics of the value cache.
     #[must_use]
     pub fn value_cache(&self) -> ValueCacheMetrics {
         let ValueCache { bytes, bytes_max, evictions, .. } = self.store.cache;
         ValueCacheMetrics { bytes, bytes_max, evictions }
     }
 
-    /// Whether the key's newest value is only in the engine, or waits for it.
+    /// Whether the key's newest value is evicted.
     #[must_use]
     pub fn is_evicted(&self, key: &[u8]) -> bool {
         self.store.cache.has_evicted()
             && self.store.keys().get(key).is_some_and(KeyIndex::is_evicted)
     }
 
-    /// The keys whose evicted values a transaction would read if it ran now, for
-    /// [`ReadHandle::prefetch`]. Of an interval it names at most the first key.
+    /// The evicted keys that a transaction would read, at most one per interval.
     #[must_use]
     pub fn evicted_keys(&self, txn: &TxnRequest) -> Vec<Bytes> {
         let mut keys = Vec::new();
@@ -547,7 +523,6 @@ impl ReadGuard<'_> {
         &self.store
     }
 
-    /// The batches that the engine has not persisted, the oldest first.
     pub(crate) fn waiting_batches(&self) -> impl Iterator<Item = &Arc<Batch>> {
         let queue = match self.store.history() {
             History::Memory(_) => None,
@@ -556,8 +531,7 @@ impl ReadGuard<'_> {
         queue.into_iter().flatten()
     }
 
-    /// The CORRUPT alarm does not reject reads, as in etcd: one member raises it for all, and most
-    /// members have the right state.
+    /// As in etcd, the CORRUPT alarm does not reject reads: most members have the right state.
     fn refuse_while_unreadable(&self) -> Result<(), KvError> {
         if self.reader.store_lock().is_unreadable() { Err(KvError::Corrupt) } else { Ok(()) }
     }

@@ -1,7 +1,4 @@
-//! Both ends of a state transfer between members.
-//!
-//! `snapshot/chunk.rs` defines the chunks, and `snapshot/restore.rs` decides which of them are
-//! accepted.
+//! Sends and receives snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,21 +20,19 @@ use crate::store::history::History;
 use crate::store::rebuild::Rebuild;
 
 impl WriteHandle {
-    /// The store's state as a stream of chunks, for a member that takes it with
-    /// [`WriteHandle::restore`]. It is the state that the engine has persisted or, without an
-    /// engine, the present one. `None` if nothing is durable yet.
+    /// Streams the persisted state or, without an engine, the present one. `None` if nothing is
+    /// durable yet.
     ///
-    /// `resume` is the receiver's [`Restoration::resume_token`], or empty. The stream resumes there
-    /// if its state is not older than the receiver's, and if there was no compaction beyond that
-    /// place in between. Otherwise it [begins](SnapshotStream::is_at_beginning) at the first row.
+    /// `resume` is the receiver's [`Restoration::resume_token`], or empty. The stream starts over
+    /// if its state is older than the receiver's or was compacted beyond that position.
     ///
-    /// The stream can be read on any thread, while commands are applied.
+    /// Commands can be applied meanwhile.
     ///
     /// # Errors
     /// The engine cannot be read.
     ///
     /// # Panics
-    /// Without an engine: if a batch has begun and not ended.
+    /// In the middle of a batch, without an engine.
     pub fn snapshot(&self, resume: &[u8]) -> Result<Option<SnapshotStream>, EngineError> {
         let resume = ResumeToken::decode(resume).unwrap_or_default();
         let guard = self.reader.read();
@@ -74,8 +69,7 @@ impl WriteHandle {
         Ok(Some(SnapshotStream::of_memory(meta, rows, resume)))
     }
 
-    /// Starts to receive another member's state, next to the present one. This ends any earlier
-    /// restoration.
+    /// Starts to receive a snapshot, ending any earlier restoration.
     ///
     /// # Panics
     /// If an earlier one is being installed.
@@ -92,10 +86,10 @@ impl WriteHandle {
         Restoration { reader, signal, number, incoming: Incoming::default(), rebuild }
     }
 
-    /// Continues from the state of the last restoration, which is [done](RestoreState::Done).
+    /// Continues from the restored state.
     ///
     /// # Panics
-    /// If it is not.
+    /// Unless the restoration is [done](RestoreState::Done).
     pub fn installed(&mut self) {
         let meta = self.reader.staging().take_installed();
         let meta = meta.expect("machine: what is installed was put in force before");
@@ -108,14 +102,12 @@ impl WriteHandle {
     }
 }
 
-/// Receives another member's state chunk by chunk, and then replaces the present state with it. If
-/// it is dropped earlier, nothing remains of it.
+/// Receives a snapshot and installs it. Dropping it earlier discards the chunks.
 pub struct Restoration {
     reader: ReadHandle,
     signal: Arc<Signal>,
     number: u64,
     incoming: Incoming,
-    /// The new store, if the state machine has no engine.
     rebuild: Option<Rebuild>,
 }
 
@@ -126,11 +118,10 @@ impl std::fmt::Debug for Restoration {
 }
 
 impl Restoration {
-    /// Takes the next chunk. The engine stages it in the background; see [`Restoration::has_room`].
+    /// Takes the next chunk. See [`Restoration::has_room`].
     ///
     /// # Errors
-    /// The chunk is corrupt or does not follow the last one. It is then ignored, and the
-    /// restoration can continue.
+    /// The chunk is corrupt or out of order. The restoration can continue.
     pub fn push(&mut self, chunk: &Bytes) -> Result<(), RestoreError> {
         let Some(rows) = self.incoming.take(chunk)? else {
             return Ok(());
@@ -146,33 +137,29 @@ impl Restoration {
         Ok(())
     }
 
-    /// Whether the engine keeps up with the chunks. If not, wait before the next one.
+    /// Whether the engine is ready for another chunk.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.reader.staging().has_room()
     }
 
-    /// Where the last accepted chunk ends, for a sender to resume there. Empty at the beginning.
+    /// Where a sender can resume. Empty at the beginning.
     #[must_use]
     pub fn resume_token(&self) -> Bytes {
         self.incoming.token().encode()
     }
 
-    /// The log index of the state and the node's record at that index, after the last chunk.
+    /// The state's log index and record, after the last chunk.
     #[must_use]
     pub fn end(&self) -> Option<(u64, Bytes)> {
         self.incoming.end()
     }
 
-    /// Installs the state, which must be complete, with the node's record at its index. With an
-    /// engine this happens in the background: until [`Restoration::state`] reports its end, no
-    /// command may be applied and no batch ended. The caller must make sure that the state is newer
-    /// than the present one, or that the present one is unusable, because it is replaced in any
-    /// case.
+    /// Installs the state, even if it is older than the present one. Apply no command and end no
+    /// batch until [`Restoration::state`] reports the end.
     ///
     /// # Errors
-    /// The last chunk is missing, or the state has another index. Without an engine, also the
-    /// errors that [`Restoration::state`] would return: the rows are not those of the state.
+    /// The last chunk is missing, the index differs or, without an engine, the rows do not match.
     pub fn finish(&mut self, applied: u64, record: Bytes) -> Result<(), RestoreError> {
         let arrived = self.incoming.finish(applied, record)?;
         let staging = self.reader.staging();
@@ -182,7 +169,7 @@ impl Restoration {
             return Ok(());
         };
         let (store, meta) = compared(rebuild, arrived)?;
-        // The old store is large, so it is freed after the lock is released.
+        // Frees the large old store outside the lock.
         let before = {
             let mut present = self.reader.write();
             let before = self.reader.replace(&mut present, store);
@@ -202,7 +189,6 @@ impl Restoration {
     }
 }
 
-/// Builds the store in memory, if the rows are those of the state.
 fn compared(rebuild: Rebuild, arrived: Arrived) -> Result<(Store, Meta), RestoreError> {
     let mut store = guarded(|| rebuild.finish(&arrived.meta)).map_err(foreign)?;
     let mut rows = arrived.taken;

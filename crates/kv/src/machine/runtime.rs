@@ -1,4 +1,4 @@
-//! Runs the engine's writer with a thread and a clock.
+//! Runs the engine's writer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +15,7 @@ use crate::engine::EngineError;
 
 const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
 
-/// Opens the engine's file again after the disk was full.
+/// Reopens the engine's file after the disk was full.
 pub type Reopen = Box<dyn FnMut() -> std::io::Result<Box<dyn StorageBackend>> + Send>;
 
 /// Runs the engine's writer on its own thread.
@@ -32,10 +32,8 @@ impl std::fmt::Debug for EngineThread {
 }
 
 impl EngineThread {
-    /// Takes the state machine's writer and runs it. Calls `committed` with the duration of each
-    /// commit; it should only record it. Calls `reopen` to open the same file again after the disk
-    /// was full. Calls `failed` with an error after which nothing more is written: the member must
-    /// stop. Returns `None` if there is no engine, or its writer is taken.
+    /// Takes the writer and runs it, or returns `None` if there is none. `committed` receives each
+    /// commit's duration and must be quick. After `failed` is called, the member must stop.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -125,7 +123,6 @@ impl Run {
             }
         }
         match self.timed(EngineWriter::finish) {
-            // The log still holds what does not fit on the engine's disk.
             Err(EngineError::NoSpace(_) | EngineError::Unavailable) => Ok(()),
             finished => finished,
         }
@@ -135,7 +132,6 @@ impl Run {
         self.stop.load(Ordering::SeqCst)
     }
 
-    /// If the disk is full, waits and opens the file again.
     fn step(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
         match self.timed(|writer| writer.step(now_ms)) {
             Err(EngineError::NoSpace(_) | EngineError::Unavailable) => {
@@ -147,8 +143,6 @@ impl Run {
         }
     }
 
-    /// Calls the writer, and reports how long that took if the engine has persisted more than
-    /// before.
     fn timed<T>(
         &mut self,
         work: impl FnOnce(&mut EngineWriter) -> Result<T, EngineError>,
@@ -163,7 +157,6 @@ impl Run {
         Ok(done)
     }
 
-    /// The disk may still be full. Then the next call fails in the same way and returns here.
     fn try_reopen(&mut self) -> Result<(), EngineError> {
         let opened = (self.reopen)().map_err(|error| EngineError::Io(error.to_string()))?;
         match self.writer.reopen(opened) {

@@ -1,8 +1,6 @@
-//! Looks for corruption in the engine's rows while the member runs.
+//! Checks the engine's rows for corruption in the background.
 //!
-//! Checks each row's checksum, then compares the totals with the engine's metadata, which reveals a
-//! missing row. The caller sets the pace and handles corruption. Recently read rows may come from
-//! the page cache instead of the disk.
+//! Recently read rows may come from the page cache instead of the disk.
 
 use std::sync::Arc;
 
@@ -17,7 +15,7 @@ use crate::engine::{EngineError, Meta, Next, Snapshot, Table};
 pub enum Scrubbed {
     /// There are more rows.
     More,
-    /// A round is complete, and all rows are intact. The next call starts another one.
+    /// A round found all rows intact. The next call starts another.
     Round {
         /// The number of rows.
         rows: u64,
@@ -28,8 +26,7 @@ pub enum Scrubbed {
 
 /// A walk over the engine's rows, round after round.
 ///
-/// During a round, the engine's file keeps the pages of the state with which the round started, and
-/// grows with every change. So a round should not take hours.
+/// The file grows with every change during a round, so a round should not take hours.
 pub struct Scrub {
     reader: ReadHandle,
     round: Option<Round>,
@@ -56,8 +53,7 @@ impl Scrub {
     /// Checks at most `rows_max` rows.
     ///
     /// # Errors
-    /// The first corruption found, or the file cannot be read. This ends the round. Values in
-    /// memory are not affected, but superseded versions may be.
+    /// The file is corrupt or unreadable. This ends the round.
     pub fn step(&mut self, rows_max: usize) -> Result<Scrubbed, EngineError> {
         let walked = guarded(|| self.walk(rows_max));
         if !matches!(walked, Ok(Scrubbed::More)) {
@@ -102,14 +98,12 @@ impl Scrub {
         Ok(Scrubbed::Round { rows: stats.rows })
     }
 
-    /// `None` if the engine has no state.
     fn begin(&self) -> Result<Option<Round>, EngineError> {
         let engine = self.reader.read().store().history().engine().map(Arc::clone);
         let Some(engine) = engine else {
             return Ok(None);
         };
         let snapshot = engine.snapshot()?;
-        // Reading the metadata also checks them.
         let meta = snapshot.meta()?;
         Ok(meta.map(|meta| Round { snapshot, meta, after: None, stats: TableStats::default() }))
     }

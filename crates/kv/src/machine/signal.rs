@@ -1,4 +1,4 @@
-//! Wakes the thread that runs the engine's writer.
+//! Wakes the engine's thread.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -7,28 +7,25 @@ use std::time::Duration;
 /// A wake-up that costs one load while the thread is awake.
 #[derive(Default)]
 pub(crate) struct Signal {
-    /// Whether the thread is about to sleep or sleeps until woken.
     idle: AtomicBool,
     woken: Mutex<bool>,
     condition: Condvar,
 }
 
 impl Signal {
-    /// Wakes the thread if it sleeps until woken.
     pub(crate) fn wake(&self) {
         if self.idle.load(Ordering::SeqCst) {
             self.wake_always();
         }
     }
 
-    /// Wakes the thread, even if it sleeps with a timeout.
+    /// Also interrupts a sleep with a timeout.
     pub(crate) fn wake_always(&self) {
         *self.woken.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.condition.notify_one();
     }
 
-    /// The thread must look for work once more before it sleeps, because work that came before this
-    /// call does not wake it.
+    /// Check for work again before sleeping: earlier work sent no wake-up.
     pub(crate) fn announce_idle(&self) {
         self.idle.store(true, Ordering::SeqCst);
     }

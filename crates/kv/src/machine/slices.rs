@@ -1,7 +1,4 @@
-//! Reads many keys in slices, all at one revision.
-//!
-//! The lock is held for one slice at a time, so a large range delays neither the thread's other
-//! tasks nor the writer.
+//! Reads a large range in slices, releasing the lock between them.
 //!
 //! Invariants:
 //! 1. The revision is that of the first slice.
@@ -19,17 +16,14 @@ use crate::store::range::{
 
 /// A range that is read in slices.
 pub struct RangeSlices {
-    /// The range that is left to read, without the limit.
+    /// What is left to read, without the limit.
     range: RangeRequest,
     revision: i64,
     count: i64,
-    /// How many more keys may be returned; `None` for all.
     left: Option<usize>,
     more: bool,
     state: State,
-    /// The versions that the transaction has copied, if this is one of its reads.
     fetched: Option<Fetched>,
-    /// A slice whose keys are found, and whose values the engine has yet to read.
     planned: Option<Slice>,
 }
 
@@ -47,14 +41,13 @@ enum State {
 }
 
 impl RangeSlices {
-    /// Whether a range can be read in slices: it must name more than one key, and return them in
-    /// key order.
+    /// Whether a range can be read in slices: it must return several keys, in key order.
     #[must_use]
     pub fn fit(range: &RangeRequest) -> bool {
         !range.range_end.is_empty() && !range.count_only && range.sort_target == SortTarget::Key
     }
 
-    /// Starts to read a range; nothing is read yet.
+    /// Prepares to read a range.
     ///
     /// # Panics
     /// If it does not [fit](RangeSlices::fit).
@@ -76,18 +69,17 @@ impl RangeSlices {
         }
     }
 
-    /// Reads the next slice; it may be empty without being the last.
+    /// Reads the next slice, which may be empty.
     ///
     /// # Errors
-    /// As [`ReadHandle::range`]; [`KvError::Compacted`] also if the revision has been compacted
-    /// since the first slice.
+    /// As [`ReadHandle::range`]. A compaction can overtake the read.
     ///
     /// # Panics
     /// If all is [done](RangeSlices::is_done).
     pub fn next(&mut self, reader: &ReadHandle) -> Result<Vec<KeyValue>, KvError> {
         if let Some(slice) = self.planned.take() {
             match self.finish(reader, slice) {
-                // The disk has filled up since, and the engine was closed. Another one reads now.
+                // The engine was closed on a full disk. Plan again with its successor.
                 Err(KvError::NoSpace) => {}
                 read => return read,
             }
@@ -95,8 +87,7 @@ impl RangeSlices {
         self.plan(reader).and_then(|slice| self.finish(reader, slice))
     }
 
-    /// Like [`RangeSlices::next`], but `None` if the read would wait for the disk. Then call that
-    /// method on a thread that may wait.
+    /// Like [`RangeSlices::next`], but `None` if the read would wait for the disk.
     ///
     /// # Panics
     /// If all is [done](RangeSlices::is_done).
@@ -122,7 +113,6 @@ impl RangeSlices {
                 self.range.revision = self.revision;
             }
         }
-        // One key more than the limit shows whether there are more.
         let left = self.left.filter(|_| !has_filter(&self.range));
         let keys_max = left.map_or(usize::MAX, |left| left.saturating_add(1));
         let slice = guard.plan_slice(&self.range, keys_max, self.fetched.as_mut())?;
@@ -184,29 +174,27 @@ impl RangeSlices {
         self.state == State::Done
     }
 
-    /// The newest revision when the first slice was read, for the response header.
+    /// The newest revision when the first slice was read.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// See [`RangeResponse::count`](crate::RangeResponse::count). Valid once all slices are read.
+    /// The response's `count`, once all slices are read.
     #[must_use]
     pub fn count(&self) -> i64 {
         self.count
     }
 
-    /// See [`RangeResponse::more`](crate::RangeResponse::more). Valid once all slices are read.
+    /// The response's `more`, once all slices are read.
     #[must_use]
     pub fn more(&self) -> bool {
         self.more
     }
 }
 
-/// How often a read at the newest revision restarts because that was compacted in the meantime.
 const BEGINNINGS_MAX: usize = 8;
 
-/// Repeats a read whose revision was compacted in the meantime, if it was to be the newest one.
 fn restart_if_compacted<T>(
     wants_newest: bool,
     read: impl Fn() -> (i64, Result<T, KvError>),
@@ -221,8 +209,7 @@ fn restart_if_compacted<T>(
 }
 
 impl ReadHandle {
-    /// Like [`ReadHandle::range`], but in slices, so that the writer waits for one slice at most.
-    /// With many keys it takes long.
+    /// Like [`ReadHandle::range`], but releases the lock between slices.
     pub fn range_in_slices(&self, range: &RangeRequest) -> (i64, Result<RangeResponse, KvError>) {
         restart_if_compacted(range.revision <= 0, || self.gather(range, &mut None))
     }
@@ -275,7 +262,6 @@ impl ReadHandle {
         fetched: &mut Option<Fetched>,
     ) -> (i64, Result<RangeResponse, KvError>) {
         let limit = limit(range);
-        // Without an order, only what the limit lets through is sorted, and one more.
         let cut_first = range.sort_order == SortOrder::None && !has_filter(range);
         let gathered = if cut_first { limit.checked_add(1) } else { None };
         let mut slices = RangeSlices::new(RangeRequest {

@@ -1,5 +1,4 @@
-//! How the engine's writer installs another member's state: it stages the rows in their own table,
-//! reads them back into a second store, and then replaces the present state.
+//! Installs a snapshot in the engine.
 //!
 //! ```text
 //!  chunks ─► table "staged" ─ several commits ─► read back ─► a second store in memory
@@ -8,11 +7,9 @@
 //!  one commit turns "staged" into "key", then the stores change ◄─┘
 //! ```
 //!
-//! The rows are read back first. This shows that they can be read, and lets memory and engine
-//! change at the same moment: a reader always finds the versions that its store names.
+//! Memory and engine change together, so readers always find the versions that their store names.
 //!
-//! The staging tables may keep rows of a failed restoration, or of the replaced state. A later
-//! transaction drops them, or the next opening of the engine.
+//! A later transaction, or the next open, drops leftover staged rows.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,28 +27,21 @@ use crate::store::history::History;
 use crate::store::rebuild::Rebuild;
 use crate::store::sweep::Sweep;
 
-/// Small, so that other tasks on this processor do not wait long.
 const SLICE_ROWS: usize = 2048;
 
-/// What the writer does about another member's state.
 pub(crate) enum Stage {
     Nothing,
-    /// The staging tables may hold something that is to be dropped.
     Leftover,
-    /// A call of the engine is in progress. If it fails, this is what remains.
+    /// What remains if the engine call in progress fails.
     Lost {
         number: u64,
     },
-    /// Rows are being staged.
     Filling {
         number: u64,
         stats: TableStats,
     },
-    /// All rows are staged durably, and are read back.
     ReadingBack(Box<ReadingBack>),
-    /// Rows that the state no longer has are being removed.
     Sweeping(Box<Sweeping>),
-    /// The transaction that replaces the state is being committed.
     Changing {
         number: u64,
         store: Box<Store>,
@@ -76,7 +66,6 @@ pub(crate) struct Sweeping {
 }
 
 impl EngineWriter {
-    /// Returns whether there was anything to do.
     pub(crate) fn stage_slice(&mut self) -> Result<bool, EngineError> {
         if let Some((number, command)) = self.reader.staging().pop() {
             self.follow(number, command)?;
@@ -141,7 +130,6 @@ impl EngineWriter {
                 }));
             }
             (StageCommand::Abandon, _) => self.stage = Stage::Leftover,
-            // The restoration of these commands has already failed.
             (StageCommand::Rows(_) | StageCommand::Finish(_), stage) => self.stage = stage,
         }
         Ok(())
@@ -151,7 +139,6 @@ impl EngineWriter {
         self.open()?.live()?.drop_staged()
     }
 
-    /// Reads back a slice of the staged rows. After the last one, replaces the state.
     fn read_back(&mut self, mut reading: ReadingBack) -> Result<(), EngineError> {
         self.stage = Stage::Lost { number: reading.number };
         let mut left = SLICE_ROWS;
@@ -172,7 +159,7 @@ impl EngineWriter {
             self.stage = Stage::ReadingBack(Box::new(reading));
             return Ok(());
         }
-        // A mismatch here means corruption on this member's own disk.
+        // A mismatch here means that the local disk is corrupt.
         reading.rebuild.check_stats(reading.arrived.taken)?;
         let ReadingBack { number, rebuild, arrived, .. } = reading;
         let left = arrived.taken;
@@ -191,8 +178,6 @@ impl EngineWriter {
         }
     }
 
-    /// Removes a slice of the rows that the state no longer has. After the last one, compares the
-    /// rest.
     fn sweep_staged(&mut self, mut sweeping: Sweeping) -> Result<(), EngineError> {
         self.stage = Stage::Lost { number: sweeping.number };
         let Sweeping { store, sweep, left, .. } = &mut sweeping;
@@ -218,7 +203,6 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Replaces the state if these are the rows of the state that was sent.
     fn compare(
         &mut self,
         number: u64,
@@ -240,7 +224,7 @@ impl EngineWriter {
         self.reader.staging().end(number, Err(error));
     }
 
-    /// Replaces the state in the engine and in memory, while readers are locked out.
+    /// Readers stay locked out until both engine and memory have changed.
     fn change(&mut self, number: u64, store: Store, mut meta: Meta) -> Result<(), EngineError> {
         meta.commits = self.durable.commits + 1;
         self.open()?.live()?.put_staged_in_force(&meta)?;
@@ -256,7 +240,6 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// The engine has the new state: installs it in memory as well, and returns the previous one.
     fn changed(&mut self, present: &mut Store) -> Option<Store> {
         let stage = std::mem::replace(&mut self.stage, Stage::Leftover);
         let Stage::Changing { number, mut store, meta } = stage else {
@@ -276,8 +259,7 @@ impl EngineWriter {
         Some(replaced)
     }
 
-    /// Called after reopening the file has dropped the staged rows. Returns whether the interrupted
-    /// transaction has replaced the state.
+    /// Returns whether the interrupted transaction replaced the state.
     pub(crate) fn stage_reopened(&mut self, happened: bool) -> bool {
         match &self.stage {
             Stage::Changing { .. } if happened => {

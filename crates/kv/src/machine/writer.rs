@@ -1,14 +1,10 @@
-//! Writes batches of effects to the engine, without a thread or a clock.
-//!
-//! Each call of [`EngineWriter::step`] writes or removes one slice of rows. The transaction is
-//! committed once enough bytes have accumulated, or after some time.
+//! Writes batches to the engine, without a thread or a clock.
 //!
 //! Invariants:
 //! 1. The engine receives a batch only once the log holds its last entry durably.
 //! 2. A commit contains a prefix of the log: all effects up to one index, and none after it.
 //! 3. A row is removed only by the transaction that records the compaction, or by a later one.
-//! 4. One transaction installs another member's state, after all of it was staged durably and read
-//!    back.
+//! 4. One transaction installs a snapshot, after it was staged durably and read back.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,18 +25,15 @@ use crate::store::hash::CompactionHash;
 use crate::store::history::History;
 use crate::store::sweep::Sweep;
 
-/// Small, so that other tasks on this processor do not wait long.
 const SLICE_ROWS: usize = 512;
 
-/// Rows are written to the transaction once this many bytes wait, not one by one.
 const SLICE_BYTES: usize = 64 << 10;
 
-/// The longest pause between two calls while rows wait, so that they are written in small slices
-/// instead of all at the end.
+/// Keeps slices small while rows wait.
 const SLICE_WAIT_MS: u64 = 100;
 
-/// For each slice of rows that is committed, a compaction gets this many slices before the next
-/// batch. It must hash, find and remove each row once, so it gains on any load.
+/// Compaction slices per committed slice. Each row is hashed, found and removed once, so a
+/// compaction ends under any load.
 const SWEEP_PACE: usize = 4;
 
 /// The result of [`EngineWriter::step`].
@@ -50,29 +43,23 @@ pub enum StepResult {
     More,
     /// Nothing to do for this many milliseconds.
     Wait(u64),
-    /// Nothing to do until a batch ends, or more of the log becomes durable.
+    /// Nothing to do until a batch ends or becomes durable in the log.
     Idle,
 }
 
-/// Writes batches of effects to the engine, one slice per call.
+/// Writes batches to the engine.
 pub struct EngineWriter {
     pub(crate) reader: ReadHandle,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) file: Arc<dyn StorageBackend>,
-    /// Whether the engine has failed and is not open again yet.
     pub(crate) is_closed: bool,
     pub(crate) options: Options,
-    /// What the engine holds durably.
     pub(crate) durable: Meta,
-    /// What it will hold durably once the transaction is committed.
     next: Meta,
     transaction: Option<Open>,
-    /// When the oldest effect that waits was first seen, by the caller's clock.
     since_ms: Option<u64>,
     sweep: Option<Sweep>,
-    /// The slices of the compaction that precede the next batch.
     sweep_slices_owed: usize,
-    /// The hash that is computed before rows are removed.
     hashing: Option<CompactionHash>,
     pub(crate) stage: Stage,
     pub(crate) defragmenter: Defragmenter,
@@ -87,27 +74,22 @@ impl std::fmt::Debug for EngineWriter {
 pub(crate) struct Open {
     /// `None` once it has failed.
     transaction: Option<Box<dyn Transaction>>,
-    /// The batches in it, which are the first of the queue. The last one may be incomplete.
+    /// A prefix of the queue. The last batch may be partly written.
     batches: Vec<Arc<Batch>>,
-    /// The next part of the last batch.
     part: Part,
-    /// The bytes of these batches, and of the rows that it stages.
     pub(crate) bytes: usize,
-    /// The rows removed by it, in case it must be repeated.
+    /// Kept in case the transaction must be repeated.
     removed: Vec<RowKey>,
     removed_bytes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
-    /// The rows from this one on.
     Rows(usize),
-    /// What it changes apart from rows.
     Notes,
     Done,
 }
 
-/// The batches that the log allows to write.
 struct Ready {
     first: Option<Arc<Batch>>,
     bytes: usize,
@@ -140,11 +122,11 @@ impl EngineWriter {
         }
     }
 
-    /// Does one slice of work. `now_ms` is any clock that does not go backwards.
+    /// Does one slice of work. `now_ms` must be monotonic.
     ///
     /// # Errors
-    /// The engine failed. After [`EngineError::NoSpace`] the writer can go on with
-    /// [`EngineWriter::reopen`]; after anything else the member must stop.
+    /// After [`EngineError::NoSpace`], call [`EngineWriter::reopen`]. After any other error, the
+    /// member must stop.
     pub fn step(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
         if self.append_slice()? || self.stage_slice()? || self.defragment_first(now_ms)? {
             return Ok(StepResult::More);
@@ -168,8 +150,8 @@ impl EngineWriter {
             }
             self.sweep_slices_owed = 0;
         }
-        // A compaction begins at once, and is committed as soon as it ends. Only then does its
-        // space count as free, and an operator at the quota waits for that.
+        // A finished compaction is committed at once: only then does its space count as free for
+        // the quota.
         let due = full
             || self.next.compact_finished != self.durable.compact_finished
             || self.options.commit_bytes <= open_bytes + ready_bytes
@@ -194,8 +176,7 @@ impl EngineWriter {
         Ok(StepResult::Wait(left_ms.clamp(1, SLICE_WAIT_MS)))
     }
 
-    /// Writes and commits everything that the log allows, without waiting for more. Completes a
-    /// compaction that is in progress.
+    /// Commits all that the log allows, and completes any compaction.
     ///
     /// # Errors
     /// As [`EngineWriter::step`].
@@ -209,8 +190,8 @@ impl EngineWriter {
         }
     }
 
-    /// Like [`EngineWriter::flush`], for a shutdown: the next start continues a compaction. Both
-    /// abandon a defragmentation.
+    /// Like [`EngineWriter::flush`], but leaves a compaction to the next start. Both abandon a
+    /// defragmentation.
     ///
     /// # Errors
     /// As [`EngineWriter::step`].
@@ -226,9 +207,7 @@ impl EngineWriter {
         }
     }
 
-    /// Closes the engine after it failed, so that its file can be opened again. Until then,
-    /// everything persisted is read from the unchanged file, through the backend with which it was
-    /// opened.
+    /// Closes a failed engine. Its file serves reads until it is reopened.
     pub fn close(&mut self) {
         if let Some(open) = &mut self.transaction {
             open.transaction = None;
@@ -240,18 +219,15 @@ impl EngineWriter {
         let reader = self.reader.clone();
         reader.gauges().no_space.store(true, Ordering::Relaxed);
         let mut store = reader.write();
-        // An engine may write while it closes, so it is dropped before its file is opened for
-        // reading.
+        // An engine may write while it closes, so drop it before opening the file for reading.
         self.set_engine(&mut store, Arc::new(Unavailable));
         self.read_while_full(&mut store);
     }
 
-    /// Continues with the file opened again, after the disk was full and the engine was
-    /// [closed](EngineWriter::close). Writes again what was not committed; it is still in memory.
+    /// Resumes after [`close`](EngineWriter::close), and rewrites what was not committed.
     ///
     /// # Errors
-    /// The file cannot be opened, or this writer did not write it. After [`EngineError::NoSpace`],
-    /// the caller can try again.
+    /// The file cannot be opened or is not this writer's. [`EngineError::NoSpace`] can be retried.
     pub fn reopen(&mut self, backend: Box<dyn StorageBackend>) -> Result<(), EngineError> {
         let reader = self.reader.clone();
         let mut store = reader.write();
@@ -262,8 +238,7 @@ impl EngineWriter {
             return Err(EngineError::NoSpace("a backup still reads the file".to_owned()));
         }
         self.file = Arc::from(backend);
-        // The file is no longer read from the side before it is written again. Commands wait in the
-        // meantime, since they may need to read.
+        // Drop the read-only engine before the file is written again.
         self.set_engine(&mut store, Arc::new(Unavailable));
         match RedbEngine::open_again(Arc::clone(&self.file)) {
             Ok(engine) => self.set_engine(&mut store, Arc::new(engine)),
@@ -293,7 +268,6 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Opens the file for reading only, if that is possible.
     fn read_while_full(&mut self, store: &mut Store) {
         if let Ok(aside) = RedbEngine::open_read_only(Arc::clone(&self.file)) {
             self.set_engine(store, Arc::new(aside));
@@ -307,8 +281,8 @@ impl EngineWriter {
         self.engine = engine;
     }
 
-    /// A transaction is lost. Its batches are still in the queue. The rows that it removed are in
-    /// the engine again, but no longer in the index.
+    /// The lost transaction's batches are still queued. The rows that it removed are back in the
+    /// engine, but not in the index.
     fn repeat(&mut self, removed: Vec<RowKey>) {
         let scheduled = self.next.compact_scheduled;
         let finished = self.next.compact_finished != self.durable.compact_finished;
@@ -323,7 +297,6 @@ impl EngineWriter {
         }
     }
 
-    /// The next batches that the log allows to write (invariant 1).
     fn ready(&self) -> Ready {
         let log_durable = self.reader.gauges().log_durable.load(Ordering::Acquire);
         let taken = self.transaction.as_ref().map_or(0, |open| open.batches.len());
@@ -363,7 +336,6 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Returns whether there was anything to do.
     fn append_slice(&mut self) -> Result<bool, EngineError> {
         let Some(open) = &mut self.transaction else {
             return Ok(false);
@@ -390,7 +362,6 @@ impl EngineWriter {
         Ok(true)
     }
 
-    /// Writes what the batch changes apart from rows, once these are written.
     fn note(&mut self, batch: &Batch) -> Result<(), EngineError> {
         for note in &batch.metadata_changes {
             match note {
@@ -417,14 +388,12 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// Returns whether there was anything to do.
     fn sweep_slice(&mut self) -> Result<bool, EngineError> {
         // defragment invariant 1
         if self.defragmenter.is_copying() {
             return Ok(false);
         }
-        // Invariant 3: after a failed transaction, the batch with the compaction must be written
-        // first.
+        // Invariant 3: after a failure, the compaction's batch must be rewritten first.
         let scheduled = self.next.compact_scheduled;
         if self.sweep.as_ref().is_none_or(|sweep| scheduled < Some(sweep.revision())) {
             return Ok(false);
@@ -452,7 +421,6 @@ impl EngineWriter {
         done.map(|()| true)
     }
 
-    /// Returns whether there was anything to do.
     fn hash_slice(&mut self) -> Result<bool, EngineError> {
         if self.hashing.is_none() {
             self.hashing = CompactionHash::begin(self.reader.read().store());
@@ -486,7 +454,6 @@ impl EngineWriter {
         self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.weight())
     }
 
-    /// Continues from an installed state, and discards all work on the previous one.
     pub(crate) fn begin_from(&mut self, meta: &Meta) {
         self.transaction = None;
         self.since_ms = None;
@@ -507,8 +474,7 @@ impl EngineWriter {
         Ok(())
     }
 
-    /// If this fails, the number of commits tells whether it took effect, once the file is open
-    /// again.
+    /// After a failure, the commit count of the reopened file tells whether it took effect.
     pub(crate) fn commit_open(&mut self) -> Result<(), EngineError> {
         let transaction = self.open()?.transaction.take().ok_or(EngineError::Unavailable)?;
         transaction.commit()
@@ -537,7 +503,6 @@ impl Open {
         }
     }
 
-    /// The size of the transaction, which decides when it is committed.
     fn weight(&self) -> usize {
         self.bytes + usize::try_from(self.removed_bytes).unwrap_or(usize::MAX - self.bytes)
     }

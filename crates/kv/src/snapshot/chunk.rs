@@ -1,9 +1,9 @@
-//! The encoding of a snapshot's chunks (`docs/store-format.md`).
+//! Snapshot chunks (`docs/store-format.md`).
 //!
 //! Invariants:
-//! 1. Decoding never panics and allocates no more than a constant times the chunk's length.
+//! 1. Decoding never panics, and allocates in proportion to the chunk's length.
 //! 2. Rows ascend within a chunk, and the first is after the row that the chunk follows.
-//! 3. Each row passes its own checksum, so that corruption does not spread.
+//! 3. Each row passes its own checksum.
 
 use std::ops::Range;
 
@@ -16,7 +16,6 @@ use crate::data::row::{RowKey, decode_message, unseal};
 use crate::engine::Meta;
 use crate::engine::table_stats::TableStats;
 
-/// The version of the chunks, and of the rows in them.
 const FORMAT: u8 = 2;
 
 const KIND_ROWS: u8 = 1;
@@ -34,27 +33,21 @@ const STATE_BYTES: usize = 40;
 
 const CRC_BYTES: usize = 4;
 
-/// The bytes of a row in addition to its key and its sealed value.
 const ROW_HEADER_BYTES: usize = 5;
 
-/// Stands for a revision that does not exist.
 const NONE: i64 = -1;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) state: State,
-    /// The row that it follows; `None` at the beginning.
     pub(crate) after: Option<RowKey>,
     pub(crate) content: Content,
 }
 
-/// What identifies a state, to tell whether rows of another one fit into it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct State {
     pub(crate) applied: u64,
-    /// The last requested compaction.
     pub(crate) scheduled: Option<i64>,
-    /// The last compaction whose rows are all removed.
     pub(crate) finished: Option<i64>,
     /// A compaction can remove rows without changing the index.
     pub(crate) stats: TableStats,
@@ -63,36 +56,25 @@ pub(crate) struct State {
 #[derive(Clone, Debug)]
 pub(crate) enum Content {
     Rows(Rows),
-    /// Leases, ordered by ID. No more rows follow.
-    Leases {
-        /// How many leases the previous chunks contained.
-        before: usize,
-        leases: Vec<Lease>,
-    },
-    /// The other metadata. Nothing follows.
-    End {
-        meta: Box<Meta>,
-        /// How many leases the state has.
-        leases: usize,
-    },
+    Leases { before: usize, leases: Vec<Lease> },
+    End { meta: Box<Meta>, leases: usize },
 }
 
-/// Rows, in the order of their revisions.
 #[derive(Clone, Debug)]
 pub(crate) struct Rows {
     bytes: Bytes,
     rows: Vec<(RowKey, Range<usize>)>,
 }
 
-/// Why bytes are not a chunk, or not this stream's next one.
+/// Why a chunk is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ChunkError {
-    /// The bytes end inside the chunk, or go on after it.
+    /// The chunk is truncated or too long.
     Length,
     /// The checksum does not match.
     Checksum,
-    /// A format that this build does not know.
+    /// An unknown format.
     Format(u8),
     /// A field has an invalid value.
     Field,
@@ -136,7 +118,6 @@ impl Filling {
         self.rows == 0
     }
 
-    /// The first row always fits.
     pub(crate) fn has_room_for(&self, row_key: &[u8], sealed: &[u8], bytes_max: usize) -> bool {
         let row = ROW_HEADER_BYTES + row_key.len() + sealed.len();
         self.is_empty() || self.buffer.len() + row + CRC_BYTES <= bytes_max
@@ -156,13 +137,11 @@ impl Filling {
     }
 }
 
-/// How many leases fit into a chunk of this size; at least one.
 pub(crate) fn leases_max(bytes_max: usize) -> usize {
     let head = HEADER_BYTES + crate::data::row::ROW_KEY_BYTES + 1 + size_of::<u32>() + CRC_BYTES;
     (bytes_max.saturating_sub(head) / LEASE_BYTES).max(1)
 }
 
-/// A chunk of leases, after the rows and this many other leases.
 pub(crate) fn leases(token: ResumeToken, before: usize, leases: &[Lease]) -> Bytes {
     let mut buffer = BytesMut::new();
     header(&mut buffer, KIND_LEASES, token);
@@ -177,7 +156,6 @@ pub(crate) fn leases(token: ResumeToken, before: usize, leases: &[Lease]) -> Byt
     seal(buffer)
 }
 
-/// The last chunk, with the metadata other than leases.
 pub(crate) fn end(meta: &Meta, after: Option<RowKey>) -> Bytes {
     let mut buffer = BytesMut::new();
     header(&mut buffer, KIND_END, ResumeToken { state: State::of(meta), after });
@@ -221,7 +199,6 @@ fn seal(mut buffer: BytesMut) -> Bytes {
     buffer.freeze()
 }
 
-/// The rows share the chunk's memory.
 pub(crate) fn decode(bytes: &Bytes) -> Result<Chunk, ChunkError> {
     let length = bytes.len().checked_sub(CRC_BYTES).ok_or(ChunkError::Length)?;
     let body = bytes.slice(..length);
@@ -371,7 +348,6 @@ impl Rows {
     }
 }
 
-/// The position of a stream of chunks: after a row, in a state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ResumeToken {
     pub(crate) state: State,
@@ -412,10 +388,9 @@ impl State {
 }
 
 impl ResumeToken {
-    /// Whether a stream that was read up to here can resume in another state.
+    /// Whether the stream can resume in another state.
     ///
-    /// Rows never change, and none is added at a past revision. But a compaction removes rows, and
-    /// with them the trace of a deletion:
+    /// Rows never change, but a compaction can remove the trace of a deletion:
     ///
     /// ```text
     ///   rows of a key        10: put      50: deleted      compaction at 60
@@ -423,12 +398,11 @@ impl ResumeToken {
     ///   resumed in a state after the compaction:           neither 10 nor 50 is there
     /// ```
     ///
-    /// The put at 10 would stay for ever. So either everything that the compaction affects must
-    /// have been read, or nothing may have been removed since.
+    /// The put would stay for ever. So the compacted revisions must all have been read, or nothing
+    /// may have been removed since.
     ///
-    /// The receiver must also know what the other state has removed, because it compares the rows
-    /// with that state at the end. This is everything that its compaction does not keep or, in the
-    /// same state, nothing.
+    /// The new state's compaction must also be finished, so that the receiver knows which rows it
+    /// has removed.
     pub(crate) fn goes_on_in(&self, state: &State) -> bool {
         let Some(after) = &self.after else {
             return true;
@@ -444,7 +418,6 @@ impl ResumeToken {
         self.state.applied <= state.applied && known && (within || untouched)
     }
 
-    /// Empty at the beginning of a stream.
     pub(crate) fn encode(&self) -> Bytes {
         let mut buffer = BytesMut::new();
         if let Some(after) = &self.after {

@@ -1,4 +1,4 @@
-//! Transfers one member's state to another.
+//! Snapshot transfer.
 
 pub(crate) mod chunk;
 pub(crate) mod restore;

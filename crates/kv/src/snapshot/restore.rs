@@ -1,14 +1,10 @@
-//! Receives another member's state chunk by chunk. The caller decides whose state to take, and
-//! whether it is newer.
-//!
-//! Readers, restarts and commands use the present state until it is replaced atomically.
+//! Receives a snapshot chunk by chunk.
 //!
 //! Invariants:
 //! 1. Each chunk follows the last accepted one, in the same state or in one in which the stream can
 //!    resume ([`ResumeToken::goes_on_in`]).
-//! 2. A state is installed only if its rows are exactly those that its sender counts: as many, and
-//!    with the same sum of checksums. Some rows may come from an older state, perhaps of another
-//!    member. Those that the last state has compacted since are removed before the comparison.
+//! 2. A state is installed only if its row count and checksum sum match the sender's. Rows from an
+//!    older state are compacted before the comparison.
 
 use bytes::Bytes;
 
@@ -17,21 +13,19 @@ use crate::data::lease::Lease;
 use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta};
 
-/// Why a state was rejected. The present state is unchanged, and the caller can start again.
+/// Why a snapshot was rejected. The present state is unchanged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum RestoreError {
     /// The bytes are not a chunk.
     Chunk(ChunkError),
-    /// The chunk does not follow the last accepted one.
+    /// The chunk is out of order.
     Gap,
-    /// The chunk belongs to an older state than the previous ones, or there was a compaction
-    /// between the two.
+    /// The chunk's state is older than the previous one, or a compaction lies between them.
     CannotResume,
     /// The last chunk is missing, or belongs to another state.
     Incomplete,
-    /// The rows are not those of the state that the last chunk describes, for this reason. One of
-    /// the senders has diverged, and it is unknown which, so none of the rows can be kept.
+    /// The rows do not match the last chunk. A sender has diverged, so no row can be kept.
     Diverged(String),
     /// Another restoration has started.
     Replaced,
@@ -84,11 +78,11 @@ impl From<ChunkError> for RestoreError {
 pub enum RestoreState {
     /// Chunks are being received.
     Receiving,
-    /// All chunks have arrived and are being installed. No command may be applied.
+    /// The state is being installed. No command may be applied.
     Finishing,
-    /// The new state is installed, and durable if the state machine has an engine.
+    /// The state is installed and, with an engine, durable.
     Done,
-    /// The restoration has failed, and the previous state remains.
+    /// The previous state remains.
     Failed(RestoreError),
 }
 
@@ -96,25 +90,20 @@ pub enum RestoreState {
 pub(crate) struct Incoming {
     token: ResumeToken,
     stats: TableStats,
-    /// Those of the stream's present state only.
     leases: Vec<Lease>,
     end: Option<Meta>,
 }
 
-/// A state whose last chunk has arrived.
 pub(crate) struct Arrived {
     pub(crate) meta: Meta,
     pub(crate) taken: TableStats,
 }
 
 impl Arrived {
-    /// The compaction to carry out on the received rows before they are compared; `None` if they
-    /// already match the state.
     pub(crate) fn compaction(&self) -> Option<i64> {
         self.meta.compact_scheduled.filter(|_| self.taken != self.meta.stats)
     }
 
-    /// Returns the metadata if these are the rows of the state (invariant 2).
     pub(crate) fn compare(mut self, rows: TableStats) -> Result<Meta, RestoreError> {
         let TableStats { rows: expected, sum } = self.meta.stats;
         if rows != self.meta.stats {
@@ -128,7 +117,7 @@ impl Arrived {
     }
 }
 
-/// Translates the error of intact rows that do not form a state.
+/// Intact rows that do not form a state mean divergence.
 pub(crate) fn foreign(error: EngineError) -> RestoreError {
     match error {
         EngineError::Meta(reason) | EngineError::Corrupted(reason) => {
@@ -139,17 +128,14 @@ pub(crate) fn foreign(error: EngineError) -> RestoreError {
 }
 
 impl Incoming {
-    /// The state's index and the node's record at that index, after the last chunk.
     pub(crate) fn end(&self) -> Option<(u64, Bytes)> {
         self.end.as_ref().map(|meta| (meta.applied, meta.record.clone()))
     }
 
-    /// The position at which the next chunk must begin.
     pub(crate) fn token(&self) -> ResumeToken {
         self.token
     }
 
-    /// Accepts a chunk and returns its rows.
     pub(crate) fn take(&mut self, bytes: &Bytes) -> Result<Option<Rows>, RestoreError> {
         let Chunk { state, after, content } = decode(bytes)?;
         let another = state != self.token.state;

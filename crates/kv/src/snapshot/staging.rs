@@ -1,4 +1,4 @@
-//! The queue between the receiver of a snapshot and the engine's writer.
+//! The queue from a snapshot's receiver to the engine's writer.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,16 +8,13 @@ use super::chunk::Rows;
 use super::restore::{Arrived, RestoreError, RestoreState};
 use crate::engine::Meta;
 
-/// Sixteen chunks take little memory, and are enough for the disk never to wait for the network.
+/// Enough that the disk never waits for the network.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) enum StageCommand {
-    /// Drop the staged rows, and start again.
     Begin,
     Rows(Rows),
-    /// The last chunk has arrived: install the state, if the rows are its own.
     Finish(Box<Arrived>),
-    /// Drop the staged rows.
     Abandon,
 }
 
@@ -32,10 +29,10 @@ pub(crate) struct Staging {
 struct Inner {
     commands: VecDeque<StageCommand>,
     waiting_bytes: usize,
-    /// Counts the restorations, so that commands and results of earlier ones are ignored.
+    /// Numbers the restorations, so that stale ones are ignored.
     number: u64,
     outcome: Option<Result<(), RestoreError>>,
-    /// The installed state that the state machine does not know of yet.
+    /// Installed, but not yet taken by the state machine.
     installed: Option<Meta>,
 }
 
@@ -44,7 +41,6 @@ impl Staging {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts another restoration and returns its number.
     pub(crate) fn restart(&self, command: Option<StageCommand>) -> u64 {
         let mut inner = self.inner();
         let number = inner.number + 1;
@@ -68,12 +64,10 @@ impl Staging {
         self.inner().waiting_bytes < WAITING_BYTES_MAX
     }
 
-    /// Whether a state is being installed, or is installed and not yet known to the state machine.
     pub(crate) fn is_finishing(&self) -> bool {
         self.finishing.load(Ordering::Acquire)
     }
 
-    /// The next command, and the restoration that it belongs to.
     pub(crate) fn pop(&self) -> Option<(u64, StageCommand)> {
         let mut inner = self.inner();
         let command = inner.commands.pop_front()?;
@@ -81,7 +75,6 @@ impl Staging {
         Some((inner.number, command))
     }
 
-    /// Reports the result of a restoration.
     pub(crate) fn end(&self, number: u64, outcome: Result<Meta, RestoreError>) {
         let mut inner = self.inner();
         if inner.number != number || inner.outcome.is_some() {

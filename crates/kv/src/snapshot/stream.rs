@@ -1,10 +1,4 @@
-//! The store as a stream of chunks, for a member that lacks purged log entries.
-//!
-//! With an engine, this is the persisted state; the log is purged only up to its index.
-//!
-//! An interrupted stream resumes after the last row that arrived, even in a newer state, unless
-//! there was a compaction beyond that row ([`ResumeToken::goes_on_in`] says why). The receiver
-//! removes rows that the newer state has compacted ([`super::restore`]).
+//! Streams a snapshot to a member that needs purged entries.
 //!
 //! Invariants:
 //! 1. All chunks of a stream belong to one state.
@@ -20,19 +14,16 @@ use crate::engine::table_stats::TableStats;
 use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table};
 use crate::store::memory::MemoryRow;
 
-/// The size of a chunk, unless the caller wants another. 256 KiB take a few milliseconds on a
-/// gigabit link, so that more urgent messages do not wait long.
+/// The default chunk size. Small, so that urgent messages do not wait long.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
-/// One state of the store, read as a stream of chunks.
+/// A snapshot, read in chunks.
 ///
-/// Until this is dropped, the engine's file keeps the pages of that state and grows with every
-/// change. A slow sender can drop the stream, and continue with a new one from the same place.
+/// While this exists, the file grows with every change. A slow sender can drop it and resume later.
 pub struct SnapshotStream {
     meta: Meta,
     source: Source,
     token: ResumeToken,
-    /// How many leases were sent.
     leases: usize,
     ended: bool,
 }
@@ -46,16 +37,13 @@ impl std::fmt::Debug for SnapshotStream {
 enum Source {
     Engine {
         snapshot: Box<dyn Snapshot>,
-        /// Keeps the engine's file open: closing it would end the snapshot.
+        /// Closing the engine would end the snapshot.
         _engine: Arc<dyn Engine>,
     },
-    /// All remaining rows, the oldest first.
     Memory(std::vec::IntoIter<MemoryRow>),
 }
 
 impl SnapshotStream {
-    /// The engine's present state after a position, or from the beginning if the stream cannot
-    /// resume in it. `None` if the engine has no state yet.
     pub(crate) fn of_engine(
         engine: Arc<dyn Engine>,
         resume: ResumeToken,
@@ -69,7 +57,6 @@ impl SnapshotStream {
         Ok(Some(SnapshotStream { meta, source, token, leases: 0, ended: false }))
     }
 
-    /// A state in memory, whose rows are sorted by revision.
     pub(crate) fn of_memory(
         mut meta: Meta,
         mut rows: Vec<MemoryRow>,
@@ -97,13 +84,13 @@ impl SnapshotStream {
         &self.meta.record
     }
 
-    /// Whether the stream begins at the first row. The receiver must then discard what it has.
+    /// Whether the receiver must discard its rows and start over.
     #[must_use]
     pub fn is_at_beginning(&self) -> bool {
         self.token.after.is_none()
     }
 
-    /// The position of the stream, for another one to [resume](crate::WriteHandle::snapshot) there.
+    /// The position at which another stream can [resume](crate::WriteHandle::snapshot).
     #[must_use]
     pub fn resume_token(&self) -> Bytes {
         self.token.encode()
@@ -115,8 +102,7 @@ impl SnapshotStream {
         self.ended
     }
 
-    /// The next chunk, of at most `bytes_max` bytes, or with a single row if that is longer. The
-    /// last chunk contains the metadata and may be longer. `None` after the last one.
+    /// The next chunk, if any. Only a single row or the final metadata can exceed `bytes_max`.
     ///
     /// # Errors
     /// The engine cannot be read or is corrupt.
@@ -184,7 +170,6 @@ fn from(resume: ResumeToken, meta: &Meta) -> ResumeToken {
     ResumeToken { state, after: resume.after.filter(|_| resume.goes_on_in(&state)) }
 }
 
-/// The key of a row that passes its checksum.
 pub(crate) fn checked(key: &[u8], sealed: &[u8]) -> Result<RowKey, EngineError> {
     let (revision, tombstone) =
         RowKey::decode(key).map_err(|error| EngineError::corrupted(Revision::default(), error))?;

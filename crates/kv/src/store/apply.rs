@@ -1,6 +1,6 @@
 //! Executes commands deterministically.
 //!
-//! A command is checked completely before its first change, so a rejected command changes nothing.
+//! All checks precede the first change, so a rejected command changes nothing.
 
 use super::range::ReadError;
 use super::{Changes, Store, Write};
@@ -100,7 +100,6 @@ impl Store {
         }
     }
 
-    /// Executes a put, the most frequent command, without building a request.
     fn apply_put(
         &mut self,
         changes: &mut Changes,
@@ -194,8 +193,7 @@ impl Store {
         Ok(self.run(changes, txn, &mut path.into_iter()))
     }
 
-    /// Chooses a branch at every level, on the state before the transaction: nested conditions do
-    /// not see what the transaction writes.
+    /// Chooses all branches up front: nested conditions do not see the transaction's writes.
     pub(crate) fn choose(
         &self,
         txn: &TxnRequest,
@@ -217,7 +215,7 @@ impl Store {
         Ok(())
     }
 
-    /// Checks the operations that will run. Puts come before ranges, as in etcd.
+    /// Puts are checked before ranges, as in etcd.
     pub(crate) fn check_branch<'p>(
         &self,
         txn: &TxnRequest,
@@ -236,7 +234,7 @@ impl Store {
         Ok(())
     }
 
-    /// A negative revision that is not -1 counts as compacted inside a transaction, as in etcd.
+    /// As in etcd, a revision below -1 counts as compacted inside a transaction.
     fn check_revision(&self, range: &RangeRequest) -> Result<(), KvError> {
         match range.revision {
             0 => Ok(()),
@@ -269,7 +267,6 @@ impl Store {
         TxnResponse { succeeded, responses }
     }
 
-    /// A range inside a transaction sees what the transaction has written.
     fn range_within(&mut self, changes: &mut Changes, range: &RangeRequest) -> RangeResponse {
         self.read_for_command(|store| {
             store.try_range_within(changes, range).map_err(|error| match error {
@@ -281,9 +278,8 @@ impl Store {
         })
     }
 
-    /// Runs a read that may need the engine. Every member must get the same result, so a failure
-    /// stops the process. If the engine has just run out of space, its file is opened for reading
-    /// only.
+    /// Every member must get the same result, so a failed read stops the process. On a full disk,
+    /// it first retries read-only.
     pub(super) fn read_for_command<T>(
         &mut self,
         mut read: impl FnMut(&Store) -> Result<T, EngineError>,
@@ -379,17 +375,15 @@ fn unreadable(error: &EngineError) -> ! {
     panic!("the engine cannot be read while a command is applied: {error}")
 }
 
-/// What a command needs of the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Need {
     Nothing,
-    /// There is no CORRUPT alarm, and the store is no standby.
+    /// No CORRUPT alarm, and not a standby.
     Integrity,
-    /// The same, and there is room to grow.
+    /// `Integrity`, and room to grow.
     Space,
 }
 
-/// This is checked before the caller's permissions.
 fn need_of(command: &Command) -> Need {
     match command {
         Command::Put(_) => Need::Space,

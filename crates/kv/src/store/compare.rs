@@ -8,8 +8,8 @@ use crate::engine::EngineError;
 use crate::index::key_index::KeyIndex;
 
 impl Store {
-    /// Whether a condition holds at the newest revision. With a range end it must hold for every
-    /// key in the interval; an interval without keys counts as a single missing key.
+    /// The condition must hold for every key in the interval. An empty interval counts as one
+    /// missing key.
     pub(crate) fn holds(&self, compare: &Compare) -> Result<bool, EngineError> {
         let interval = Interval::new(&compare.key, &compare.range_end);
         let values = &mut ValueReader::new(self);
@@ -25,8 +25,7 @@ impl Store {
     }
 }
 
-/// For a missing key, every number is 0 and there is no value: a comparison of values is always
-/// false.
+/// For a missing key, numbers are 0 and value comparisons are false.
 fn holds_for(
     compare: &Compare,
     record: Option<&KeyIndex>,

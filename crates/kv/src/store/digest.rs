@@ -1,5 +1,4 @@
-//! The digest of a command's effects, which the node chains into the running hash. It covers the
-//! response and the checksums of the rows written and removed.
+//! The digest of a command's response and rows, for the running hash.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +6,17 @@ use crate::data::api::{KeyValue, KvError, RangeResponse, ResponseOp, TxnResponse
 use crate::data::lease::LeaseResponse;
 use crate::data::reply::CommandResponse;
 
-/// A 64-bit accumulator. It detects accidents, not malice.
+/// Detects accidents, not malice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Digest(u64);
 
-/// The fractional part of the golden ratio, odd: multiplying by it spreads every bit upwards.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The checksums of a response's large keys and values, by their place in memory. A transaction can
-/// return the same one thousands of times.
+/// Cached by address: a transaction can return the same large value thousands of times.
 #[derive(Default)]
 struct Checksums(BTreeMap<(*const u8, usize), u32>);
 
 impl Checksums {
-    /// A checksum of less takes no longer than looking it up.
     const BYTES_MIN: usize = 8 << 10;
 
     fn of(&mut self, bytes: &[u8]) -> u64 {

@@ -1,6 +1,4 @@
-//! Effect batches: what a run of commands has changed, in the engine's format.
-//!
-//! The rows of a batch share one buffer, so a put costs one copy and no allocation of its own.
+//! Batches of changes, in the engine's format.
 //!
 //! Invariants:
 //! 1. Rows ascend by revision, within a batch and from batch to batch.
@@ -15,42 +13,33 @@ use crate::data::lease::Lease;
 use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, RowView, decode_message};
 use crate::index::key_index::{Content, VersionId};
 
-/// Small batches are joined up to this size, so that a single client does not leave many tiny
-/// buffers. The limit is small because the engine receives a batch as a whole, and only once the
-/// log holds its last entry durably.
+/// Batches are joined up to this size. Small, because a batch reaches the engine only once its last
+/// entry is durable.
 const JOIN_BYTES_MAX: usize = 64 << 10;
 
-/// A change other than a row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum MetadataChange {
     Member(MemberAttributes),
-    /// What a member has published is removed.
     Retracted(u64),
     Raised(Alarm),
     Cleared(Alarm),
-    /// A compaction up to this revision was requested.
     Compacted(i64),
-    /// A lease was granted or has changed.
     Lease(Lease),
     LeaseGone(i64),
     Auth(AuthRow),
 }
 
-/// The effects of consecutive log entries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Batch {
-    /// The last log index covered.
     pub(crate) applied: u64,
-    /// The node's record as of that index.
     pub(crate) record: Bytes,
-    /// The store's revision as of that index.
     pub(crate) revision: i64,
     /// The store's revision before the batch.
     pub(crate) since: i64,
     rows: Vec<u8>,
     entries: Vec<Entry>,
     pub(crate) metadata_changes: Vec<MetadataChange>,
-    /// What the rows have replaced. Kept only while a watcher wants previous values.
+    /// Kept only while a watcher wants previous values.
     replaced: Vec<Replaced>,
     replaced_bytes: usize,
 }
@@ -66,12 +55,11 @@ pub(crate) struct Replaced {
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     version_id: VersionId,
-    /// One past the row's last byte.
     end: usize,
 }
 
 impl Batch {
-    /// Adds a row. Returns its checksum, and the bytes that it counts.
+    /// Returns the row's checksum and size.
     pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> (u32, u64) {
         if let Some(last) = self.entries.last() {
             assert!(last.version_id.revision < version_id.revision, "effects invariant 1");
@@ -84,7 +72,7 @@ impl Batch {
         (crc, (row_key.as_bytes().len() + message) as u64)
     }
 
-    /// Excludes the node's record, which may shrink: a batch must not get smaller by joining.
+    /// Excludes the record, which may shrink: joining must not make a batch smaller.
     pub(crate) fn bytes(&self) -> usize {
         self.rows.len()
             + self.entries.len() * size_of::<Entry>()
@@ -92,14 +80,12 @@ impl Batch {
             + self.replaced_bytes
     }
 
-    /// Keeps what the last row has replaced.
     pub(crate) fn keep_replaced(&mut self, revision: i64, content: Content) {
         let at = self.entries.len().checked_sub(1).expect("effects: a row was added");
         self.replaced_bytes += content.value.len() + size_of::<Replaced>();
         self.replaced.push(Replaced { at, revision, content });
     }
 
-    /// What the rows have replaced, as far as it is kept, in the order of the rows.
     pub(crate) fn replaced(&self) -> &[Replaced] {
         &self.replaced
     }
@@ -117,20 +103,17 @@ impl Batch {
         self.entries.len()
     }
 
-    /// A row's key and sealed value.
     pub(crate) fn row(&self, at: usize) -> (RowKey, &[u8]) {
         let start = if at == 0 { 0 } else { self.entries[at - 1].end };
         let Entry { version_id, end } = self.entries[at];
         (RowKey::new(version_id.revision, version_id.tombstone), &self.rows[start..end])
     }
 
-    /// The last revision of the batch. Without rows, it is the store's revision.
     pub(crate) fn end(&self) -> Revision {
         let end = Revision { main: self.revision, sub: u32::MAX };
         self.entries.last().map_or(end, |entry| entry.version_id.revision)
     }
 
-    /// The content of this version, if it is in the batch.
     pub(crate) fn content(&self, revision: Revision) -> Option<Content> {
         let at =
             self.entries.binary_search_by_key(&revision, |entry| entry.version_id.revision).ok()?;
@@ -144,7 +127,6 @@ impl Batch {
         self.bytes() + next.bytes() <= JOIN_BYTES_MAX
     }
 
-    /// Appends another batch, and empties it.
     pub(crate) fn join(&mut self, next: &mut Batch) {
         assert!(self.applied <= next.applied, "effects invariant 2");
         assert!(self.revision == next.since, "effects invariant 3");
@@ -161,7 +143,6 @@ impl Batch {
         self.record = std::mem::take(&mut next.record);
     }
 
-    /// The changed leases, in order; `None` for a lease that has ended.
     pub(crate) fn leases(&self) -> Vec<(i64, Option<Lease>)> {
         let leases = self.metadata_changes.iter().filter_map(|change| match change {
             MetadataChange::Lease(lease) => Some((lease.uid.id, Some(*lease))),
@@ -171,7 +152,6 @@ impl Batch {
         leases.collect()
     }
 
-    /// The last compaction in the batch.
     pub(crate) fn compacted(&self) -> Option<i64> {
         self.metadata_changes.iter().rev().find_map(|change| match change {
             MetadataChange::Compacted(revision) => Some(*revision),
@@ -179,7 +159,6 @@ impl Batch {
         })
     }
 
-    /// Empties the batch and keeps its buffers.
     pub(crate) fn clear(&mut self) {
         self.rows.clear();
         self.entries.clear();

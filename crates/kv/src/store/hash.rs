@@ -1,12 +1,10 @@
-//! HashKV: a hash over the rows up to a revision, by etcd's formula.
+//! HashKV, by etcd's formula.
 //!
-//! It is the CRC-32C of the table's name `key`, followed by every row's key and message in revision
-//! order. At or before the compacted revision, only those rows count that a compaction at the
-//! hashed revision would keep. A deletion exactly at the compacted revision never counts, because
-//! versions of etcd differ in keeping it.
+//! The CRC-32C of the table name `key`, then each row's key and message in revision order. Up to
+//! the compacted revision, only rows that a compaction at the hashed revision would keep count. A
+//! deletion exactly at the compacted revision never counts, because etcd versions differ there.
 //!
-//! As in etcd, the hash at a compaction's revision is computed first and remembered. So members can
-//! be compared, however many rows each has removed.
+//! As in etcd, each compaction's hash is remembered, so that members can be compared.
 //!
 //! Invariants:
 //! 1. No row of a compaction is removed before its hash is computed.
@@ -30,7 +28,7 @@ use crate::engine::{EngineError, Next, Snapshot, Table};
 pub struct HashKv {
     /// The hash.
     pub hash: u32,
-    /// The compacted revision that the hash starts from; -1 before any compaction.
+    /// The compacted revision, or -1.
     pub compact_revision: i64,
     /// The revision that was hashed.
     pub hash_revision: i64,
@@ -38,34 +36,29 @@ pub struct HashKv {
     pub revision: i64,
 }
 
-/// How many keys are visited while the lock is held: a fraction of a millisecond.
 pub(crate) const SLICE_KEYS: usize = 2048;
 
-/// How many hashes of compacted revisions are remembered; etcd's number.
+/// As in etcd.
 const REMEMBERED_MAX: usize = 10;
 
-/// How many rows are hashed in one call: about a millisecond of work.
 const SLICE_ROWS: usize = 512;
 
-/// A compaction that is not hashed yet, so its rows still exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Unhashed {
     pub(crate) revision: i64,
-    /// The compacted revision before it.
     pub(crate) before: i64,
 }
 
 #[derive(Default)]
 pub(crate) struct CompactionHashes {
-    /// The oldest first.
     unhashed: VecDeque<Unhashed>,
     known: VecDeque<HashKv>,
 }
 
 impl CompactionHashes {
-    /// If very many compactions are waiting, the oldest is never hashed.
+    /// Drops the oldest compaction if too many wait.
     pub(crate) fn compacted(&mut self, compaction: Unhashed) {
-        // This removes nothing, and a request for the hash at 0 means the newest revision.
+        // Hashing revision 0 would mean the newest one.
         if compaction.revision <= 0 {
             return;
         }
@@ -96,37 +89,29 @@ impl CompactionHashes {
     }
 }
 
-/// A walk over all keys that finds the rows at or before the compacted revision that count.
+/// Finds the rows up to the compacted revision that count.
 pub(crate) struct HashWalk {
     answer: HashKv,
-    /// Whether the hash was remembered.
     is_known: bool,
     compaction: Option<Unhashed>,
-    /// Where to continue; `None` at the end.
     next: Option<Bound<Bytes>>,
-    /// Whether any key exists at the hashed revision.
     any: bool,
     kept: Vec<Revision>,
-    /// The rows that the last compaction has kept. If a compaction at the hashed revision would
-    /// keep nothing, etcd counts these.
+    /// If a compaction at the hashed revision would keep nothing, etcd counts the rows that the
+    /// last one kept.
     kept_last: Vec<Revision>,
 }
 
-/// A hash whose rows have been determined.
 pub(crate) struct HashPlan {
     answer: HashKv,
     is_known: bool,
-    /// The rows at or before the compacted revision that count, ascending.
     kept: Vec<Revision>,
     snapshot: Option<Box<dyn Snapshot>>,
-    /// The rows after those, ascending: key and message.
     rows: Vec<(RowKey, Vec<u8>)>,
-    /// The hash so far, and the last row in it.
     hash: u32,
     last: Option<RowKey>,
 }
 
-/// Hashes a compacted revision in slices, before its rows are removed.
 pub(crate) struct CompactionHash {
     compaction: Unhashed,
     state: Hashing,
@@ -144,7 +129,6 @@ impl CompactionHash {
         Some(CompactionHash { compaction, state })
     }
 
-    /// Does one slice. Returns the hash at the end.
     pub(crate) fn step(&mut self, lock: &StoreLock) -> Result<Option<HashKv>, EngineError> {
         match &mut self.state {
             Hashing::Rows(plan) => plan.step(SLICE_ROWS),
@@ -161,7 +145,6 @@ impl CompactionHash {
     }
 }
 
-/// The next hash of a compacted revision, for a store without an engine.
 pub(crate) fn hash_of_compaction(store: &Store) -> Option<HashKv> {
     let mut walk = store.begin_hash_of(store.hashes().due()?);
     while !walk.go_on(store, usize::MAX) {}
@@ -177,7 +160,6 @@ impl HashWalk {
         HashWalk { answer, is_known: false, compaction: None, next, any: false, kept, kept_last }
     }
 
-    /// Whether the walk is still valid for the present store.
     pub(crate) fn is_of(&self, store: &Store) -> bool {
         let same = match self.compaction {
             _ if self.is_known => true,
@@ -187,7 +169,7 @@ impl HashWalk {
         same && self.answer.revision <= store.revision()
     }
 
-    /// Visits this many more keys. Returns whether these were the last.
+    /// Returns whether the walk is complete.
     pub(crate) fn go_on(&mut self, store: &Store, slice: usize) -> bool {
         let Some(next) = self.next.take() else { return true };
         let HashKv { compact_revision, hash_revision, .. } = self.answer;
@@ -232,7 +214,6 @@ impl Store {
         Ok(HashWalk::new(answer))
     }
 
-    /// Starts to hash a compacted revision whose rows all exist.
     fn begin_hash_of(&self, compaction: Unhashed) -> HashWalk {
         let answer = HashKv {
             hash: 0,
@@ -299,7 +280,6 @@ impl HashPlan {
         }
     }
 
-    /// Returns the hash once the engine's rows and those in memory are all hashed.
     fn step(&mut self, rows_max: usize) -> Result<Option<HashKv>, EngineError> {
         if self.is_known {
             return Ok(Some(self.answer));

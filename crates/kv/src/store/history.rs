@@ -1,9 +1,8 @@
-//! Finds the content of superseded versions, and evicted values. Without an engine, all of it is
-//! in memory.
+//! Finds superseded versions and evicted values.
 //!
 //! Invariants:
-//! 1. Each version in the index is found by searching, in this order: open batch, waiting batches,
-//!    engine.
+//! 1. Each indexed version is in the open batch, a waiting batch or the engine, searched in this
+//!    order.
 //! 2. A batch leaves the queue only after the engine has persisted it.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,10 +14,12 @@ use crate::engine::{Engine, EngineError, Snapshot};
 use crate::index::key_index::Content;
 
 pub(crate) enum History {
-    /// All of it, by revision.
     Memory(BTreeMap<Revision, Content>),
-    /// The batches that the engine has not persisted, the oldest first, and the engine.
-    Engine { engine: Arc<dyn Engine>, queue: VecDeque<Arc<Batch>> },
+    /// `queue` holds the unpersisted batches, oldest first.
+    Engine {
+        engine: Arc<dyn Engine>,
+        queue: VecDeque<Arc<Batch>>,
+    },
 }
 
 pub(crate) enum Lookup {
@@ -27,7 +28,6 @@ pub(crate) enum Lookup {
 }
 
 impl History {
-    /// Finds a version that is not in the open batch.
     pub(crate) fn lookup(&self, revision: Revision) -> Lookup {
         match self {
             History::Memory(contents) => {
@@ -42,15 +42,13 @@ impl History {
         }
     }
 
-    /// Keeps the content of a superseded version, unless a batch or the engine has it.
     pub(crate) fn keep(&mut self, revision: Revision, content: &Content) {
         if let History::Memory(contents) = self {
             contents.insert(revision, content.clone());
         }
     }
 
-    /// Continues to read what the engine had persisted, after it failed because the disk is full.
-    /// Once there is space, its writer installs an engine that can write.
+    /// Falls back to a read-only engine until the writer reopens the file.
     pub(crate) fn read_while_full(&mut self) -> Result<(), EngineError> {
         if let History::Engine { engine, .. } = self {
             let aside = engine.read_only()?;

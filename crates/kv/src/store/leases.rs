@@ -43,8 +43,7 @@ impl Store {
         Ok(CommandResponse::Lease(answer))
     }
 
-    /// Whether the log has the lessor's proposal in the term in which it was made (lease invariant
-    /// 3).
+    /// Lease invariant 3.
     fn in_term(&self, term: u64, entry: &CommittedCommand<'_>) -> bool {
         term == entry.term
     }
@@ -69,8 +68,7 @@ impl Store {
         Ok(LeaseResponse::Revoked)
     }
 
-    /// Ends a lease and deletes its keys in order, as one revision. Returns whether the lease
-    /// existed.
+    /// Deletes the lease's keys in one revision. Returns whether the lease existed.
     fn revoke_lease(&mut self, changes: &mut Changes, uid: LeaseUid) -> bool {
         let Some(keys) = self.leases_mut().remove(uid) else {
             return false;

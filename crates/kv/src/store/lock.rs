@@ -1,7 +1,4 @@
-//! The store and its lock, for one writer and for readers on any thread.
-//!
-//! Also keeps the reason why the engine could not be read, because that can happen while no lock is
-//! held.
+//! The store's lock and its read fault.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -13,7 +10,6 @@ use crate::engine::EngineError;
 pub(crate) struct StoreLock {
     store: RwLock<Store>,
     fault: Mutex<Option<EngineError>>,
-    /// Whether a read of the engine has failed, so that its content is unknown.
     unreadable: AtomicBool,
 }
 
@@ -24,8 +20,7 @@ impl StoreLock {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Store> {
-        // A writer panics if a command breaks an invariant, which stops the process. No reader may
-        // see the half-changed state.
+        // After a writer's panic, no reader may see the half-changed state.
         self.store.read().expect("the state machine stopped while applying")
     }
 
@@ -33,19 +28,15 @@ impl StoreLock {
         self.store.write().expect("the state machine stopped while applying")
     }
 
-    /// Like [`StoreLock::write`], but returns `None` instead of panicking.
     pub(crate) fn write_if_sound(&self) -> Option<RwLockWriteGuard<'_, Store>> {
         self.store.write().ok()
     }
 
-    /// `None` if the lock is held.
     pub(crate) fn try_write(&self) -> Option<RwLockWriteGuard<'_, Store>> {
         self.store.try_write().ok()
     }
 
-    /// Translates a failed read of the engine. While the disk is full, only versions that the
-    /// engine alone has are unavailable. Any other failure is reported as corruption, and its
-    /// reason kept.
+    /// Any failure other than a full disk is recorded, and reported as corruption.
     pub(crate) fn fail(&self, error: EngineError) -> KvError {
         if matches!(error, EngineError::NoSpace(_) | EngineError::Unavailable) {
             return KvError::NoSpace;

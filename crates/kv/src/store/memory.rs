@@ -1,4 +1,4 @@
-//! The rows of a store without an engine, in the engine's format.
+//! The rows of a store without an engine.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,6 @@ impl MemoryRow {
 }
 
 impl Store {
-    /// The rows of a store without an engine, the oldest first.
     pub(crate) fn memory_rows(&self, contents: &BTreeMap<Revision, Content>) -> Vec<MemoryRow> {
         let mut rows = Vec::new();
         for record in self.keys().iter() {

@@ -1,11 +1,8 @@
-//! The replicated state: an ordered map from keys to their versions, and some smaller tables.
-//!
-//! Defines the state and its single changes. `apply.rs` executes commands, and `range.rs` reads.
-//! This file knows neither the log nor the engine's file.
+//! The replicated state.
 //!
 //! Invariants:
-//! 1. The revision never falls, and each command raises it by at most one. The exceptions are
-//!    commands that end several leases or replay several revisions.
+//! 1. The revision never falls. A command raises it by at most one, unless it ends several leases
+//!    or replays several revisions.
 //! 2. `compact_revision <= revision`. No version is removed that a read at or above
 //!    `compact_revision` needs.
 //! 3. Every change is also in the open batch.
@@ -47,10 +44,10 @@ use history::{History, Lookup};
 use range::Fetched;
 use value_cache::ValueCache;
 
-/// The revision of an empty store: the first change makes 2, as in etcd.
+/// The first change is revision 2, as in etcd.
 const FIRST_REVISION: i64 = 1;
 
-/// The compacted revision before any compaction, as etcd reports it.
+/// As in etcd.
 const NEVER_COMPACTED: i64 = -1;
 
 pub(crate) struct Store {
@@ -65,25 +62,20 @@ pub(crate) struct Store {
     auth: Auth,
     history: History,
     open: Batch,
-    /// The revision of the last closed batch, which is the newest one for watchers.
+    /// The newest revision that watchers see.
     last_closed: i64,
     interest: Interest,
-    /// The last batches of a store without an engine, kept while there are watchers.
     recent: VecDeque<Arc<Batch>>,
     hashes: CompactionHashes,
 }
 
-/// What the store keeps for watchers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Interest {
-    /// Whether there are watchers.
     pub(crate) events: bool,
-    /// Whether a watcher wants previous values.
     pub(crate) prev_kv: bool,
 }
 
-/// Enough for watchers that are woken at once. For a watcher that lags further, events are made
-/// from the rows.
+/// A watcher that lags by more batches reads the rows instead.
 const RECENT_BATCHES_MAX: usize = 1024;
 
 pub(crate) struct Changes {
@@ -106,7 +98,6 @@ impl Changes {
     }
 }
 
-/// A put whose lease and options have been evaluated.
 pub(crate) struct Write<'a> {
     pub(crate) key: &'a [u8],
     /// `None` keeps the value.
@@ -156,7 +147,6 @@ impl Store {
         }
     }
 
-    /// The closed batches in memory, the oldest first.
     pub(crate) fn closed_batches(&self) -> &VecDeque<Arc<Batch>> {
         match &self.history {
             History::Memory(_) => &self.recent,
@@ -242,17 +232,14 @@ impl Store {
         Changes { main: self.revision + 1, sub: 0, digest: Digest::new(), fetched }
     }
 
-    /// The newest revision for a read within the command.
     pub(crate) fn revision_within(&self, changes: &Changes) -> i64 {
         if changes.sub == 0 { self.revision } else { changes.main }
     }
 
-    /// Ends a command: its changes count as one revision.
     pub(crate) fn end(&mut self, changes: &Changes) {
         self.revision = self.revision_within(changes);
     }
 
-    /// Ends a part of a command that counts as a revision by itself.
     pub(crate) fn end_part(&mut self, changes: &mut Changes) {
         self.end(changes);
         (changes.main, changes.sub) = (self.revision + 1, 0);
@@ -340,7 +327,7 @@ impl Store {
                 leases.detach(record.key(), before.lease);
             }
             history.keep(was.revision, &before);
-            // A version that the same revision has put is not a previous value.
+            // A version from the same revision is not a previous value.
             if interest.prev_kv && was.revision.main < version_id.revision.main && !was_evicted {
                 open.keep_replaced(was.revision.main, before.clone());
             }
@@ -352,7 +339,7 @@ impl Store {
         response
     }
 
-    /// Records a compaction. Reads respect it immediately; memory and engine follow in slices.
+    /// Reads respect the compaction at once. Rows are removed later.
     pub(crate) fn compact_to(&mut self, revision: i64) {
         assert!(self.compact_revision < revision, "store invariant 2");
         assert!(revision <= self.revision, "store invariant 2");
@@ -361,9 +348,7 @@ impl Store {
         self.open.metadata_changes.push(MetadataChange::Compacted(revision));
     }
 
-    /// Removes from memory what a compaction at `revision` does not keep. Visits about `keys_max`
-    /// keys from `start` on, and removes at most `names_max` versions. Returns the key to continue
-    /// from, or `None` at the end.
+    /// Returns the key to continue from, or `None` at the end.
     pub(crate) fn forget(
         &mut self,
         revision: i64,
@@ -387,7 +372,7 @@ impl Store {
         })
     }
 
-    /// Queues the open batch for the engine. Returns the bytes that this adds to the queue.
+    /// Returns the bytes added to the engine's queue.
     pub(crate) fn close_batch(&mut self, applied: u64, record: Bytes) -> u64 {
         let History::Engine { queue, .. } = &mut self.history else {
             unreachable!("store: only an engine's batches are closed");
@@ -410,7 +395,6 @@ impl Store {
         bytes
     }
 
-    /// Ends the open batch of a store without an engine. Only watchers need it.
     pub(crate) fn close(&mut self) {
         self.open.revision = self.revision;
         self.open.since = std::mem::replace(&mut self.last_closed, self.revision);
@@ -424,7 +408,7 @@ impl Store {
         }
     }
 
-    /// Returns the persisted batches, so that they are freed without the lock.
+    /// Returns the batches, to be freed outside the lock.
     pub(crate) fn release(&mut self, batches: usize, removed_bytes: u64) -> Vec<Arc<Batch>> {
         self.bytes -= removed_bytes;
         match &mut self.history {
@@ -451,7 +435,6 @@ impl Store {
         raised
     }
 
-    /// Changes nothing if the attributes are already known.
     pub(crate) fn publish(&mut self, member: MemberAttributes) {
         if self.members.get(&member.id) == Some(&member) {
             return;
@@ -474,7 +457,7 @@ impl Store {
         self.open.metadata_changes.push(MetadataChange::Auth(row));
     }
 
-    /// Rows must come in revision order. They take effect with [`Store::restore_rest`].
+    /// Rows must come in revision order.
     pub(crate) fn restore_row(
         &mut self,
         bulk: &mut Bulk,
@@ -502,10 +485,10 @@ impl Store {
         }
     }
 
-    /// Adds the last rows, and the engine's metadata.
+    /// Completes the restore.
     ///
     /// # Errors
-    /// The ID of a lease that a key has and that does not exist.
+    /// The ID of a key's missing lease.
     pub(crate) fn restore_rest(&mut self, mut bulk: Bulk, meta: &Meta) -> Result<(), i64> {
         bulk.merge(&mut self.keys);
         self.count_values();
@@ -523,7 +506,6 @@ impl Store {
         self.alarms = meta.alarms.iter().copied().collect();
         self.leases = Leases::restored(&meta.leases);
         for record in self.keys.iter() {
-            // A deleted key has none.
             let lease = record.lease();
             if lease != 0 && !self.leases.attach(Bytes::copy_from_slice(record.key()), lease) {
                 return Err(lease);
@@ -534,7 +516,6 @@ impl Store {
     }
 }
 
-/// The bytes that a row counts: those of its key and its message.
 pub(crate) fn row_bytes(version_id: VersionId, row: &RowView<'_>) -> u64 {
     (ROW_KEY_BYTES + usize::from(version_id.tombstone) + row.encoded_bytes()) as u64
 }

@@ -1,7 +1,7 @@
 //! `Range` at any revision that is not compacted.
 //!
-//! A read has two steps. The first visits the keys under the store's lock and copies nothing. The
-//! second reads superseded and evicted values from the engine, filters and sorts, without the lock.
+//! Step one visits the keys under the lock. Step two reads missing values from the engine, filters
+//! and sorts, without the lock.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -16,19 +16,17 @@ use crate::data::row::{Revision, RowKey, decode_message, unseal};
 use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::{Content, Found, KeyIndex};
 
-/// A read after its first step.
 pub(crate) struct Plan {
     kvs: Vec<KeyValue>,
     count: i64,
-    /// What to read from the engine: the position in `kvs`, and the version.
+    /// Positions in `kvs` to fill from the engine.
     pending: Vec<(usize, Revision)>,
     snapshot: Option<Box<dyn Snapshot>>,
-    /// The generation of the value cache, if that should take back the evicted values.
+    /// The cache generation, if fetched values should be cached.
     pub(crate) caches_in: Option<u64>,
 }
 
-/// The older versions that a transaction has copied. It may request the same ones thousands of
-/// times, and must hold each only once.
+/// A transaction may request the same version thousands of times, and must hold it only once.
 #[derive(Default)]
 pub(crate) struct Fetched(BTreeMap<Revision, Content>);
 
@@ -42,7 +40,6 @@ impl Fetched {
         Ok(content)
     }
 
-    /// Like [`Store::lookup`], which copies what waits for the engine.
     fn lookup(&mut self, store: &Store, at: Revision) -> Lookup {
         if let Some(content) = self.0.get(&at) {
             return Lookup::Here(content.clone());
@@ -55,19 +52,15 @@ impl Fetched {
     }
 }
 
-/// Small, so that a heartbeat is not delayed even by encoding and by reading older versions from
-/// the engine.
+/// Small, so that a slice does not delay heartbeats.
 const SLICE_KEYS: usize = 512;
 
-/// The most keys visited for a slice, whether they exist at its revision or not.
 const SLICE_RECORDS: usize = 4 * SLICE_KEYS;
 
-/// A slice ends once it has this many bytes: copying them takes as long as finding the keys.
 const SLICE_BYTES: usize = 512 << 10;
 
 pub(crate) struct Slice {
     pub(crate) plan: Plan,
-    /// The key that the next slice begins with.
     pub(crate) next: Option<Bytes>,
 }
 
@@ -78,8 +71,6 @@ pub(crate) enum Direction {
 }
 
 impl Store {
-    /// The first step of a read. `current` is the newest revision for the reader. `fetched` are the
-    /// versions that its transaction has copied, if it is one of several reads.
     pub(crate) fn plan(
         &self,
         range: &RangeRequest,
@@ -105,7 +96,6 @@ impl Store {
         walk.end()
     }
 
-    /// The first step of a slice, from the beginning of the range on, with at most `keys_max` keys.
     pub(crate) fn plan_slice(
         &self,
         range: &RangeRequest,
@@ -169,13 +159,12 @@ struct Walk<'a> {
     revision: i64,
     plan: Plan,
     collect_max: usize,
-    /// The size of the evicted values that the engine must read.
     evicted_bytes: usize,
     fetched: Option<&'a mut Fetched>,
 }
 
 impl Walk<'_> {
-    /// Visits keys until enough are collected. Returns whether all were visited.
+    /// Returns whether all keys were visited.
     fn over<'a>(&mut self, mut records: impl Iterator<Item = &'a KeyIndex>) -> bool {
         while self.plan.kvs.len() < self.collect_max {
             let Some(record) = records.next() else {
@@ -186,7 +175,7 @@ impl Walk<'_> {
         false
     }
 
-    /// Visits the keys of a slice. Returns the first key after it.
+    /// Returns the first key after the slice.
     fn slice<'a>(&mut self, records: impl Iterator<Item = &'a KeyIndex>) -> Option<Bytes> {
         let mut bytes = 0;
         for (seen, record) in records.enumerate() {
@@ -247,7 +236,6 @@ impl Walk<'_> {
         kv
     }
 
-    /// The content for the next key. `None` if the second step will read it from the engine.
     fn look_up(&mut self, revision: Revision) -> Option<Content> {
         let found = match &mut self.fetched {
             Some(fetched) => fetched.lookup(self.store, revision),
@@ -264,17 +252,14 @@ impl Walk<'_> {
 }
 
 impl Plan {
-    /// How many of the visited keys exist.
     pub(crate) fn count(&self) -> i64 {
         self.count
     }
 
-    /// Whether the second step may wait for the disk.
     pub(crate) fn needs_engine(&self) -> bool {
         self.snapshot.is_some()
     }
 
-    /// The second step of a read, with the `fetched` of the first.
     pub(crate) fn finish(
         mut self,
         range: &RangeRequest,
@@ -328,9 +313,8 @@ pub(crate) fn limit(range: &RangeRequest) -> usize {
     }
 }
 
-/// The most keys to collect: one more than the limit, which shows whether there are more, or all if
-/// they must be filtered or sorted first. As in etcd, a sort target without an order sorts only the
-/// keys within the limit.
+/// One extra key shows whether there are more. As in etcd, a sort target without an order sorts
+/// only the keys within the limit.
 fn collect_max(range: &RangeRequest) -> usize {
     if range.count_only {
         return 0;
@@ -365,7 +349,6 @@ pub(crate) fn has_filter(range: &RangeRequest) -> bool {
         || range.max_create_revision != 0
 }
 
-/// Whether a range requests one key at the newest revision, with all its fields.
 pub(crate) fn is_plain(range: &RangeRequest) -> bool {
     let is_whole = !range.count_only && !range.keys_only && !has_filter(range);
     range.range_end.is_empty() && range.revision <= 0 && is_whole
@@ -379,7 +362,7 @@ fn passes(range: &RangeRequest, kv: &KeyValue) -> bool {
         && within(range.min_create_revision, kv.create_revision, range.max_create_revision)
 }
 
-/// Keys that compare as equal stay in key order, in either direction.
+/// Ties stay in key order, in either direction.
 pub(crate) fn sort(range: &RangeRequest, kvs: &mut [KeyValue]) {
     let compare = |a: &KeyValue, b: &KeyValue| -> Ordering {
         match range.sort_target {

@@ -1,5 +1,4 @@
-//! Builds a store from rows, at a restart or from a snapshot. Checks each row, and compares the
-//! totals with the metadata.
+//! Builds a store from verified rows, at a restart or from a snapshot.
 
 use super::Store;
 use super::history::History;
@@ -27,7 +26,6 @@ impl Rebuild {
         }
     }
 
-    /// Limits the values that are loaded with their keys. Only for a store with an engine.
     pub(crate) fn with_cache(mut self, cache: ValueCache) -> Rebuild {
         self.store.cache = cache;
         self
@@ -67,7 +65,6 @@ impl Rebuild {
         Ok(store)
     }
 
-    /// The store of an engine that has no metadata yet.
     pub(crate) fn finish_empty(self) -> Result<Store, EngineError> {
         if self.stats != TableStats::default() {
             return Err(EngineError::Meta("there are rows and no metadata".to_owned()));

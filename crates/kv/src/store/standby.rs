@@ -1,5 +1,4 @@
-//! Executes the commands for a standby: a store that repeats the history of another cluster
-//! (`docs/adr/010-migration.md`).
+//! A standby replays another cluster's history (`docs/adr/010-migration.md`).
 //!
 //! Invariants:
 //! 1. Only an import creates a standby. An opened store never becomes one again.
@@ -16,13 +15,11 @@ use crate::data::reply::CommandResponse;
 use crate::data::standby::{KeyChange, StandbyCommand};
 
 impl Store {
-    /// The epoch; `None` if the store is no standby.
     pub(crate) fn standby_epoch(&self) -> Option<u64> {
         let mark = self.alarms().iter().find(|alarm| alarm.kind == AlarmKind::Standby);
         mark.map(|mark| mark.member)
     }
 
-    /// Executes the command of the entry at `index`.
     #[cold]
     pub(crate) fn apply_standby(
         &mut self,
@@ -71,8 +68,8 @@ impl Store {
         Ok(CommandResponse::Standby(self.standby_epoch()))
     }
 
-    /// A watch reports neither grants nor revocations. So a lease comes with its first key and goes
-    /// with its last, until `SetLeases` brings the source's list.
+    /// A watch reports neither grants nor revocations, so a lease lives as long as its keys until
+    /// `SetLeases` arrives.
     fn replay(&mut self, changes: &mut Changes, change: &KeyChange, index: u64) {
         let previous_lease = self.keys().get(change.key()).map_or(0, |record| record.lease());
         match change {

@@ -1,7 +1,6 @@
-//! Finds, in slices, the rows that a compaction does not keep.
+//! Finds the rows that a compaction removes.
 //!
-//! Versions are removed from memory first. Their rows wait here until the writer removes them from
-//! the engine.
+//! Versions leave memory first, then the engine.
 
 use std::collections::VecDeque;
 
@@ -11,20 +10,16 @@ use super::Store;
 use crate::data::row::RowKey;
 use crate::engine::Meta;
 
-/// Few enough that readers do not notice the store's lock being held.
 const SLICE_KEYS: usize = 1024;
 
-/// How many versions are removed at a time, because a few keys may have very many.
+/// Versions per slice: a single key may have very many.
 pub(crate) const SLICE_NAMES: usize = 32 << 10;
 
-/// Small, so that other tasks on this processor do not wait long.
 const SLICE_ROWS: usize = 512;
 
-/// A compaction whose rows are being removed.
 pub(crate) struct Sweep {
     revision: i64,
     walk: Walk,
-    /// Rows that are removed from memory and still exist in the engine.
     pending: VecDeque<RowKey>,
 }
 
@@ -39,14 +34,12 @@ impl Sweep {
         Sweep { revision, walk: Walk::Start, pending: VecDeque::new() }
     }
 
-    /// The unfinished compaction of a state.
     pub(crate) fn due(meta: &Meta) -> Option<Sweep> {
         let due =
             meta.compact_scheduled.filter(|_| meta.compact_scheduled != meta.compact_finished);
         due.map(Sweep::new)
     }
 
-    /// A compaction that has removed everything from memory, and has to remove these rows again.
     pub(crate) fn again(revision: i64, rows: Vec<RowKey>) -> Sweep {
         Sweep { revision, walk: Walk::Done, pending: rows.into() }
     }
@@ -55,7 +48,6 @@ impl Sweep {
         self.revision
     }
 
-    /// Another compaction was requested: continues with the later one.
     pub(crate) fn raise(&mut self, revision: i64) {
         if self.revision < revision {
             self.revision = revision;
@@ -63,7 +55,6 @@ impl Sweep {
         }
     }
 
-    /// The engine has these rows again, because the transaction that removed them was lost.
     pub(crate) fn put_back(&mut self, rows: Vec<RowKey>) {
         rows.into_iter().rev().for_each(|row_key| self.pending.push_front(row_key));
     }
@@ -72,19 +63,17 @@ impl Sweep {
         self.pending.is_empty() && matches!(self.walk, Walk::Done)
     }
 
-    /// The next rows to remove, in order. Empty until more keys are [visited](Sweep::look).
+    /// Empty until more keys are [visited](Sweep::look).
     pub(crate) fn rows(&self) -> Vec<RowKey> {
         let mut rows: Vec<RowKey> = self.pending.iter().take(SLICE_ROWS).copied().collect();
         rows.sort_unstable_by_key(|row_key| *row_key.order());
         rows
     }
 
-    /// Reports that the last returned rows are removed.
     pub(crate) fn removed(&mut self, rows: usize) {
         self.pending.drain(..rows);
     }
 
-    /// Visits the next keys, and removes from memory what the compaction does not keep.
     pub(crate) fn look(&mut self, store: &mut Store) {
         let start = match &self.walk {
             Walk::From(key) => Some(key),

@@ -1,9 +1,7 @@
-//! Keeps the newest values of the keys in memory up to a limit, and evicts the others
-//! (`docs/adr/017-values-on-disk.md`).
+//! Limits the newest values in memory (`docs/adr/017-values-on-disk.md`).
 //!
-//! An evicted value is found like a superseded one: by its revision, in a batch or in the engine.
-//! Eviction visits the keys in a circle, so a read records nothing. A value that is read often is
-//! evicted once per round, and its next read brings it back.
+//! Eviction visits the keys in a circle, so reads record nothing. Even a hot value is evicted once
+//! per round.
 //!
 //! Invariants:
 //! 1. No result and no digest depends on which values are in memory.
@@ -22,18 +20,15 @@ use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::KeyIndex;
 use crate::index::mvcc_index::Cursor;
 
-/// The limit and the use of the memory for values.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ValueCache {
     pub(crate) bytes_max: u64,
-    /// Shorter values always stay in memory, and do not count.
+    /// Shorter values stay in memory and do not count.
     value_bytes_min: usize,
     pub(crate) bytes: u64,
-    /// How often a value was evicted, or not loaded with its key.
     pub(crate) evictions: u64,
-    /// Where the next eviction starts.
     hand: Cursor,
-    /// Counts the installed snapshots. A replaced state may have other values at the same revision.
+    /// Counts installed snapshots, which may have other values at the same revision.
     pub(crate) generation: u64,
 }
 
@@ -48,19 +43,16 @@ impl ValueCache {
         ValueCache::new(u64::MAX, usize::MAX)
     }
 
-    /// An empty cache for a second store, within the room that this one leaves.
     pub(crate) fn remainder(&self) -> ValueCache {
         ValueCache::new(self.bytes_max.saturating_sub(self.bytes), self.value_bytes_min)
     }
 
-    /// Takes the place of the cache of a replaced state.
     pub(crate) fn succeed(&mut self, replaced: &ValueCache) {
         self.bytes_max = replaced.bytes_max;
         self.evictions += replaced.evictions;
         self.generation = replaced.generation + 1;
     }
 
-    /// What a value of this length counts.
     pub(crate) fn weight(&self, value_bytes: usize) -> u64 {
         if value_bytes < self.value_bytes_min { 0 } else { value_bytes as u64 }
     }
@@ -75,7 +67,6 @@ impl ValueCache {
     }
 }
 
-/// Reads the newest values of keys, wherever they are.
 pub(crate) struct ValueReader<'a> {
     store: &'a Store,
     snapshot: Option<Box<dyn Snapshot>>,
@@ -102,7 +93,6 @@ impl ValueReader<'_> {
 }
 
 impl Store {
-    /// Evicts values until the others fit.
     pub(crate) fn evict(&mut self) {
         let Store { keys, cache, .. } = self;
         if cache.has_room_for(0) {
@@ -122,7 +112,6 @@ impl Store {
         assert!(cache.has_room_for(0), "value cache invariant 2");
     }
 
-    /// Keeps values that a read has fetched, if their keys have not changed since.
     pub(crate) fn cache_values(&mut self, generation: u64, kvs: &[KeyValue]) {
         if generation != self.cache.generation {
             return;
@@ -141,7 +130,7 @@ impl Store {
         self.evict();
     }
 
-    /// Brings values into memory for a command. They stay at least until it has ended.
+    /// The values stay in memory until the command ends.
     #[cold]
     pub(super) fn load_values(&mut self, interval: Interval<'_>) {
         let Some(bounds) = interval.bounds() else { return };
@@ -162,7 +151,6 @@ impl Store {
         self.cache.bytes = values.map(|value| self.cache.weight(value.len())).sum();
     }
 
-    /// Whether a condition compares a value that is evicted.
     pub(crate) fn compares_evicted(&self, compare: &Compare) -> bool {
         let Compare { key, range_end, target: CompareTarget::Value(_), .. } = compare else {
             return false;
@@ -171,8 +159,7 @@ impl Store {
         bounds.is_some_and(|bounds| self.keys.range(bounds).any(KeyIndex::is_evicted))
     }
 
-    /// Adds the single keys whose evicted values a transaction would read if it ran now. Visits no
-    /// interval, and does not wait for the disk.
+    /// Neither scans intervals nor waits for the disk.
     pub(crate) fn evicted_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
         let mut holds = Some(true);
         for compare in &txn.compare {

@@ -1,12 +1,10 @@
-//! Events: changes of keys, encoded once for all watchers.
+//! Events, encoded once for all watchers.
 //!
-//! Each is encoded as the field `events` of etcd's `WatchResponse`, including tag and length. So a
-//! response consists of a header and these bytes.
+//! Each is a complete `events` field of etcd's `WatchResponse`, so a response only adds a header.
 //!
 //! Invariants:
 //! 1. Events ascend by revision, and all events of the covered revisions are present.
-//! 2. An event of a put that creates its key has no previous value. Nor has one whose previous
-//!    value is compacted.
+//! 2. An event has no previous value if it creates its key or if that value is compacted.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -25,7 +23,6 @@ use crate::store::history::Lookup;
 use crate::store::range::fetch;
 
 const EVENTS_TAG: u8 = 11 << 3 | 2;
-/// The field `type` of an event, and the value that means a deletion.
 const TYPE_DELETE: [u8; 2] = [1 << 3, 1];
 const KV_TAG: u8 = 2 << 3 | 2;
 const PREV_KV_TAG: u8 = 3 << 3 | 2;
@@ -47,13 +44,12 @@ pub struct Events {
     bytes: Bytes,
     replaced: Vec<Replaced>,
     replaced_bytes: usize,
-    /// The same events with the previous values.
     full: OnceLock<Full>,
 }
 
 struct Entry {
     revision: i64,
-    /// Where the event's own message begins, after its tag and length.
+    /// The offset after the tag and length.
     body: usize,
     key: Range<usize>,
     end: usize,
@@ -84,7 +80,6 @@ impl Builder {
         self.entries.last().map(|entry| entry.revision)
     }
 
-    /// Adds everything that a batch has changed after a revision.
     pub(super) fn batch(&mut self, batch: &Batch, after: i64) {
         let (start, offset) = (batch.position_after(after), self.entries.len());
         for at in start..batch.len() {
@@ -102,7 +97,7 @@ impl Builder {
         let revision = version_id.revision.main;
         assert!(self.last() <= Some(revision), "events invariant 1");
         if version_id.tombstone {
-            // The row of a deletion contains only the key, and an event the revision as well.
+            // A deletion's row lacks the revision, which the event needs.
             let kv = RowView { key: row.key, main: revision, ..RowView::default() };
             let length = kv.encoded_bytes();
             let body = self.begin(TYPE_DELETE.len() + field_bytes(length));
@@ -129,7 +124,7 @@ impl Builder {
         self.bytes.len()
     }
 
-    /// Where the key will be: it is the first field of the message that is added next.
+    /// The key is the first field of the next message.
     fn key_place(&self, key: &[u8]) -> Range<usize> {
         let start = self.bytes.len() + 1 + varint_bytes(key.len() as u64);
         start..start + key.len()
@@ -176,7 +171,7 @@ impl Events {
         self.entries.len()
     }
 
-    /// Whether nothing happened in the revisions covered.
+    /// Whether there are no events.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
@@ -200,13 +195,12 @@ impl Events {
         &self.bytes[self.entries[at].key.clone()]
     }
 
-    /// What has happened to the key.
+    /// The kind of the event at a position.
     #[must_use]
     pub fn kind(&self, at: usize) -> EventKind {
         self.entries[at].kind
     }
 
-    /// The memory that this takes, including the previous values once they are requested.
     pub(super) fn weight(&self) -> usize {
         let full = if self.replaced.is_empty() { 0 } else { self.bytes.len() };
         self.bytes.len() + full + 2 * self.replaced_bytes + self.entries.len() * size_of::<Entry>()
@@ -224,7 +218,7 @@ impl Events {
         self.end(at + 1) - self.end(at)
     }
 
-    /// Includes the previous values. [`Events::prepare_full`] must have been called.
+    /// Requires [`Events::prepare_full`].
     pub(super) fn full_bytes(&self, places: Range<usize>) -> Bytes {
         let full = self.full.get().expect("events: what was replaced is looked up before");
         full.bytes.slice(full.end(places.start)..full.end(places.end))
@@ -235,8 +229,7 @@ impl Events {
         full.end(at + 1) - full.end(at)
     }
 
-    /// Makes the previous values available. Returns false if this needs the engine and `access`
-    /// does not allow that.
+    /// Loads the previous values. Returns false if `access` forbids a necessary engine read.
     pub(super) fn prepare_full(
         &self,
         watchable: &WatchableStore,
@@ -279,7 +272,6 @@ impl Events {
         Full { bytes: Bytes::from(bytes), ends }
     }
 
-    /// Finds the previous values: those that were kept, and the others in the store.
     fn find_replaced(
         &self,
         watchable: &WatchableStore,

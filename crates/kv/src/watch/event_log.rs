@@ -1,13 +1,9 @@
-//! The history of events, which all watchers share and which is filled on demand.
-//!
-//! Recent events are in memory. Older ones come from the waiting batches, or from the engine by a
-//! [`HistoryRead`].
+//! The event history that all watchers share, filled on demand.
 //!
 //! Invariants:
 //! 1. The recent events have no gap, and belong to the present state.
-//! 2. What is read from the engine is complete: its snapshot is taken under the same lock under
-//!    which the last revision that it has is read. Only revisions that are not compacted are used,
-//!    which is checked after the read.
+//! 2. An engine read is complete: its snapshot and last revision are taken under one lock.
+//!    Compaction is checked after the read.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,31 +17,25 @@ use crate::index::key_index::VersionId;
 use crate::store::Store;
 use crate::store::history::History;
 
-/// The memory for recent events. With small values, these are some ten thousand, so that the engine
-/// need not be read for a watcher that lags by a second or so.
+/// The memory for recent events.
 pub const EVENT_LOG_BYTES_MAX: usize = 16 << 20;
 
-/// Small batches are joined up to this size, so that a watcher that lags needs few steps.
 const JOIN_BYTES: usize = 64 << 10;
 
-/// How much is read from the engine at a time: about a millisecond, for which other streams wait.
+/// Other streams wait for each read, so it is small.
 const OLDER_BYTES: usize = 128 << 10;
 
-/// The most rows that are read at a time, for the same reason.
 const OLDER_ROWS: usize = 512;
 
-/// How many parts read from the engine are kept for other streams. After a member was down, all its
-/// clients reconnect and start at about the same revision.
+/// Cached for other streams: after an outage, clients reconnect at about the same revision.
 const OLDER_MAX: usize = 8;
 
 /// Why events cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WatchError {
-    /// The engine cannot be read: [`KvError::NoSpace`] while it waits for space,
-    /// [`KvError::Corrupt`] for good.
+    /// The engine's disk is full, or its file is corrupt.
     Store(KvError),
-    /// The watched state was replaced by one with a lower revision. The events that were sent may
-    /// not belong to it, so the client must start again.
+    /// The state was replaced by one with a lower revision. The client must start again.
     Replaced,
 }
 
@@ -68,9 +58,7 @@ impl std::error::Error for WatchError {
 }
 
 pub(super) enum Absent {
-    /// It is compacted, up to this revision.
     Compacted(i64),
-    /// The engine has it: a [`HistoryRead`] is needed.
     InEngine,
     Error(KvError),
 }
@@ -81,20 +69,17 @@ pub(super) enum EngineAccess {
     None,
 }
 
-/// Reads a part of the history from the engine, for one stream. This takes about a millisecond, so
-/// keep it off the thread that runs the streams.
+/// A blocking read of history. Keep it off the thread that runs the streams.
 pub struct HistoryRead {
     pub(super) watchable: Arc<WatchableStore>,
     pub(super) from: i64,
     pub(super) prev_kv: bool,
 }
 
-/// The result of a [`HistoryRead`], for the stream that needs it.
+/// The result of a [`HistoryRead`].
 pub struct HistoryPart {
     pub(super) from: i64,
-    /// The watched state that the events belong to.
     generation: u64,
-    /// `None` if another state was installed, in which the engine does not have the revision.
     events: Option<Arc<Events>>,
 }
 
@@ -134,15 +119,12 @@ pub(crate) struct EventLog {
 #[derive(Default)]
 struct Inner {
     generation: u64,
-    /// Invariant 1.
     recent: VecDeque<Arc<Events>>,
     bytes: usize,
     older: VecDeque<Arc<Events>>,
 }
 
 impl EventLog {
-    /// The events of some revisions, beginning at or before `from` and including it; `None` if
-    /// there is no such revision yet. `loaded` is what was read from the engine for this call.
     pub(super) fn read(
         &self,
         watchable: &WatchableStore,
@@ -163,7 +145,7 @@ impl EventLog {
         if from < compacted {
             return Err(Absent::Compacted(compacted));
         }
-        // Other streams may have displaced it from the shared ones since it was read.
+        // Other streams may have evicted it from the cache.
         let loaded = loaded.filter(|part| part.generation == inner.generation);
         if let Some(found) = loaded.and_then(|part| part.events).or_else(|| inner.older(from)) {
             return Ok(Some(found));
@@ -173,7 +155,6 @@ impl EventLog {
         Ok(Some(events))
     }
 
-    /// Reads events from the engine, unless another stream has done so.
     fn load(&self, watchable: &WatchableStore, from: i64) -> Result<HistoryPart, KvError> {
         let part = {
             let inner = self.inner();
@@ -188,7 +169,7 @@ impl EventLog {
             let generation = watchable.registry.generation();
             let last = in_engine(&store);
             if last < from {
-                // Another state was installed since the stream looked, so that it must look again.
+                // A snapshot was installed, so the stream must look again.
                 return Ok(HistoryPart { from, generation, events: None });
             }
             // Invariant 2.
@@ -204,7 +185,6 @@ impl EventLog {
         Ok(HistoryPart { from, generation, events: Some(events) })
     }
 
-    /// Frees everything, because there are no watchers.
     pub(super) fn clear(&self) {
         *self.inner() = Inner::default();
     }
@@ -215,15 +195,12 @@ impl EventLog {
 }
 
 impl Inner {
-    /// Discards events of a replaced state.
     fn follow(&mut self, generation: u64) {
         if self.generation != generation {
             *self = Inner { generation, ..Inner::default() };
         }
     }
 
-    /// Adds the batches that were closed since the last call. If there are no recent events, starts
-    /// with the batch that includes `from`.
     fn extend(&mut self, store: &Store, from: i64) {
         let batches = store.closed_batches();
         let end = self.recent.back().map_or(from - 1, |events| events.last());
@@ -237,8 +214,6 @@ impl Inner {
                 return; // older than every batch that is in memory
             }
         } else if end < first.since {
-            // No events were requested for so long that some batches in between are no longer in
-            // memory.
             self.recent.clear();
             self.bytes = 0;
         }
@@ -268,7 +243,6 @@ impl Inner {
         self.older.iter().find(|part| covers(part, from)).map(Arc::clone)
     }
 
-    /// Keeps older events for other streams.
     fn keep(&mut self, events: &Arc<Events>) {
         if OLDER_MAX <= self.older.len() {
             self.older.pop_front();
@@ -297,7 +271,6 @@ fn in_engine(store: &Store) -> i64 {
     store.closed_batches().front().map_or(store.last_closed(), |batch| batch.since)
 }
 
-/// The events at a revision that is not among the recent ones; `None` if the engine has them.
 fn older(store: &Store, from: i64) -> Option<Events> {
     let batches = store.closed_batches();
     if let Some(batch) = batches.get(batches.partition_point(|batch| batch.revision < from))
@@ -322,7 +295,7 @@ fn older(store: &Store, from: i64) -> Option<Events> {
     Some(builder.finish(from, last))
 }
 
-/// Reads events from the engine: whole revisions from `from` on, up to `last` at most.
+/// Reads whole revisions only.
 fn read_older(snapshot: &dyn Snapshot, from: i64, last: i64) -> Result<Events, EngineError> {
     let before = RowKey::new(Revision { main: from - 1, sub: u32::MAX }, true);
     let mut builder = Builder::default();

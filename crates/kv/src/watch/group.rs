@@ -1,4 +1,4 @@
-//! Watchers that wait for the same revision, indexed by key and by range.
+//! Watchers that wait for the same revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,6 @@ pub(super) enum Watched {
 }
 
 impl Watched {
-    /// The first key and the range end, as in a request.
     pub(super) fn range(&self) -> (&[u8], &[u8]) {
         match self {
             Watched::One(key) => (key, b""),
@@ -54,7 +53,6 @@ impl WatcherGroup {
         WatcherGroup { id, ..WatcherGroup::default() }
     }
 
-    /// Identifies the group, whichever revision it waits for.
     pub(super) fn id(&self) -> u64 {
         self.id
     }
@@ -75,7 +73,6 @@ impl WatcherGroup {
         }
     }
 
-    /// Visits the group's other watchers once, however many are removed.
     pub(super) fn remove(&mut self, removed: &BTreeMap<usize, Watched>) {
         self.len -= removed.len();
         let ones = removed.values().filter_map(|watched| match watched {
@@ -94,7 +91,6 @@ impl WatcherGroup {
         }
     }
 
-    /// Merges a smaller group that has reached the same revision.
     pub(super) fn merge(&mut self, mut other: WatcherGroup) {
         self.len += other.len;
         for (key, mut watchers) in other.ones {
@@ -103,7 +99,6 @@ impl WatcherGroup {
         self.spans.append(&mut other.spans);
     }
 
-    /// Makes the group ready for [`WatcherGroup::find`].
     pub(super) fn prepare(&mut self) {
         self.spans.sort();
     }

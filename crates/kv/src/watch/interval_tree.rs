@@ -1,13 +1,10 @@
 //! Finds the key ranges that contain a key.
-//!
-//! Ranges are sorted by their starts, and each part of the order records how far its ranges extend.
 
 use bytes::Bytes;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Span {
     start: Bytes,
-    /// `None` for no end.
     end: Option<Bytes>,
     watcher: usize,
 }
@@ -15,8 +12,7 @@ struct Span {
 #[derive(Default, Debug)]
 pub(super) struct IntervalTree {
     spans: Vec<Span>,
-    /// For the middle of each part that a search divides: the position of the range that extends
-    /// furthest in that part.
+    /// For each subtree, the position of the range that extends furthest.
     furthest: Vec<usize>,
     is_sorted: bool,
 }
@@ -94,12 +90,10 @@ impl IntervalTree {
     }
 }
 
-/// Whether the range extends beyond the key.
 fn ends_behind(span: &Span, key: &[u8]) -> bool {
     span.end.as_ref().is_none_or(|end| *key < end[..])
 }
 
-/// Whether the other range extends at least as far.
 fn reaches(span: &Span, other: &Span) -> bool {
     match (&span.end, &other.end) {
         (_, None) => true,

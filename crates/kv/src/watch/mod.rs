@@ -1,4 +1,4 @@
-//! Watching: all changes in their order, from any revision that is not compacted.
+//! Watches.
 //!
 //! ```text
 //!  store: put, delete ─ effects.rs: batch ─ close ───┬─ engine
@@ -8,11 +8,8 @@
 //!       └─► group.rs: which watcher wants which event ─► responses.rs: bytes, shared by all
 //! ```
 //!
-//! Applying a command only wakes watchers. They read, each with a cursor, a history that all of
-//! them share. A watcher that does not read costs nothing but its cursor.
-//!
-//! Decides which watcher gets which event, and when a watcher has received everything up to a
-//! revision. Wire messages, timers and permissions are handled elsewhere.
+//! Applying a command only wakes watchers. Each reads a shared history, so a stalled watcher costs
+//! only its cursor.
 
 mod encoded_events;
 mod event_log;

@@ -1,4 +1,4 @@
-//! Reports that something in a range has changed, to a caller that reads the store itself.
+//! Signals changes in a range, without events.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -29,8 +29,8 @@ impl RangeWatch {
         RangeWatch { registration, watched }
     }
 
-    /// Wakes the waker once, when a batch has changed something in the range. Read the store after
-    /// this call: earlier changes are not reported.
+    /// Wakes the waker at the next change in the range. Read the store after this call to see
+    /// earlier changes.
     pub fn arm(&self, waker: &Waker) {
         self.registration.sleep_anyhow(waker);
     }

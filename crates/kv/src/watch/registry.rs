@@ -1,7 +1,6 @@
-//! Registers the watch streams and wakes them, at most once per batch.
+//! Wakes watch streams, at most once per batch.
 //!
-//! If no stream sleeps, a batch costs one atomic store and one load. A stream that wakes gets the
-//! revision up to which nothing concerned it, and skips to there.
+//! A woken stream skips the revisions that did not concern it.
 //!
 //! Invariants:
 //! 1. A sleeping stream is woken by the next batch that changes something that it watches.
@@ -19,14 +18,11 @@ use crate::data::row::decode_message;
 use crate::store::lock::StoreLock;
 use crate::store::{Interest, Store};
 
-/// A batch is searched for sleeping streams only if it has at most this many rows for each of them.
-/// Looking up a key costs about a tenth of waking a stream that then searches itself.
+/// With more rows per sleeping stream, waking all streams is cheaper than searching the batch.
 const ROWS_FOR_EACH: usize = 16;
 
 pub(crate) struct StreamRegistry {
-    /// The newest revision for which there are events.
     last_closed: AtomicI64,
-    /// Counts how often another state was installed.
     generation: AtomicU64,
     /// Whether a stream sleeps.
     armed: AtomicBool,
@@ -41,26 +37,20 @@ struct Slots {
     free: Vec<usize>,
     /// Empty; kept to reuse its memory.
     woken: Vec<Waker>,
-    /// Which stream watches what.
     wakeup: Wakeup,
     asleep: usize,
-    /// The revision up to which batches were searched for sleeping streams.
     looked: i64,
-    /// The number of the last search.
     looks: u64,
 }
 
-/// The state of one stream that others need.
 #[derive(Default)]
 struct Slot {
     /// Only while the stream sleeps.
     waker: Option<Waker>,
-    /// Nothing up to this revision concerns the stream, except what it has seen.
+    /// No unseen event up to this revision concerns the stream.
     clear: i64,
-    /// The lowest revision that it still has to read.
     next: i64,
     watchers: usize,
-    /// How many of its watchers still have to read a revision that the stream has seen.
     behind: usize,
 }
 
@@ -71,13 +61,12 @@ pub struct WatchMetrics {
     pub streams: u64,
     /// Watchers on them.
     pub watchers: u64,
-    /// Watchers that still have to read an existing revision.
+    /// Watchers that lag.
     pub slow_watchers: u64,
-    /// The number of revisions that streams still have to read, summed over all streams.
+    /// Unread revisions, summed over all streams.
     pub pending: u64,
 }
 
-/// The registration of a stream. It ends when this is dropped.
 pub(crate) struct StreamRegistration {
     watchable: Arc<WatchableStore>,
     slot: usize,
@@ -104,14 +93,13 @@ impl StreamRegistry {
         self.generation.load(Ordering::SeqCst)
     }
 
-    /// A batch ends at this revision: wakes the streams that watch something in it.
     pub(crate) fn moved(&self, lock: &StoreLock, last_closed: i64) {
         let since = self.last_closed.swap(last_closed, Ordering::SeqCst);
         if since == last_closed || !self.armed.load(Ordering::SeqCst) {
             return;
         }
         let woken = {
-            // The store's lock is taken first, as in the installation of another state.
+            // Lock order: the store first, as when a snapshot is installed.
             let store = lock.read();
             let mut slots = self.slots();
             // If a state was installed in between, its installer wakes all streams.
@@ -123,7 +111,7 @@ impl StreamRegistry {
         self.wake_them(woken);
     }
 
-    /// Another state was installed. Wakes no stream.
+    /// Records an installed snapshot, without waking any stream.
     pub(crate) fn replaced(&self, last_closed: i64) {
         self.generation.fetch_add(1, Ordering::SeqCst);
         self.last_closed.store(last_closed, Ordering::SeqCst);
@@ -134,13 +122,11 @@ impl StreamRegistry {
         }
     }
 
-    /// Wakes all sleeping streams, because another state was installed or permissions have changed.
     pub(crate) fn wake(&self) {
         if self.armed.load(Ordering::SeqCst) {
             let woken = {
                 let mut slots = self.slots();
-                // What did not concern them may be compacted by now, so that they could not read
-                // it.
+                // Streams must skip what did not concern them: it may be compacted by now.
                 let looked = slots.looked;
                 slots.wake_all(looked);
                 self.take_woken(&mut slots)
@@ -156,7 +142,7 @@ impl StreamRegistry {
         std::mem::take(&mut slots.woken)
     }
 
-    /// No lock is held, because a woken stream may end its registration at once.
+    /// Hold no lock: a woken stream may unregister at once.
     fn wake_them(&self, mut woken: Vec<Waker>) {
         woken.drain(..).for_each(Waker::wake);
         self.slots().woken = woken;
@@ -175,7 +161,7 @@ impl StreamRegistry {
         for slot in self.slots().slots.iter().flatten() {
             metrics.streams += 1;
             metrics.watchers += slot.watchers as u64;
-            // A stream without watchers reads nothing, and a sleeping one has read everything.
+            // A sleeping stream has read everything.
             if slot.watchers != 0 && slot.waker.is_none() {
                 let is_behind = slot.next <= last_closed;
                 let behind = if is_behind { slot.watchers } else { slot.behind };
@@ -223,7 +209,6 @@ impl Slots {
         *looked = last_closed;
     }
 
-    /// Wakes all sleeping streams. Nothing up to the revision `clear` concerned them.
     fn wake_all(&mut self, clear: i64) {
         for slot in self.slots.iter_mut().flatten() {
             if let Some(waker) = slot.waker.take() {
@@ -253,7 +238,6 @@ impl StreamRegistration {
         StreamRegistration { watchable, slot, wants_prev_kv: false }
     }
 
-    /// Makes the store keep previous values from now on, until this is dropped.
     pub(crate) fn want_prev_kv(&mut self) {
         if !std::mem::replace(&mut self.wants_prev_kv, true)
             && self.watchable.registry.wanting_prev_kv.fetch_add(1, Ordering::SeqCst) == 0
@@ -285,13 +269,12 @@ impl StreamRegistration {
         }
     }
 
-    /// Returns whether the stream sleeps. It does not if there are revisions after `seen`.
+    /// Returns false if there are revisions after `seen`.
     pub(crate) fn sleep(&self, waker: &Waker, seen: i64) -> bool {
         self.fall_asleep(waker, Some(seen))
     }
 
-    /// Like [`StreamRegistration::sleep`], for a caller that checks for earlier changes itself,
-    /// after this call.
+    /// The caller must check for earlier changes afterwards.
     pub(crate) fn sleep_anyhow(&self, waker: &Waker) {
         self.fall_asleep(waker, None);
     }
@@ -299,7 +282,7 @@ impl StreamRegistration {
     fn fall_asleep(&self, waker: &Waker, seen: Option<i64>) -> bool {
         let registry = &self.watchable.registry;
         let mut slots = registry.slots();
-        // Set before the revision is read, so that any batch that ends later finds it set.
+        // Set before reading the revision, so that no later batch misses it.
         registry.armed.store(true, Ordering::SeqCst);
         let last_closed = registry.last_closed();
         let Slots { slots, asleep, .. } = &mut *slots;
@@ -318,8 +301,7 @@ impl StreamRegistration {
         true
     }
 
-    /// Ends the sleep. Returns the revision up to which nothing concerns the stream, except what it
-    /// has seen.
+    /// Returns the revision that the stream may skip to.
     pub(crate) fn awake(&self) -> i64 {
         let mut slots = self.watchable.registry.slots();
         let Slots { slots, asleep, looked, .. } = &mut *slots;
@@ -358,8 +340,7 @@ impl Drop for StreamRegistration {
     }
 }
 
-/// Concurrent calls are harmless, because each reads the present state under the store's lock. Does
-/// nothing after the state machine has panicked: there will be no more events.
+/// Concurrent calls are harmless: each reads the interest under the store's lock.
 fn tell_store(watchable: &WatchableStore) {
     if let Some(mut store) = watchable.lock.write_if_sound() {
         store.set_interest(watchable.registry.interest());

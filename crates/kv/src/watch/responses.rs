@@ -1,4 +1,4 @@
-//! Divides one watcher's events into responses, which are slices of shared buffers.
+//! Divides one watcher's events into responses.
 //!
 //! Invariants:
 //! 1. The events of one revision are in one response, unless the watcher has requested fragments.
@@ -20,23 +20,22 @@ pub struct WatchResponses {
     events: Arc<Events>,
     /// From this position on, events include the previous value.
     full_from: usize,
-    /// Positions of events, in order, none of them empty.
+    /// Ascending, non-empty ranges of events.
     positions: std::collections::VecDeque<Range<usize>>,
 }
 
-/// What one response holds.
+/// One response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WatchResponse {
-    /// The events, one after the other, each encoded as the field `events` of etcd's
-    /// `WatchResponse`.
+    /// The events, encoded as the `events` field of etcd's `WatchResponse`.
     pub slices: Vec<Bytes>,
-    /// Their bytes.
+    /// The size of the events.
     pub bytes: usize,
-    /// Their number.
+    /// The number of events.
     pub events: usize,
-    /// The watcher has received everything up to this revision after this response.
+    /// The watcher has now received everything up to this revision.
     pub revision: i64,
-    /// Whether the rest of the same revisions follows in further responses.
+    /// Whether more fragments follow.
     pub fragment: bool,
 }
 
@@ -65,9 +64,8 @@ impl WatchResponses {
         self.watcher
     }
 
-    /// The events of the next response; `None` after the last. The response ends between two
-    /// revisions, once it has `bytes_enough` or more. For a watcher that has requested fragments,
-    /// `fragment_bytes` is a limit above which there are several, of at least one event each.
+    /// The next response, if any. It ends between revisions once it has `bytes_enough` bytes. With
+    /// fragments, it has at most `fragment_bytes` or a single event.
     pub fn next_response(
         &mut self,
         bytes_enough: usize,
@@ -116,7 +114,6 @@ impl WatchResponses {
         }
     }
 
-    /// Moves events from the front to a response.
     fn take(&mut self, response: &mut WatchResponse, positions: Range<usize>) {
         let front =
             self.positions.front_mut().expect("responses: positions are taken from the front");

@@ -1,11 +1,7 @@
 //! The watchers of one stream, as a sans-I/O component.
 //!
-//! [`WatchStream::step`] looks for events only after the caller has taken the last ones, so an idle
-//! stream costs nothing but its watchers' cursors.
-//!
-//! Watchers are grouped by the revision that they wait for. A step advances one group, and groups
-//! that meet are merged. The oldest and the newest group take turns, so that a new watcher does not
-//! wait for those that lag.
+//! Watchers are grouped by their next revision. Steps alternate between the oldest and newest
+//! group, so new watchers do not wait for lagging ones.
 //!
 //! Invariants:
 //! 1. A watcher receives each event that it watches for once, in revision order.
@@ -28,11 +24,9 @@ use super::responses::WatchResponses;
 use super::watchable::WatchableStore;
 use crate::data::interval::Interval;
 
-/// The most watchers of one stream. Each takes a few hundred bytes; a client that wants more than
-/// this opens another stream.
+/// The most watchers on one stream.
 pub const WATCHERS_MAX: usize = 1 << 16;
 
-/// What a watcher takes in the tables of its stream and of the store, without its key.
 const WATCHER_BYTES: usize = 512;
 
 /// The parameters of a watcher.
@@ -71,15 +65,12 @@ pub enum WatchRefusal {
     TooMany,
 }
 
-/// How many matches of events and watchers a step handles: some hundred microseconds of work. The
-/// events of one revision stay together.
+/// Bounds a step's matches of events to watchers. A revision is not split.
 const HITS_MAX: usize = 1 << 14;
 
-/// At this many matches, a step gives up within a revision, and a [`FanOut`] begins. It is above
-/// what one event can have.
+/// Above this many matches, a [`FanOut`] takes over. One event cannot reach the limit.
 const REVISION_HITS_MAX: usize = 4 * WATCHERS_MAX;
 
-/// The most bytes that all keys and range ends of a stream's watchers may have.
 const NAMED_BYTES_MAX: usize = 16 << 20;
 
 /// What the caller must send.
@@ -87,14 +78,14 @@ const NAMED_BYTES_MAX: usize = 16 << 20;
 pub enum WatchOutput {
     /// Events for a watcher.
     Events(WatchResponses),
-    /// A compaction has ended a watcher: the revision that it waits for no longer exists.
+    /// The revision that a watcher waits for is compacted. The watcher has ended.
     Compacted {
         /// The watcher.
         id: i64,
         /// The oldest revision that still exists.
         compact_revision: i64,
     },
-    /// All events up to a revision were sent, for one watcher or for all.
+    /// All events up to a revision were sent.
     Progress {
         /// The watcher; `None` for all watchers of the stream.
         id: Option<i64>,
@@ -108,13 +99,12 @@ pub enum WatchOutput {
 pub enum WatchStep {
     /// Send this.
     Send(WatchOutput),
-    /// Nothing to send yet, but the next step has more to do.
+    /// Step again.
     More,
-    /// The next events are in the storage engine. Run this on another thread, and pass the result
-    /// to [`WatchStream::resume`] before the next step.
+    /// Run this on another thread, and pass the result to [`WatchStream::resume`] before the next
+    /// step.
     Read(HistoryRead),
-    /// Nothing to do until there is a newer revision than the stream has seen, or another call to
-    /// it.
+    /// Nothing to do until a new revision or another call.
     Idle,
 }
 
@@ -126,28 +116,20 @@ pub struct WatchStream {
     watchers: Vec<Option<Watcher>>,
     free: Vec<usize>,
     next_id: i64,
-    /// Watchers that have ended without this being reported yet (invariant 3).
+    /// Ended, but not yet reported (invariant 3).
     ending: BTreeSet<i64>,
-    /// By the revision that they wait for.
     groups: BTreeMap<i64, WatcherGroup>,
-    /// The revision that each group waits for, by its ID.
     standing: BTreeMap<u64, i64>,
     next_group: u64,
-    /// The newest revision when the stream last looked for events.
     seen: i64,
-    /// Whether the next step reads for the newest group.
     newest_next: bool,
-    /// What was read from the engine for the next step.
     loaded: Option<HistoryPart>,
-    /// The bytes of all keys and range ends of the watchers.
     named_bytes: usize,
     outbox: VecDeque<WatchOutput>,
     fan_out: Option<FanOut>,
-    /// Watchers that have events in the present step.
     touched: Vec<usize>,
     progress_asked: bool,
     progress_due: VecDeque<i64>,
-    /// Whether the stream waits for its waker.
     asleep: bool,
 }
 
@@ -168,12 +150,10 @@ struct Watcher {
     no_put: bool,
     no_delete: bool,
     progress: Option<Quiet>,
-    /// The positions of its events in the present step.
     positions: Vec<Range<usize>>,
 }
 
 impl Watcher {
-    /// Adds the event at this position, unless the watcher leaves out its kind.
     fn add(&mut self, kind: EventKind, at: usize) {
         let is_left_out = match kind {
             EventKind::Put => self.no_put,
@@ -186,7 +166,6 @@ impl Watcher {
         }
     }
 
-    /// Takes the events that were added.
     fn output(&mut self, events: &Arc<Events>, through: i64) -> WatchOutput {
         if let Some(quiet) = &mut self.progress {
             *quiet = Quiet::Events;
@@ -200,13 +179,11 @@ impl Watcher {
     }
 }
 
-/// A large revision for many watchers. Their matches would take too much time and memory at once,
-/// so each step finds those of one watcher.
+/// Delivers a large revision to one watcher per step, to bound time and memory.
 struct FanOut {
     events: Arc<Events>,
     positions: Range<usize>,
     through: i64,
-    /// The watchers that still wait for these events.
     ids: BTreeSet<i64>,
 }
 
@@ -214,7 +191,6 @@ struct FanOut {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Quiet {
     Nothing,
-    /// Nothing, and progress must be reported.
     Due,
     Events,
 }
@@ -258,8 +234,7 @@ impl WatchStream {
         self.ids.len()
     }
 
-    /// About how much memory the watchers take, in bytes. The slots of ended watchers are kept for
-    /// new ones, and count.
+    /// The approximate memory that the watchers take.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         (self.watchers.len() + self.ending.len()) * WATCHER_BYTES + self.named_bytes
@@ -271,8 +246,7 @@ impl WatchStream {
         self.ids.is_empty()
     }
 
-    /// Adds a watcher and returns its ID. Confirm it to the client before the next step, which may
-    /// already return its events.
+    /// Adds a watcher and returns its ID. Confirm it to the client before the next step.
     ///
     /// # Errors
     /// See [`WatchRefusal`].
@@ -283,7 +257,6 @@ impl WatchStream {
         let watched = watched(&request)?;
         // Changes that did not concern the other watchers may concern this one.
         self.awake();
-        // Watchers that have ended count until this is reported.
         let named_bytes = self.named_bytes + watched.bytes();
         if WATCHERS_MAX <= self.ids.len() + self.ending.len() || NAMED_BYTES_MAX < named_bytes {
             return Err(WatchRefusal::TooMany);
@@ -352,7 +325,7 @@ impl WatchStream {
         Ok(self.next_id - 1)
     }
 
-    /// Ends a watcher and drops the events that wait for it. Returns whether the watcher existed.
+    /// Ends a watcher and drops its events. Returns whether it existed.
     pub fn cancel(&mut self, id: i64) -> bool {
         let exists = self.ids.contains_key(&id);
         if exists {
@@ -361,7 +334,7 @@ impl WatchStream {
         exists
     }
 
-    /// `ids` must be sorted, and name watchers.
+    /// `ids` must be sorted and exist.
     fn cancel_all(&mut self, ids: &[i64]) {
         let mut by_group: BTreeMap<u64, BTreeMap<usize, Watched>> = BTreeMap::new();
         for id in ids {
@@ -392,8 +365,8 @@ impl WatchStream {
         });
     }
 
-    /// Ends the watchers whose range may no longer be read. Checks up to `count` of them, by ID
-    /// from `from` on. Returns the ended ones, and where to continue if there are more.
+    /// Checks `count` watchers from ID `from` on, and ends those without permission. Returns their
+    /// IDs and where to continue.
     pub fn revoke(
         &mut self,
         from: i64,
@@ -414,20 +387,18 @@ impl WatchStream {
         (ended, next)
     }
 
-    /// Takes back events that a step has returned, to return them next. They are dropped if their
-    /// watcher ends in between.
+    /// Requeues events that a step has returned. They are dropped if their watcher ends.
     pub fn put_back(&mut self, events: WatchResponses) {
         self.outbox.push_front(WatchOutput::Events(events));
     }
 
-    /// Requests a progress report for all watchers, once all of them have received everything.
-    /// There is none for a stream without watchers, or with a watcher that starts in the future.
+    /// Requests a progress report, sent once all watchers have caught up. There is none without
+    /// watchers, or if one starts in the future.
     pub fn ask_progress(&mut self) {
         self.progress_asked |= !self.is_empty();
     }
 
-    /// An interval has passed. Reports progress for the watchers that want it and have received
-    /// nothing since the last interval.
+    /// Schedules progress reports for watchers that received nothing in the last interval.
     pub fn interval_passed(&mut self) {
         for watcher in self.watchers.iter_mut().flatten() {
             match watcher.progress {
@@ -444,7 +415,7 @@ impl WatchStream {
     /// Finds what to send next, with a bounded amount of work.
     ///
     /// # Errors
-    /// The stream cannot continue; see [`WatchError`].
+    /// The stream cannot continue.
     pub fn step(&mut self) -> Result<WatchStep, WatchError> {
         self.awake();
         if let Some(step) = self.pop().or_else(|| self.continue_fan_out()) {
@@ -467,22 +438,19 @@ impl WatchStream {
         self.seen != self.revision()
     }
 
-    /// Updates the numbers for [`ReadHandle::watch_metrics`](crate::ReadHandle::watch_metrics).
-    /// Call this when the result of a step cannot be sent for now.
+    /// Updates the metrics. Call this when a step's result cannot be sent yet.
     pub fn report(&self) {
         let next = self.groups.first_key_value().map_or(i64::MAX, |(next, _)| *next);
         let behind: usize = self.groups.range(..=self.seen).map(|(_, group)| group.len()).sum();
         self.registration.report(next, self.len(), behind);
     }
 
-    /// Wakes the waker when a change may concern one of the watchers. Call this when a step had
-    /// nothing to do, and check [`WatchStream::has_news`] once more afterwards.
+    /// Registers a waker after an idle step. Check [`WatchStream::has_news`] again afterwards.
     pub fn arm(&mut self, waker: &Waker) {
         self.asleep = self.registration.sleep(waker, self.seen);
         self.report();
     }
 
-    /// Ends the sleep, and skips the revisions that did not concern the stream.
     fn awake(&mut self) {
         if !std::mem::take(&mut self.asleep) {
             return;
@@ -495,7 +463,6 @@ impl WatchStream {
         }
     }
 
-    /// Reads a part of the history for one group. Returns how to continue if there was any.
     fn read(&mut self) -> Result<Option<WatchStep>, WatchError> {
         let last_closed = self.revision();
         if last_closed < self.seen {
@@ -524,7 +491,6 @@ impl WatchStream {
                 self.put_group(next, group);
                 handed
             }
-            // The state was replaced in between by one with a lower revision.
             Ok(None) => return Err(WatchError::Replaced),
             Err(absent) => Err(absent),
         };
@@ -543,7 +509,6 @@ impl WatchStream {
         }
     }
 
-    /// Moves a group to a revision, and merges it with a group that is already there.
     fn put_group(&mut self, next: i64, mut group: WatcherGroup) {
         if let Some(mut other) = self.groups.remove(&next) {
             if group.len() < other.len() {
@@ -560,7 +525,7 @@ impl WatchStream {
         self.groups.insert(next, group);
     }
 
-    /// Queues a group's events. Lowers `through` if there are too many.
+    /// Lowers `through` if there are too many events.
     fn hand_out(
         &mut self,
         group: &mut WatcherGroup,
@@ -639,7 +604,6 @@ impl WatchStream {
         })
     }
 
-    /// Ends the watchers of a group whose revision is compacted.
     fn end_compacted(&mut self, next: i64, compact_revision: i64) {
         let group = self.groups.remove(&next).expect("watch: the group was found");
         self.standing.remove(&group.id());
@@ -666,7 +630,6 @@ impl WatchStream {
         Some(WatchStep::Send(output))
     }
 
-    /// The progress to report next, after all events up to `revision` were returned.
     fn progress(&mut self, revision: i64) -> Option<WatchOutput> {
         // Invariant 2.
         let begun = |watcher: &Watcher| watcher.start_revision <= revision;
@@ -697,7 +660,6 @@ impl Drop for WatchStream {
     }
 }
 
-/// An empty key stands for the smallest one.
 fn watched(request: &WatchRequest) -> Result<Watched, WatchRefusal> {
     let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
     match Interval::new(&key, &request.range_end) {

@@ -1,13 +1,11 @@
-//! Finds the streams to wake when a key changes. The result may include too many streams, but never
-//! too few.
+//! Finds the streams to wake when a key changes: possibly too many, never too few.
 //!
-//! A single key is registered under itself, and a range under a prefix that all its keys share.
-//! Prefixes have only a few lengths, so a key takes few lookups, however many streams there are.
+//! A range is registered under a prefix that all its keys share. Prefixes have few lengths, so a
+//! key takes few lookups.
 //!
 //! Invariants:
 //! 1. A key in a watched range begins with the prefix under which the range is registered.
-//! 2. A range is removed under the name under which it was added: the name depends only on the
-//!    range.
+//! 2. A range's prefix depends only on the range.
 
 use std::collections::BTreeMap;
 
@@ -15,30 +13,23 @@ use bytes::Bytes;
 
 use super::group::Watched;
 
-/// Up to this length, prefixes can have any length.
 const EXACT_BYTES: usize = 16;
 
-/// Longer prefixes have lengths that are this far apart.
 const STEP_BYTES: usize = 4;
 
-/// No prefix is longer. With the two limits above, a key takes at most 29 lookups.
+/// Bounds the lookups per key.
 const PREFIX_BYTES_MAX: usize = 64;
 
-/// Streams by what they watch, each identified by its place.
 #[derive(Default)]
 pub(super) struct Wakeup {
     ones: BTreeMap<Bytes, Sleepers>,
     prefixes: BTreeMap<Bytes, Sleepers>,
-    /// How many prefixes there are of each length.
     lengths: BTreeMap<usize, usize>,
 }
 
-/// The streams that are registered under the same name.
 #[derive(Default)]
 struct Sleepers {
-    /// How many watchers each of them has under this name.
     slots: BTreeMap<usize, u32>,
-    /// The number of the last search that has found them.
     found_at: u64,
 }
 
@@ -58,7 +49,6 @@ impl Wakeup {
         *sleepers.slots.entry(slot).or_default() += 1;
     }
 
-    /// Removes one registration of a stream (invariant 2).
     pub(super) fn remove(&mut self, watched: &Watched, slot: usize) {
         match watched {
             Watched::One(key) => {
@@ -83,8 +73,7 @@ impl Wakeup {
         }
     }
 
-    /// Calls `hit` with every stream that may watch a key, but only once for each number of a
-    /// search. Searches are numbered from 1.
+    /// `look` numbers the search, from 1, so that each key or prefix matches only once.
     pub(super) fn find(&mut self, look: u64, key: &[u8], hit: &mut impl FnMut(usize)) {
         if let Some(sleepers) = self.ones.get_mut(key) {
             sleepers.found(look, hit);
@@ -115,18 +104,15 @@ impl Sleepers {
     }
 }
 
-/// The length of the prefix under which a range is registered (invariant 1).
 fn prefix_bytes(start: &[u8], end: Option<&[u8]>) -> usize {
     let Some(end) = end else { return 0 };
     let common = start.iter().zip(end).take_while(|(a, b)| a == b).count();
-    // From `foo` up to `fop` all keys begin with `foo`: the third byte can be neither less nor
-    // more.
+    // All keys from `foo` up to `fop` begin with `foo`.
     let successor = start.get(common).and_then(|byte| byte.checked_add(1));
     let bounded = end.len() == common + 1 && successor == end.last().copied();
     allowed(if bounded { common + 1 } else { common })
 }
 
-/// The longest allowed length that is not above this one.
 fn allowed(length: usize) -> usize {
     match length.min(PREFIX_BYTES_MAX) {
         length @ 0..=EXACT_BYTES => length,
@@ -159,7 +145,6 @@ mod tests {
         wakeup.add(&span("x", ""), 4);
         assert_eq!(found(&mut wakeup, 1, b"foo/1"), [3, 4, 1]);
         assert_eq!(found(&mut wakeup, 2, b"foo/2"), [4, 1]);
-        // The same search does not find a stream twice.
         assert_eq!(found(&mut wakeup, 2, b"bar"), [2]);
         wakeup.remove(&span("x", ""), 4);
         wakeup.remove(&span("foo", "fop"), 1);

@@ -5,7 +5,6 @@ use super::registry::StreamRegistry;
 use crate::store::Store;
 use crate::store::lock::StoreLock;
 
-/// A store, its watch streams and its events, as etcd's `watchableStore`.
 pub(crate) struct WatchableStore {
     pub(crate) lock: StoreLock,
     pub(crate) registry: StreamRegistry,

@@ -1,4 +1,4 @@
-//! A file in memory. What was not synced is lost when a copy is taken as after a crash.
+//! An in-memory file that loses unsynced data in a crash.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,7 +14,6 @@ pub(crate) struct Disk {
 struct File {
     bytes: Vec<u8>,
     synced: Vec<u8>,
-    /// The file may not grow beyond this.
     bytes_max: Option<u64>,
     reads: u64,
 }
@@ -55,7 +54,6 @@ impl Disk {
         self.file.lock().expect("no test panics with the lock").reads
     }
 
-    /// How many handles the file has, including this one.
     pub(crate) fn handles(&self) -> usize {
         Arc::strong_count(&self.file)
     }
@@ -65,7 +63,6 @@ impl Disk {
     }
 }
 
-/// The engine's file and its replacement.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Directory {
     names: Arc<Mutex<Names>>,
@@ -76,7 +73,6 @@ pub(crate) struct Names {
     pub(crate) file: Disk,
     pub(crate) replacement: Option<Disk>,
     pub(crate) replacement_bytes_max: Option<u64>,
-    /// Both files at the moment of the last rename, as a power failure would have left them.
     pub(crate) at_rename: Vec<Disk>,
 }
 

@@ -1,5 +1,4 @@
-//! Random histories in which a store is changed, crashed and copied, with interruptions, lost
-//! chunks and diverged senders. The content must always be exactly what was written.
+//! Random histories of changes, crashes and snapshot transfers.
 
 use bytes::{Bytes, BytesMut};
 
@@ -9,7 +8,6 @@ use jangada_kv::{COMMAND_VERSION, Command, Restoration, RestoreError, SnapshotSt
 
 const STEPS: usize = 12;
 
-/// After this many changes during a copy, the source stops changing.
 const INTERRUPTIONS_MAX: usize = 5;
 
 pub(crate) fn run(seed: u64) {
@@ -39,14 +37,12 @@ pub(crate) fn run(seed: u64) {
     }
 }
 
-/// Compacts at the newest revision, which is a deletion.
 fn forget_a_deletion(subject: &mut Subject) {
     subject.put("deleted", b"soon");
     subject.delete("deleted");
     subject.compact(subject.revision());
 }
 
-/// The store after a crash, once everything was durable.
 fn restarted(mut subject: Subject, disk: &mut Disk) -> Subject {
     subject.settle();
     *disk = disk.crashed();
@@ -57,7 +53,6 @@ fn restarted(mut subject: Subject, disk: &mut Disk) -> Subject {
     again
 }
 
-/// Returns the target, after an interrupted copy and further changes.
 fn copied(source: &mut Subject, mut target: Subject, to: &mut Disk) -> Subject {
     let mut interruptions = 0;
     let mut restoration = target.machine.restore();
@@ -77,7 +72,6 @@ fn copied(source: &mut Subject, mut target: Subject, to: &mut Disk) -> Subject {
             let chunk = chunk.expect("the end is not asked for twice");
             let interrupted = interruptions < INTERRUPTIONS_MAX;
             match source.roll(if interrupted { 30 } else { 10 }) {
-                // Lost in transit: later chunks are rejected.
                 0 => {
                     if lost(&mut stream, &mut restoration) {
                         break;
@@ -129,7 +123,6 @@ fn copied(source: &mut Subject, mut target: Subject, to: &mut Disk) -> Subject {
     target
 }
 
-/// A store that has executed one of the source's commands wrongly starts to send its state.
 fn diverge(source: &mut Subject, target: &mut Subject, restoration: &mut Restoration) {
     let mut astray = Subject::open(Some(&Disk::default()));
     let mut errs_at = source.roll(source.payloads.len() as u64);
@@ -152,8 +145,7 @@ fn mistaken(payload: &Bytes) -> Option<Bytes> {
     Some(payload.freeze())
 }
 
-/// A chunk is lost, and the next ones arrive. Returns whether the last one was accepted all the
-/// same.
+/// Returns whether the last chunk was accepted despite the gap.
 fn lost(stream: &mut SnapshotStream, restoration: &mut Restoration) -> bool {
     let mut taken = false;
     while let Some(chunk) = stream.next_chunk(CHUNK).expect("the disk is well") {
@@ -166,7 +158,6 @@ fn lost(stream: &mut SnapshotStream, restoration: &mut Restoration) -> bool {
     taken
 }
 
-/// The store after a crash while it received a state: it still has its previous content.
 fn crashed(mut target: Subject, restoration: Restoration, disk: &mut Disk) -> Subject {
     let left = target.roll(3);
     for _ in 0..left {
@@ -185,7 +176,6 @@ fn same(found: &Content, expected: &Content, when: &str) {
     assert!(found == expected, "{when}: {found:?} instead of {expected:?}");
 }
 
-/// What the log may lose in a crash is not in the engine, however long the engine works.
 pub(crate) fn the_engine_waits_for_the_log() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));

@@ -1,4 +1,4 @@
-//! Chosen histories of leases: which lease and which keys remain.
+//! Lease scenarios.
 
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{
@@ -6,8 +6,6 @@ use jangada_kv::{
     Options, PutRequest, WriteHandle,
 };
 
-/// Applies commands, each with its term. Returns the keys of lease 7 that remain, if the lease
-/// exists.
 fn keys_after(commands: &[(u64, Command)]) -> Option<Vec<Bytes>> {
     let mut machine = WriteHandle::open(None, Options::default()).expect("memory opens");
     for (index, (term, command)) in (1..).zip(commands) {
@@ -30,7 +28,7 @@ fn put(term: u64) -> (u64, Command) {
     (term, Command::Put(PutRequest { key: "a".into(), lease: 7, ..PutRequest::default() }))
 }
 
-/// A deposed leader ends a lease that the new one renews (etcd #15247).
+/// etcd #15247.
 pub(crate) fn a_deposed_leader_ends_no_lease() {
     let leases = vec![LeaseUid { id: 7, granted: 1 }];
     let late = Command::Lease(LeaseCommand::Expire { term: 5, leases });
@@ -38,8 +36,6 @@ pub(crate) fn a_deposed_leader_ends_no_lease() {
     assert_eq!(left, Some(vec![Bytes::from("a")]), "a deposed leader ends no lease");
 }
 
-/// If a deletion does not detach the key, the key is deleted later with a lease that it does not
-/// have.
 pub(crate) fn a_deleted_key_leaves_its_lease() {
     let delete = DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() };
     let left = keys_after(&[grant(), put(5), (5, Command::DeleteRange(delete))]);

@@ -1,4 +1,4 @@
-//! A state machine with its disk and its clock, and random histories for it.
+//! A state machine with a fake disk and clock.
 
 pub(crate) mod disk;
 pub(crate) mod histories;
@@ -16,10 +16,8 @@ use jangada_kv::{
 
 use disk::Disk;
 
-/// Small, so that every state has many chunks.
 pub(crate) const CHUNK: usize = 700;
 
-/// Commits often, so that a restoration is many commits. Evicts most values.
 pub(crate) const OPTIONS: Options = Options {
     commit_bytes: 2_000,
     commit_after_ms: 1_000,
@@ -72,7 +70,6 @@ impl Subject {
         assert!(result.is_ok(), "{result:?}");
     }
 
-    /// Applies a command that may be rejected.
     pub(crate) fn reply(&mut self, command: &Command) -> Reply {
         let mut payload = BytesMut::new();
         command.encode_into(&mut payload);
@@ -199,14 +196,12 @@ impl Subject {
         self.apply(&Command::Auth(command));
     }
 
-    /// The engine's clock runs fast.
     pub(crate) fn step(&mut self) -> StepResult {
         self.machine.log_durable(self.index);
         self.now_ms += 100;
         self.machine.engine_step(self.now_ms).expect("the disk is well")
     }
 
-    /// A step while the latest entries are not yet durable in the log.
     pub(crate) fn turn_without_log(&mut self) -> StepResult {
         self.now_ms += 100;
         self.machine.engine_step(self.now_ms).expect("the disk is well")
@@ -245,7 +240,6 @@ impl Subject {
         }
     }
 
-    /// All chunks of the present durable state, from a place on.
     pub(crate) fn chunks(&self, place: &[u8]) -> Vec<Bytes> {
         let mut stream =
             self.machine.snapshot(place).expect("the disk is well").expect("it has a state");
@@ -269,7 +263,6 @@ impl Subject {
         self.try_finish(restoration).expect("all is there");
     }
 
-    /// A rejected state leaves the state machine unchanged.
     pub(crate) fn try_finish(&mut self, restoration: &mut Restoration) -> Result<(), RestoreError> {
         let (applied, record) = restoration.end().expect("the end has come");
         restoration.finish(applied, record)?;

@@ -1,4 +1,4 @@
-//! Chosen histories of users: what must be rejected.
+//! Requests that authorisation must reject.
 
 use bytes::Bytes;
 use jangada_kv::auth::{
@@ -9,23 +9,17 @@ use jangada_kv::{Command, KvError, LeaseCommand, PutRequest, RequestOp, TxnReque
 use super::Subject;
 use super::disk::Disk;
 
-/// What must be rejected, each by the name of the known bug that permits it.
 const REFUSED: [&str; 6] = [
-    // CVE-2026-33343: nested transactions were not checked.
+    // CVE-2026-33343.
     "nested_transactions_are_not_judged",
-    // A user who may only write reads the previous value.
     "previous_values_are_not_judged",
-    // Permissions of the time when the token was issued stay in force.
     "old_auth_revisions_are_believed",
-    // A user who may not write a key deletes it with its lease.
     "keys_of_leases_are_not_judged",
-    // If only proposals are checked, a change of users in between is missed.
     "commands_are_not_judged_when_applied",
-    // etcd #14571: authentication is not in force after a restart.
+    // etcd #14571.
     "users_are_forgotten_at_a_restart",
 ];
 
-/// Authentication is enabled. Root may do everything; u may write the key `a`, but not read it.
 fn subject(disk: Option<&Disk>) -> Subject {
     let mut subject = Subject::open(disk);
     let text = str::to_owned;
@@ -60,7 +54,6 @@ fn put(key: &'static str, lease: i64, prev_kv: bool) -> PutRequest {
     PutRequest { key: Bytes::from_static(key.as_bytes()), lease, prev_kv, ..Default::default() }
 }
 
-/// Whether the request that a bug would permit is rejected.
 fn is_refused(bug: &str) -> bool {
     let mut subject = subject(None);
     let mut ask = |user, behind, command| ask(&mut subject, user, behind, command);

@@ -1,5 +1,4 @@
-//! Random histories with watchers, across compactions, restarts and snapshots. What each watcher
-//! receives is compared with what was done.
+//! Random watch histories, checked against a model.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -66,7 +65,6 @@ impl Model {
 
 struct Watcher {
     request: WatchRequest,
-    /// The first revision that it may receive.
     from: i64,
     /// The compacted revision when it started.
     compacted: i64,
@@ -83,9 +81,7 @@ struct Run {
     stream: WatchStream,
     watchers: BTreeMap<i64, Watcher>,
     ended: Vec<Watcher>,
-    /// Set while the stream sleeps; what it holds is set when the stream is woken.
     asleep: Option<Arc<Woken>>,
-    /// The stream's read of the engine, during which other things happen.
     reading: Option<Reading>,
 }
 
@@ -130,7 +126,6 @@ pub(crate) fn run(seed: u64, with_engine: bool) {
         }
     }
     run.read(u64::MAX);
-    // There is nothing left to send, so this is all.
     run.watchers.values_mut().for_each(|watcher| watcher.through = run.model.revision);
     let watchers = run.watchers.into_values().chain(run.ended);
     watchers.for_each(|watcher| judge(&watcher, &run.model.events));
@@ -221,7 +216,7 @@ impl Run {
         let Some(id) = self.watchers.keys().nth(at).copied() else { return };
         let told = self.stream.cancel(id);
         let watcher = self.watchers.remove(&id).expect("it was found");
-        // The end of a watcher because of a compaction may not have been reported yet.
+        // A compaction may have ended the watcher, unreported so far.
         assert!(told || watcher.from < self.compacted() || watcher.through < self.compacted());
         self.ended.push(watcher);
     }
@@ -234,7 +229,6 @@ impl Run {
         }
     }
 
-    /// The store gets the state of another store that has continued without it.
     fn overtaken(&mut self, with_engine: bool) {
         let disk = Disk::default();
         let mut other = Subject::open(with_engine.then_some(&disk));
@@ -253,7 +247,6 @@ impl Run {
         (self.subject.dice, self.subject.payloads) = (other.dice, other.payloads);
     }
 
-    /// Streams end with the process. Their watchers continue where they were.
     fn restart(&mut self) {
         self.subject.settle();
         self.disk = self.disk.crashed();
@@ -346,7 +339,6 @@ impl Run {
                     assert!(watcher.request.start_revision <= revision, "it has not begun");
                     assert!(id.is_none() || watcher.request.progress, "it asked for it");
                     watcher.through = watcher.through.max(revision);
-                    // What was promised is checked now, before more follows.
                     judge(watcher, &self.model.events);
                 }
             }
@@ -354,7 +346,6 @@ impl Run {
     }
 }
 
-/// Compares what a watcher received, up to its last progress, with what was done.
 fn judge(watcher: &Watcher, events: &[Event]) {
     let request = &watcher.request;
     let wanted = |event: &&Event| {
@@ -393,7 +384,6 @@ fn key(number: u64) -> Bytes {
     Bytes::from(format!("key {number}"))
 }
 
-/// Reads events as etcd's clients do.
 pub(crate) fn decode(mut bytes: &[u8]) -> Vec<Event> {
     let mut events = Vec::new();
     while let Some((field, _, body)) = next_field(&mut bytes) {
@@ -428,7 +418,7 @@ fn decode_seen(mut bytes: &[u8]) -> Seen {
     seen
 }
 
-/// The next field: its number, and its value as a number or as bytes.
+/// Returns the field number, a varint value and a bytes value.
 fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, u64, &'a [u8])> {
     if bytes.is_empty() {
         return None;

@@ -1,5 +1,4 @@
-//! Compares the state machine with the naive model: every response, at every revision, in memory
-//! and with an engine, across compactions, restarts, defragmentations and evictions.
+//! Compares the state machine with the naive model.
 
 use crate::harness::disk::Directory;
 use crate::model::{Model, TERM};
@@ -15,8 +14,7 @@ use proptest::prelude::*;
 #[derive(Clone, Debug)]
 enum Step {
     Apply(Command),
-    /// A lessor's proposal to end these leases, in its own term or in another, perhaps with leases
-    /// that were granted earlier.
+    /// Lease IDs, whether the term is the lessor's own, and whether the grants are stale.
     Expire(Vec<i64>, bool, bool),
     Checkpoint(i64, bool, i64),
     Read(RangeRequest),
@@ -34,13 +32,11 @@ struct Subject {
     disk: Option<Directory>,
     log: Vec<Bytes>,
     digests: Vec<u64>,
-    /// How many commands at the start of the log are durable in it.
     log_durable: usize,
     now_ms: u64,
     options: Options,
 }
 
-/// Tiny commits, so that short sequences have many.
 const OPTIONS: Options = Options {
     commit_bytes: 300,
     commit_after_ms: 50,
@@ -81,7 +77,6 @@ impl Subject {
         }
     }
 
-    /// Loses what was not durable in the engine, and replays it from the log.
     fn crash(&mut self) {
         let Some(disk) = &self.disk else {
             return;
@@ -198,7 +193,6 @@ fn run(steps: Vec<Step>, value_cache_bytes: u64) {
     }
 }
 
-/// Replaces the leases of a lessor's step with those that exist.
 fn lessors(model: &Model, step: Step) -> Step {
     let uid = |id: i64, stale: bool| {
         let granted = model.leases.get(&id).map_or(1, |lease| lease.uid.granted);
@@ -226,7 +220,6 @@ fn settle(subjects: &mut [Subject; 2]) {
         let expected = if subject.disk.is_some() { subject.log.len() as u64 } else { 0 };
         assert_eq!(subject.machine.durable_index(), expected);
         if subject.disk.is_none() {
-            // Without an engine, old versions are removed when batches end.
             subject.end_batch();
         }
     }
@@ -355,7 +348,6 @@ fn compare() -> impl Strategy<Value = Compare> {
     })
 }
 
-/// Mostly the newest revision, because a rejection tests little.
 fn revision_within() -> impl Strategy<Value = i64> {
     prop_oneof![6 => Just(0i64), 1 => -2i64..12]
 }
@@ -384,7 +376,6 @@ fn read_txn() -> impl Strategy<Value = TxnRequest> {
     })
 }
 
-/// Room for no value, for a few, or for all.
 fn value_cache_bytes() -> impl Strategy<Value = u64> {
     prop_oneof![2 => Just(0), 2 => 1u64..30, 1 => Just(1 << 20)]
 }

@@ -1,4 +1,4 @@
-//! The auth commands: etcd's checks, the auth revision, encoding, restarts and snapshots.
+//! The auth commands.
 
 use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::{
@@ -12,7 +12,6 @@ use jangada_kv::{
 use crate::harness::disk::Disk;
 use crate::harness::{Subject, record};
 
-/// An auth command in the notation of the tests.
 pub(crate) fn auth(line: &str) -> AuthCommand {
     let words: Vec<&str> = line.split(' ').collect();
     let name = |at: usize| words.get(at).copied().unwrap_or_default().to_owned();
@@ -52,7 +51,7 @@ pub(crate) fn auth(line: &str) -> AuthCommand {
     }
 }
 
-/// Compares each command's result, and how much it raises the auth revision.
+/// Each number is the expected rise of the auth revision.
 #[track_caller]
 fn check(lines: &[(&str, Result<u64, KvError>)]) -> Auth {
     let mut subject = Subject::open(None);
@@ -109,7 +108,6 @@ fn roles_are_checked_as_in_etcd() {
         ("write r b d", Ok(1)),
         ("readwrite r a END", Ok(1)),
         ("read r c", Ok(1)),
-        // A range has one permission: the last.
         ("read r b d", Ok(1)),
         ("revoke nothing a", Err(E::RoleNotFound)),
         ("revoke r a", Err(E::PermissionNotGranted)),
@@ -148,7 +146,6 @@ fn permissions_stand_in_the_order_of_keys() {
 #[test]
 fn root_is_needed_before_and_kept_after() {
     use KvError as E;
-    // While authentication is enabled, a command needs a caller. These are proposed by root.
     let mut subject = Subject::open(None);
     let mut run = |line: &str| {
         let revision = subject.machine.reader().read().auth().revision();

@@ -1,4 +1,4 @@
-//! etcd's rules for permissions, as a table of commands and reads.
+//! etcd's rules for permissions.
 
 use bytes::Bytes;
 use jangada_kv::auth::{Access, AuthInfo};
@@ -10,8 +10,6 @@ use jangada_kv::{
 use crate::auth::auth;
 use crate::harness::{Subject, users};
 
-/// `reader` may read [a, m), `writer` may write [c, e) and the key p, `both` may do both with [c,
-/// e) through two roles that touch, `open` may do everything from x on, `bare` may do nothing.
 fn subject() -> Subject {
     let mut subject = Subject::open(None);
     for line in [
@@ -144,7 +142,6 @@ fn writes_are_judged_when_they_are_applied() {
             assert_eq!(found, expected, "{user}: {txn:?}");
         }
     }
-    // A transaction needs permission for all its operations, whichever of them would run.
     let write = || vec![RequestOp::Put(put("c", false))];
     let rows = [
         ("writer", txn(vec![], write(), write()), Ok(())),
@@ -178,7 +175,6 @@ fn revoking_or_attaching_a_lease_needs_write_permission_for_its_keys() {
         ("bare", revoke(8), Err(KvError::LeaseNotFound)),
         ("both", on("c", 7), Ok(())),
         ("writer", on("p", 7), Ok(())),
-        // The lease holds p.
         ("both", on("d", 7), DENIED),
         ("both", on("d", 9), Err(KvError::LeaseNotFound)),
         ("both", revoke(7), DENIED),

@@ -1,4 +1,4 @@
-//! Defragmentation: the file shrinks, and nothing else changes.
+//! Defragmentation.
 
 use jangada_kv::{Defragmentation, EngineError, Options, StepResult, StorageBackend};
 
@@ -34,7 +34,6 @@ fn start(subject: &mut Subject) -> Defragmentation {
     requested
 }
 
-/// Restarts from `disk`, applies the rest of the log, and compares the state with the subject's.
 fn assert_recovers(subject: &Subject, disk: &Disk) {
     let mut restarted = Subject::open(Some(disk));
     assert_eq!(restarted.index, subject.machine.durable_index());
@@ -46,7 +45,7 @@ fn assert_recovers(subject: &Subject, disk: &Disk) {
 
 const LARGE: Options = Options { commit_bytes: 4 << 20, defragment_bytes_min: 1 << 20, ..OPTIONS };
 
-/// Fills the file, then deletes and compacts all but every tenth key. Returns the file's length.
+/// Returns the file's length.
 fn fragment(subject: &mut Subject) -> u64 {
     (0..100).for_each(|at| subject.put(&format!("key {at}"), &[at; 60_000]));
     subject.settle();
@@ -216,7 +215,7 @@ fn a_snapshot_interrupts_the_copy_which_then_starts_again() {
 fn a_corrupted_row_is_not_copied() {
     let directory = Directory::default();
     let mut subject = open(&directory, LARGE);
-    // More than the engine caches in memory; otherwise it would not read the file.
+    // Exceeds the engine's cache.
     (0..150).for_each(|at| subject.put(&format!("key {at}"), &[at; 60_000]));
     subject.settle();
     for at in [1, 2, 3] {

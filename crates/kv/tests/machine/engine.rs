@@ -1,4 +1,4 @@
-//! The engine behind the state machine: commits, failures, corruption, and etcd's own hashes.
+//! Commits, failures, corruption and etcd's hashes.
 
 use crate::harness::disk::Disk;
 use bytes::{Bytes, BytesMut};
@@ -63,7 +63,7 @@ impl Subject {
     }
 }
 
-/// The keys of etcd's own test of its hash: seven in turn, two more at long intervals.
+/// The keys of etcd's own hash test.
 fn etcd_key(at: i64) -> &'static str {
     match (at % 142, at % 71, at % 7) {
         (30, _, _) => "zenek",
@@ -80,7 +80,7 @@ fn etcd_puts(subject: &mut Subject, first: i64, last: i64) {
     }
 }
 
-/// etcd's own known answers (its test of HashByRev): hash, compacted revision, hashed revision.
+/// From etcd's HashByRev test: hash, compacted revision, hashed revision.
 const ETCD_HASHES: [(u32, i64, i64); 19] = [
     (4_082_599_214, -1, 35),
     (2_279_933_401, 35, 106),
@@ -117,7 +117,6 @@ fn hashes_are_etcds() {
                 (found.hash, found.compact_revision, found.hash_revision)
             };
             assert_eq!(hash(), expected);
-            // Every other round hashes rows in memory, the others rows in the engine.
             if round % 2 == 0 {
                 subject.settle();
             }
@@ -140,7 +139,7 @@ fn the_engine_never_overtakes_the_log() {
         now_ms += 100;
         assert!(subject.machine.durable_index() <= 4);
     }
-    // Small batches are joined, so the engine may stop before the last entry that the log allows.
+    // Small batches are joined, so the engine may stop early.
     assert!(subject.machine.reader().engine_lag_bytes() > 60_000);
     subject.settle();
     assert_eq!(subject.machine.durable_index(), 10);
@@ -217,7 +216,6 @@ fn a_compaction_goes_on_after_a_crash() {
     let before = subject.machine.reader().read().size_in_use();
     subject.compact(9_001);
     subject.machine.log_durable(subject.index);
-    // Works until a commit contains the compaction, and some of the rows are removed.
     let mut now_ms = 0;
     while subject.machine.reader().read().size_in_use() == before {
         subject.machine.engine_step(now_ms).expect("the disk is well");
@@ -260,7 +258,6 @@ fn a_full_disk_is_waited_for() {
     };
     assert!(matches!(error, EngineError::NoSpace(_)), "{error}");
     writer.close();
-    // The newest values are in memory; old ones are read from the unchanged file.
     assert_eq!(subject.value("key 19", 0), Ok(Some(Bytes::from(vec![2_999u32 as u8; 10_000]))));
     assert_eq!(subject.value("key 19", 180), Ok(Some(Bytes::from(vec![159; 1_000]))));
     assert_eq!(subject.machine.reader().fault(), None);
@@ -278,7 +275,6 @@ fn a_full_disk_is_waited_for() {
     }
 }
 
-/// Everything that a backup holds.
 fn parts(export: &Export) -> (String, String, Auth, Vec<Vec<u8>>) {
     let mut rows = Vec::new();
     let visited = export.rows::<EngineError>(&mut |key, row| {

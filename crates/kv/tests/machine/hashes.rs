@@ -16,7 +16,6 @@ fn a_compaction_at_revision_0_is_not_taken_for_the_newest_revision() {
     assert_eq!((hash.compact_revision, hash.hash_revision), (0, 3));
 }
 
-/// The hash does not depend on whether a member has removed the compacted rows.
 #[test]
 fn the_hash_at_a_compacted_revision_is_the_one_from_before() {
     let disk = Disk::default();
@@ -41,7 +40,6 @@ fn the_hash_at_a_compacted_revision_is_the_one_from_before() {
             let again: Vec<_> = before.iter().map(|(_, _, at)| hash(&subject, *at)).collect();
             assert_eq!(again, before, "earlier ones are remembered");
         }
-        // Each of two successive compactions has its own hash.
         let [first, second] = [200, 100].map(|back| subject.revision() - back);
         let expected = hash(&subject, first);
         subject.compact(first);

@@ -1,4 +1,4 @@
-//! The rules of leases, each by name. The model test covers their combinations.
+//! The rules of leases.
 
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{
@@ -10,7 +10,6 @@ use jangada_kv::{
 use crate::harness::disk::Disk;
 use crate::harness::{Subject, leases};
 
-/// A state machine in memory whose entries have terms.
 struct Led {
     machine: WriteHandle,
     index: u64,
@@ -212,13 +211,11 @@ fn many_leases_come_with_a_copy_in_several_chunks() {
     assert!(4 < chunks.len(), "{} chunks", chunks.len());
     let mut target = Subject::open(Some(&to));
     let mut restoration = target.machine.restore();
-    // A chunk of leases is lost: later chunks are rejected.
     restoration.push(&chunks[0]).expect("the rows come first");
     restoration.push(&chunks[1]).expect("then the first leases");
     for chunk in &chunks[3..] {
         assert_eq!(restoration.push(chunk), Err(jangada_kv::RestoreError::Gap));
     }
-    // A resumed stream sends the leases again.
     let rest = source.chunks(&restoration.resume_token());
     target.push(&mut restoration, &rest);
     target.finish(&mut restoration);

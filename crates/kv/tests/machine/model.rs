@@ -12,27 +12,21 @@ use jangada_kv::{
 
 type Keys = BTreeMap<Vec<u8>, KeyValue>;
 
-/// One row, as etcd has it in its key bucket.
 #[derive(Clone)]
 pub(crate) struct Row {
     main: i64,
     sub: i64,
     key: Vec<u8>,
-    /// `None` for a deletion.
     kv: Option<KeyValue>,
 }
 
 #[derive(Clone)]
 pub(crate) struct Model {
-    /// The keys at each revision; the last is the newest.
     states: BTreeMap<i64, Keys>,
-    /// The rows that compactions have kept.
     rows: Vec<Row>,
     compacted: i64,
-    /// The revision of every compaction. Its hash is remembered until a restart.
     pub(crate) compactions: BTreeSet<i64>,
     pub(crate) leases: BTreeMap<i64, Lease>,
-    /// The index of the last command.
     index: u64,
 }
 
@@ -73,7 +67,6 @@ impl Model {
         &self.states[&self.revision()]
     }
 
-    /// Returns the revision for the header, and the result.
     pub(crate) fn apply(&mut self, command: &Command) -> (i64, Result<CommandResponse, KvError>) {
         self.index += 1;
         let mut work = Work {
@@ -139,7 +132,6 @@ impl Model {
         Ok(CommandResponse::Compact)
     }
 
-    /// etcd's formula over the rows that compactions have kept.
     pub(crate) fn hash(&self, revision: i64) -> Result<u32, KvError> {
         if 0 < revision && revision < self.compacted {
             return Err(KvError::Compacted);
@@ -175,7 +167,6 @@ impl Model {
         check_kept(self.newest(), put)
     }
 
-    /// Inside a transaction, the checks come in the opposite order.
     fn check_put_within(&self, put: &PutRequest) -> Result<(), KvError> {
         check_kept(self.newest(), put)?;
         self.check_lease(put)
@@ -230,7 +221,6 @@ impl Model {
         }
     }
 
-    /// Each lease that ends with keys counts as a revision of its own.
     fn revoke_lease(&mut self, uid: LeaseUid) -> bool {
         if self.leases.get(&uid.id).is_none_or(|lease| lease.uid != uid) {
             return false;
@@ -248,7 +238,6 @@ impl Model {
         true
     }
 
-    /// The branches that are executed, in the order in which they are reached.
     fn choose(&self, txn: &TxnRequest) -> Vec<bool> {
         let taken = txn.compare.iter().all(|compare| holds(self.newest(), compare));
         let mut chosen = vec![taken];
@@ -345,7 +334,6 @@ impl Work {
     }
 }
 
-/// For each key, the last of its rows at or before a revision.
 fn last_at(rows: &[Row], revision: i64) -> BTreeMap<Vec<u8>, usize> {
     let mut last = BTreeMap::new();
     for (at, row) in rows.iter().enumerate().filter(|(_, row)| row.main <= revision) {
@@ -431,8 +419,7 @@ fn select(keys: &Keys, range: &RangeRequest) -> RangeResponse {
         range.min_create_revision,
         range.max_create_revision,
     ];
-    // As in etcd: without an order and without filters, only one key more than the limit is looked
-    // at, so that a target without an order sorts those alone.
+    // As in etcd, without an order or filter, a sort target sorts only `limit + 1` keys.
     if range.sort_order == SortOrder::None && filters == [0; 4] && range.limit > 0 {
         kvs.truncate((range.limit as usize).saturating_add(1));
     }

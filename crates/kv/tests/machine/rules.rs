@@ -1,4 +1,4 @@
-//! etcd's rules that are easy to get wrong, each by name. The model test covers their combinations.
+//! etcd's rules that are easy to get wrong.
 
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{

@@ -1,4 +1,4 @@
-//! Corruption in the engine's file: found at run time and at a restart, and repaired by a snapshot.
+//! Corruption in the engine's file.
 
 use bytes::Bytes;
 use jangada_kv::{
@@ -48,7 +48,7 @@ fn a_round_sees_every_row_of_one_state_while_commands_go_on() {
 fn scrubbing_finds_corruption_while_the_member_runs() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
-    // More than the engine caches in memory; otherwise it would not read the file.
+    // Exceeds the engine's cache.
     for at in 0..1_600u32 {
         let value = at.to_le_bytes().repeat(2_000);
         subject.put(&format!("key {at}"), &value);

@@ -1,4 +1,4 @@
-//! Ranges that are read in slices return the same as a single read.
+//! Ranges read in slices.
 
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{
@@ -9,7 +9,6 @@ use jangada_kv::{
 
 use crate::harness::disk::Disk;
 
-/// More than a few slices hold.
 const KEYS: usize = 5_000;
 
 struct Subject {
@@ -18,7 +17,6 @@ struct Subject {
 }
 
 impl Subject {
-    /// Every third key is changed, every seventh deleted.
     fn new(disk: Option<&Disk>) -> Subject {
         let machine = WriteHandle::open(disk.and_then(Disk::backend), Options::default());
         let mut subject = Subject { machine: machine.expect("it opens"), index: 0 };
@@ -56,7 +54,6 @@ impl Subject {
         outcome.reply.result
     }
 
-    /// Reads in slices, with a change after each.
     fn sliced(&mut self, range: &RangeRequest) -> (usize, i64, RangeResponse) {
         let reader = self.machine.reader();
         let (mut slices, mut kvs, mut taken) = (RangeSlices::new(range.clone()), Vec::new(), 0);
@@ -137,7 +134,6 @@ fn a_range_gathered_in_slices_equals_a_range_at_once() {
     }
 }
 
-/// A request can contain thousands of reads of one large version.
 #[test]
 fn a_transaction_holds_an_older_version_once() {
     let disk = Disk::default();
@@ -147,7 +143,6 @@ fn a_transaction_holds_an_older_version_once() {
     subject.put(1, 1);
     let range = RangeRequest { key: key(1), revision, ..RangeRequest::default() };
     let read = vec![RequestOp::Range(range); 3];
-    // One transaction is only read, and one goes through the log.
     let txn = TxnRequest { success: read, ..TxnRequest::default() };
     let answered = subject.machine.reader().txn_read(&txn).1.expect("it is not refused");
     let several = RangeRequest { key: key(1), range_end: key(2), revision, ..Default::default() };

@@ -1,5 +1,4 @@
-//! Transfers of one state machine's state to another: complete and atomic, whatever interrupts
-//! them.
+//! Snapshot transfers.
 
 use bytes::Bytes;
 use jangada_kv::{
@@ -103,15 +102,12 @@ fn a_stream_that_broke_goes_on_in_a_newer_state() {
             if round < 6 {
                 source.work(12);
             }
-            // Sometimes only some of a compaction's rows are removed.
             for _ in 0..source.roll(40) {
                 source.step();
             }
         }
         target.finish(&mut restoration);
         target.settle();
-        // The source continues from the state that was taken, so the target must be able to, as
-        // well.
         source.settle();
         for index in target.index + 1..=source.index {
             assert_eq!(index, target.index + 1);
@@ -265,7 +261,6 @@ fn corrupted_missing_and_misplaced_chunks_are_rejected() {
         Err(RestoreError::Incomplete),
         "the end has not come"
     );
-    // A state that is older than that of the rows may lack some of them.
     source.put("newer", b"");
     source.settle();
     let newer = source.chunks(&restoration.resume_token());
@@ -405,7 +400,6 @@ fn a_stream_goes_on_while_the_rows_of_one_compaction_are_removed_in_parts() {
         source.put(&format!("behind {at}"), &[7; CHUNK]);
     }
     let mut target = Subject::open(Some(&Disk::default()));
-    // Some of the rows are removed, and others are not yet.
     let rows = |source: &Subject| match source.machine.snapshot(&[]).expect("well") {
         Some(stream) if stream.applied() == source.index => Some(source.chunks(&[])),
         _ => None,
@@ -430,8 +424,6 @@ fn a_stream_goes_on_while_the_rows_of_one_compaction_are_removed_in_parts() {
     assert_eq!(sizes[0], sizes[1]);
 }
 
-/// A sender that has diverged is detected in the middle of its transfer, and a healthy one
-/// continues after its rows.
 #[test]
 fn rows_of_a_sender_that_has_erred_are_not_put_in_force() {
     for (from, to) in disks() {
@@ -462,7 +454,6 @@ fn rows_of_a_sender_that_has_erred_are_not_put_in_force() {
     }
 }
 
-/// Rows of a sender that has diverged may not even be consistent with those of the next one.
 #[test]
 fn rows_that_contradict_their_snapshot_are_not_reported_as_corruption() {
     for (from, to) in disks() {
@@ -493,7 +484,6 @@ fn rows_that_contradict_their_snapshot_are_not_reported_as_corruption() {
     }
 }
 
-/// Leases and all other metadata come from the sender of the last chunk.
 #[test]
 fn leases_and_metadata_of_a_snapshot_come_from_one_sender() {
     for (from, to) in disks() {
@@ -518,7 +508,6 @@ fn leases_and_metadata_of_a_snapshot_come_from_one_sender() {
     }
 }
 
-/// While the rows of a compaction are being removed, it is unknown what will remain of the state.
 #[test]
 fn a_stream_does_not_go_on_in_a_state_that_is_being_compacted() {
     let mut source = Subject::open(Some(&Disk::default()));

@@ -10,7 +10,6 @@ use jangada_kv::{
 use crate::harness::disk::Disk;
 use crate::harness::{Subject, record};
 
-/// An empty standby with the lease 7, of which the source has used up half.
 fn standby(disk: &Disk) -> Subject {
     let import = Import::begin(disk.backend().expect("there is a disk")).expect("it is empty");
     let (record, leases) = (record(1), vec![(7, 60, 30)]);
@@ -19,14 +18,12 @@ fn standby(disk: &Disk) -> Subject {
     Subject::open(Some(disk))
 }
 
-/// Returns the revision and the epoch afterwards.
 fn step(subject: &mut Subject, command: StandbyCommand) -> (i64, Option<u64>) {
     let reply = subject.reply(&Command::Standby(command));
     let Ok(CommandResponse::Standby(epoch)) = reply.result else { panic!("{reply:?}") };
     (reply.revision, epoch)
 }
 
-/// One revision for each lease, which puts the same key under it.
 fn puts(first: i64, leases: &[i64]) -> StandbyCommand {
     let put =
         |lease: &i64| vec![KeyChange::Put { key: "k".into(), value: Bytes::new(), lease: *lease }];

@@ -1,5 +1,4 @@
-//! Which values stay in memory, and which reads wait for the disk. `against_model.rs` checks that
-//! no result depends on it.
+//! Eviction of values.
 
 use bytes::Bytes;
 use jangada_kv::{
@@ -135,7 +134,6 @@ fn a_slow_read_does_not_cache_a_value_that_was_replaced_meanwhile() {
         assert!(subject.machine.reader().read().is_evicted(key(0).as_bytes()));
         subject
     };
-    // A put replaces it, or the state of another member with the same revisions.
     let replacements: [&dyn Fn(&mut Subject); 2] = [
         &|subject| {
             subject.put(&key(0), &[2; 200]);
@@ -175,7 +173,6 @@ fn corruption_that_an_export_finds_is_a_fault_of_the_store() {
 fn a_corrupted_value_is_not_served() {
     let disk = Disk::default();
     let (_subject, reader) = filled(&disk);
-    // The scan leaves only the last rows in the engine's cache.
     reader.range_in_slices(&all()).1.expect("the disk is well");
     let at = evicted(&reader)[0];
     disk.corruption(&value(at));

@@ -1,4 +1,4 @@
-//! Watchers: random histories, and the rules one by one.
+//! Watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -142,7 +142,6 @@ fn a_watch_from_the_compact_revision_gets_all_events_of_its_transaction() {
         let Sent::Events(_, events) = &seen[0] else { panic!("they are events") };
         let deletions = events.iter().map(|event| event.is_delete).collect::<Vec<_>>();
         assert_eq!(deletions, [false, true], "the put is an event of that revision too");
-        // The next compaction removes both.
         subject.put("b", b"1");
         let before = subject.machine.reader().read().size_in_use();
         subject.compact(3);
@@ -170,7 +169,7 @@ fn previous_values_come_from_before_the_transaction() {
         let seen = sent(&mut stream);
         let Sent::Events(_, events) = &seen[0] else { panic!("they are events") };
         let replaced = events.iter().map(|event| event.previous.as_ref().map(|kv| kv.revision));
-        // As in etcd: the state of the previous revision, wherever the events come from.
+        // As in etcd, both come from the previous revision.
         assert_eq!(replaced.collect::<Vec<_>>(), [Some(2), Some(2)]);
     }
 }
@@ -188,11 +187,9 @@ fn a_compaction_cancels_idle_lagging_watchers_but_not_active_ones() {
         assert_eq!(revisions(&sent(&mut reader)), [subject.revision()]);
         subject.settle();
     }
-    // What the reader has read is still in memory for the other stream.
     subject.compact(50);
     subject.settle();
     assert_eq!(revisions(&sent(&mut sleeper)).len(), 100);
-    // No other stream reads, so nothing is in memory.
     drop(reader);
     for _ in 0..100 {
         subject.put("a", b"value");
@@ -231,7 +228,7 @@ fn memory_for_events_is_bounded_and_what_left_it_comes_from_the_engine() {
 fn another_thread_reads_the_engine_and_each_stream_gets_its_part() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
-    // Each revision is a part of its own, and they are more than streams share.
+    // More parts than the streams' shared cache holds.
     let value = vec![7; 256 << 10];
     for _ in 0..20 {
         subject.put("a", &value);
@@ -325,13 +322,11 @@ fn unrelated_changes_do_not_wake_a_watch_stream() {
         assert_eq!(count.get(), 0);
         let metrics = reader.watch_metrics();
         assert_eq!((metrics.watchers, metrics.slow_watchers, metrics.pending), (1, 0, 0));
-        // It does not wait for compacted revisions, because none of them concerned it.
         subject.put("b", b"1");
         assert_eq!(count.get(), 1);
         assert_eq!(revisions(&sent(&mut stream)), [52]);
         stream.arm(&waker);
         subject.put("a", b"1");
-        // A watcher that is added while the stream sleeps starts at its own revision.
         stream.create(of_b(45)).expect("it is new");
         assert_eq!(revisions(&sent(&mut stream)), [52]);
         stream.arm(&waker);
@@ -344,7 +339,6 @@ fn unrelated_changes_do_not_wake_a_watch_stream() {
         subject.delete("b");
         assert_eq!(count.get(), 2);
         assert_eq!(revisions(&sent(&mut stream)), [56, 56]);
-        // A change that is no longer watched wakes no stream.
         let id = stream.create(WatchRequest { start_revision: 0, ..all(0) }).expect("it is new");
         assert!(stream.cancel(id));
         assert_eq!(sent(&mut stream), []);
@@ -369,7 +363,6 @@ fn a_change_of_permissions_wakes_idle_streams_which_miss_nothing() {
             subject.apply(&Command::Auth(auth(line)));
         }
         assert_eq!((count.get(), reader.auth_version()), (0, 0), "authentication is disabled");
-        // What it slept through may be compacted by the time when it wakes.
         for _ in 0..50 {
             subject.put("a", b"1");
         }
@@ -476,7 +469,6 @@ fn five_puts_wake_an_idle_watch_stream_once() {
     assert_eq!(subject.machine.reader().watch_metrics().streams, 0);
 }
 
-/// Many watchers of many events need more work than one step may do.
 #[test]
 fn each_of_many_watchers_gets_every_event_once() {
     let mut subject = Subject::open(None);

@@ -1,5 +1,4 @@
-//! A leader's consensus module, with the inputs of one replicated batch. Their order and the
-//! flushes are those of `jangada::Member`.
+//! Drives a leader's consensus module in the same order as `jangada::Member`.
 
 use std::collections::VecDeque;
 
@@ -11,7 +10,6 @@ use jangada_raft::{
 
 const LEADER: NodeId = NodeId(1);
 
-/// A leader whose followers are simulated.
 pub(crate) struct Leader {
     raft: Raft,
     outputs: Vec<Output>,
@@ -22,7 +20,6 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// The elected leader of this many members. Its first entry is committed.
     pub(crate) fn elected(members: u64) -> Leader {
         let raft = Raft::new(InitialState {
             id: LEADER,
@@ -68,7 +65,6 @@ impl Leader {
         self.applied = self.raft.commit_index();
     }
 
-    /// All inputs that a batch of this many entries and bytes causes, until it is applied.
     pub(crate) fn replicate(&mut self, entries: u64, bytes: u64) {
         self.step(Input::Propose { entries, bytes });
         self.send(bytes);
@@ -84,7 +80,6 @@ impl Leader {
         self.applied = committed;
     }
 
-    /// A follower's response, in its own iteration.
     fn acknowledge(&mut self, follower: usize, last: LogId) {
         let outcome = AppendOutcome::Match(last.index);
         let term = self.raft.term();
@@ -93,7 +88,6 @@ impl Leader {
         self.send(0);
     }
 
-    /// The end of an iteration: sends what the credit allows, until there is nothing more.
     fn send(&mut self, bytes: u64) {
         loop {
             self.step(Input::Flush);
@@ -141,7 +135,6 @@ fn vote(message: Message) -> Option<Message> {
     }
 }
 
-/// Sends everything that the credit allows, whatever its size, and acknowledges it.
 fn whole(credit: &SendCredit) -> [Input; 2] {
     let (peer, last) = (credit.peer, credit.range.last);
     let outcome = AppendOutcome::Match(last);

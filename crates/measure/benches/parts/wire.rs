@@ -1,4 +1,4 @@
-//! A connection in memory, on which a client makes one call after the other.
+//! An in-memory connection with sequential calls.
 
 use std::io;
 use std::pin::Pin;
@@ -16,7 +16,6 @@ use jangada_server::proto::etcdserverpb::PutRequest;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The prefix of each gRPC message: a flag for compression, and its length.
 const PREFIX_BYTES: usize = 5;
 
 const LIMITS: Limits = Limits {
@@ -46,9 +45,8 @@ fn calls(count: u32, put: &PutRequest) -> Vec<u8> {
     sent
 }
 
-/// The first call adds its fields to the header table, and later calls refer to them by index.
 fn head(is_first: bool) -> Vec<u8> {
-    // The indexes of the names in the static table (RFC 7541, appendix A), or zero.
+    // Static table indexes (RFC 7541, appendix A), or zero.
     let fields = [
         (4, "", "/etcdserverpb.KV/Put"),
         (1, "", "127.0.0.1:2379"),
@@ -72,7 +70,6 @@ fn head(is_first: bool) -> Vec<u8> {
     block
 }
 
-/// Returns the given bytes and then the end. What is written is discarded.
 struct Socket(io::Cursor<Vec<u8>>);
 
 impl AsyncRead for Socket {
@@ -103,7 +100,6 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Each put is decoded and gets an empty response.
 pub(crate) fn serve(count: u32, put: &PutRequest) {
     let answer = async |_: Arc<Parts>, body: Incoming| -> ServerResponse<Full<Bytes>> {
         let body = body.collect().await.expect("it is there").to_bytes();
@@ -111,12 +107,10 @@ pub(crate) fn serve(count: u32, put: &PutRequest) {
         std::hint::black_box(decoded);
         ServerResponse::Call(Bytes::from_static(&[0; PREFIX_BYTES]))
     };
-    // The clock stands still. Otherwise the number of time slices, and with it the count of
-    // instructions, would depend on the speed of the machine.
+    // A running clock would make the instruction count depend on the host's speed.
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let socket = Socket(io::Cursor::new(calls(count, put)));
-    // More than all calls need.
     let budget = Budget::new(64 << 20, 64 << 20);
     let stop = std::future::pending();
     let serving = jangada_http2::serve(socket, &[], LIMITS, budget, stop, answer);

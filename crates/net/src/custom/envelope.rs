@@ -11,7 +11,7 @@ use crate::wire::{self, DecodeError, EncodeError, NEWEST_VERSION, OLDEST_VERSION
 
 pub(super) const HEADER_BYTES: usize = 68;
 
-/// The checksum comes first, and covers all that follows except a message, which has its own.
+/// Covers the rest of the envelope, except a message, which has its own checksum.
 const CRC_BYTES: usize = 4;
 
 const MESSAGE: u8 = 1;
@@ -21,16 +21,15 @@ const MARKER: u8 = 4;
 const REMOVED: u8 = 5;
 const WIPED: u8 = 6;
 
-/// What an envelope says about its place between two members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Route {
     pub(super) version: u16,
     pub(super) to: NodeId,
     /// The sender's random ID of its link to the receiver.
     pub(super) link_id: u64,
-    /// The receiver's ID of that link, as far as the sender knows it; else 0.
+    /// The receiver's link ID, or 0 if unknown.
     pub(super) to_link_id: u64,
-    /// The sequence number of a message within its class, or the number of a ping.
+    /// The sequence number within the class, or the ping number.
     pub(super) number: u64,
 }
 
@@ -52,7 +51,7 @@ pub(super) enum Body {
     Ping(Vec<String>),
     /// Repeats the number of a ping.
     Pong([Progress; 3]),
-    /// Repeats the last sequence number of a class, so that the loss of that message shows.
+    /// Repeats a class's last sequence number, to reveal a lost message.
     Marker(u8),
     Refusal(RefusalCode),
 }
@@ -61,7 +60,6 @@ pub(super) enum Body {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Progress {
     pub(super) last: u64,
-    /// How often a sequence number was skipped.
     pub(super) gaps: u64,
 }
 
@@ -98,7 +96,6 @@ pub(super) fn encode_message(
     Ok(out.freeze())
 }
 
-/// Encodes any body but a message.
 pub(super) fn encode(own: &Own, route: Route, body: &Body) -> Bytes {
     let (kind, class) = match body {
         Body::Ping(_) => (PING, 0),

@@ -1,8 +1,7 @@
-//! The state between this member and each peer, as a component without a clock.
+//! The state of the link to each peer, without a clock.
 //!
-//! Each side names its end of a link by a random ID, which a restart changes. A member learns the
-//! peer's ID only from a pong to a newer ping than any that was answered before. A delayed envelope
-//! of an earlier process therefore never replaces the ID of the present one.
+//! Each end of a link has a random ID, which a restart changes. Only a pong to a newer ping updates
+//! the peer's ID, so delayed envelopes cannot revert it.
 
 use std::collections::BTreeMap;
 
@@ -15,17 +14,15 @@ use crate::handshake::RefusalCode;
 use crate::wire::{NEWEST_VERSION, OLDEST_VERSION};
 use crate::{DownReason, Peer, PeerMessage, PeerStats, SendError, TransportEvent};
 
-/// Limits the peers that this member's log does not list yet. A lagging member must accept them,
-/// since one of them may lead (thesis §4.1). Few members are added while one lags.
+/// Guests are peers that the local log does not list yet. One of them may lead (thesis §4.1).
 const GUESTS_MAX: usize = 16;
 
-/// The classes whose senders act on a loss. Control messages are repeated anyway.
+/// Control messages are repeated anyway, so their loss is not tracked.
 const WATCHED: [ConnectionClass; 2] = [Entries, Snapshots];
 
 pub(super) struct Links {
     own: Own,
     addresses: Vec<String>,
-    /// A peer is down after this many pings without a pong.
     unanswered_max: u64,
     transport: Box<dyn PeerTransport>,
     links: BTreeMap<NodeId, Link>,
@@ -46,7 +43,7 @@ struct Link {
     ping_last: u64,
     pong_last: u64,
     unanswered: u64,
-    /// By class: the last sequence number sent, what the peer has reported, and what has arrived.
+    /// The three arrays are indexed by class.
     sent: [u64; 3],
     reported: [Progress; 3],
     received: [Progress; 3],
@@ -76,7 +73,6 @@ impl Link {
         Route { version, to, link_id: self.id, to_link_id: self.peer_id, number }
     }
 
-    /// A full queue loses the ping, and the next tick sends another.
     fn ping(&mut self, own: &Own, addresses: &[String], transport: &mut dyn PeerTransport) {
         self.ping_last += 1;
         // The peer may have been restarted with an older program.
@@ -168,7 +164,6 @@ impl Links {
         Ok(())
     }
 
-    /// One ping interval has passed.
     pub(super) fn tick(&mut self) {
         self.links.retain(|id, link| {
             if self.unanswered_max <= link.unanswered {
@@ -197,7 +192,7 @@ impl Links {
             Arrival::Envelope { envelope, bytes } => (envelope, bytes),
             Arrival::Unreachable(peer) => {
                 let Some(link) = self.links.get_mut(&peer) else { return };
-                // A pong that was on its way must not revoke this.
+                // A pong in flight must not undo this.
                 link.pong_last = link.ping_last;
                 let reason = DownReason::Unreachable(std::io::ErrorKind::NotConnected);
                 return link.down(reason, &mut self.events);

@@ -1,8 +1,7 @@
 //! Tells a restart of a peer from a second copy of its data directory.
 //!
-//! A member counts the starts on its data directory, and sends the count in each handshake. Each
-//! start adds one. A different process of the same member with the same or a lower count is
-//! therefore a fork: its directory was cloned, or restored from an older image.
+//! Each handshake carries the number of starts on the data directory. Another process with the same
+//! or a lower count is a fork: a clone or an older image.
 //!
 //! ```text
 //!   starts       5 -> 6 -> 7        a peer has met 7
@@ -10,22 +9,18 @@
 //!   clone of 6   6 -> 7'            7' <= 7 and another process: rejected
 //! ```
 //!
-//! The clone of a directory *in use* continues the count of the running process, like a restart.
-//! The peer notices when the running process, to which it was connected, dials again:
+//! The clone of a directory *in use* looks like a restart, until the original process dials again:
 //!
 //! ```text
 //!   clone of 7   7 -> 8'            looks like a restart; its connections replace those of 7
 //!   7 dials again                   both run: 8' is the clone, and is rejected from now on
 //! ```
 //!
-//! A peer forgets this when its own process ends. A fork that all peers have forgotten, or that
-//! none has met, is not detected here.
+//! The history is kept only in memory, so a fork can go undetected.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-/// The most remembered clones of one member. A forgotten one is detected again, by its count or as
-/// before.
 const CLONES_MAX: usize = 8;
 
 /// One start of a member, as reported in its handshakes.
@@ -40,13 +35,10 @@ pub struct Boot {
 /// The known starts of one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct BootHistory {
-    /// The incarnation to which the starts belong.
     incarnation: u64,
-    /// The newest start.
     current: Option<Seen>,
-    /// The start before it, if that process was still connected when the newest one arrived.
+    /// The previous start, if it was still connected when the newest arrived.
     former: Option<Seen>,
-    /// Boot IDs of detected clones.
     clones: VecDeque<u64>,
 }
 
@@ -57,7 +49,7 @@ struct Seen {
 }
 
 impl BootHistory {
-    /// If this start is a fork, the address of the process from which it was copied.
+    /// If this start is a fork, the address of the original process.
     #[must_use]
     pub fn fork_of(&self, incarnation: u64, boot: Boot) -> Option<SocketAddr> {
         let current = self.current.filter(|_| self.incarnation == incarnation)?;
@@ -68,11 +60,10 @@ impl BootHistory {
         is_fork.then_some(current.address)
     }
 
-    /// Records a process that has dialled this member and was accepted. `is_connected` says whether
-    /// the newest known process had a connection until now.
+    /// Records an accepted dialer. `is_connected` says whether the newest known process was still
+    /// connected.
     ///
-    /// Returns the boot ID of the process that this reveals as a clone, if any. Its connections
-    /// must be closed.
+    /// Returns the boot ID of a revealed clone, whose connections must be closed.
     pub fn dialled(
         &mut self,
         incarnation: u64,
@@ -115,7 +106,6 @@ mod tests {
         SocketAddr::from(([10, 0, 0, u8::try_from(boot_id).expect("a small number")], 2380))
     }
 
-    /// The peer dials, unless it is a fork. Otherwise returns the address of the original process.
     fn dials(history: &mut BootHistory, boot: Boot, is_connected: bool) -> Result<(), SocketAddr> {
         if let Some(other) = history.fork_of(DIRECTORY, boot) {
             return Err(other);
@@ -127,8 +117,6 @@ mod tests {
     #[test]
     fn restarts_are_welcome() {
         let mut history = BootHistory::default();
-        // The third process arrives while connections of the second are still open, as after a
-        // power failure. Some starts are missed, and an older program does not count.
         let boots = [(1, 1, false), (2, 2, false), (3, 3, true), (9, 4, false), (0, 5, true)];
         for (count, boot_id, is_connected) in boots {
             assert_eq!(dials(&mut history, boot(count, boot_id), is_connected), Ok(()));

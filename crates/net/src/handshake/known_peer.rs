@@ -1,5 +1,4 @@
-//! What a member knows about one peer from their handshakes: whether it still has its original data
-//! directory, and whether its process is a copy. The transport and the simulator both use this.
+//! Tracks whether a peer still has its original data directory, and whether its process is a copy.
 
 use std::net::SocketAddr;
 
@@ -10,14 +9,12 @@ use super::{BootHistory, Hello, Known, PeerIdentity, Refusal};
 /// The results of the handshakes with one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KnownPeer {
-    /// The first known incarnation.
     incarnation: Option<u64>,
-    /// Its starts, to tell a restart from a copy.
     boots: BootHistory,
 }
 
 impl KnownPeer {
-    /// A peer that this process has not met yet. The member's log may know the peer's incarnation.
+    /// A peer not met yet, with its incarnation if the log has it.
     #[must_use]
     pub fn expected(incarnation: Option<u64>) -> KnownPeer {
         KnownPeer { incarnation, boots: BootHistory::default() }
@@ -44,10 +41,10 @@ impl KnownPeer {
         }
     }
 
-    /// Records that the peer has accepted the member `own`, which dialled it `at` this address.
+    /// Records that the peer at `at` has accepted the member `own`.
     ///
     /// # Errors
-    /// The peer is a copy, or another incarnation of it was met in the meantime.
+    /// The peer is a copy, or its incarnation has changed.
     pub fn answered(
         &mut self,
         peer_identity: &PeerIdentity,
@@ -63,14 +60,13 @@ impl KnownPeer {
         }
     }
 
-    /// Records that the peer has dialled the member `own` from this address, and was accepted.
-    /// `is_connected` says whether the newest known process had a connection until now.
+    /// Records that `own` has accepted the peer. `is_connected` says whether the newest known
+    /// process was still connected.
     ///
-    /// Returns the boot ID of the process that this reveals as a clone, if any. Its connections
-    /// must be closed.
+    /// Returns the boot ID of a revealed clone, whose connections must be closed.
     ///
     /// # Errors
-    /// Another incarnation of the peer was met in the meantime.
+    /// The peer's incarnation has changed.
     pub fn dialled(
         &mut self,
         peer_identity: &PeerIdentity,

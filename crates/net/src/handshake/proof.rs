@@ -1,7 +1,7 @@
 //! Proofs of identity, which also work in plain text.
 //!
-//! Each incarnation of a member has a key pair (Ed25519). Both sides of a new connection sign the
-//! dialer's hello, together with a random number from the other side:
+//! Each incarnation has an Ed25519 key pair. Both sides sign the hello and the other side's random
+//! number:
 //!
 //! ```text
 //! dialer                                          acceptor
@@ -11,11 +11,8 @@
 //!                                     <---------  reply
 //! ```
 //!
-//! A signature covers both random numbers and the hello, with the cluster, both members, the
-//! connection class and the dialer's process. It is therefore useless on any other connection, and
-//! in the other direction. It does not protect what follows on the connection: that needs TLS.
-//!
-//! [`Known`](super::Known) says to which member a key belongs.
+//! A signature is useless on any other connection, and in the other direction. It does not protect
+//! what follows on the connection: that needs TLS.
 
 use std::fmt;
 
@@ -34,14 +31,14 @@ const KEY_BYTES: usize = 32;
 
 const SIGNATURE_BYTES: usize = 64;
 
-/// The bytes of a record in addition to its fields: magic, length, checksum.
+/// Magic, length, checksum.
 const FRAME_BYTES: usize = 14;
 
 const CHALLENGE_BYTES: usize = FRAME_BYTES + 2 * KEY_BYTES + SIGNATURE_BYTES;
 
 const PROOF_BYTES: usize = FRAME_BYTES + SIGNATURE_BYTES;
 
-/// The prefix of every signed statement, so that signatures for other purposes are not accepted.
+/// Keeps signatures for other purposes from being accepted.
 const PURPOSE: &[u8] = b"jangada handshake between members 1\0";
 
 /// The public key of a member.
@@ -64,7 +61,6 @@ impl std::str::FromStr for PublicKey {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<PublicKey, Self::Err> {
-        // An empty string is not a valid number.
         let digits = if text.len() == 2 * KEY_BYTES && text.is_ascii() { text } else { "" };
         let mut key = [0; KEY_BYTES];
         for (at, byte) in key.iter_mut().enumerate() {
@@ -122,7 +118,6 @@ impl PeerKey {
         Offer { key: self.public, number: random() }
     }
 
-    /// The acceptor's response to a hello, given as its bytes.
     pub(crate) fn challenge(&self, hello: &[u8]) -> Challenge {
         let (key, number) = (self.public, random());
         let signature = self.sign(&statement(Side::Acceptor, hello, key, number));
@@ -168,7 +163,6 @@ impl Offer {
     }
 }
 
-/// The acceptor's key and proof, and a random number for the dialer to sign.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Challenge {
     pub(crate) key: PublicKey,
@@ -177,7 +171,6 @@ pub(crate) struct Challenge {
 }
 
 impl Challenge {
-    /// Whether the received bytes start like a challenge, and not like a reply.
     pub(crate) fn is_begun(bytes: &[u8]) -> bool {
         bytes.starts_with(&CHALLENGE_MAGIC)
     }
@@ -190,7 +183,6 @@ impl Challenge {
         finish(out)
     }
 
-    /// `None` when more bytes are needed.
     pub(crate) fn decode(bytes: &mut BytesMut) -> Result<Option<Challenge>, RecordError> {
         let Some(mut fields) = split_record_of(CHALLENGE_MAGIC, bytes, CHALLENGE_BYTES)? else {
             return Ok(None);
@@ -204,7 +196,7 @@ impl Challenge {
         is_signed(self.key, &statement, &self.signature)
     }
 
-    /// Consumes the proof and returns whether it proves `key`; `None` when more bytes are needed.
+    /// Whether the proof is valid for `key`; `None` when more bytes are needed.
     pub(crate) fn is_met(
         &self,
         hello: &[u8],
@@ -226,7 +218,6 @@ enum Side {
     Acceptor = 2,
 }
 
-/// The signed bytes: the acceptor's key and number, and the whole hello.
 fn statement(side: Side, hello: &[u8], key: PublicKey, number: [u8; KEY_BYTES]) -> Vec<u8> {
     [PURPOSE, &[side as u8], &key.0, &number, hello].concat()
 }
@@ -241,7 +232,6 @@ fn random() -> [u8; KEY_BYTES] {
     number
 }
 
-/// Takes the next bytes of a record whose length was checked.
 fn take<const COUNT: usize>(fields: &mut impl Buf) -> [u8; COUNT] {
     let mut bytes = [0; COUNT];
     fields.copy_to_slice(&mut bytes);

@@ -1,40 +1,38 @@
-//! The encoding of the two records of a handshake.
+//! The encoding of hello and reply.
 //!
-//! Both start with the magic bytes and their own length, and end with a checksum of everything
-//! before it. Later versions may insert new fields before the checksum, which are skipped.
+//! Both start with the magic bytes and a length, and end with a checksum. Unknown fields before the
+//! checksum are skipped.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use jangada_raft::NodeId;
 
 use super::proof::Offer;
 
-/// The first bytes on every connection, in both directions. The line feed makes the server of a
-/// text protocol respond at once, instead of waiting for more.
+/// The first bytes in both directions. The line feed makes the server of a text protocol respond at
+/// once.
 pub const MAGIC: [u8; 8] = *b"jangada\n";
 
-/// The size of this version's hello in bytes.
+/// The size of the shortest hello in bytes.
 pub const HELLO_BYTES: usize = 76;
 
-/// The size of the shortest reply in bytes: without a reason and without the boot count.
+/// The size of the shortest reply in bytes.
 pub const REPLY_BYTES: usize = 60;
 
-/// The largest accepted record. It has room for fields of later versions, but limits the memory
-/// that an unknown client can occupy.
+/// The largest accepted record. Limits the memory that an unknown client can occupy.
 pub const RECORD_BYTES_MAX: usize = 1024;
 
 /// The longest reason of a rejection in bytes.
 pub const SENTENCE_BYTES_MAX: usize = 512;
 
-/// The most bytes of addresses in a hello, including their lengths. Addresses that do not fit into
-/// the record are omitted.
+/// The most bytes of addresses in a hello. Further addresses are omitted.
 pub const HELLO_ADDRESSES_BYTES_MAX: usize = 768;
 
 /// The dialer's first record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// The oldest version that the dialer supports.
+    /// The dialer's oldest version.
     pub oldest: u16,
-    /// The newest version that the dialer supports.
+    /// The dialer's newest version.
     pub newest: u16,
     /// The number of the connection class.
     pub lane: u8,
@@ -44,17 +42,17 @@ pub struct Hello {
     pub from: NodeId,
     /// The member that the dialer wants to reach.
     pub to: NodeId,
-    /// The incarnation of the dialer's data directory.
+    /// The dialer's incarnation.
     pub incarnation: u64,
-    /// The boot ID of the dialer's process.
+    /// The dialer's boot ID.
     pub boot_id: u64,
-    /// The expected incarnation of that member, if the dialer has met it before.
+    /// The expected incarnation of `to`, if known.
     pub to_incarnation: Option<u64>,
-    /// The highest feature level that the dialer's program supports; 0 if unknown.
+    /// The dialer's highest feature level; 0 if unknown.
     pub level: u16,
-    /// The number of starts on the dialer's data directory; 0 if unknown.
+    /// The dialer's boot count; 0 if unknown.
     pub boots: u32,
-    /// The dialer's addresses, so that an acceptor that does not know it can dial back.
+    /// Where an acceptor can dial back.
     pub addresses: Vec<String>,
     /// See [`Advertised::replaces`].
     pub replaces: u32,
@@ -98,24 +96,23 @@ pub struct Reply {
     pub code: u8,
     /// The negotiated version; 0 in a rejection.
     pub version: u16,
-    /// The oldest version that the acceptor supports.
+    /// The acceptor's oldest version.
     pub oldest: u16,
-    /// The newest version that the acceptor supports.
+    /// The acceptor's newest version.
     pub newest: u16,
     /// The acceptor's cluster ID.
     pub cluster: u64,
     /// The acceptor's member ID.
     pub member: NodeId,
-    /// The incarnation of the acceptor's data directory.
+    /// The acceptor's incarnation.
     pub incarnation: u64,
-    /// The boot ID of the acceptor's process.
+    /// The acceptor's boot ID.
     pub boot_id: u64,
-    /// The highest feature level that the acceptor's program supports; 0 if unknown.
+    /// The acceptor's highest feature level; 0 if unknown.
     pub level: u16,
-    /// The number of starts on the acceptor's data directory; 0 if unknown.
+    /// The acceptor's boot count; 0 if unknown.
     pub boots: u32,
-    /// The reason for a rejection; empty in a welcome. After decoding, it has no control
-    /// characters.
+    /// The reason for a rejection. Decoding replaces control characters.
     pub sentence: String,
 }
 
@@ -185,7 +182,7 @@ impl Hello {
     /// Splits a hello off the received bytes; `None` when more bytes are needed.
     ///
     /// # Errors
-    /// What is wrong with the bytes, as soon as this is known.
+    /// The bytes are not a hello.
     pub fn decode(bytes: &mut BytesMut) -> Result<Option<Hello>, RecordError> {
         let Some(mut fields) = split_record(bytes, HELLO_BYTES)? else {
             return Ok(None);
@@ -224,7 +221,6 @@ impl Hello {
     }
 }
 
-/// Encodes addresses, each after its length; as many as there is room for.
 pub(crate) fn put_addresses(addresses: &[String]) -> BytesMut {
     let mut out = BytesMut::new();
     for address in addresses {
@@ -237,8 +233,7 @@ pub(crate) fn put_addresses(addresses: &[String]) -> BytesMut {
     out
 }
 
-/// `None` if the bytes are invalid. Addresses appear in logs, so they must not contain control
-/// characters.
+/// Addresses appear in logs, so control characters are invalid.
 pub(crate) fn addresses_in(mut bytes: &[u8]) -> Option<Vec<String>> {
     if HELLO_ADDRESSES_BYTES_MAX < bytes.len() {
         return None;
@@ -283,7 +278,7 @@ impl Reply {
     /// Splits a reply off the received bytes; `None` when more bytes are needed.
     ///
     /// # Errors
-    /// What is wrong with the bytes, as soon as this is known.
+    /// The bytes are not a reply.
     pub fn decode(bytes: &mut BytesMut) -> Result<Option<Reply>, RecordError> {
         let Some(mut fields) = split_record(bytes, REPLY_BYTES)? else {
             return Ok(None);
@@ -302,7 +297,7 @@ impl Reply {
             return Err(RecordError::Sentence);
         }
         let sentence = clean(&fields[..length]);
-        // In programs that do not count their starts, the record ends here.
+        // Older programs omit the boot count.
         let boots = fields[length..].first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
         Ok(Some(Reply {
             code,
@@ -320,7 +315,6 @@ impl Reply {
     }
 }
 
-/// Starts a record with the magic bytes and room for the length, which [`finish`] fills in.
 fn start(capacity: usize) -> BytesMut {
     start_with(MAGIC, capacity)
 }
@@ -373,7 +367,6 @@ pub(crate) fn split_record_of(
     Ok(Some(record))
 }
 
-/// At most [`SENTENCE_BYTES_MAX`] bytes of a text, truncated between characters.
 fn cut(sentence: &str) -> &str {
     let end = (0..=sentence.len().min(SENTENCE_BYTES_MAX))
         .rev()

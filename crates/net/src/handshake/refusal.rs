@@ -1,5 +1,4 @@
-//! Why a connection is rejected. The reason names both members, so that it makes sense in either
-//! log.
+//! Rejections. Each reason names both members, so that it makes sense in either log.
 
 use std::net::SocketAddr;
 
@@ -15,9 +14,9 @@ use crate::wire::DecodeError;
 pub enum RefusalCode {
     /// The members belong to different clusters.
     Cluster = 1,
-    /// The acceptor is not the member that the dialer wants to reach.
+    /// The dialer wanted another member.
     WrongMember = 2,
-    /// The dialer is not a member of the cluster, as far as the acceptor knows.
+    /// The acceptor does not know the dialer.
     UnknownMember = 3,
     /// The dialer claims the acceptor's own member ID.
     OwnId = 4,
@@ -27,21 +26,21 @@ pub enum RefusalCode {
     Version = 6,
     /// The acceptor does not know the connection class.
     ConnectionClass = 7,
-    /// The received bytes are no valid handshake or message, so the connection is closed.
+    /// A handshake or message is invalid.
     Malformed = 8,
     /// The dialer was removed from the cluster.
     Removed = 9,
     /// The acceptor knows the dialer with another data directory.
     Wiped = 10,
-    /// The connection could not be secured. Each side detects this itself; the code is never sent.
+    /// The connection could not be secured. This code is never sent.
     Insecure = 11,
     /// The dialer uses a clone or an older image of the member's data directory.
     ClonedDirectory = 12,
     /// The acceptor is about to exit, for the given reason.
     Ending = 13,
-    /// One side has not proven the key of the member that it claims to be.
+    /// One side has not proven its key.
     Unproven = 14,
-    /// A code that this version does not know. The reason explains it.
+    /// An unknown code.
     Other = 255,
 }
 
@@ -63,7 +62,6 @@ impl std::fmt::Display for Refusal {
 impl std::error::Error for Refusal {}
 
 impl RefusalCode {
-    /// Whether the rejected member can never take part in the cluster again.
     pub(crate) fn is_final(self) -> bool {
         matches!(self, RefusalCode::Removed | RefusalCode::Wiped | RefusalCode::ClonedDirectory)
     }
@@ -179,7 +177,6 @@ impl Refusal {
         }
     }
 
-    /// Like [`Refusal::incarnation`], for the member that has changed.
     pub(super) fn wiped(dialer: NodeId, acceptor: &Identity) -> Refusal {
         Refusal { code: RefusalCode::Wiped, ..Refusal::incarnation(dialer, acceptor.member) }
     }
@@ -196,8 +193,7 @@ impl Refusal {
         }
     }
 
-    /// `here` is the fork's address, `other` the address at which `witness` met the original
-    /// process.
+    /// `here` is the fork's address, and `other` the original's.
     pub(crate) fn fork(
         member: NodeId,
         here: SocketAddr,

@@ -1,4 +1,4 @@
-//! The accepting side: checks incoming connections, and reads their messages.
+//! The accepting side.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -17,11 +17,10 @@ use crate::handshake::{Advertised, PeerIdentity, Refusal, RefusalCode};
 use crate::session::{HandshakeOutcome, Incoming};
 use crate::wire::DecodeError;
 
-/// How long the listener waits after an error, which is usually a lack of file descriptors.
+/// The pause after an error, usually a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a rejected connection is still read. Closing it earlier could reset it before the
-/// reason has arrived.
+/// Closing a rejected connection earlier could reset it before the reason arrives.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn listen(shared: Rc<Shared>, listener: TcpListener, secured: bool) {
@@ -74,7 +73,6 @@ fn insecure(shared: &Shared, address: SocketAddr, why: &str) {
     shared.refused(None, By::Us, &refusal, || refusal.sentence.clone());
 }
 
-/// Serves one incoming connection, from its hello to its end.
 async fn serve(shared: Rc<Shared>, mut stream: impl Duplex, address: SocketAddr, number: u64) {
     let mut session = Incoming::accept(shared.identity, shared.group);
     if let Some(key) = &shared.key {
@@ -86,7 +84,7 @@ async fn serve(shared: Rc<Shared>, mut stream: impl Duplex, address: SocketAddr,
         Ok(Some(peer_identity)) => peer_identity,
         Ok(None) | Err(_) => return shared.turned_away(number),
     };
-    // New connections may displace those that wait here, like those without a handshake.
+    // New connections may displace those that wait here.
     if let Err(refusal) = shared.until_met(&peer_identity).await {
         shared.refused(Some(peer_identity.member), By::Us, &refusal, || {
             format!("refused a connection from {address}: {refusal}")
@@ -103,12 +101,10 @@ async fn serve(shared: Rc<Shared>, mut stream: impl Duplex, address: SocketAddr,
     let refusal = read(&shared, &mut stream, &mut session, peer_identity).await;
     shared.ended(peer_identity, address, number, refusal.as_ref().map(|(refusal, _)| refusal));
     if let Some((_, reply)) = refusal {
-        // The connection ends in any case, so an error does not matter.
         let _ = timeout(FAREWELL_TIMEOUT, say_farewell(&mut stream, &reply)).await;
     }
 }
 
-/// `None` when the connection must be closed.
 async fn shake_hands(
     shared: &Rc<Shared>,
     stream: &mut impl Duplex,
@@ -144,7 +140,6 @@ async fn shake_hands(
     match checked {
         HandshakeOutcome::Challenge { .. } => unreachable!("a challenge was answered above"),
         HandshakeOutcome::MemberListRequest { addresses } => {
-            // A member that does not know its cluster yet has nothing to send.
             let roster = shared.member_list_for(&addresses)?.encode();
             let _ = timeout(FAREWELL_TIMEOUT, say_farewell(stream, &roster)).await;
             None
@@ -154,8 +149,8 @@ async fn shake_hands(
             None
         }
         HandshakeOutcome::Welcome { peer_identity, advertised, reply } => {
-            // A dialer may have given up while its hello was in the listener's queue. It must not
-            // displace its own later connection.
+            // A dialer may have given up in the listener's queue. It must not displace its own
+            // later connection.
             if socket::is_closed_by_peer(&*stream) {
                 return None;
             }
@@ -172,7 +167,6 @@ async fn shake_hands(
             shared.refused(peer, By::Us, &refusal, || {
                 format!("refused a connection from {address}: {refusal}")
             });
-            // If the reply does not arrive, the dialer notices the end of the connection.
             let _ = send(stream, &reply).await;
             None
         }

@@ -1,5 +1,4 @@
-//! The dialling side: one task per peer and connection class dials the connection, watches it, and
-//! redials it.
+//! The dialling side: one task per peer and connection class.
 
 use std::future::{Future, poll_fn};
 use std::io::ErrorKind;
@@ -31,9 +30,7 @@ pub(super) enum Failure {
     Refused { address: String, refusal: Refusal },
 }
 
-/// No address of a peer completed a handshake.
 struct Unmet {
-    /// A final rejection, or else the result of the last attempt.
     failure: Failure,
     tried: Vec<(String, DownReason)>,
 }
@@ -53,8 +50,6 @@ pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: Con
         let pause = backoff.pause(fastrand::f64());
         let attempt = async {
             if !pause.is_zero() {
-                // The next attempt follows in either case: after the pause, or after a sign of life
-                // from the peer.
                 let _ = timeout(pause, poke.notified()).await;
             }
             connect(&shared, peer, class).await
@@ -85,8 +80,6 @@ pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: Con
     }
 }
 
-/// Redials a broken control connection. The peer counts as down if this fails or takes too long. A
-/// slow attempt continues.
 async fn confirm_down(
     shared: &Shared,
     peer: NodeId,
@@ -106,7 +99,6 @@ async fn confirm_down(
     }
 }
 
-/// Tries each of the peer's addresses in turn, until one completes a handshake.
 async fn connect(
     shared: &Shared,
     peer: NodeId,
@@ -127,7 +119,7 @@ async fn connect(
         };
         shared.dialled_at(peer, &address, Err(failure.is_misdirected()));
         unmet.tried.push((address, failure.reason()));
-        // Silence at an outdated address must not hide what the peer has said at its present one.
+        // Silence at an outdated address must not hide a final rejection.
         if !matches!(&unmet.failure, Failure::Refused { refusal, .. } if refusal.code.is_final()) {
             unmet.failure = failure;
         }
@@ -142,7 +134,7 @@ pub(super) async fn open(shared: &Shared, address: &str) -> Result<Link, Failure
         (Some(security), true) => Some(security.dial(host_of(address)).map_err(insecure)?),
         (None, true) => return Err(insecure(not_secured(address))),
     };
-    // It ends just before the whole attempt would, so that the report names the cause.
+    // Expires before the whole attempt, so that the report names the cause.
     let found = timeout(shared.limits.handshake_timeout * 9 / 10, lookup_host(host_port(address)));
     let sockets = found.await.ok().and_then(Result::ok).ok_or(Failure::Unresolved)?;
     let connect = async |target| {
@@ -213,7 +205,6 @@ async fn shake_hands(
     }
 }
 
-/// Makes the connection available for sending, and watches it until it breaks.
 async fn keep_open(shared: &Shared, connected: Connected) {
     let Connected { peer_identity, link, session } = connected;
     match shared.opened(peer_identity, Rc::clone(&link), session) {
@@ -231,8 +222,7 @@ async fn keep_open(shared: &Shared, connected: Connected) {
     }
 }
 
-/// Writes bytes that senders could not, and notices at once when the connection ends. The other
-/// side sends nothing on it, except for the reason why it closes it.
+/// Writes what senders could not. The acceptor sends nothing but its reason for closing.
 async fn watch(
     shared: &Shared,
     peer_identity: PeerIdentity,

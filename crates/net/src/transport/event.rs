@@ -1,4 +1,4 @@
-//! The events that the transport reports to its owner.
+//! Events, errors and metrics.
 
 use jangada_raft::NodeId;
 
@@ -6,70 +6,67 @@ use crate::handshake::{Advertised, RefusalCode};
 use crate::wire::EncodeError;
 use crate::{ConnectionClass, PeerMessage};
 
-/// An event that the transport reports to its owner.
+/// An event of the transport.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TransportEvent {
-    /// A message arrived. Messages of one connection class keep their order.
+    /// A message arrived, in order within its connection class.
     Received {
-        /// The member that sent it.
+        /// The sender.
         from: NodeId,
-        /// What it sent.
+        /// The message.
         message: PeerMessage,
     },
-    /// This member's own control connection to the peer is open. Revokes [`TransportEvent::Down`].
+    /// The outgoing control connection is open.
     Up {
         /// The peer.
         peer: NodeId,
-        /// The incarnation of the peer's data directory.
+        /// Its incarnation.
         incarnation: u64,
-        /// The highest feature level that the peer's program supports; 0 if unknown.
+        /// Its highest feature level; 0 if unknown.
         level: u16,
     },
-    /// A peer does not accept this member as one. The code is [`RefusalCode::Removed`],
-    /// [`RefusalCode::Wiped`] or [`RefusalCode::ClonedDirectory`].
+    /// A peer rejects this member with [`RefusalCode::Removed`], [`RefusalCode::Wiped`] or
+    /// [`RefusalCode::ClonedDirectory`].
     Rejected {
         /// The peer.
         by: NodeId,
         /// The reason.
         code: RefusalCode,
     },
-    /// The peer is probably gone: the control connection to it broke, and an immediate reconnect
-    /// completed no handshake. A hint, never proof.
+    /// The control connection broke, and an immediate reconnect failed. A hint, never proof.
     Down {
         /// The peer.
         peer: NodeId,
-        /// The result of the reconnect.
+        /// The cause.
         reason: DownReason,
     },
-    /// A connection to the peer is open, so messages of its class can be sent.
+    /// An outgoing connection is open.
     ConnectionUp {
         /// The peer.
         peer: NodeId,
-        /// The class of the connection.
+        /// The connection's class.
         class: ConnectionClass,
     },
-    /// A connection to the peer broke. Messages sent on it may be lost.
+    /// An outgoing connection broke, and may have lost messages.
     ConnectionLost {
         /// The peer.
         peer: NodeId,
-        /// The class of the connection.
+        /// The connection's class.
         class: ConnectionClass,
     },
-    /// The peer's advertised addresses replace the configured ones ([`Peer`](super::Peer)), and it
-    /// has responded there with the expected incarnation. Reported once, until it advertises
-    /// others.
+    /// The peer has responded at its advertised addresses, which replace the configured ones.
+    /// Reported once per move.
     Moved {
         /// The peer.
         peer: NodeId,
-        /// The peer's new addresses.
+        /// Its new addresses.
         advertised: Advertised,
     },
-    /// This member or the other side rejected a connection, or a peer has been unreachable for a
-    /// while. Meant for the log; repetitions are reported only after a while.
+    /// Either side rejected a connection, or a peer stays unreachable. Rate-limited, for the log.
     Refused {
-        /// The peer, if the other side is one.
+        /// The other side, if it is a peer.
         peer: Option<NodeId>,
-        /// Whether this member dialled, and the peer rejected the connection or did not respond.
+        /// Whether this member dialled.
         is_outgoing: bool,
         /// The problem and its remedy.
         sentence: String,
@@ -80,17 +77,17 @@ pub enum TransportEvent {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DownReason {
-    /// The reconnect failed, because no process listens there.
+    /// Connecting failed.
     Unreachable(std::io::ErrorKind),
     /// The host name has no address.
     Unresolved,
-    /// The connection was closed before the handshake.
+    /// The connection closed before the handshake.
     Closed,
     /// The handshake was rejected.
     Refused,
-    /// No handshake was completed in time.
+    /// The handshake timed out.
     Silent,
-    /// The handshake was completed by a restarted process of the peer.
+    /// The peer has restarted.
     Restarted,
 }
 
@@ -112,9 +109,9 @@ impl std::fmt::Display for DownReason {
 pub enum SendError {
     /// No peer has this member ID.
     UnknownPeer,
-    /// The connection of the message's class is not open.
+    /// The message's connection is not open.
     NotConnected,
-    /// The send queue of the message's class is full.
+    /// The send queue is full.
     Full,
     /// The message is invalid or too large.
     Message(EncodeError),
@@ -142,31 +139,31 @@ impl std::error::Error for SendError {
     }
 }
 
-/// The metrics of one peer since the start of the transport.
+/// The metrics of one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PeerStats {
     /// The peer.
     pub peer: NodeId,
-    /// Whether the control connection to the peer is open, or is being reopened before the peer
-    /// counts as down.
+    /// Whether the control connection is open, or has broken but the peer does not count as down
+    /// yet.
     pub up: bool,
-    /// The number of open connections to the peer.
+    /// Open outgoing connections.
     pub connections_open: usize,
-    /// The number of open connections from the peer.
+    /// Open incoming connections.
     pub incoming_open: usize,
     /// Messages queued for sending.
     pub sent_messages: u64,
-    /// Bytes written to sockets, messages only.
+    /// Message bytes written.
     pub sent_bytes: u64,
     /// Messages delivered.
     pub received_messages: u64,
-    /// Bytes of the delivered messages.
+    /// Message bytes delivered.
     pub received_bytes: u64,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
-    /// Messages not queued, because the connection was not open or its queue was full.
+    /// Messages dropped for a closed connection or a full queue.
     pub send_failures: u64,
-    /// Incoming connections that ended because of an invalid message.
+    /// Connections ended by an invalid message.
     pub receive_failures: u64,
     /// Connections that broke.
     pub connections_lost: u64,
@@ -174,7 +171,6 @@ pub struct PeerStats {
     pub dial_failures: u64,
     /// Rejected handshakes, on either side.
     pub refusals: u64,
-    /// The report about the last copy of the peer that this member has recognised: a clone, or an
-    /// older image. It names both addresses.
+    /// The report about the last clone or older image of the peer.
     pub copy_seen: Option<String>,
 }

@@ -1,6 +1,4 @@
 //! A dialled connection, in plain text or with TLS.
-//!
-//! At most one buffer of secured bytes waits here for the socket ([`Link::is_pending`]).
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -16,7 +14,6 @@ pub(super) struct Link {
     secured: Option<RefCell<Box<dyn Secured>>>,
 }
 
-/// The socket, for non-blocking reads and writes.
 struct Raw<'a>(&'a TcpStream);
 
 impl Link {
@@ -45,7 +42,6 @@ impl Link {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => {
-                    // Sends the other side a TLS alert with the reason, if its socket accepts it.
                     let _ = secured.write_secured(&mut Raw(&stream));
                     return Err(error);
                 }
@@ -53,12 +49,10 @@ impl Link {
         }
     }
 
-    /// `None` if the connection is broken.
     pub(super) fn peer_address(&self) -> Option<SocketAddr> {
         self.stream.peer_addr().ok()
     }
 
-    /// Whether accepted bytes are still missing in the socket.
     pub(super) fn is_pending(&self) -> bool {
         self.secured.as_ref().is_some_and(|secured| secured.borrow().wants_write())
     }

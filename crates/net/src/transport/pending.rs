@@ -1,15 +1,12 @@
-//! Incoming connections without a completed handshake. Their number is limited, and a new one may
-//! displace another.
+//! Limits incoming connections without a completed handshake.
 //!
 //! Invariants:
-//! 1. A connection from an unknown address never displaces one from an address of a known peer.
-//! 2. Among unknown addresses, and among those of peers, the one with the most connections loses
-//!    one.
+//! 1. A connection from an unknown address never displaces a connection from a peer's address.
+//! 2. In each of the two groups, the address with the most connections loses one.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
 
-/// The connections, oldest first.
 #[derive(Debug)]
 pub(super) struct Pending<T> {
     max: usize,
@@ -29,8 +26,7 @@ impl<T> Pending<T> {
         Pending { max, connections: VecDeque::new() }
     }
 
-    /// Adds a connection from a [`site`]. Returns the task of the displaced connection, if any,
-    /// which may be the new one.
+    /// `address` is a [`site`]. Returns the displaced connection's task, which may be the new one.
     pub(super) fn add(
         &mut self,
         address: IpAddr,
@@ -46,7 +42,7 @@ impl<T> Pending<T> {
         for connection in &self.connections {
             *counts.entry(connection.address).or_default() += 1;
         }
-        // Of equal ones, `max_by_key` returns the last. In reverse order, that is the oldest.
+        // On a tie, `max_by_key` returns the last, here the oldest.
         let all = self.connections.iter().enumerate().rev();
         let (at, _) = all.max_by_key(|(_, one)| (!one.is_of_peer, counts[&one.address]))?;
         self.connections.remove(at).map(|connection| connection.task)
@@ -62,7 +58,7 @@ impl<T> Pending<T> {
     }
 }
 
-/// The address range of one host: a host with IPv6 usually has the last 64 bits to itself.
+/// One host's address range: for IPv6, a /64.
 #[must_use]
 pub fn site(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -77,7 +73,6 @@ pub fn site(address: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    /// Adds connections from these addresses. Returns the numbers of the remaining ones.
     fn left(max: usize, peers: &[u8], addresses: &[u8]) -> Vec<u64> {
         let mut pending = Pending::new(max);
         for (number, from) in (0..).zip(addresses) {

@@ -1,10 +1,6 @@
 //! Finds out which member responds at an address.
 //!
-//! Members move, so this module probes the seeds and the addresses that a peer advertises instead
-//! of the listed ones. It does not trust the responses: the peer is then dialled there, and the
-//! handshake checks its member ID and incarnation.
-//!
-//! An unknown dialer is a member if a peer's member list contains it.
+//! Responses are not trusted: the peer is then dialled, and the handshake checks its identity.
 
 use std::io::ErrorKind;
 use std::rc::Rc;
@@ -47,7 +43,7 @@ pub(super) async fn probe_addresses(shared: Rc<Shared>) {
     }
 }
 
-/// Returns the response, and the key that the member has proven.
+/// Also returns the proven key.
 async fn probe(shared: &Shared, address: &str) -> Option<(Reply, Option<PublicKey>)> {
     let link = open(shared, address).await.ok()?;
     let mut session = shared.probing();
@@ -78,7 +74,6 @@ async fn ask(shared: &Shared, address: &str) -> Option<MemberList> {
     None
 }
 
-/// `None` at the end of the connection.
 async fn read(link: &Link) -> Option<Vec<u8>> {
     let mut bytes = [0; RECORD_BYTES_MAX];
     loop {
@@ -93,7 +88,7 @@ async fn read(link: &Link) -> Option<Vec<u8>> {
 }
 
 fn check_reply(shared: &Shared, address: &str, (reply, key): &(Reply, Option<PublicKey>)) {
-    // A clone stays for a moment to say that it stops. Its address must not replace the original's.
+    // A stopping clone's address must not replace the original's.
     if RefusalCode::of(reply.code) == RefusalCode::Ending {
         return;
     }

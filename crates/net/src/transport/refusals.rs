@@ -1,4 +1,4 @@
-//! Remembers reported rejections, so that a peer that keeps dialling does not fill the log.
+//! Rate-limits the reports of rejections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::handshake::RefusalCode;
 
-/// The most remembered rejections. Beyond this, all are forgotten, so some are repeated early.
+/// Beyond this, all are forgotten, so some reports repeat early.
 const REMEMBERED_MAX: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -35,7 +35,7 @@ impl Refusals {
         Refusals { interval, reported: BTreeMap::new() }
     }
 
-    /// Whether to report this rejection at `now`. If so, records it as reported.
+    /// Whether to report this rejection. If so, records it.
     pub(super) fn tell(&mut self, occasion: Occasion, now: Instant) -> bool {
         if let Some(last) = self.reported.get(&occasion)
             && now.duration_since(*last) < self.interval
@@ -49,7 +49,6 @@ impl Refusals {
         true
     }
 
-    /// The peer was accepted, so its next rejection is reported again.
     pub(super) fn forget(&mut self, peer: NodeId) {
         self.reported.retain(|occasion, _| occasion.peer != Some(peer));
     }

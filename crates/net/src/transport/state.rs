@@ -1,5 +1,4 @@
-//! The state that the tasks of one transport share. It is borrowed only within a method, and never
-//! while an event is delivered.
+//! The state that the transport's tasks share. It is never borrowed while an event is delivered.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,56 +37,44 @@ pub(super) struct Shared {
     pub(super) security: Option<Arc<dyn Security>>,
     pub(super) key: Option<Arc<PeerKey>>,
     is_proof_demanded: bool,
-    /// See [`Transport::believe_terms_up_to`](super::Transport::believe_terms_up_to).
     pub(super) term_max: Cell<Term>,
-    /// When the next hello is checked: from an unknown address, and from the address of a peer.
+    /// When the next hello is checked: from an unknown address, and from a peer's.
     next_hello: [tokio::sync::Mutex<Option<Instant>>; 2],
     sink: RefCell<Option<EventHandler>>,
     state: RefCell<State>,
 }
 
-/// Members of a new cluster do not start at the same moment. A peer that is absent for a shorter
-/// time is not worth a warning.
 const ABSENCE_TOLD_AFTER: Duration = Duration::from_secs(1);
 
-/// The most guests, which are members that this one does not know yet. More never join at once, and
-/// each costs two connections.
+/// Guests are members that this member does not know yet.
 const GUESTS_MAX: usize = 16;
 
-/// How long until a peer's new addresses are probed again. They rarely fail while the peer runs,
-/// unless its flags are wrong, which needs a restart.
 const MOVE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A hello takes some 0.2 ms of the event thread, for a signature and a verification. At this pace,
-/// strangers get a twentieth of it.
+/// A hello takes about 0.2 ms, so strangers get a twentieth of the event thread.
 const HELLO_INTERVAL: Duration = Duration::from_millis(4);
 
-/// The most addresses probed at a time: one for each member of the largest cluster.
 const PROBES_MAX: usize = 64;
 
 struct State {
     own: Advertised,
     seeds: Vec<String>,
-    /// See [`Transport::set_spent_seeds`](super::Transport::set_spent_seeds).
     spent_seeds: Vec<String>,
     peers: BTreeMap<NodeId, PeerState>,
     removed: BTreeSet<NodeId>,
-    /// The incarnations in this member's own log, including those of future peers.
+    /// The incarnations in this member's log, including future peers'.
     expected: BTreeMap<NodeId, u64>,
-    /// The known keys, including those of future peers.
     keys: BTreeMap<NodeId, PublicKey>,
     have_keys_changed: bool,
-    /// Whether an unknown member has dialled since the last member list request to the peers.
+    /// Whether an unknown member has dialled since the peers were last asked for their member
+    /// lists.
     has_strangers: bool,
-    /// When the transport started, or last lost a peer of the member list.
+    /// When a listed peer was last lost, or the transport started.
     peer_lost_at: Instant,
     member_list: Option<MemberList>,
-    /// Why this member is about to exit.
     ending: Option<Refusal>,
-    /// Connections on which something was queued since the last flush.
     dirty: Vec<(NodeId, ConnectionClass)>,
     pending: Pending<Connection>,
-    /// The tasks that belong to no peer.
     tasks: Vec<AbortHandle>,
     refusals: Refusals,
     connections: u64,
@@ -95,61 +82,50 @@ struct State {
 
 struct PeerState {
     addresses: Rc<[String]>,
-    /// The addresses that the peer advertises. They are tried after the others.
+    /// The advertised addresses, tried last.
     shown: Advertised,
-    /// When the advertised addresses were last probed, if they replace those in the member list.
     move_probed: Option<Instant>,
-    /// Whether the peer has responded at one of them.
     move_proven: bool,
-    /// Where the peer last responded. This address is tried first.
+    /// Where the peer last responded; tried first.
     seen_at: Option<String>,
-    /// Whether another member has responded at one of the peer's addresses.
     is_misdirected: bool,
-    /// The address at which it was last dialled successfully, and the one from which it has last
-    /// dialled.
+    /// Where it was last reached, and where it last dialled from.
     sites: [Option<IpAddr>; 2],
     standing: PeerStanding,
     met: KnownPeer,
     /// The key that was last proven at one of the peer's addresses.
     key_found: Option<PublicKey>,
-    /// The boot ID of the last process on the control connection.
     boot_id: Option<u64>,
     /// Whether the control and entries connections have been open at the same time.
     is_answerable: bool,
     up: bool,
-    /// The time since which no connection attempt has completed a handshake.
     absent_since: Option<Instant>,
-    /// When this was last reported.
     absence_told: Option<Instant>,
     open: [Option<OpenConnection>; ConnectionClass::ALL.len()],
     incoming: [Option<Connection>; ConnectionClass::ALL.len()],
-    /// Ends a pause between two connection attempts, because the peer has given a sign of life.
+    /// Ends the backoff when the peer gives a sign of life.
     poke: Rc<Notify>,
     tasks: Vec<AbortHandle>,
     stats: PeerStats,
 }
 
-/// How this member learned of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PeerStanding {
     /// From the member list or this member's flags.
     Named,
-    /// From the peer itself. It is dropped after a period of silence.
+    /// Known only from the peer itself, and dropped when silent.
     Guest,
 }
 
-/// A dialled connection after its handshake.
 struct OpenConnection {
     link: Rc<Link>,
     session: Outgoing,
     condition: Condition,
-    /// Whether the connection is in [`State::dirty`].
     dirty: bool,
     wake: Rc<Notify>,
 }
 
 impl OpenConnection {
-    /// Makes the connection's task close and redial it.
     fn hang_up(&mut self) {
         self.condition = Condition::Failed;
         self.wake.notify_one();
@@ -158,11 +134,8 @@ impl OpenConnection {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
-    /// The socket has accepted all bytes.
     Idle,
-    /// The socket is full at the moment.
     Blocked,
-    /// A write failed.
     Failed,
 }
 
@@ -211,7 +184,6 @@ impl Shared {
         }
     }
 
-    /// Runs a task until the transport stops.
     pub(super) fn add_task(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
         let task = tokio::task::spawn_local(task).abort_handle();
         self.state.borrow_mut().tasks.push(task);
@@ -280,7 +252,7 @@ impl Shared {
         Some(member_list)
     }
 
-    /// Makes an unknown dialer a guest. It is dialled only at addresses from a trusted source.
+    /// Makes an unknown dialer a guest, dialled only at trusted addresses.
     pub(super) fn greet(self: &Rc<Self>, id: NodeId, advertised: &Advertised) {
         let addresses = {
             let mut state = self.state.borrow_mut();
@@ -295,7 +267,6 @@ impl Shared {
         self.add(Peer { id, addresses }, PeerStanding::Guest);
     }
 
-    /// Records the addresses that an accepted member advertises.
     pub(super) fn shown(&self, id: NodeId, advertised: Advertised) {
         if let Some(peer) = self.state.borrow_mut().peers.get_mut(&id) {
             // The peer may have been restarted, and listen there now.
@@ -305,14 +276,9 @@ impl Shared {
         }
     }
 
-    /// If members prove their identities, waits until this member has dialled the dialer back and
-    /// identified it.
-    ///
-    /// # Errors
-    /// The identified member has another incarnation or key.
+    /// With proofs, waits until the dialer has been dialled back and identified.
     pub(super) async fn until_met(&self, peer_identity: &PeerIdentity) -> Result<(), Refusal> {
         let Some(poke) = self.poke_of(peer_identity.member) else { return Ok(()) };
-        // The dialer is running, so it is dialled back at once.
         poke.notify_waiters();
         while !self.is_met(peer_identity)? {
             poke.notified().await;
@@ -322,11 +288,8 @@ impl Shared {
 
     /// Waits until the dialer may learn this member's incarnation from a welcome.
     ///
-    /// A listed member that was never met must have the key that is found at its address. The proof
-    /// of that key precedes the welcome, so two such members do not wait for each other.
-    ///
-    /// # Errors
-    /// As for [`Shared::until_met`].
+    /// A listed member that was never met must have the key found at its address. That proof
+    /// precedes the welcome, so two such members do not deadlock.
     pub(super) async fn until_found(&self, peer_identity: &PeerIdentity) -> Result<(), Refusal> {
         let id = peer_identity.member;
         let Some(poke) = self.poke_of(id) else { return Ok(()) };
@@ -350,7 +313,6 @@ impl Shared {
         self.is_met(peer_identity).map(drop)
     }
 
-    /// The acceptor at one of the peer's addresses has proven this key.
     pub(super) fn found_key(&self, id: NodeId, key: PublicKey) {
         if let Some(peer) = self.state.borrow_mut().peers.get_mut(&id)
             && peer.key_found.replace(key) != Some(key)
@@ -364,8 +326,8 @@ impl Shared {
         let state = self.state.borrow();
         let peer = state.peers.get(&peer_identity.member);
         let incarnation = peer.map(|peer| peer.met.incarnation());
-        // The member learns a new peer's incarnation from the control connection, and drops
-        // everything that it receives before. To respond, it needs the entries connection.
+        // The member drops messages until the control connection tells it the peer's incarnation,
+        // and needs the entries connection to respond.
         let is_answerable = state.expected.contains_key(&peer_identity.member)
             || peer.is_none_or(|peer| peer.is_answerable);
         match incarnation {
@@ -383,15 +345,14 @@ impl Shared {
         }
     }
 
-    /// If unknown members have dialled, the addresses of the peers that may know them.
     pub(super) fn to_ask(&self) -> Vec<String> {
         let state = self.state.borrow();
         let up = state.peers.values().filter(|peer| peer.up && state.has_strangers);
         up.filter_map(|peer| peer.seen_at.clone()).take(PROBES_MAX).collect()
     }
 
-    /// Unknown members in a peer's member list become guests, even if strangers have taken all
-    /// places for guests that only claim an address.
+    /// Unknown members in a peer's member list become guests, even if strangers have used up
+    /// `GUESTS_MAX`.
     pub(super) fn introduced(self: &Rc<Self>, member_list: MemberList) {
         if member_list.cluster != self.identity.cluster {
             return;
@@ -417,7 +378,6 @@ impl Shared {
         }
     }
 
-    /// All peers were asked. If an unknown member dials again, they are asked again.
     pub(super) fn forget_strangers(&self) {
         self.state.borrow_mut().has_strangers = false;
     }
@@ -439,8 +399,7 @@ impl Shared {
         }
     }
 
-    /// The addresses to which peers have moved and, while a peer is down, the seeds at which no
-    /// other member is known to respond.
+    /// The addresses to which peers have moved and, while a peer is down, the unclaimed seeds.
     pub(super) fn to_probe(&self) -> Vec<String> {
         let mut state = self.state.borrow_mut();
         let State { peers, seeds, own, .. } = &mut *state;
@@ -471,8 +430,6 @@ impl Shared {
         found
     }
 
-    /// A member of this cluster has responded to a probe, and has proven `key`. It is now dialled
-    /// there, and proves its identity in the handshake.
     pub(super) fn answered_at(
         &self,
         address: &str,
@@ -505,7 +462,6 @@ impl Shared {
         }
     }
 
-    /// A connection attempt to a peer at `address` has ended.
     pub(super) fn dialled_at(&self, id: NodeId, address: &str, outcome: Result<(), Misdirected>) {
         let mut state = self.state.borrow_mut();
         let Some(peer) = state.peers.get_mut(&id) else { return };
@@ -518,8 +474,7 @@ impl Shared {
         }
     }
 
-    /// Drops a guest that is silent, or is not at the address that it claims. Returns whether it
-    /// was dropped.
+    /// Drops a silent or misdirected guest. Returns whether it did.
     pub(super) fn release_guest(&self, id: NodeId) -> bool {
         let mut state = self.state.borrow_mut();
         let now = Instant::now();
@@ -578,7 +533,7 @@ impl Shared {
             state.pending.drain().for_each(|connection| connection.task.abort());
             state.peers.values_mut().for_each(PeerState::close);
         }
-        // Dropped last, and without a borrow, because the handler may own anything.
+        // Without a borrow, because the handler may own anything.
         drop(sink);
     }
 
@@ -588,7 +543,6 @@ impl Shared {
         state.peers.values_mut().for_each(PeerState::close);
     }
 
-    /// The reply to every hello while this member is about to exit.
     pub(super) fn ending(&self) -> Option<Bytes> {
         let state = self.state.borrow();
         state.ending.as_ref().map(|refusal| self.identity.refuse(refusal).encode())
@@ -631,7 +585,6 @@ impl Shared {
         }
     }
 
-    /// Writes the queue of a connection whose socket accepts bytes again.
     pub(super) fn resume(&self, id: NodeId, class: ConnectionClass) {
         let mut state = self.state.borrow_mut();
         let Some(peer) = state.peers.get_mut(&id) else {
@@ -645,14 +598,12 @@ impl Shared {
         peer.write(class);
     }
 
-    /// A missing connection counts as failed.
     pub(super) fn condition(&self, id: NodeId, class: ConnectionClass) -> Condition {
         let state = self.state.borrow();
         let open = state.peers.get(&id).and_then(|peer| peer.open[class as usize].as_ref());
         open.map_or(Condition::Failed, |open| open.condition)
     }
 
-    /// Fails if the acceptor closes the connection.
     pub(super) fn received_on(
         &self,
         id: NodeId,
@@ -667,7 +618,6 @@ impl Shared {
         }
     }
 
-    /// What is needed to dial a peer: its addresses, and a session that starts with the hello.
     pub(super) fn dialling(
         &self,
         id: NodeId,
@@ -700,7 +650,6 @@ impl Shared {
         Some((addresses, session))
     }
 
-    /// A session that asks an address for its member.
     pub(super) fn probing(&self) -> Outgoing {
         let (identity, own) = (self.identity, Advertised::default());
         let member = identity.member;
@@ -720,11 +669,7 @@ impl Shared {
         self.state.borrow().peers.get(&id).is_some_and(|peer| peer.up)
     }
 
-    /// A dialled connection has completed its handshake. Returns the notification that wakes its
-    /// task.
-    ///
-    /// # Errors
-    /// Another incarnation of the peer was met in the meantime.
+    /// Returns what wakes the connection's task. Fails if another incarnation was met meanwhile.
     pub(super) fn opened(
         &self,
         peer_identity: PeerIdentity,
@@ -759,8 +704,8 @@ impl Shared {
                 known.absent_since = None;
                 known.absence_told = None;
             }
-            // The hello may have been sent before the member list changed, and have arrived after a
-            // newer one.
+            // The hello may predate a change of the member list, and have arrived after a newer
+            // hello.
             let is_outdated = state.own.replaces != 0 && session.replaces() != state.own.replaces;
             known.open[peer_identity.class as usize] = Some(OpenConnection {
                 link,
@@ -794,7 +739,6 @@ impl Shared {
         }
     }
 
-    /// The peer's control connection broke and was not reopened at once.
     pub(super) fn down(&self, peer: NodeId, reason: DownReason) {
         let was_up = {
             let mut state = self.state.borrow_mut();
@@ -809,8 +753,6 @@ impl Shared {
         }
     }
 
-    /// None of the peer's addresses completed a handshake. Reported once this has lasted for a
-    /// while, and then from time to time.
     pub(super) fn absent(&self, peer: NodeId, tried: &[(String, DownReason)]) {
         let now = Instant::now();
         {
@@ -845,7 +787,6 @@ impl Shared {
         }
     }
 
-    /// Reports a rejection, unless the same one was reported recently.
     pub(super) fn refused(
         &self,
         peer: Option<NodeId>,
@@ -869,7 +810,6 @@ impl Shared {
         }
     }
 
-    /// `task` receives the connection's number.
     pub(super) fn accepted<F: Future<Output = ()> + 'static>(
         &self,
         address: IpAddr,
@@ -887,7 +827,7 @@ impl Shared {
         }
     }
 
-    /// Waits until a hello from `address` may be checked. Peers do not wait behind other addresses.
+    /// Peers do not wait behind other addresses.
     pub(super) async fn pace_hello(&self, address: IpAddr) {
         let address = site(address);
         let is_of_peer = self.state.borrow().peers.values().any(|peer| peer.is_at(address));
@@ -906,7 +846,6 @@ impl Shared {
         self.state.borrow().peers.contains_key(&id)
     }
 
-    /// What is known about a dialer at the address `here`.
     pub(super) fn known(&self, hello: &Hello, here: SocketAddr) -> Known {
         let id = hello.from;
         let state = self.state.borrow();
@@ -914,8 +853,7 @@ impl Shared {
             return Known::Removed;
         }
         if let Some(peer) = state.peers.get(&id) {
-            // A peer that lost its data directory has a new key, too. The rejection mentions the
-            // lost directory.
+            // A wiped peer has a new key, too. The rejection should name the lost directory.
             let is_same = peer.met.incarnation().is_none_or(|met| met == hello.incarnation);
             let key = hello.offer.map(|offer| offer.key);
             if is_same && self.is_proof_demanded && !state.is_proven(id, key) {
@@ -930,11 +868,10 @@ impl Shared {
         }
     }
 
-    /// Those of an unknown member's addresses at which this member would dial it.
+    /// The addresses at which an unknown member may be dialled.
     ///
-    /// An unknown member has no key to prove, and any program may listen at an outdated address. So
-    /// where proofs are demanded, this is the last resort of a member that reaches too few peers to
-    /// learn of new ones from them (`docs/adr/008-peer-keys.md`).
+    /// Any program may listen at an outdated address. With proofs, this is the last resort of a
+    /// member that reaches too few peers (`docs/adr/008-peer-keys.md`).
     fn claimable(&self, state: &State, addresses: &[String]) -> Vec<String> {
         let mut named = state.named(addresses);
         if self.is_proof_demanded {
@@ -947,13 +884,12 @@ impl Shared {
         named
     }
 
-    /// An unknown member was rejected. The peers are asked whether they know it.
     pub(super) fn turned_away_stranger(&self) {
         self.state.borrow_mut().has_strangers = true;
     }
 
-    /// An incoming connection has completed its handshake, and replaces the peer's former one.
-    /// Returns false if the peer was removed, or another incarnation was met in the meantime.
+    /// Replaces the peer's former connection. Returns false if the peer was removed, or another
+    /// incarnation was met meanwhile.
     pub(super) fn welcomed(
         &self,
         peer_identity: PeerIdentity,
@@ -983,7 +919,6 @@ impl Shared {
         true
     }
 
-    /// An incoming connection ended without a handshake.
     pub(super) fn turned_away(&self, number: u64) {
         self.state.borrow_mut().pending.take(number);
     }
@@ -1033,7 +968,6 @@ impl Shared {
 }
 
 impl State {
-    /// Those of an unknown member's addresses at which this member already expects other members.
     fn named(&self, addresses: &[String]) -> Vec<String> {
         let listed = self.peers.values().flat_map(|peer| peer.addresses.iter());
         let known: Vec<&String> = listed.chain(&self.seeds).collect();
@@ -1041,7 +975,6 @@ impl State {
         addresses.iter().filter(is_known).cloned().collect()
     }
 
-    /// Whether the member knows no voter, or has reached no majority of them for this long.
     fn is_cut_off(&self, own: NodeId, patience: Duration) -> bool {
         let members = self.member_list.iter().flat_map(|list| &list.members);
         let voters = members.filter(|member| member.is_voter).map(|member| member.id);
@@ -1060,20 +993,17 @@ impl State {
     }
 }
 
-/// Whether an address led to another member than the expected one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Misdirected {
     Yes,
     No,
 }
 
-/// Whether two addresses lead to the same port, with or without TLS.
 fn is_same(one: &str, other: &str) -> bool {
     (host_port(one), is_secured(one)) == (host_port(other), is_secured(other))
 }
 
 impl PeerState {
-    /// Whether the peer was met at this address, or is listed there.
     fn is_at(&self, address: IpAddr) -> bool {
         let listed = || self.addresses.iter().filter_map(|listed| host_port(listed).parse().ok());
         self.sites.contains(&Some(address))
@@ -1085,17 +1015,14 @@ impl PeerState {
         is_secured(address) || !self.addresses.iter().any(|address| is_secured(address))
     }
 
-    /// The addresses that the peer advertises.
     fn advertised(&self) -> impl Iterator<Item = &String> {
         self.shown.addresses.iter().filter(|address| self.may_be_at(address))
     }
 
-    /// Whether the peer's advertised addresses replace those in the member list.
     fn has_moved(&self) -> bool {
         self.shown.replace(&self.addresses)
     }
 
-    /// Wakes the connection's task if the socket does not accept everything.
     fn write(&mut self, class: ConnectionClass) {
         let Some(open) = &mut self.open[class as usize] else {
             return;
@@ -1116,8 +1043,8 @@ impl PeerState {
         }
     }
 
-    /// Closes the connections with the process of a clone. Connections from the peer are reopened,
-    /// except for the one with this number, which has just revealed the clone.
+    /// Closes the connections with a clone, and all incoming ones except `number`, which revealed
+    /// it.
     fn disconnect(&mut self, clone: u64, number: u64) {
         for place in &mut self.incoming {
             if let Some(other) = place.take_if(|connection| connection.number != number) {
@@ -1135,15 +1062,13 @@ impl PeerState {
         }
     }
 
-    /// Reopens the snapshots connection, so that the peer receives a new hello. Consensus does not
-    /// use this connection, and transfers on it can resume.
+    /// Uses the snapshots connection, because consensus does not need it and transfers can resume.
     fn say_hello_again(&mut self) {
         if let Some(open) = &mut self.open[ConnectionClass::Snapshots as usize] {
             open.hang_up();
         }
     }
 
-    /// Closes all connections for good.
     fn close(&mut self) {
         self.tasks.drain(..).for_each(|task| task.abort());
         self.incoming.iter_mut().filter_map(Option::take).for_each(|former| former.task.abort());

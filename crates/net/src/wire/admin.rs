@@ -1,5 +1,4 @@
-//! The codec of admin requests and responses. They consist of the fixed part only. Configurations
-//! are encoded as in the log (`docs/log-format.md`).
+//! The codec of admin messages. Configurations are encoded as in the log.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{
@@ -12,11 +11,10 @@ use super::decode::Fields;
 use super::{DecodeError, EncodeError};
 use crate::{AdminError, AdminRequest, AdminResponse, ConfigurationTag, PeerMessage};
 
-/// The most bytes of members and addresses in one request or response: 256 members with a few
-/// addresses of common length each.
+/// The limit on the members and addresses in a request. It does not apply to responses.
 pub const MEMBERSHIP_BYTES_MAX: usize = 64 << 10;
 
-/// The bytes before a configuration: boot ID, number, choice.
+/// Boot ID, number and choice.
 const QUESTION_BYTES: usize = 24;
 
 mod choice {
@@ -27,8 +25,7 @@ mod choice {
     pub(super) const REFUSED: u8 = 2;
 }
 
-/// Whether the requested membership can be encoded: its lists are sorted and within their limits,
-/// and so are its addresses.
+/// Whether the lists are sorted, and the change is within all limits.
 #[must_use]
 pub fn fits(change: &MemberChange) -> bool {
     let sorted = |list: &[NodeId]| list.windows(2).all(|pair| pair[0] < pair[1]);
@@ -40,7 +37,7 @@ pub fn fits(change: &MemberChange) -> bool {
         && change.addresses.len() <= CONFIGURATION_MEMBERS_MAX
         && addresses.clone().all(|addresses| addresses.len() <= MEMBER_ADDRESSES_MAX)
         && addresses.flatten().all(|address| address.len() <= ADDRESS_BYTES_MAX)
-        // In a joint configuration, an entry has the voters twice.
+        // A joint configuration has the voters twice.
         && bytes + 2 * 8 * lists <= MEMBERSHIP_BYTES_MAX
 }
 
@@ -65,12 +62,10 @@ fn put_number(boot_id: u64, number: u64, out: &mut BytesMut) {
     out.put_u64_le(number);
 }
 
-/// A byte for the choice, one for a detail, and six zeros.
 fn put_choice(choice: u8, detail: u8, out: &mut BytesMut) {
     put_based_choice(choice, detail, ConfigurationTag::ANY, out);
 }
 
-/// The same, but the last four bytes are the configuration tag of a change.
 fn put_based_choice(choice: u8, detail: u8, tag: ConfigurationTag, out: &mut BytesMut) {
     out.put_u8(choice);
     out.put_u8(detail);

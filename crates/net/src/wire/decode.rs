@@ -1,4 +1,4 @@
-//! Decoding: everything is verified, and payloads are not copied.
+//! Decoding.
 
 use bytes::Bytes;
 use jangada_entry::{Entry, EntryType, ProposalId, decode_configuration};
@@ -18,24 +18,23 @@ use crate::{ForwardRefusal, PeerMessage, Proposal};
 /// A decoded message header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// The message's length in bytes, including the header.
+    /// In bytes, including the header.
     pub length: u32,
-    /// The number of its type.
+    /// The type number.
     pub kind: u8,
-    /// The Raft group of the message.
+    /// The Raft group.
     pub group: u64,
-    /// The length of the fixed part in bytes.
+    /// The fixed part's length in bytes.
     pub fixed: u32,
-    /// CRC-32C of the header, up to this field, and the fixed part.
+    /// CRC-32C of the preceding fields and the fixed part.
     pub crc: u32,
 }
 
 impl Header {
-    /// Decodes a header and checks its lengths. [`decode`] verifies the checksum, once the fixed
-    /// part has arrived.
+    /// Checks the lengths, but not the checksum.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// The header is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Header, DecodeError> {
         let Some(bytes) = bytes.first_chunk::<HEADER_BYTES>() else {
             return Err(DecodeError::Short);
@@ -57,16 +56,14 @@ impl Header {
     }
 }
 
-/// CRC-32C of a header, except for the checksum field, and of the fixed part after it.
 pub(super) fn head_crc(head: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head[..HEADER_BYTES - 4]), &head[HEADER_BYTES..])
 }
 
-/// Decodes and verifies one complete message of `group`, including its header. Entries and
-/// proposals share the memory of `bytes`.
+/// Decodes and verifies one complete message. Payloads share the memory of `bytes`.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// The message is invalid.
 pub fn decode(group: u64, mut bytes: Bytes) -> Result<PeerMessage, DecodeError> {
     let header = Header::decode(&bytes)?;
     let fixed_end = HEADER_BYTES + header.fixed as usize;
@@ -210,7 +207,7 @@ fn range(fields: &mut Fields<'_>) -> Result<LogIdRange, DecodeError> {
     if (ENTRIES_MAX as u64) < count {
         return Err(DecodeError::Count(count));
     }
-    // Allocates for the bytes that are there, and not for the claimed number.
+    // The claimed count is untrusted.
     let mut term_starts = Vec::with_capacity((runs as usize).min(fields.0.len() / RUN_BYTES));
     for _ in 0..runs {
         term_starts.push(TermStart { term: fields.term()?, first: fields.index()? });
@@ -244,7 +241,7 @@ fn append_response(fields: &mut Fields<'_>) -> Result<AppendResponse, DecodeErro
 fn forward(fields: &mut Fields<'_>, payloads: &mut Bytes) -> Result<PeerMessage, DecodeError> {
     let count = fields.count()?;
     fields.zero(4)?;
-    // Allocates for the bytes that are there, and not for the claimed number.
+    // The claimed count is untrusted.
     let mut proposals = Vec::with_capacity(count.min(fields.0.len() / PROPOSAL_BYTES));
     for _ in 0..count {
         let kind = EntryType::of(fields.u8()?)?;
@@ -324,7 +321,6 @@ fn frames_response(
     Ok(PeerMessage::EntriesResponse { first, begins, entries })
 }
 
-/// The remaining bytes of a fixed part.
 pub(super) struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -354,7 +350,6 @@ impl Fields<'_> {
         std::mem::take(&mut self.0)
     }
 
-    /// Skips reserved bytes, which must be zero.
     pub(super) fn zero(&mut self, bytes: usize) -> Result<(), DecodeError> {
         for _ in 0..bytes {
             if self.u8()? != 0 {
@@ -364,7 +359,6 @@ impl Fields<'_> {
         Ok(())
     }
 
-    /// A number that counts up from 0 or 1.
     pub(super) fn number(&mut self) -> Result<u64, DecodeError> {
         let number = self.u64()?;
         if NUMBER_MAX < number {
@@ -381,7 +375,6 @@ impl Fields<'_> {
         self.number().map(Index)
     }
 
-    /// A byte string after its length, which is at most `max`.
     pub(super) fn bytes(&mut self, max: usize) -> Result<Bytes, DecodeError> {
         let length = self.u32()? as usize;
         if max < length {
@@ -396,7 +389,6 @@ impl Fields<'_> {
         Ok(LogId { index: self.index()?, term: self.term()? })
     }
 
-    /// The nonce of a recovery, if any bytes remain.
     fn recovering(&mut self) -> Result<Option<RecoveryNonce>, DecodeError> {
         if self.0.is_empty() {
             return Ok(None);

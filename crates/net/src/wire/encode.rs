@@ -1,4 +1,4 @@
-//! Encoding: header and fixed part are written, payloads are shared.
+//! Encoding.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::Entry;
@@ -12,16 +12,16 @@ use super::{
 };
 use crate::{PeerMessage, Proposal};
 
-/// An encoded message: `head`, followed by all `slices`.
+/// An encoded message: `head`, then `slices`.
 #[derive(Clone, Debug)]
 pub struct Encoded {
     /// The header and the fixed part.
     pub head: Bytes,
-    /// The payloads, sharing the message's memory.
+    /// The payloads, not copied.
     pub slices: Vec<Bytes>,
 }
 
-/// The size of a message's parts in bytes.
+/// A message's size in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Size {
     /// The fixed part.
@@ -31,7 +31,7 @@ pub struct Size {
 }
 
 impl Size {
-    /// The size of the whole message, including its header.
+    /// The size including the header.
     #[must_use]
     pub fn total(self) -> usize {
         HEADER_BYTES + self.fixed + self.payload
@@ -41,7 +41,7 @@ impl Size {
 /// Encodes a message for `group`.
 ///
 /// # Errors
-/// The message exceeds a limit or contradicts itself.
+/// The message is too large or inconsistent.
 pub fn encode(group: u64, message: &PeerMessage) -> Result<Encoded, EncodeError> {
     let size = measure(message)?;
     let mut head = BytesMut::with_capacity(HEADER_BYTES + size.fixed);
@@ -49,14 +49,13 @@ pub fn encode(group: u64, message: &PeerMessage) -> Result<Encoded, EncodeError>
     Ok(Encoded { head: head.freeze(), slices: payloads(message).cloned().collect() })
 }
 
-/// Checks whether a message can be sent, and returns its size.
+/// Validates a message, and returns its size.
 ///
 /// # Errors
-/// The message exceeds a limit or contradicts itself.
+/// The message is too large or inconsistent.
 ///
 /// # Panics
-/// If the message is a [`PeerMessage::Raft`] with a [`Message::AppendRequest`], which must be sent
-/// as [`PeerMessage::Append`].
+/// On a [`Message::AppendRequest`], which must be sent as [`PeerMessage::Append`].
 pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
     let fixed = match message {
         PeerMessage::Raft(message) => raft_bytes(message),
@@ -81,7 +80,6 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         PeerMessage::ReadIndexRequest { .. } | PeerMessage::HashRequest { .. } => 8,
         PeerMessage::HashResponse { .. } | PeerMessage::HashDiffers { .. } => 16,
         PeerMessage::ReadIndexResponse { .. } => 24,
-        // Rare, so the cost of encoding it twice does not matter.
         PeerMessage::AdminRequest { .. } | PeerMessage::AdminResponse { .. } => {
             super::admin::encode(message)?.len()
         }
@@ -96,11 +94,10 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
     Ok(Size { fixed, payload })
 }
 
-/// Appends header and fixed part to `out`. `size` is the result of [`measure`] for the same
-/// message. The [`payloads`] must follow.
+/// Appends the header and the fixed part. The [`payloads`] must follow.
 ///
 /// # Panics
-/// If `size` does not belong to the message.
+/// If `size` is not this message's [`measure`].
 pub fn encode_head(group: u64, message: &PeerMessage, size: Size, out: &mut BytesMut) {
     let start = out.len();
     let length = u32::try_from(size.total()).expect("messages are bounded by measure");
@@ -192,7 +189,6 @@ fn raft_bytes(message: &Message) -> usize {
         Message::PreVoteRequest(_) => 24,
         Message::VoteRequest(_) => 32,
         Message::PreVoteResponse(_) | Message::VoteResponse(_) => 16,
-        // The fields of a recovery are at the end, and only present if there is one.
         Message::Heartbeat(heartbeat) => 24 + heartbeat.recover_to.map_or(0, |_| 16),
         Message::HeartbeatResponse(response) => 16 + response.recovering.map_or(0, |_| 8),
         Message::AppendResponse(response) => 40 + response.recovering.map_or(0, |_| 8),
@@ -303,7 +299,6 @@ fn check_count(count: usize) -> Result<(), EncodeError> {
     Ok(())
 }
 
-/// Invariant 3 for the sender.
 fn check_entries(range: &LogIdRange, entries: &[Entry]) -> Result<(), EncodeError> {
     if ENTRIES_MAX < entries.len() {
         return Err(EncodeError::Entries(entries.len()));
@@ -318,7 +313,6 @@ fn check_entries(range: &LogIdRange, entries: &[Entry]) -> Result<(), EncodeErro
     Ok(())
 }
 
-/// The entries of a response are consecutive, and start with the first requested one.
 fn check_follow(first: LogId, entries: &[Entry]) -> Result<(), EncodeError> {
     if ENTRIES_MAX < entries.len() {
         return Err(EncodeError::Entries(entries.len()));
@@ -331,7 +325,6 @@ fn check_follow(first: LogId, entries: &[Entry]) -> Result<(), EncodeError> {
     Ok(())
 }
 
-/// Iterates over the log IDs of a range, in order.
 pub(super) struct Names<'a> {
     log_id: LogId,
     more: &'a [jangada_raft::TermStart],
@@ -343,7 +336,6 @@ impl<'a> Names<'a> {
         Names { log_id, more: &range.term_starts }
     }
 
-    /// The caller must stop at the end of the range.
     pub(super) fn next(&mut self) -> LogId {
         self.log_id.index = Index(self.log_id.index.0 + 1);
         if let Some((start, rest)) = self.more.split_first()

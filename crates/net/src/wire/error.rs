@@ -1,21 +1,21 @@
-//! Why a message cannot be sent, and why bytes are not a message.
+//! Errors of the codec.
 
 use jangada_entry::{ConfigurationError, EntryError};
 use jangada_raft::{LogId, Term};
 
 use super::{ENTRIES_MAX, MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX, PROPOSALS_MAX};
 
-/// Why a message cannot be sent. This is always the caller's error.
+/// Why a message cannot be sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum EncodeError {
     /// More entries than [`ENTRIES_MAX`].
     Entries(usize),
-    /// More proposals or sequence numbers than [`PROPOSALS_MAX`].
+    /// More items than [`PROPOSALS_MAX`].
     Proposals(usize),
-    /// More bytes of payloads than [`PAYLOAD_BYTES_MAX`].
+    /// More bytes than [`PAYLOAD_BYTES_MAX`].
     Payload(usize),
-    /// The entries do not have the log IDs of the range.
+    /// The entries do not match the range.
     LogIds,
     /// The membership exceeds a limit.
     Membership,
@@ -57,51 +57,50 @@ impl std::fmt::Display for EncodeError {
 
 impl std::error::Error for EncodeError {}
 
-/// Why bytes are not a valid message of this version. The connection is then closed, because the
-/// bytes that follow cannot be trusted.
+/// Why bytes are not a valid message. This closes the connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// Fewer bytes than the header or the fixed part requires.
+    /// The message is truncated.
     Short,
-    /// More bytes than the parts of the message need.
+    /// The message has excess bytes.
     Long,
     /// The message length is out of range.
     Length(u32),
-    /// The length of the fixed part is out of range.
+    /// The fixed part's length is out of range.
     FixedLength(u32),
-    /// The checksum of header and fixed part does not match.
+    /// The header's checksum does not match.
     Checksum,
-    /// A type that this version does not know.
+    /// An unknown message type.
     Kind(u8),
-    /// A flag or a reserved byte is set that this version does not use.
+    /// Reserved bits are set.
     Reserved,
     /// The message belongs to another group.
     Group {
-        /// The group of this member.
+        /// This member's group.
         ours: u64,
-        /// The group of the message.
+        /// The message's group.
         theirs: u64,
     },
-    /// An index, term or number above [`super::NUMBER_MAX`].
+    /// A number above [`super::NUMBER_MAX`].
     Number(u64),
-    /// An enumeration byte has an unknown value.
+    /// An unknown enumeration value.
     Choice(u8),
-    /// More items than the limit for their type.
+    /// Too many items.
     Count(u64),
-    /// The range of entries is inconsistent, or terms decrease along it.
+    /// The range of entries is inconsistent.
     Range,
-    /// The hint of a rejected append is not before the rejected entry.
+    /// A conflict hint is not before the rejected entry.
     Hint,
     /// An entry is corrupt.
     Entry(EntryError),
-    /// A configuration among the entries is invalid.
+    /// A configuration is invalid.
     Configuration(ConfigurationError),
-    /// An entry does not have the log ID that the range requires.
+    /// An entry does not match the range.
     LogId {
-        /// The log ID in the range.
+        /// From the range.
         expected: LogId,
-        /// The log ID in the entry.
+        /// From the entry.
         found: LogId,
     },
     /// A forwarded proposal is corrupt.

@@ -1,4 +1,4 @@
-//! The codec of leader calls and their responses, which have only a fixed part.
+//! The codec of leader calls.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -6,8 +6,7 @@ use super::decode::Fields;
 use super::{DecodeError, EncodeError};
 use crate::{LeaderCallRejection, PeerMessage};
 
-/// The most bytes of a request or response. This is enough for about a thousand small requests
-/// together, and little compared with the entries on the same connection.
+/// The limit on a request or response.
 pub const LEADER_CALL_BYTES_MAX: usize = 256 << 10;
 
 const ANSWERED: u8 = 0;

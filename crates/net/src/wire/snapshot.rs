@@ -1,4 +1,4 @@
-//! The codec of messages about snapshots.
+//! The codec of snapshot messages.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -7,10 +7,8 @@ use super::encode::put_log_id;
 use super::{DecodeError, EncodeError, RECORD_BYTES_MAX, RESUME_BYTES_MAX, kind};
 use crate::{SnapshotChunk, SnapshotMessage, SnapshotMeta, SnapshotRefusal};
 
-/// The bytes of a chunk's fixed part before its token.
 const CHUNK_BYTES: usize = 40;
 
-/// The bytes of a snapshot's metadata before its record.
 const HEAD_BYTES: usize = 24;
 
 const HAS_HEAD: u8 = 1;

@@ -1,4 +1,4 @@
-//! Leader calls and their responses, for the codec's tests.
+//! Leader calls.
 
 use bytes::Bytes;
 use jangada_net::wire::{self, DecodeError, EncodeError, LEADER_CALL_BYTES_MAX};

@@ -1,5 +1,4 @@
-//! Everything that a non-member may send: handshake records and messages, intact or corrupted and
-//! in any order, and random bytes.
+//! Hostile input from non-members.
 
 use std::io::IoSlice;
 use std::sync::{Arc, LazyLock};
@@ -15,12 +14,9 @@ use proptest::sample::{Index, select};
 use crate::common::{GROUP, append, heartbeat};
 use crate::identity;
 
-/// The keys of members 1 and 2. Other programs know the public keys.
 pub(crate) static KEYS: LazyLock<[Arc<PeerKey>; 2]> =
     LazyLock::new(|| [(); 2].map(|()| Arc::new(PeerKey::generate())));
 
-/// The bytes of both sides of a connection from member 1 to member 2: hello, challenge, proof and
-/// welcome.
 static RECORDED: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let [one, two] = &*KEYS;
     let own = Advertised::default();
@@ -89,7 +85,7 @@ prop_compose! {
 }
 
 prop_compose! {
-    /// A handshake record with random content, and valid length and checksum.
+    /// Random content with a valid length and checksum.
     fn record()(
         magic in select(vec![b"jangada\n", b"jangada+", b"jangada=", b"jangada?", b"jangada!"]),
         fields in prop::collection::vec(any::<u8>(), 0..300),
@@ -101,7 +97,6 @@ prop_compose! {
     }
 }
 
-/// Corrects the checksum of a record.
 fn seal(bytes: &mut [u8]) {
     if let Some((record, checksum)) = bytes.split_last_chunk_mut::<4>() {
         *checksum = crc32c::crc32c(record).to_le_bytes();
@@ -113,7 +108,6 @@ fn message() -> impl Strategy<Value = Vec<u8>> {
         let encoded = wire::encode(GROUP, &message).expect("the message is sound");
         [&[encoded.head], &encoded.slices[..]].concat().concat()
     };
-    // A header that announces a large message.
     let begun = (any::<u8>(), 0..=wire::MESSAGE_BYTES_MAX).prop_map(|(kind, length)| {
         let mut bytes = Vec::new();
         bytes.put_u32_le(u32::try_from(length).expect("it fits the length field"));
@@ -132,7 +126,6 @@ fn noise() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![prop::collection::vec(any::<u8>(), 0..300), select(others).prop_map(<[u8]>::to_vec),]
 }
 
-/// The bytes of one write.
 fn said() -> impl Strategy<Value = Vec<u8>> {
     let recorded = (0..RECORDED.len()).prop_map(|at| RECORDED[at].clone());
     let sound = prop_oneof![4 => hello(), 4 => recorded, 2 => reply(), 2 => record(), 3 => message(), 1 => noise()];

@@ -1,4 +1,4 @@
-//! Members for the tests: one transport each, on loopback, in one thread.
+//! Members for the tests.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -19,7 +19,6 @@ use crate::common::GROUP;
 
 pub(crate) const CLUSTER: u64 = 0xC1;
 
-/// Far longer than any test needs. It only ends a test that hangs.
 const HANG: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(test: impl Future<Output = ()>) {
@@ -105,7 +104,6 @@ impl Member {
         self.until(|events| times <= downs(events, peer)).await;
     }
 
-    /// Waits for a rejection whose reason contains `words`. Returns the reason.
     pub(crate) async fn until_refused(&self, words: &str) -> String {
         let find = |events: &[TransportEvent]| {
             events.iter().find_map(|event| match event {
@@ -155,7 +153,6 @@ pub(crate) fn downs(events: &[TransportEvent], peer: u64) -> usize {
     events.iter().filter(down).count()
 }
 
-/// Two members that know each other's address, and these addresses.
 pub(crate) fn acquainted() -> [(Member, SocketAddr); 2] {
     let (one, one_address) = listener();
     let (two, two_address) = listener();
@@ -164,7 +161,6 @@ pub(crate) fn acquainted() -> [(Member, SocketAddr); 2] {
     [(one, one_address), (two, two_address)]
 }
 
-/// Two members with all connections open in both directions.
 pub(crate) async fn pair() -> (Member, Member) {
     let [(one, _), (two, _)] = acquainted();
     one.until_open(2, 1).await;

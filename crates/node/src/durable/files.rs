@@ -1,8 +1,7 @@
 //! The files of a checkpoint as the chunks of a snapshot.
 //!
-//! A chunk holds the length of a relative path (2 bytes, little-endian), the path, and the next
-//! bytes of that file. The path of a directory ends with a slash, and precedes its contents. The
-//! last chunk is empty.
+//! A chunk holds a relative path's length (2 bytes, little-endian), the path, and the file's next
+//! bytes. A directory's path ends with a slash, and precedes its contents. The last chunk is empty.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -12,8 +11,8 @@ use bytes::Bytes;
 
 use crate::snapshot::{CHUNK_BYTES_MAX, Chunk, SnapshotError, SnapshotReader};
 
-/// A directory that is removed when this is dropped, on another thread: large files take long to
-/// remove, and the member's thread drops it when a transfer fails.
+/// A directory that is removed on drop, on another thread, since large files would block the
+/// member's.
 pub(super) struct Scratch(PathBuf);
 
 impl Scratch {
@@ -62,7 +61,6 @@ fn broken(error: io::Error) -> SnapshotError {
     SnapshotError::Broken(format!("cannot write a snapshot; check the disk: {error}"))
 }
 
-/// The relative paths of everything below `root`, in order.
 fn list(root: &Path) -> io::Result<Vec<String>> {
     let (mut paths, mut directories) = (Vec::new(), vec![String::new()]);
     while let Some(directory) = directories.pop() {
@@ -84,7 +82,6 @@ fn list(root: &Path) -> io::Result<Vec<String>> {
 
 pub(super) struct CheckpointReader {
     applied_state: Bytes,
-    /// What is still to be read, the next path last.
     paths: Vec<String>,
     file: Option<File>,
     scratch: Scratch,
@@ -141,7 +138,6 @@ impl SnapshotReader for CheckpointReader {
 }
 
 pub(super) struct CheckpointWriter {
-    /// The file of the last chunk, and its path.
     file: Option<(String, File)>,
     scratch: Scratch,
 }
@@ -184,7 +180,6 @@ impl CheckpointWriter {
         Ok(())
     }
 
-    /// Makes all files and their names durable.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         self.file = None;
         for path in list(self.path())? {
@@ -193,9 +188,9 @@ impl CheckpointWriter {
         sync_directory(self.path())
     }
 
-    /// Renames the directory durably. After a failure, it is unknown which state a restart finds.
+    /// After a failure, a restart may find either state.
     pub(super) fn move_to(&mut self, target: &Path) -> Result<(), SnapshotError> {
-        // The state machine may have created and removed files since they were received.
+        // The state machine may have changed files since they were received.
         self.sync().map_err(not_written)?;
         fs::rename(self.path(), target).map_err(not_written)?;
         sync_directory(target.parent().expect("a state is in a directory")).map_err(broken)

@@ -1,6 +1,6 @@
-//! State machines that are durable by themselves, such as SQLite, RocksDB or plain files.
+//! State machines with their own storage, such as SQLite or RocksDB.
 //!
-//! [`Durable`] turns a [`DurableStateMachine`] into a [`StateMachine`]. It owns a directory:
+//! [`Durable`] owns a directory:
 //!
 //! | name | holds |
 //! |---|---|
@@ -29,15 +29,14 @@ use files::{CheckpointReader, CheckpointWriter, Scratch};
 /// A failure of a state machine's storage.
 pub type StorageError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A deterministic state machine that keeps its state in the files of one directory. Run it with
-/// [`Durable`].
+/// A deterministic state machine that keeps its state in one directory. Run it with [`Durable`].
 ///
 /// Each batch of commands is one transaction: `begin`, `apply` for each command, `commit`. The
 /// commit also stores a *mark*, opaque bytes that name the last entry. After a crash, the member
 /// applies the entries after the mark that it finds.
 ///
-/// An error of these three methods or of `sync` means that the storage has failed, and stops the
-/// member. A command that is invalid is no such error: say so in its reply.
+/// An error of these methods or of `sync` stops the member. Report an invalid command in its reply
+/// instead.
 pub trait DurableStateMachine: Send + 'static {
     /// The reply to a command.
     type Reply: Send + 'static;
@@ -60,34 +59,34 @@ pub trait DurableStateMachine: Send + 'static {
     /// If the storage fails.
     fn begin(&mut self) -> Result<(), StorageError>;
 
-    /// Applies a command within the transaction. It must see the effects of all earlier commands.
+    /// Applies a command within the transaction. It must see the effects of all earlier ones.
     ///
     /// # Errors
     /// If the storage fails.
     fn apply(&mut self, command: &Entry) -> Result<ApplyResult<Self::Reply>, StorageError>;
 
-    /// Commits the transaction, which may be empty, together with `mark`: both or neither. It need
-    /// not sync. A crash may lose the newest commits, but none without all later ones.
+    /// Commits the transaction, which may be empty, atomically with `mark`. It need not sync: a
+    /// crash may lose a suffix of the commits.
     ///
     /// # Errors
     /// If the storage fails.
     fn commit(&mut self, mark: &[u8]) -> Result<(), StorageError>;
 
-    /// Makes all commits so far survive a power failure. The log is purged only after this.
+    /// Makes all commits survive a power failure.
     ///
     /// # Errors
     /// If the storage fails.
     fn sync(&mut self) -> Result<(), StorageError>;
 
-    /// Writes a copy of the state with all commits into the empty directory `into`, so that the
-    /// state machine can be opened there. Snapshots and backups consist of these files. Nothing is
-    /// applied until this returns, and the files must not change afterwards.
+    /// Writes a copy with all commits into the empty directory `into`, for snapshots and backups.
+    /// The copy must be openable and must not change afterwards. Nothing is applied until this
+    /// returns.
     ///
     /// # Errors
-    /// If there is no copy. The member continues, and tries again later.
+    /// The member continues, and retries later.
     fn checkpoint(&mut self, into: &Path) -> Result<(), StorageError>;
 
-    /// See [`StateMachine::checksum`]. It is called between transactions.
+    /// See [`StateMachine::checksum`]. Called between transactions.
     ///
     /// # Errors
     /// If the storage fails.
@@ -96,10 +95,10 @@ pub trait DurableStateMachine: Send + 'static {
     }
 }
 
-/// A restart applies this much again at most, which takes seconds.
+/// Bounds what a restart applies again.
 const SYNC_AFTER_BYTES: u64 = 16 << 20;
 
-/// The version of a mark's encoding. The index and the node's applied state follow it.
+/// A mark holds this version, the index and the applied state.
 const MARK_VERSION: u16 = 1;
 
 const STATE: &str = "state-";
@@ -107,14 +106,13 @@ const SCRATCH: &str = "scratch-";
 
 type Open<D> = dyn Fn(&Path) -> Result<D, StorageError> + Send + Sync;
 
-/// Runs a [`DurableStateMachine`] as a [`StateMachine`], with snapshots made of its checkpoints.
+/// Runs a [`DurableStateMachine`] as a [`StateMachine`].
 pub struct Durable<D> {
     machine: D,
     open: Arc<Open<D>>,
     /// Holds the directory's lock.
     directory: FileDisk,
     generation: u64,
-    /// The mark of the last commit.
     mark: Option<Mark>,
     in_transaction: bool,
     synced: Index,
@@ -129,13 +127,12 @@ impl<D> std::fmt::Debug for Durable<D> {
 }
 
 impl<D: DurableStateMachine> Durable<D> {
-    /// Opens the state machine under `directory`, which is created if it is missing and must not be
-    /// the log's. `open` receives an existing directory that is empty, or holds the files of an
-    /// earlier run or of a checkpoint. It is called again, on any thread, for each snapshot that
-    /// arrives.
+    /// Opens the state machine under `directory`, which is created if missing and must not be the
+    /// log's. `open` receives a directory that is empty, or holds an earlier run or a checkpoint.
+    /// It is called again, on any thread, for each received snapshot.
     ///
     /// # Errors
-    /// If another process uses the directory, the disk fails, or the state machine does.
+    /// If the directory is in use, or the disk or the state machine fails.
     pub fn open(
         directory: impl AsRef<Path>,
         open: impl Fn(&Path) -> Result<D, StorageError> + Send + Sync + 'static,
@@ -159,8 +156,7 @@ impl<D: DurableStateMachine> Durable<D> {
         })
     }
 
-    /// Sets how many bytes of entries are applied between two calls of
-    /// [`DurableStateMachine::sync`]. The log keeps them until then. By default 16 MiB.
+    /// Sets the bytes of entries between calls of [`DurableStateMachine::sync`]. By default 16 MiB.
     #[must_use]
     pub fn sync_after_bytes(self, sync_after_bytes: u64) -> Durable<D> {
         Durable { sync_after_bytes, ..self }
@@ -177,7 +173,7 @@ impl<D: DurableStateMachine> Durable<D> {
         }
     }
 
-    /// The name is random, since an earlier member in this process may still be removing its own.
+    /// The name is random, since an earlier member may still be removing its own.
     fn scratch(&self) -> std::io::Result<Scratch> {
         let number = getrandom::u64().map_err(std::io::Error::other)?;
         Scratch::create(self.directory.path().join(format!("{SCRATCH}{number}")))
@@ -219,7 +215,7 @@ impl<D: DurableStateMachine> StateMachine for Durable<D> {
             return;
         }
         or_stop("sync", self.machine.sync());
-        // Without its mark, the state would receive its commands a second time after a restart.
+        // Without its mark, a restart would apply commands twice.
         assert!(
             or_stop("mark", self.machine.mark()) == Some(encoded),
             "the state machine's `mark` does not return what its `commit` has received; store the \
@@ -236,7 +232,7 @@ impl<D: DurableStateMachine> StateMachine for Durable<D> {
         SnapshotSupport::Streamed
     }
 
-    /// Never resumes a transfer: two checkpoints need not have any bytes in common.
+    /// Never resumes: two checkpoints need not have any bytes in common.
     fn snapshot(&mut self, _: Option<&[u8]>) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
         let applied_state = self.recovered().ok_or(SnapshotError::Unavailable)?;
         let checkpoint = self.scratch().map_err(StorageError::from).and_then(|scratch| {
@@ -276,7 +272,7 @@ fn or_stop<T>(method: &str, result: Result<T, StorageError>) -> T {
     result.unwrap_or_else(|error| panic!("the state machine's `{method}` has failed: {error}"))
 }
 
-/// The commits of a killed process may still be in the page cache only (invariant 2).
+/// A killed process's commits may be only in the page cache (invariant 2).
 fn open_synced<D: DurableStateMachine>(
     open: &Open<D>,
     path: &Path,
@@ -292,7 +288,6 @@ fn state_path(directory: &Path, generation: u64) -> PathBuf {
     directory.join(format!("{STATE}{generation}"))
 }
 
-/// Removes what a crash has left over. Returns the newest generation of the state.
 fn keep_newest(directory: &Path) -> std::io::Result<u64> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(directory)? {
@@ -330,7 +325,7 @@ impl Mark {
     }
 }
 
-/// Receives a checkpoint. All work is left to `step`, which runs outside the member's thread.
+/// All work is left to `step`, which runs outside the member's thread.
 struct Stage<D> {
     files: CheckpointWriter,
     open: Arc<Open<D>>,
@@ -344,8 +339,8 @@ enum StageCommand {
 }
 
 impl<D: DurableStateMachine> Stage<D> {
-    /// Opens the copy before it replaces the state, so that an unusable one does no harm. A
-    /// restored backup needs another mark than the one that it holds.
+    /// Opens the copy first, so that an unusable one never replaces the state. A restored backup
+    /// needs a new mark.
     fn commit(&self, mark: &Mark) -> Result<(), StorageError> {
         let mut machine = (self.open)(self.files.path())?;
         machine.mark()?.ok_or("it has no mark; `checkpoint` must write the files of `open`")?;

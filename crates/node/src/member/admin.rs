@@ -1,5 +1,4 @@
-//! Sends each request of an operator to the leader, once, and returns one response.
-//! [`super::membership`] and [`super::transfer`] carry the requests out.
+//! Sends each admin request to the leader, once, and returns one response.
 
 use jangada_net::{AdminError, AdminRequest, AdminResponse, PeerMessage};
 use jangada_raft::{Configuration, Index, NodeId};
@@ -8,35 +7,30 @@ use super::requests::{LeaderRequests, Sent};
 use super::{Effect, Member, RequestId};
 use crate::machine::StateMachine;
 
-/// Limits the unanswered requests of this member's operators, and those of other members that a
-/// leader keeps until its first entry is committed. This is far more than operators send by hand.
+/// Limits this member's unanswered requests, and those that a new leader holds for others.
 pub(super) const ADMIN_REQUESTS_MAX: usize = 64;
 
-/// Why the membership was not changed.
+/// Why a membership change failed. Nothing was changed, unless the variant says otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ChangeError {
-    /// No leader was found in time. Nothing was changed.
+    /// No leader was found in time.
     NoLeader,
-    /// An earlier change is not complete. Nothing was changed.
+    /// An earlier change is not complete.
     InProgress,
-    /// A leadership transfer is in progress. Nothing was changed.
+    /// A leadership transfer is in progress.
     TransferInProgress,
-    /// The change lists no voter, lists a member twice, or lists too many members or addresses.
-    /// Nothing was changed.
+    /// The change lists no voter, a member twice, or too many members or addresses.
     InvalidMembership,
-    /// A requested member was removed before, and member IDs are never reused. Nothing was
-    /// changed.
+    /// A requested member was removed before, and IDs are never reused.
     RemovedBefore,
-    /// The membership has changed since the request was prepared. Nothing was changed.
+    /// The membership has changed since the request was prepared.
     Conflict,
-    /// Too many of the requested voters have lost parts of their logs and are recovering. The
-    /// cluster could never confirm a leader with them. Nothing was changed.
+    /// Too many of the requested voters are recovering lost parts of their logs.
     Recovering,
-    /// Too many requests are in flight. Nothing was changed.
+    /// Too many requests are in flight.
     Busy,
-    /// The leader changed, the connection to it broke, or no response came in time. The change may
-    /// or may not happen.
+    /// The leader changed or did not respond. The change may or may not happen.
     InDoubt,
     /// The member is stopping. The change may or may not happen.
     Stopped,
@@ -90,15 +84,13 @@ pub enum TransferError {
     NoLeader,
     /// The requested member is no voter, or there is no other voter.
     BadTransferee,
-    /// The requested member did not take over within an election timeout. The leader keeps its
-    /// role.
+    /// The requested member did not take over within an election timeout.
     TimedOut,
     /// A later transfer replaced this one.
     Replaced,
     /// Too many requests are in flight.
     Busy,
-    /// The leader changed, the connection to it broke, or no response came in time. Leadership may
-    /// or may not have been transferred.
+    /// The leader changed or did not respond. The outcome is unknown.
     InDoubt,
     /// The member is stopping.
     Stopped,
@@ -174,7 +166,6 @@ pub(super) enum AdminCaller {
     Peer { peer: NodeId, boot_id: u64, number: u64 },
 }
 
-/// A request that the leader has not accepted yet.
 #[derive(Debug)]
 pub(super) struct Arrived {
     pub(super) caller: AdminCaller,
@@ -182,15 +173,13 @@ pub(super) struct Arrived {
     expires_us: u64,
 }
 
-/// A request of this member's operators that was sent to a leader.
 #[derive(Debug)]
 pub(super) struct Handed {
     request: AdminRequest,
-    /// The leader's response, which waits until its entry is applied here.
+    /// The leader's response, held until its entry is applied here.
     done: Option<(Index, Configuration)>,
 }
 
-/// The requests of operators, on the member that received them and on the leader.
 pub(super) type AdminRequests = LeaderRequests<Arrived, Handed>;
 
 impl<M: StateMachine> Member<M> {
@@ -237,7 +226,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Carries out a request as the leader.
     fn take_up(&mut self, arrived: Arrived) {
         let Arrived { caller, request, .. } = &arrived;
         let (change, tag) = match request {
@@ -283,7 +271,6 @@ impl<M: StateMachine> Member<M> {
         response: AdminResponse,
     ) {
         if let AdminResponse::Changed { index, configuration } = response {
-            // The caller gets its response once this member has applied the change.
             if let Some(handed) = self.admin_requests.sent_mut().get_mut(&request_id) {
                 handed.request.done = Some((index, configuration));
                 self.settle_admin_requests();
@@ -293,7 +280,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Responds to requests whose changes are complete and applied here.
     pub(super) fn settle_admin_requests(&mut self) {
         self.settle_change();
         let applied = self.applier.applied();
@@ -311,7 +297,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Responds to the caller (requests invariant 2: the request is in no list any more).
+    /// The request must be in no list any more (requests invariant 2).
     pub(super) fn tell(
         &mut self,
         caller: AdminCaller,
@@ -338,7 +324,6 @@ impl<M: StateMachine> Member<M> {
             (AdminRequest::TransferLeadership(_), AdminResponse::Refused(reason)) => {
                 Effect::TransferAnswered { request_id, outcome: Err(reason.into()) }
             }
-            // The response belongs to another request, so the outcome of this one is unknown.
             (AdminRequest::ChangeMembers { .. }, AdminResponse::Transferred(_)) => {
                 Effect::ChangeAnswered { request_id, outcome: Err(ChangeError::InDoubt) }
             }
@@ -348,7 +333,7 @@ impl<M: StateMachine> Member<M> {
         });
     }
 
-    /// The leader may be lost, and its responses with it. They get one election timeout to arrive.
+    /// The leader may be lost. Its responses get one election timeout to arrive.
     pub(super) fn mark_admin_requests_in_doubt(&mut self) {
         let at = self.now.monotonic_us + self.options.election_timeout_us;
         for handed in self.admin_requests.sent_mut().values_mut() {
@@ -356,7 +341,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Completes the transfers that have led to this new leader.
     pub(super) fn leader_seen_by_admin_requests(&mut self, leader: NodeId) {
         let done = self.admin_requests.take_sent(|sent| match sent.request.request {
             AdminRequest::TransferLeadership(Some(to)) => to == leader,

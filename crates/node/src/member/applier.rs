@@ -1,8 +1,5 @@
-//! The state machine, with the running hash and the [`AppliedState`] that it stores with each
-//! batch.
-//!
-//! An applier knows neither peers nor clients nor the log, so that it can run apart from its
-//! member. [`super::applying`] decides when entries are applied.
+//! The state machine with its running hash and [`AppliedState`], which can run apart from the
+//! member.
 //!
 //! Invariants:
 //! 1. Entries are applied in order, each once.
@@ -23,7 +20,6 @@ use crate::saved::UnsavedState;
 use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupport, WholeState};
 use crate::versions::Versions;
 
-/// What an applied entry means for the member itself.
 pub(super) enum Change {
     Membership { index: Index, before: Arc<Membership>, after: Arc<Membership> },
     Version(u16),
@@ -39,7 +35,6 @@ pub(super) struct Applier<M: StateMachine> {
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// `state` is what the state machine has recovered.
     pub(super) fn new(mut machine: M, state: AppliedState) -> Applier<M> {
         let applied = state.applied.index;
         machine.log_durable(applied);
@@ -59,18 +54,17 @@ impl<M: StateMachine> Applier<M> {
         self.state.applied.index
     }
 
-    /// The running hash as of an entry, if that is one of the newest.
     pub(super) fn hash_at(&self, index: Index) -> Option<u64> {
         self.hashes.at(index)
     }
 
-    /// Takes the hashes so far, which the member needs while it has lent the applier.
+    /// The member needs the hashes while it has lent the applier.
     pub(super) fn take_hashes(&mut self) -> RecentHashes {
         let later = RecentHashes { hashes: VecDeque::new(), last: self.applied(), continues: true };
         std::mem::replace(&mut self.hashes, later)
     }
 
-    /// Puts back what [`Applier::take_hashes`] took, unless a snapshot has replaced that state.
+    /// Does nothing if a snapshot has replaced the state meanwhile.
     pub(super) fn restore_hashes(&mut self, earlier: RecentHashes) {
         if self.hashes.continues {
             let later = std::mem::replace(&mut self.hashes, earlier);
@@ -78,14 +72,10 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    // ---- applying ----
-
-    /// Whether the state machine stalls writes.
     pub(super) fn is_write_stalled(&self) -> bool {
         self.machine.is_write_stalled()
     }
 
-    /// Applies the entries, and has the state machine store the applied state with them.
     pub(super) fn apply_batch(
         &mut self,
         entries: &[Entry],
@@ -155,9 +145,7 @@ impl<M: StateMachine> Applier<M> {
         self.state.version = self.state.versions().raised(Versions::decode(version)).encode();
     }
 
-    // ---- durability ----
-
-    /// This member's own log has persisted all entries up to `index`, and they are committed.
+    /// The entries up to `index` are committed, and durable here.
     pub(super) fn log_is_safe(&mut self, index: Index) {
         if self.log_safe < index {
             self.log_safe = index;
@@ -169,24 +157,19 @@ impl<M: StateMachine> Applier<M> {
         self.log_safe
     }
 
-    /// The last index that the state machine itself has persisted.
     pub(super) fn durable_index(&self) -> Index {
         self.machine.durable_index()
     }
-
-    // ---- snapshots ----
 
     pub(super) fn offers(&self) -> SnapshotSupport {
         self.machine.snapshots()
     }
 
-    /// The whole state of a state machine that persists nothing, to be saved for it.
     pub(super) fn unsaved(&self) -> UnsavedState {
         let (applied, record) = (self.state.applied.index, self.state.encode());
         UnsavedState { applied, record, state: WholeState::of(&self.machine) }
     }
 
-    /// `resume` is where an earlier snapshot transfer broke.
     pub(super) fn view(
         &mut self,
         resume: Option<&[u8]>,
@@ -205,7 +188,7 @@ impl<M: StateMachine> Applier<M> {
         self.machine.stage()
     }
 
-    /// Replaces the state of a state machine that persists nothing. [`Applier::installed`] follows.
+    /// [`Applier::installed`] must follow.
     pub(super) fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
         self.machine.load(state)
     }
@@ -225,8 +208,6 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// How many of the newest hashes are kept. A member is rarely ahead of the leader that asks it, and
-/// is asked again a second later.
 const RECENT_MAX: usize = 4096;
 
 #[derive(Debug, Default)]

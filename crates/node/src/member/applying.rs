@@ -9,24 +9,18 @@ use super::{Effect, LogRead, LogReader, Member, Now};
 use crate::entry_cache::bytes_of;
 use crate::machine::StateMachine;
 
-/// How long the member waits before it asks a stalled state machine again (microseconds): the time
-/// in which a disk writes a few megabytes.
 const WRITE_STALL_US: u64 = 10_000;
 
-/// A write stall: the state machine accepts no more entries for now.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WriteStall {
     since_us: u64,
-    /// When the state machine was last asked.
     asked_us: u64,
     has_transferred: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Applying {
-    /// Whether the last step has left entries that can be applied at once.
     has_more: bool,
-    /// Whether entries are being read back from the log.
     pub(super) is_reading: bool,
     pub(super) write_stall: Option<WriteStall>,
 }
@@ -43,7 +37,7 @@ impl<M: StateMachine> Member<M> {
         self.applying.has_more = false;
         let applied = self.applier.applied();
         let commit = self.last_applicable();
-        // A snapshot will replace the state, so nothing more is applied to it.
+        // A snapshot will replace the state.
         let waits = self.is_paused() || self.is_quarantined();
         let holds_back = self.raft.role() == RoleKind::Leader && !self.proposals.held.is_empty();
         if applied == commit && !holds_back || self.applying.is_reading || waits {
@@ -51,7 +45,7 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         if self.applier.is_busy() {
-            // The state machine cannot be asked now, and a past deadline would make the loop spin.
+            // A past deadline would make the loop spin.
             self.applying.write_stall.iter_mut().for_each(|it| it.asked_us = self.now.monotonic_us);
             return;
         }
@@ -77,7 +71,7 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::Read(read));
     }
 
-    /// An inline state machine borrows the entries: each clone would cost two atomic operations.
+    /// An inline state machine borrows the entries, since a clone costs two atomic operations.
     fn apply_cached(&mut self, from: Index, last: Index) {
         let (cache, bytes_max) = (&self.log.entry_cache, self.options.apply_bytes_max);
         if let Some(applier) = self.applier.inline()
@@ -94,7 +88,7 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn log_read_to_apply(&mut self, entries: Vec<Entry>) {
         assert!(self.applying.is_reading, "the log answers what it was asked");
         self.applying.is_reading = false;
-        // Entries that a snapshot covers are not applied any more.
+        // A snapshot may have covered the entries.
         let next = self.applier.applied().next();
         let first = entries.first().map(|entry| entry.log_id().index);
         if first == Some(next) && !self.is_paused() && !self.is_quarantined() {
@@ -102,8 +96,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Records a write stall. A leader that is stalled for an election timeout transfers
-    /// leadership, but only once: the disks of the other members may be no better.
+    /// A stalled leader transfers leadership only once, since other disks may be no better.
     fn wait_for_machine(&mut self) {
         let now_us = self.now.monotonic_us;
         let begun = WriteStall { since_us: now_us, asked_us: now_us, has_transferred: false };
@@ -116,7 +109,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Applies committed entries in order (member invariant 2).
     pub(super) fn apply_entries(&mut self, mut entries: Vec<Entry>) {
         entries.truncate(batch_len::<M>(&entries));
         let last = entries.last().expect("at least one entry is read").log_id();
@@ -133,7 +125,7 @@ impl<M: StateMachine> Member<M> {
             (replies, changes)
         };
         self.with_machine("apply", task, |member, (mut replies, changes)| {
-            // The state was found to be wrong in the meantime, and the commands are in doubt.
+            // After a quarantine, the commands are in doubt.
             if !member.is_quarantined() {
                 member.effects.append(&mut replies);
             }
@@ -158,14 +150,12 @@ impl<M: StateMachine> Member<M> {
         versions.into_iter().for_each(|version| self.version_applied(version));
     }
 
-    /// Whether a leader's state machine lags so far that further commands must wait.
     pub(super) fn has_backlog(&self) -> bool {
         let unapplied = || self.raft.commit_index().0.saturating_sub(self.applier.applied().0);
         self.applier.has_worker() && self.options.unapplied_entries_max <= unapplied()
     }
 }
 
-/// Applies a batch, and replies to the clients of the process with this boot ID.
 fn apply_for<M: StateMachine>(
     boot_id: u64,
     applier: &mut Applier<M>,

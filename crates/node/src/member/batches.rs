@@ -1,13 +1,12 @@
-//! Decides which committed entries a state machine may receive, and where a batch ends.
+//! Decides which entries may be applied, and where a batch ends.
 //!
 //! Invariants:
-//! 1. A state machine that commits each batch receives only entries that this member's own log
-//!    holds durably. So does one whose state is due to be saved: on a member with a slower disk
-//!    than the quorum's, it would otherwise stay ahead of the log for ever.
+//! 1. A state machine that commits each batch receives only entries that are durable here. So does
+//!    one whose state is due to be saved, which could otherwise stay ahead of a slow log for ever.
 //! 2. No entry is applied after one that raises the cluster version above what this program
 //!    supports.
-//! 3. An entry at which the checksum is due begins a batch, so that the checksum covers the same
-//!    entries on every member.
+//! 3. An entry at which the checksum is due begins a batch, so that all members checksum the same
+//!    state.
 
 use jangada_entry::{Entry, EntryType};
 use jangada_raft::Index;
@@ -17,7 +16,6 @@ use crate::machine::StateMachine;
 use crate::versions::supports;
 
 impl<M: StateMachine> Member<M> {
-    /// The last entry that may be applied now; never below the applied index.
     pub(super) fn last_applicable(&self) -> Index {
         let (applied, commit) = (self.applier.applied(), self.raft.commit_index());
         if !supports(self.levels.own, self.applier.state().version) {
@@ -30,12 +28,11 @@ impl<M: StateMachine> Member<M> {
     }
 }
 
-/// Whether the checksum of the state before this entry goes into the running hash.
 pub(super) fn is_checksum_due<M: StateMachine>(entry: &Entry) -> bool {
     entry.log_id().index.0.is_multiple_of(M::CHECKSUM_INTERVAL)
 }
 
-/// How many of these entries form the next batch (invariants 2 and 3).
+/// Enforces invariants 2 and 3.
 pub(super) fn batch_len<M: StateMachine>(entries: &[Entry]) -> usize {
     const { assert!(0 < M::CHECKSUM_INTERVAL, "CHECKSUM_INTERVAL must be at least 1") };
     let Some(first) = entries.first() else { return 0 };

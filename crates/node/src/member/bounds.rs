@@ -1,5 +1,4 @@
-//! Measures how full a member's queues, windows and buffers are. Each limit is enforced where its
-//! queue is filled.
+//! Measures a member's queues, windows and buffers. Their limits are enforced elsewhere.
 
 use super::Member;
 use super::log::GATED_MESSAGES_MAX;
@@ -16,7 +15,7 @@ pub struct Bound {
     pub held: u64,
     /// How much it may hold.
     pub max: u64,
-    /// By how much a single item may exceed the limit.
+    /// The allowed excess.
     pub overshoot: Overshoot,
 }
 
@@ -25,9 +24,9 @@ pub struct Bound {
 pub enum Overshoot {
     /// Not at all.
     Strict,
-    /// An entry that arrives while there is room is accepted whole, however large.
+    /// An entry is accepted whole while there is any room.
     Entry,
-    /// All client requests of one step are accepted or rejected together, whatever their size.
+    /// The client requests of one step are accepted or rejected together.
     Step,
 }
 
@@ -40,8 +39,7 @@ impl<M: StateMachine> Member<M> {
         let unmet = self.identities.unmet.values().map(Vec::len).max().unwrap_or(0);
         let bound = |name, held, max, overshoot| Bound { name, held, max, overshoot };
         let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
-        // One for each interval in which a command can wait, and one for the interval that is being
-        // filled.
+        // One for each interval in which a command can wait, plus the current one.
         let deadlines_max = self.options.leader_wait_us.div_ceil(DEADLINE_STEP_US) + 1;
         [
             bound(

@@ -1,8 +1,7 @@
-//! Since when this member is connected to each peer. Only operators' tools and clients act on this,
-//! never consensus.
+//! Since when this member is connected to each peer. Consensus never acts on this.
 //!
-//! A process that hangs keeps its connections open. So a leader counts a peer as connected only
-//! while it answers heartbeats. Followers cannot tell, because they send one another nothing.
+//! A hung process keeps its connections open, so a leader counts a peer only while it answers
+//! heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use jangada_raft::{Input, NodeId};
 use super::Member;
 use crate::machine::StateMachine;
 
-/// Each new time for the status costs an allocation, which most messages must not.
+/// Each update of the status costs an allocation.
 const HEARD_PRECISION_US: u64 = 20_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -23,16 +22,13 @@ struct Connection {
     answers: bool,
 }
 
-/// The peers to which the control connection is open.
 #[derive(Debug, Default)]
 pub(super) struct Connections {
     open: BTreeMap<NodeId, Connection>,
-    /// Those that answer, and since when they are connected. Copied into each status, hence shared.
+    /// Since when each answering peer is connected.
     connected: Arc<BTreeMap<NodeId, u64>>,
-    /// See [`Status::heard_us`](super::Status::heard_us).
     pub(super) heard_us: Arc<BTreeMap<NodeId, u64>>,
     leads: bool,
-    /// See [`Status::leader_contact_us`](super::Status::leader_contact_us).
     pub(super) leader_contact_us: Option<u64>,
 }
 
@@ -66,8 +62,7 @@ impl Connections {
         }
     }
 
-    /// Called in each step after the events. A new leader knows nothing about its peers before they
-    /// answer its first heartbeat.
+    /// A new leader knows nothing about its peers until they answer a heartbeat.
     pub(super) fn tick(&mut self, now_us: u64, leads: bool, election_timeout_us: u64) {
         let is_new = leads && !self.leads;
         self.leads = leads;
@@ -90,7 +85,6 @@ impl Connections {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// The control connection to the peer is open.
     pub(super) fn peer_up(&mut self, peer: NodeId) {
         self.connections.up(peer, self.now.monotonic_us);
         self.input(Input::PeerUp(peer));
@@ -99,22 +93,20 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The control connection to the peer broke.
     pub(super) fn peer_down(&mut self, peer: NodeId) {
         self.connections.down(peer);
         self.mark_in_doubt_if_leader(peer);
         self.input(Input::PeerDown(peer));
     }
 
-    /// Entries and commands that were sent to the peer may be lost.
     pub(super) fn entries_lost(&mut self, peer: NodeId) {
         self.mark_in_doubt_if_leader(peer);
         self.replication.forget(peer);
         self.input(Input::Unreachable(peer));
     }
 
-    /// Entries and commands that are sent to the peer from now on can arrive. Earlier send credits
-    /// were lost, so a leader probes at once. To a follower, this says nothing about who leads.
+    /// Earlier send credits were lost, so a leader probes at once. To a follower, this says nothing
+    /// about who leads.
     pub(super) fn entries_flow(&mut self, peer: NodeId) {
         self.proposals.connection_up(peer);
         if self.leads() {
@@ -122,7 +114,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// On a leader: finds the latest time since which a quorum has responded.
     pub(super) fn note_quorum_contact(&mut self) {
         if !self.leads() {
             return;

@@ -1,33 +1,25 @@
-//! Stalled and full disks: a write to the log that does not complete, or for which there is no
-//! space.
+//! Stalled and full disks.
 //!
-//! A leader with a stalled disk looks healthy to the other members, since its heartbeats need no
-//! disk, but it serves no client (hashicorp/raft #503, #612, #614, #666). The member therefore
-//! tracks the age of its oldest incomplete write. After one election timeout, a leader transfers
-//! leadership. After two, it steps down.
+//! A leader with a stalled disk still sends heartbeats, but serves no client (hashicorp/raft #503,
+//! #612, #614, #666). It transfers leadership after one election timeout, and steps down after two.
 //!
-//! The leader waits four times as long unless the other voters have already persisted the stalled
-//! write. Their disks may be no faster, and clients would wait for a new leader instead of the
-//! disk. A single voter keeps its role.
+//! It waits four times as long unless the other voters have persisted the stalled write, since
+//! their disks may be no faster. A single voter keeps its role.
 //!
-//! While the stall lasts, the member does not campaign. After [`Options::stall_abort_us`] the
-//! process stops: a restart may help, and a process that hangs does not.
+//! A stalled member does not campaign. After [`Options::stall_abort_us`] the process stops, since a
+//! restart may help.
 //!
-//! A full disk is no failure, and it concerns this member alone. The log reports it early, while a
-//! reserve is left. The member then stops competing for leadership:
+//! The log reports a full disk early, while a reserve is left. Then:
 //!
-//! - As a leader it transfers leadership once, to the voter that holds most of the log. The
-//!   application may know better which voters have space, and transfer leadership again.
-//! - As a follower it lets [`ELECTIONS_SKIPPED_MAX`] election timeouts pass before it campaigns. If
-//!   only full members are left, one of them leads, so that space can be freed.
-//! - As a follower it may never apply what it forwards. Such commands are in doubt after an
-//!   election timeout, so that their clients turn to another member.
+//! - A leader transfers leadership once.
+//! - A follower skips [`ELECTIONS_SKIPPED_MAX`] elections. If all are full, one still leads, so
+//!   that space can be freed.
+//! - A follower's forwarded commands are in doubt after an election timeout, since it may never
+//!   apply them.
 //!
-//! Until another member leads, a leader continues to accept proposals: the followers can commit
-//! them without its disk. It rejects commands that are not essential
-//! ([`StateMachine::is_essential`](crate::StateMachine::is_essential)) if it is the only voter, if
-//! the application reports that no quorum has space ([`SpaceReport`]), or if no transfer succeeded
-//! within [`FULL_LEADER_TIMEOUTS`]. No-ops and configurations pass in any case.
+//! A full leader still accepts proposals, which followers can commit. It accepts only essential
+//! ones if it is the only voter, if no quorum has space ([`SpaceReport`]), or after
+//! [`FULL_LEADER_TIMEOUTS`].
 //!
 //! [`Options::stall_abort_us`]: crate::Options::stall_abort_us
 
@@ -37,24 +29,20 @@ use super::own_log::PURGE_INTERVAL_US;
 use super::{Effect, Member, SpaceReport};
 use crate::machine::StateMachine;
 
-/// Limits the time that counts as a stall between two steps (microseconds). The member is stepped
-/// at least this often. If more time has passed, the process itself was suspended, and the
-/// completion may already wait to be processed.
+/// The member is stepped at least this often. A longer gap means a suspended process, not a stalled
+/// disk.
 const STEP_US_MAX: u64 = PURGE_INTERVAL_US;
 
-/// How many times longer a leader waits for its disk if the other voters have not proved faster.
+/// How many times longer a leader waits if other voters have not proved faster.
 const UNPROVEN: u64 = 4;
 
-/// How many election timeouts in a row a member with a full disk leaves to the others. A voter that
-/// has space campaigns within two of them, and may need a second attempt after a split vote.
+/// A voter with space campaigns within two timeouts, and a split vote may need a third.
 const ELECTIONS_SKIPPED_MAX: u32 = 3;
 
-/// For how many election timeouts a leader with a full disk accepts every proposal. One passes
-/// before it transfers leadership, the transfer may take a second, and the application may choose
-/// another target within the third and fourth.
+/// In election timeouts: one before the transfer, one for it, and two for the application to choose
+/// another target.
 const FULL_LEADER_TIMEOUTS: u64 = 4;
 
-/// The last reaction to a stall.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 enum Done {
     #[default]
@@ -66,21 +54,15 @@ enum Done {
 
 #[derive(Debug, Default)]
 pub(super) struct StallDetector {
-    /// When `stalled_us` was last updated.
     looked_us: u64,
-    /// How long the oldest incomplete write has taken, without the time that the process was
-    /// suspended.
+    /// The age of the oldest incomplete write, without suspensions of the process.
     stalled_us: u64,
     done: Done,
     is_full: bool,
-    /// Since when the log has been short of space while this member leads, until it transfers
-    /// leadership for that reason.
+    /// Since when this leader's log has been full. Cleared by the leadership transfer.
     full_leader_us: Option<u64>,
-    /// Since when the log has been short of space while this member leads.
     full_since_us: Option<u64>,
-    /// What the application last reported.
     report: SpaceReport,
-    /// How many elections this member has left to the others since there was a leader.
     elections_skipped: u32,
 }
 
@@ -89,7 +71,6 @@ impl StallDetector {
         StallDetector { looked_us: now_us, ..StallDetector::default() }
     }
 
-    /// A write has completed, so the disk is not stalled.
     pub(super) fn progressed(&mut self) {
         self.stalled_us = 0;
         self.done = Done::Nothing;
@@ -105,7 +86,6 @@ impl StallDetector {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Whether the disk has stalled for so long that this member should not lead.
     pub(super) fn is_stalled(&self) -> bool {
         self.options.election_timeout_us <= self.disk.stalled_us
     }
@@ -115,7 +95,6 @@ impl<M: StateMachine> Member<M> {
         configuration.voters == [self.id] && !configuration.is_joint()
     }
 
-    /// Whether this leader rejects commands that are not essential, for lack of space.
     pub(super) fn refuses_for_space(&self) -> bool {
         let patience_us = FULL_LEADER_TIMEOUTS * self.options.election_timeout_us;
         let lasts = |since_us: u64| since_us + patience_us <= self.now.monotonic_us;
@@ -123,7 +102,6 @@ impl<M: StateMachine> Member<M> {
         is_alone || self.disk.report.quorum_is_full || self.disk.full_since_us.is_some_and(lasts)
     }
 
-    /// Whether this member leaves an election to voters that have space. Counts how often it does.
     pub(super) fn skips_election(&mut self) -> bool {
         let skips = self.lacks_space()
             && !self.is_only_voter()
@@ -142,7 +120,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// There is a leader, so the next election is a new one.
     pub(super) fn elections_settled(&mut self) {
         self.disk.elections_skipped = 0;
     }
@@ -162,7 +139,7 @@ impl<M: StateMachine> Member<M> {
         }
         self.disk.is_full = is_full;
         self.mark_in_doubt_if_full();
-        // A log that waits for space reports it. Its disk is not stalled.
+        // A log that waits for space is not stalled.
         self.disk.progressed();
     }
 
@@ -206,7 +183,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// When the disk must be checked next, in microseconds of the monotonic clock.
     pub(super) fn disk_next_us(&self) -> Option<u64> {
         let timeout_us = self.options.election_timeout_us;
         let full = self.disk.full_leader_us.map(|since_us| since_us + timeout_us);

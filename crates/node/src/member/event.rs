@@ -1,4 +1,4 @@
-//! Events and effects of a member, and the errors of proposals.
+//! Events and effects of a member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,20 +21,20 @@ use crate::versions::Versions;
 /// An event that the driver passes to a member.
 #[derive(Debug)]
 pub enum Event {
-    /// A peer's message arrived. An [`Event::HandshakeCompleted`] of that peer came before it.
+    /// A message arrived, after its sender's [`Event::HandshakeCompleted`].
     Received {
         /// The sender.
         from: NodeId,
         /// The message.
         message: PeerMessage,
     },
-    /// A handshake with a peer, in either direction, reported this incarnation.
+    /// A handshake in either direction completed.
     HandshakeCompleted {
         /// The peer.
         peer: NodeId,
-        /// The incarnation ID of the peer's data directory.
+        /// Its incarnation ID.
         incarnation: u64,
-        /// The encoded [`Versions`] that the peer supports; 0 if it reported none.
+        /// Its encoded [`Versions`], or 0.
         level: u16,
     },
     /// A peer rejected this member's handshake.
@@ -50,28 +50,28 @@ pub enum Event {
     PeerDown(NodeId),
     /// Messages on the entries connection to the peer may be lost.
     ConnectionLost(NodeId),
-    /// These commands were not forwarded, since the entries connection to the leader is not open.
+    /// Commands were not forwarded, since the entries connection is closed.
     NotForwarded {
         /// The leader.
         leader: NodeId,
         /// The commands.
         proposals: Vec<Proposal>,
     },
-    /// The entries connection to the peer is open. Later messages can arrive.
+    /// The entries connection to the peer is open.
     ConnectionUp(NodeId),
     /// Messages on the snapshots connection to the peer may be lost.
     SnapshotsLost(NodeId),
     /// The batch in flight is durable.
     LogWritten(LogWritten),
-    /// The requested entries, in order, beginning with the first requested one.
+    /// The requested entries, in order.
     LogRead {
         /// Who requested them.
         reader: LogReader,
         /// The entries.
         entries: Vec<Entry>,
     },
-    /// The log is short of space: only its reserve is left, or nothing. Reported once until
-    /// [`Event::LogHasSpace`]. The batch in flight is retried until it is written.
+    /// The log has at most its reserve left, until [`Event::LogHasSpace`]. The batch in flight is
+    /// retried.
     LogFull,
     /// The log has space again.
     LogHasSpace,
@@ -79,42 +79,41 @@ pub enum Event {
     LogPurged(LogId),
     /// Work on a snapshot is complete.
     SnapshotWorked(SnapshotWork),
-    /// A backup needs a snapshot of the state machine.
+    /// A backup needs a snapshot.
     View(ViewRequest),
     /// The log has carried out a repair command.
     Repaired(RepairResult),
     /// The state that had to be saved is durable.
     StateSaved(StateSaved),
-    /// A client of this member proposes a command.
+    /// A client proposes a command.
     Propose(EntryBuilder),
-    /// This member's application proposes a command for its own leadership in this term only. If
-    /// this member does not lead in the term, the command is rejected. It is never forwarded.
+    /// A proposal that is rejected unless this member leads in `term`.
     ProposeInTerm {
         /// The command.
         builder: EntryBuilder,
         /// The term.
         term: Term,
     },
-    /// This member's application calls the leader's. Answered by [`Effect::LeaderResponded`].
+    /// The application calls the leader's. Answered by [`Effect::LeaderResponded`].
     CallLeader {
         /// Identifies the request.
         request_id: RequestId,
-        /// The payload of the call.
+        /// The payload.
         bytes: Bytes,
     },
-    /// This member's application responds to an [`Effect::LeaderCalled`].
+    /// The application responds to an [`Effect::LeaderCalled`].
     RespondToCall {
         /// The caller.
         to: LeaderCaller,
         /// The response, or why there is none.
         outcome: Result<Bytes, LeaderCallRejection>,
     },
-    /// This member's application reports disk space. The report holds until the next one.
+    /// The application reports disk space.
     SpaceReported(SpaceReport),
-    /// Clients of this member wait for a linearizable read. Answered by [`Effect::ReadReady`],
-    /// [`Effect::ReadExpired`] or [`Effect::ReadRejected`].
+    /// A batch of linearizable reads. Answered by [`Effect::ReadReady`], [`Effect::ReadExpired`] or
+    /// [`Effect::ReadRejected`].
     Read(ReadBatch),
-    /// An operator of this member changes the membership. Answered by [`Effect::ChangeAnswered`].
+    /// A membership change. Answered by [`Effect::ChangeAnswered`].
     ChangeMembers {
         /// Identifies the request.
         request_id: RequestId,
@@ -123,18 +122,17 @@ pub enum Event {
         /// The configuration on which the change is based.
         tag: ConfigurationTag,
     },
-    /// An operator of this member transfers leadership. Answered by [`Effect::TransferAnswered`].
+    /// A leadership transfer. Answered by [`Effect::TransferAnswered`].
     TransferLeadership {
         /// Identifies the request.
         request_id: RequestId,
-        /// The requested leader. If `None`, the voter with most of the log.
+        /// `None` selects the most up-to-date voter.
         to: Option<NodeId>,
     },
-    /// The member is about to stop, and tries to transfer leadership first. Answered by
-    /// [`Effect::LeftLeadership`], within an election timeout.
+    /// Transfer leadership before stopping. Answered by [`Effect::LeftLeadership`] within an
+    /// election timeout.
     LeaveLeadership,
-    /// Clients of this member wait until it has applied an entry, which needs no quorum. Answered
-    /// like [`Event::Read`].
+    /// Reads that wait until an entry is applied. Answered like [`Event::Read`].
     ReadAtLeast {
         /// Identifies the reads.
         batch: ReadBatch,
@@ -145,19 +143,17 @@ pub enum Event {
     MachineReturned,
 }
 
-/// What the application knows about space on the members' disks. The log's own disk is not part of
-/// it, since the member observes that itself.
+/// What the application knows about disk space, other than the log's.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct SpaceReport {
-    /// The state machine's disk is full. Such a member leaves leadership to the others.
+    /// The state machine's disk is full, so this member avoids leading.
     pub machine_is_full: bool,
-    /// No quorum has space. The leader then rejects every command that is not
-    /// [essential](crate::StateMachine::is_essential), so that the remaining space serves commands
-    /// that free some.
+    /// No quorum has space, so the leader accepts only
+    /// [essential](crate::StateMachine::is_essential) commands.
     pub quorum_is_full: bool,
 }
 
-/// Identifies a request. The driver assigns it, and never uses it twice while the process runs.
+/// Identifies a request. The driver never reuses it while the process runs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestId(pub u64);
 
@@ -168,13 +164,12 @@ pub enum PeerRejection {
     Removed,
     /// The peer has met this member with another data directory.
     Wiped,
-    /// The peer has met another process of this member, whose data directory has diverged from this
-    /// one.
+    /// The peer has met a diverged copy of this member.
     ClonedDirectory,
 }
 
 impl PeerRejection {
-    /// The reason of a rejected handshake, if it concerns more than the connection.
+    /// The reason, if it concerns more than the connection.
     #[must_use]
     pub fn of(code: RefusalCode) -> Option<PeerRejection> {
         match code {
@@ -189,7 +184,7 @@ impl PeerRejection {
 /// What a member asks its driver to do, in order.
 #[derive(Debug)]
 pub enum Effect<R> {
-    /// Persist this batch and report [`Event::LogWritten`]. The next batch comes after that.
+    /// Persist this batch and report [`Event::LogWritten`].
     Write(LogBatch),
     /// Read entries back and report [`Event::LogRead`].
     Read(LogRead),
@@ -197,12 +192,11 @@ pub enum Effect<R> {
     Purge(LogPurge),
     /// Carry out this repair command and report [`Event::Repaired`].
     Repair(RepairCommand),
-    /// Call [`SnapshotWork::step`] until the work is done, and report [`Event::SnapshotWorked`].
-    /// Several pieces may be in progress, in any order and on other threads.
+    /// Call [`SnapshotWork::step`] until done, and report [`Event::SnapshotWorked`]. Several may
+    /// run at once, on any thread.
     SnapshotWork(SnapshotWork),
-    /// Write and save the state of a state machine that persists nothing ([`UnsavedState::write`],
-    /// [`SavedState::save`](crate::SavedState::save)), and report [`Event::StateSaved`]. One at a
-    /// time, in order. Both calls may take long, so make them on another thread than the member's.
+    /// Call [`UnsavedState::write`] and [`SavedState::save`](crate::SavedState::save), and report
+    /// [`Event::StateSaved`]. Do so one at a time, in order, off the member's thread.
     SaveState(UnsavedState),
     /// Send to a peer. If that fails, report [`Event::ConnectionLost`], or [`Event::SnapshotsLost`]
     /// for the snapshots connection.
@@ -212,77 +206,74 @@ pub enum Effect<R> {
         /// The message.
         message: PeerMessage,
     },
-    /// A command of one of this member's clients was applied here.
+    /// A client's command was applied here.
     Reply {
         /// The command's sequence number.
         sequence: u64,
         /// The state machine's reply.
         reply: R,
     },
-    /// A command of one of this member's clients is rejected and will not be applied.
+    /// A client's command will not be applied.
     Reject {
         /// The command's sequence number.
         sequence: u64,
         /// Why.
         reason: ProposeError,
     },
-    /// All unanswered commands of this member's clients up to this sequence number are in doubt.
+    /// Unanswered commands up to `sequence_max` are in doubt.
     InDoubt {
         /// The highest sequence number concerned.
         sequence_max: u64,
     },
-    /// This member has applied everything that was committed before the batch arrived, or the
-    /// entry of [`Event::ReadAtLeast`].
+    /// The batch's reads may be served.
     ReadReady(ReadBatch),
-    /// No leader confirmed its leadership in time for this batch, or this member lags.
+    /// No leader confirmed its leadership in time, or this member lags.
     ReadExpired(ReadBatch),
     /// This member is quarantined and serves no reads.
     ReadRejected(ReadBatch),
     /// Role, term or leader changed.
     SoftStateChanged(SoftState),
-    /// A write to the log has stalled for so long that the process must stop, as after a failed
-    /// sync.
+    /// A log write has stalled for so long that the process must stop.
     Abort {
-        /// How long the write has taken, in microseconds.
+        /// For how long, in microseconds.
         stalled_us: u64,
     },
-    /// This member is quarantined: its state differs from the majority's. It serves no requests
-    /// until a snapshot replaces its state.
+    /// This member's state differs from the majority's. It serves no requests until it has
+    /// installed a snapshot.
     Quarantined(Quarantine),
-    /// The members' states differ, and no majority agrees on one. It is unknown which one is right.
+    /// The members' states differ, and no majority agrees on one.
     HashesDiffer {
         /// The index at which they differ.
         index: Index,
-        /// The hashes there of all members that have reported one.
+        /// The hashes reported there.
         hashes: BTreeMap<NodeId, u64>,
     },
     /// A peer reports another incarnation ID than it first did. Its messages are ignored.
     IncarnationMismatch {
         /// The peer.
         peer: NodeId,
-        /// The incarnation ID that it first reported.
+        /// The first one.
         met: u64,
-        /// The incarnation ID that it reports now.
+        /// The present one.
         shown: u64,
     },
-    /// The result of a membership change that an operator of this member requested.
+    /// The result of a membership change.
     ChangeAnswered {
         /// The request.
         request_id: RequestId,
         /// The configuration that completes the change.
         outcome: Result<Configuration, ChangeError>,
     },
-    /// The result of a leadership transfer that an operator of this member requested.
+    /// The result of a leadership transfer.
     TransferAnswered {
         /// The request.
         request_id: RequestId,
         /// The new leader.
         outcome: Result<NodeId, TransferError>,
     },
-    /// This member leads, and its application receives a call. Answered by
-    /// [`Event::RespondToCall`].
+    /// The application receives a leader call. Answered by [`Event::RespondToCall`].
     LeaderCalled(LeaderCall),
-    /// The response of the leader's application to a call of this member's.
+    /// The result of a leader call.
     LeaderResponded {
         /// The request.
         request_id: RequestId,
@@ -291,23 +282,23 @@ pub enum Effect<R> {
     },
     /// The set of peers to connect to has changed.
     Peers(Peers),
-    /// This member does not lead, or could not transfer leadership in time. It may be stopped.
+    /// This member may be stopped: it does not lead, or the transfer timed out.
     LeftLeadership,
-    /// This member must stop: it can no longer take part in the cluster.
+    /// This member must stop.
     Stop(StopReason),
 }
 
 /// The peers that a member connects to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Peers {
-    /// The peers and their addresses. An empty list keeps the addresses that are known already.
+    /// Each peer's addresses. An empty list keeps the known ones.
     pub addresses: BTreeMap<NodeId, Vec<String>>,
     /// The removed members, whose connections are rejected.
     pub removed: Vec<NodeId>,
-    /// The membership as of the last applied entry, for new servers.
+    /// The applied membership, for new servers.
     pub membership: Arc<Membership>,
-    /// The entry that changed the membership last, or a later one. After a start, this tells
-    /// replayed changes from new ones.
+    /// The entry that last changed the membership, or a later one. It tells replayed changes from
+    /// new ones.
     pub membership_index: Index,
     /// The cluster version.
     pub version: u16,
@@ -326,15 +317,15 @@ pub enum StopReason {
         /// The member that knows it by another incarnation ID.
         witness: NodeId,
     },
-    /// Its data directory is a clone or an older image, and lacks votes or entries that count.
+    /// Its data directory is a clone or an older image, and lacks votes or entries.
     ClonedDirectory {
         /// This member.
         id: NodeId,
         /// The member that knows of these votes or entries.
         witness: NodeId,
     },
-    /// A leader lacks committed entries. Raft rules that out, unless a majority of the members has
-    /// lost data. This member is one of the two named.
+    /// A leader lacks committed entries, so a majority has lost data. This member is one of the two
+    /// named.
     EntriesLost {
         /// The member that holds the entries.
         holder: NodeId,
@@ -399,26 +390,24 @@ impl std::fmt::Display for StopReason {
 
 impl std::error::Error for StopReason {}
 
-/// Why a proposal has no reply of the state machine.
+/// Why a proposal failed. The command was not applied, unless the variant says otherwise.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// No leader was found in time. The command was not applied.
+    /// No leader was found in time.
     NoLeader,
-    /// Too many requests are in flight. The command was not applied; retry with backoff.
+    /// Too many requests are in flight. Retry with backoff.
     Busy,
-    /// The leader changed, the connection to it broke, or no response came in time. The command may
-    /// or may not be applied.
+    /// The leader changed or did not respond. The command may or may not be applied.
     InDoubt,
-    /// The command is larger than an entry may be. It was not applied.
+    /// The command is larger than an entry may be.
     TooLarge,
-    /// Not every member supports the command's version. It was not applied.
+    /// Not every member supports the command's version.
     UnsupportedVersion,
-    /// The disk of the leader's log is nearly full, and the command does not free space
-    /// ([`StateMachine::is_essential`](crate::StateMachine::is_essential)). It was not applied.
+    /// The leader's disk is nearly full, and the command is not
+    /// [essential](crate::StateMachine::is_essential).
     NoSpace,
-    /// This member is quarantined: its state differs from the majority's. The command was not
-    /// applied. Ask another member.
+    /// This member's state differs from the majority's. Ask another member.
     Quarantined,
     /// The member is stopping. The command may or may not be applied.
     Stopped,

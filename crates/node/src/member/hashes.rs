@@ -1,13 +1,10 @@
-//! The running hash, which the members compare all the time.
+//! Compares the members' running hashes.
 //!
-//! Every applied entry is chained into a hash, with its effects. The leader compares all members'
-//! hashes at one index. A difference means a flipped bit, or a state machine that is not
-//! deterministic.
+//! A difference means a flipped bit, or a state machine that is not deterministic.
 //!
-//! A member that differs from a majority of the voters is *quarantined* until a snapshot replaces
-//! its state. It serves no clients and neither votes nor campaigns nor leads; a leader first
-//! transfers leadership. The log's metadata keeps the quarantine across a restart. If no majority
-//! agrees, the member alerts the operator.
+//! A member that differs from a majority is *quarantined*, even across restarts, until a snapshot
+//! replaces its state. It serves no clients, and neither votes nor leads. If no majority agrees,
+//! the member alerts the operator.
 //!
 //! Invariants:
 //! 1. Only hashes at equal indexes are compared.
@@ -24,22 +21,16 @@ use crate::machine::StateMachine;
 use crate::metadata::Quarantine;
 use crate::snapshot::SnapshotSupport;
 
-/// How often the leader requests hashes (microseconds). A request is a message of a few bytes for
-/// each member.
 const ASK_INTERVAL_US: u64 = 1_000_000;
 
-/// Limits the requests that wait until this member has applied enough. A member that lags by more
-/// of them is asked again when it has caught up.
 const HASH_REQUESTS_MAX: usize = 8;
 
-/// Limits the comparisons of the leader that wait for responses.
 const ROUNDS_MAX: usize = 64;
 
-/// How long the leader waits for all responses before it decides without the missing ones
-/// (microseconds): as long as a restarted member needs to catch up.
+/// How long the leader waits for missing responses: as long as a restarted member needs to catch
+/// up.
 const ROUND_US: u64 = 10_000_000;
 
-/// A comparison by the leader.
 #[derive(Debug)]
 struct Round {
     index: Index,
@@ -49,10 +40,8 @@ struct Round {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Verdict {
-    /// Responses are missing, and no member is known to be wrong.
     Open,
     Equal,
-    /// A majority has the hash `right`, and the members in `diverged` do not.
     Diverged {
         right: u64,
         diverged: Vec<NodeId>,
@@ -63,9 +52,7 @@ enum Verdict {
 
 #[derive(Debug, Default)]
 pub(super) struct Hashes {
-    /// Requests that wait until their index is applied, and who sent them.
     requests: VecDeque<(Index, NodeId)>,
-    /// On the leader: the comparisons that wait for responses.
     rounds: VecDeque<Round>,
     ask_us: u64,
     /// Where the members disagree without a majority, until they agree again.
@@ -85,7 +72,6 @@ impl Hashes {
     }
 }
 
-/// `members` are all members that were asked.
 fn compare(answers: &BTreeMap<NodeId, u64>, voters: &[NodeId], members: &[NodeId]) -> Verdict {
     let mut counts: BTreeMap<u64, usize> = BTreeMap::new();
     for voter in voters {
@@ -134,7 +120,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Rejects waiting reads and proposals. Proposals in flight are in doubt.
     fn reject_clients(&mut self) {
         let held = self.proposals.held.take();
         self.refuse_all(held, ProposeError::Quarantined, ForwardRefusal::NotLeader);
@@ -142,7 +127,6 @@ impl<M: StateMachine> Member<M> {
         self.refuse_reads();
     }
 
-    /// Responds to requests whose index has been applied since.
     fn answer_hashes(&mut self) {
         if self.hashes.requests.is_empty() {
             return;
@@ -163,7 +147,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The leader reports that a majority has another hash than this member.
     pub(super) fn hash_differs(&mut self, from: NodeId, index: Index, others: u64) {
         if self.leader() != Some(from) {
             return;
@@ -187,15 +170,14 @@ impl<M: StateMachine> Member<M> {
 
     fn quarantined(&mut self, quarantine: Quarantine) {
         self.hashes.quarantine = Some(quarantine);
-        // A state machine without snapshots is rebuilt from the log when the process starts again.
+        // Without snapshots, the next start rebuilds the state from the log.
         if self.applier.offers() != SnapshotSupport::None {
             self.want_snapshot(self.applier.applied());
         }
     }
 
-    /// This member was quarantined when its process ended. Its persisted state may be wrong, and so
-    /// may be the result of applying more to it. The exception is a state machine that is rebuilt
-    /// from the beginning of the log: its hashes are compared again as it grows.
+    /// The quarantine survives a restart, unless the state is rebuilt from the beginning of the
+    /// log.
     pub(super) fn stay_quarantined(&mut self, quarantine: Quarantine) {
         if self.applier.offers() == SnapshotSupport::None && self.applier.applied() == Index(0) {
             self.queue_metadata();
@@ -214,7 +196,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Leadership began or ended.
     pub(super) fn forget_rounds(&mut self) {
         self.hashes.rounds.clear();
         self.hashes.requests.clear();
@@ -266,7 +247,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// All members whose states must be equal.
     fn compared(&self) -> Vec<NodeId> {
         let configuration = self.raft.configuration();
         configuration.voters.iter().chain(&configuration.learners).copied().collect()
@@ -296,7 +276,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Decides a comparison although some members have not responded, and perhaps never will.
     fn compare_late(&mut self, index: Index) {
         let round = self.hashes.rounds.iter().find(|round| round.index == index);
         let Some(round) = round else { return };
@@ -317,8 +296,6 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::HashesDiffer { index, hashes });
     }
 
-    /// A quarantined leader transfers leadership to a member of the majority. If it still leads
-    /// after two election timeouts, it steps down.
     fn transfer_if_quarantined(&mut self) {
         let Some(quarantine) = self.hashes.quarantine else { return };
         let now_us = self.now.monotonic_us;
@@ -335,7 +312,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// A voter that has the majority's hash.
     fn right_voter(&self, quarantine: Quarantine) -> Option<NodeId> {
         let round = self.hashes.rounds.iter().find(|round| round.index == quarantine.index)?;
         let voters = &self.raft.configuration().voters;
@@ -343,7 +319,6 @@ impl<M: StateMachine> Member<M> {
         voters.iter().find(is_right).copied()
     }
 
-    /// When the leader requests hashes next, in microseconds of the monotonic clock.
     pub(super) fn hashes_next_us(&self) -> Option<u64> {
         let leads = self.raft.role() == RoleKind::Leader;
         leads.then_some(self.hashes.ask_us.max(self.now.monotonic_us))

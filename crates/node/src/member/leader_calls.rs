@@ -1,8 +1,5 @@
 //! Leader calls: requests of a member's application to the leader's application.
 //!
-//! Each call is sent to one leader, once, and has one result. Calls must be safe to repeat: if the
-//! leader may be lost, the caller does not learn whether its call was received.
-//!
 //! Invariant: an application receives calls only while its member leads, and with the term.
 
 use bytes::Bytes;
@@ -14,8 +11,6 @@ use super::requests::{LeaderRequests, Sent};
 use super::{Effect, Member, RequestId};
 use crate::machine::StateMachine;
 
-/// An application asks about many things in one call, so it reaches this limit only if the leader
-/// does not respond.
 pub(super) const LEADER_CALLS_MAX: usize = 1024;
 
 /// Why a leader call has no response.
@@ -24,13 +19,11 @@ pub(super) const LEADER_CALLS_MAX: usize = 1024;
 pub enum LeaderCallError {
     /// No leader was found in time. The call was not sent.
     NoLeader,
-    /// Too many calls are in flight, here or at the leader. The application did not receive this
-    /// one.
+    /// Too many calls are in flight. This one was not delivered.
     Busy,
     /// The call or its response exceeds the size limit.
     TooLarge,
-    /// The leader changed, the connection to it broke, or no response came in time. The leader's
-    /// application may or may not have received the call.
+    /// The leader changed or did not respond. Its application may have received the call.
     InDoubt,
     /// The member is stopping.
     Stopped,
@@ -64,7 +57,7 @@ impl From<LeaderCallRejection> for LeaderCallError {
     }
 }
 
-/// The application that waits for a response of the leader's.
+/// The sender of a leader call.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum LeaderCaller {
     /// This member's own application.
@@ -80,14 +73,14 @@ pub enum LeaderCaller {
     },
 }
 
-/// A call to this member's application, since this member leads.
+/// A call to the leader's application.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaderCall {
     /// The caller.
     pub from: LeaderCaller,
     /// The term in which this member leads.
     pub term: Term,
-    /// The payload of the call.
+    /// The payload.
     pub bytes: Bytes,
 }
 
@@ -119,7 +112,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Passes a call to this member's application, if this member leads.
     pub(super) fn leader_called(&mut self, from: LeaderCaller, bytes: Bytes) {
         if self.raft.role() != RoleKind::Leader {
             return self.respond_to_call(from, Err(LeaderCallRejection::NotLeader));
@@ -128,7 +120,6 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::LeaderCalled(LeaderCall { from, term, bytes }));
     }
 
-    /// This member's application has responded, or did not receive the call.
     pub(super) fn respond_to_call(
         &mut self,
         to: LeaderCaller,
@@ -153,7 +144,6 @@ impl<M: StateMachine> Member<M> {
         request_id: RequestId,
         outcome: Result<Bytes, LeaderCallRejection>,
     ) {
-        // A missing request was given up in the meantime.
         if self.leader_calls.sent_mut().remove(&request_id).is_some() {
             self.leader_responded(request_id, outcome.map_err(LeaderCallError::from));
         }
@@ -163,13 +153,11 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::LeaderResponded { request_id, outcome });
     }
 
-    /// The leader may have changed. Calls to another one fail, so that they can be repeated at
-    /// once.
+    /// Fails calls to former leaders, so that they can be repeated at once.
     pub(super) fn mark_leader_calls_in_doubt(&mut self, leader: Option<NodeId>) {
         self.give_up_leader_calls(|sent| Some(sent.leader) != leader);
     }
 
-    /// Calls to this peer, or its responses, may be lost.
     pub(super) fn leader_calls_lost(&mut self, peer: NodeId) {
         self.give_up_leader_calls(|sent| sent.leader == peer);
     }

@@ -1,9 +1,8 @@
 //! Lends the state machine to a worker, one task at a time
 //! (`docs/adr/012-state-machine-worker.md`).
 //!
-//! The [`Applier`] moves to the worker with each task and comes back with the result, so nothing is
-//! shared or locked. In the meantime the member acts on a summary of the state that it lent. A
-//! member without a worker runs each task at once.
+//! The [`Applier`] moves to the worker and back, so nothing is shared or locked. Meanwhile the
+//! member acts on a summary of its state.
 //!
 //! Invariants:
 //! 1. Tasks run in the order in which they were requested.
@@ -22,7 +21,6 @@ use crate::applied_state::AppliedState;
 use crate::machine::StateMachine;
 use crate::snapshot::SnapshotSupport;
 
-/// Runs on the worker, and returns what the member then does.
 type Task<M> = Box<dyn FnOnce(&mut Applier<M>) -> Completion<M> + Send>;
 
 type Completion<M> = Box<dyn FnOnce(&mut Member<M>) + Send>;
@@ -44,14 +42,14 @@ impl<M: StateMachine> MachineWork<M> {
         self.applier.machine()
     }
 
-    /// Whether queries may run on the state machine before [`MachineWork::run`]. They may not while
-    /// its state is being replaced, or known to be wrong.
+    /// Whether queries may run before [`MachineWork::run`]: not while the state is being replaced,
+    /// or known to be wrong.
     #[must_use]
     pub fn admits_queries(&self) -> bool {
         self.admits_queries
     }
 
-    /// The method of the state machine that the work is for, such as `apply` or `load`.
+    /// The state machine's method that it calls, such as `apply`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
@@ -66,7 +64,6 @@ impl<M: StateMachine> MachineWork<M> {
     }
 }
 
-/// The applier, or what the member knows of it while it is lent.
 pub(super) struct ApplierSlot<M: StateMachine> {
     location: Location<M>,
     offers: SnapshotSupport,
@@ -84,7 +81,6 @@ enum Location<M: StateMachine> {
     Lent(Summary),
 }
 
-/// The applier as of the moment at which it was lent.
 struct Summary {
     state: AppliedState,
     hashes: RecentHashes,
@@ -111,7 +107,6 @@ impl<M: StateMachine> ApplierSlot<M> {
         }
     }
 
-    /// The applier of a member without a worker.
     pub(super) fn inline(&mut self) -> Option<&mut Applier<M>> {
         match &mut self.location {
             Location::Here(applier) if !self.has_worker => Some(applier),
@@ -148,7 +143,6 @@ impl<M: StateMachine> ApplierSlot<M> {
         self.state().applied.index
     }
 
-    /// The running hash as of an entry, if that is one of the newest.
     pub(super) fn hash_at(&self, index: Index) -> Option<u64> {
         match &self.location {
             Location::Here(applier) => applier.hash_at(index),
@@ -174,14 +168,12 @@ impl<M: StateMachine> ApplierSlot<M> {
         self.offers
     }
 
-    /// Whether the leader must accept this entry while space is short.
     pub(super) fn is_essential(&self, builder: &EntryBuilder) -> bool {
         let machine = || self.here().expect("commands wait for the state machine").machine();
         builder.kind() != EntryType::Command
             || machine().is_essential(builder.version(), builder.payload())
     }
 
-    /// This member's own log has persisted all entries up to `index`, and they are committed.
     pub(super) fn log_is_safe(&mut self, index: Index) {
         if self.log_safe < index {
             self.log_safe = index;
@@ -257,8 +249,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Runs `task` where the state machine runs, and then `completion` here: at once, or in a later
-    /// step. `name` is the method of the state machine that it is for.
+    /// Runs `task` where the state machine runs, and then `completion` here, perhaps in a later
+    /// step.
     pub(super) fn with_machine<T: Send + 'static>(
         &mut self,
         name: &'static str,

@@ -1,7 +1,7 @@
 //! Requests to the log.
 //!
-//! One batch is in flight at a time. Later writes are merged into the next one and share its sync
-//! (group commit). Messages that promise durability wait here for their write.
+//! One batch is in flight at a time. Later writes are merged into the next one (group commit).
+//! Messages that promise durability wait for their write.
 
 use std::collections::VecDeque;
 
@@ -20,8 +20,8 @@ pub struct LogBatch {
     pub hard_state: HardState,
     /// New metadata of this member, if it has changed.
     pub metadata: Option<Bytes>,
-    /// Set if the log is first reset to a snapshot: the last entry that the snapshot covers, which
-    /// is at `after`, and the configuration in force there.
+    /// Set if the log is first reset to a snapshot: its last entry, at `after`, and the
+    /// configuration there.
     pub reset: Option<Box<(LogId, Configuration)>>,
     /// The log is truncated after this index before the entries are appended.
     pub after: Index,
@@ -58,7 +58,7 @@ pub struct LogRead {
     pub from: Index,
     /// The last entry.
     pub last: Index,
-    /// The most bytes to read. At least one entry is read in any case.
+    /// The most bytes to read, but at least one entry.
     pub bytes_max: u64,
 }
 
@@ -76,23 +76,18 @@ pub struct LogPurge {
     pub needed: Option<(Index, u64)>,
 }
 
-/// These are votes and vote requests, a few for each election, so the limit covers a disk stall of
-/// hundreds of elections.
+/// Only votes and vote requests wait, so this covers a stall of hundreds of elections.
 pub(super) const GATED_MESSAGES_MAX: usize = 1024;
 
 #[derive(Debug)]
 struct Pending {
     number: WriteNumber,
     hard_state: HardState,
-    /// The newest of the merged writes that reset the log.
     reset: Option<Box<(LogId, Configuration)>>,
-    /// The lowest index after which any of the merged writes truncates the log; `None` if none of
-    /// them changes its entries.
+    /// The lowest truncation point of the merged writes; `None` if none changes entries.
     after: Option<Index>,
 }
 
-/// Merges writes into batches, and delays messages until the writes that they depend on are
-/// durable.
 #[derive(Debug)]
 pub(super) struct Writer {
     hard_state: HardState,
@@ -150,7 +145,6 @@ impl Writer {
         }
     }
 
-    /// The log's last entry once the batch in flight is durable.
     pub(super) fn outstanding_last(&self) -> Option<LogId> {
         self.outstanding.map(|written| written.last)
     }
@@ -177,8 +171,7 @@ impl Writer {
         None
     }
 
-    /// `None` if there is nothing to write or a batch is in flight. `entries` returns the entries
-    /// after an index, and `last` is the log's last entry.
+    /// `None` if there is nothing to write or a batch is in flight.
     pub(super) fn next(
         &mut self,
         last: LogId,
@@ -197,7 +190,6 @@ impl Writer {
         Some(LogBatch { number, last, hard_state, metadata, reset, after, entries })
     }
 
-    /// Returns the messages that waited for the batch.
     pub(super) fn written(
         &mut self,
         written: LogWritten,
@@ -220,7 +212,6 @@ impl Writer {
         self.outstanding.is_some()
     }
 
-    /// Whether a batch is in flight or waits.
     pub(super) fn is_busy(&self) -> bool {
         self.outstanding.is_some() || self.pending.is_some()
     }

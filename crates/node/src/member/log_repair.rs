@@ -1,10 +1,9 @@
 //! Repairs a corrupted log: other members return the corrupted entries by log ID.
 //!
-//! The driver detects corruption when it opens the log. The consensus module recovers from entries
-//! that are lost without a trace ([`jangada_raft::InitialState::recovering`]).
+//! Entries that are lost without a trace are left to the consensus module
+//! ([`jangada_raft::InitialState::recovering`]).
 //!
-//! Until all its entries are intact, the member takes no part in consensus. Otherwise, an
-//! unreadable entry could count as stored here.
+//! A member under repair takes no part in consensus, or an unreadable entry could count as stored.
 //!
 //! Invariants:
 //! 1. While entries are missing, the consensus module neither receives nor sends anything.
@@ -21,15 +20,11 @@ use super::{Effect, LogRead, LogReader, Member};
 use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
 
-/// How often the next peer is asked for missing entries.
 const ASK_US: u64 = 200_000;
 
-/// After this time without progress, entries that no responding peer has are given up. The other
-/// peers may not come back soon.
 const GIVE_UP_US: u64 = 30_000_000;
 
-/// How often every peer is asked before entries are given up that one of them has purged. They are
-/// in its snapshots, and a peer that does not respond may be gone for good.
+/// How often every peer is asked before entries are given up that one of them has purged.
 const PURGED_REQUESTS_MAX: usize = 2;
 
 /// A single entry may exceed this.
@@ -61,14 +56,11 @@ pub enum RepairResult {
 pub(super) struct LogRepair {
     start: InitialState,
     missing: Vec<LogId>,
-    /// The peers that have sent messages as a leader, at most the connected ones. The members may
-    /// have changed while this one was away, and all that it knows may be gone.
+    /// The peers that have acted as leaders. All members known here may be gone by now.
     leaders: BTreeSet<NodeId>,
-    /// The peers that do not hold the first missing entry.
     without: BTreeSet<NodeId>,
     /// Whether one of these has purged it. A snapshot then contains its effects.
     purged: bool,
-    /// How often peers were asked for it.
     asks: usize,
     asked_last: Option<NodeId>,
     ask_us: u64,
@@ -77,7 +69,6 @@ pub(super) struct LogRepair {
 }
 
 impl LogRepair {
-    /// `None` if nothing is missing.
     pub(super) fn new(start: &InitialState, missing: Vec<LogId>, now_us: u64) -> Option<LogRepair> {
         if missing.is_empty() {
             return None;
@@ -155,7 +146,7 @@ impl<M: StateMachine> Member<M> {
         self.repair.as_ref().filter(|repair| !repair.working).map(|repair| repair.ask_us)
     }
 
-    /// A peer has responded. Its log holds the entries after `begins`.
+    /// The peer's log holds the entries after `begins`.
     pub(super) fn entries_arrived(
         &mut self,
         from: NodeId,
@@ -196,14 +187,12 @@ impl<M: StateMachine> Member<M> {
                 repair.ask_us = now_us;
                 repair.progress_us = now_us;
             }
-            // The received entries were not the missing ones.
             RepairResult::Missing(_) => repair.without.extend(repair.asked_last),
             RepairResult::GaveUp(last) => self.start_recovering(last),
             RepairResult::Recovered => unreachable!("a member does not recover during a repair"),
         }
     }
 
-    /// The corrupted entries were given up: the log ends before them.
     fn start_recovering(&mut self, last: LogId) {
         let repair = self.repair.take().expect("it was given up");
         let mut start = repair.start;
@@ -215,8 +204,6 @@ impl<M: StateMachine> Member<M> {
         // A configuration may be among the entries that are gone.
         self.members_changed();
     }
-
-    // ---- for other members ----
 
     pub(super) fn entries_wanted(&mut self, from: NodeId, first: LogId, last: Index) {
         if self.repair.as_ref().is_some_and(|repair| repair.working) {
@@ -234,7 +221,6 @@ impl<M: StateMachine> Member<M> {
             let entries = self.log.entry_cache.read(first.index, last, ANSWER_BYTES_MAX);
             return self.send_entries(from, first, entries);
         }
-        // One read at a time for each peer.
         if self.replication.entries_for.insert(from, first).is_none() {
             let (reader, from) = (LogReader::Repair(from), first.index);
             let last = last.min(self.log.entry_cache.before().index);

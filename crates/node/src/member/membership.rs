@@ -1,5 +1,4 @@
-//! Changes, applies and remembers the membership, and tells the driver which peers to connect to.
-//! The meaning of a configuration belongs to the consensus module.
+//! Membership changes, and the peers to connect to.
 //!
 //! Invariants:
 //! 1. A change is complete when its entry is committed and applied.
@@ -20,19 +19,17 @@ use super::{Effect, Member, PeerRejection, Peers, StopReason};
 use crate::applied_state::{Membership, members_of};
 use crate::machine::StateMachine;
 
-/// How many election timeouts a removed member stays connected. The leader sends it entries for two
-/// quorum checks at most, and the last of them take their time.
+/// How long a removed member stays connected. The leader sends it entries for two quorum checks at
+/// most.
 const DEPARTING_TIMEOUTS: u64 = 3;
 
 #[derive(Debug)]
 struct PendingChange {
     caller: AdminCaller,
     wanted: MemberChange,
-    /// The entry that must be applied.
     log_id: LogId,
 }
 
-/// A removed member that may not know of its removal yet.
 #[derive(Debug)]
 struct DepartingPeer {
     addresses: Vec<String>,
@@ -49,24 +46,19 @@ pub(super) enum Configured {
 pub(super) struct Members {
     /// The configuration in force. Shared with each status.
     pub(super) configuration: Arc<Configuration>,
-    /// What the driver received last.
     peers_told: Peers,
-    /// The last applied entry that may have changed the membership.
     pub(super) index: Index,
     departing: BTreeMap<NodeId, DepartingPeer>,
-    /// On the leader: the change in progress.
     change: Option<PendingChange>,
     /// The consensus module's response to the change that it was just given.
     configured: Option<Configured>,
     /// The peers according to which this member has lost its data directory.
     rejected_by: BTreeSet<NodeId>,
-    /// When this member stops after its removal.
     ends_us: Option<u64>,
     pub(super) stop_reason: Option<StopReason>,
 }
 
 impl Members {
-    /// `index` is the last applied entry.
     pub(super) fn new(index: Index) -> Members {
         Members { index, ..Members::default() }
     }
@@ -87,8 +79,7 @@ impl<M: StateMachine> Member<M> {
         wanted: &MemberChange,
         tag: ConfigurationTag,
     ) -> Result<(), AdminError> {
-        // The removed members are known as of the applied entries. A configuration that is not
-        // applied yet may have removed more.
+        // Removals are known only once applied, and a pending configuration may hold more.
         if self.raft.configuration_index().is_some_and(|at| self.applier.applied() < at) {
             return Err(AdminError::InProgress);
         }
@@ -121,7 +112,6 @@ impl<M: StateMachine> Member<M> {
         self.members.configured = Some(configured);
     }
 
-    /// Responds to the caller of a complete change (membership invariant 1).
     pub(super) fn settle_change(&mut self) {
         let configuration = self.applier.state().membership.configuration();
         let applied = self.applier.applied();
@@ -132,7 +122,7 @@ impl<M: StateMachine> Member<M> {
         self.answer_change(&change, AdminResponse::Changed { index, configuration });
     }
 
-    /// Leadership is lost: the outcome of a change that is not committed is unknown.
+    /// After leadership is lost, an uncommitted change is in doubt.
     pub(super) fn mark_change_in_doubt(&mut self) {
         let commit = self.raft.commit_index();
         let is_committed = |log_id: LogId| {
@@ -159,8 +149,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// A configuration entry was applied (membership invariant 2). [`Member::members_changed`] must
-    /// follow.
+    /// [`Member::members_changed`] must follow.
     pub(super) fn configuration_applied(
         &mut self,
         index: Index,
@@ -200,8 +189,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The peers that this member connects to: the members of the configuration in force and of the
-    /// last applied one, and members that were removed a moment ago.
+    /// The members of the current and the last applied configuration, and those just removed.
     #[must_use]
     pub fn peers(&self) -> Peers {
         let (force, applied) =
@@ -228,12 +216,11 @@ impl<M: StateMachine> Member<M> {
         peers
     }
 
-    /// A peer rejects this member (membership invariant 3).
     pub(super) fn rejected(&mut self, by: NodeId, reason: PeerRejection) {
         let is_stranger = self.identities.known.of(by).is_none();
         let stop_reason = match reason {
-            // A server from before a restore has the same IDs, and remembers removals of the old
-            // cluster. A member that was really removed soon has no leader.
+            // A server from before a restore remembers the old cluster's removals. A member that
+            // was really removed soon has no leader.
             PeerRejection::Removed if is_stranger && self.leader().is_some() => return,
             PeerRejection::Removed => StopReason::Removed(self.id),
             PeerRejection::Wiped => {
@@ -241,8 +228,7 @@ impl<M: StateMachine> Member<M> {
                 let voters = &self.raft.configuration().voters;
                 let witnesses =
                     voters.iter().filter(|id| self.members.rejected_by.contains(id)).count();
-                // The witness itself may be mistaken. Against a member with a log, a single one is
-                // not enough.
+                // The witness may be mistaken, so one is not enough against a member with a log.
                 let certain = self.raft.commit_index() == Index(0) || voters.len() / 2 < witnesses;
                 if !certain {
                     return;
@@ -251,8 +237,7 @@ impl<M: StateMachine> Member<M> {
             }
             // Any program may listen at the address of a member that has not started yet.
             PeerRejection::ClonedDirectory if is_stranger && self.may_doubt(by) => return,
-            // One witness is enough. If this copy continued with peers that have not noticed it
-            // yet, two copies could vote in one term.
+            // One witness is enough, or two copies could vote in one term.
             PeerRejection::ClonedDirectory => {
                 StopReason::ClonedDirectory { id: self.id, witness: by }
             }
@@ -268,8 +253,8 @@ impl<M: StateMachine> Member<M> {
         is_accepted && !configuration.is_voter(witness)
     }
 
-    /// A leader transfers leadership first, and a caller that requested the removal here gets its
-    /// response. The other members get an election timeout to receive what they still need.
+    /// Waits an election timeout, so that a leader can transfer leadership and the others receive
+    /// what they need.
     pub(super) fn end_if_removed(&mut self) {
         if !self.applier.state().membership.removed().contains(&self.id) {
             return;

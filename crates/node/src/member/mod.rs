@@ -1,8 +1,4 @@
-//! A cluster member as a sans-I/O component that joins the consensus module, log, state machine and
-//! transport. The consensus module makes the decisions of figure 2 in the paper.
-//!
-//! A driver (either runtime, or the simulator) passes in each [`Event`] and carries out each
-//! [`Effect`].
+//! Joins the consensus module, log, state machine and transport.
 //!
 //! Invariants:
 //! 1. An entry enters the log only under the log ID that the consensus module assigned to it.
@@ -82,9 +78,7 @@ use timers::Timers;
 use transfer::Transfers;
 use version::Levels;
 
-/// See the module's documentation.
-///
-/// Each part keeps its own state, and knows when it must run next.
+/// A cluster member as a sans-I/O component. Its driver passes in events and carries out effects.
 pub struct Member<M: StateMachine> {
     id: NodeId,
     group: u64,
@@ -92,7 +86,6 @@ pub struct Member<M: StateMachine> {
     options: Options,
     now: Now,
 
-    // Consensus.
     raft: Raft,
     timers: Timers,
     time: ClusterTime,
@@ -100,33 +93,27 @@ pub struct Member<M: StateMachine> {
     leader_last: Option<(Term, NodeId)>,
     leader_changes: u64,
 
-    // The state machine.
     applier: ApplierSlot<M>,
     applying: Applying,
     hashes: Hashes,
     snapshots: SnapshotTransfers,
 
-    // The log.
     log: OwnLog,
     disk: StallDetector,
-    /// Set while entries of the log are missing.
     repair: Option<LogRepair>,
     replication: Replication,
 
-    // Clients and operators.
     proposals: Proposals,
     reads: Reads,
     leader_calls: LeaderCalls,
     admin_requests: AdminRequests,
     transfers: Transfers,
 
-    // The other members.
     members: Members,
     identities: Identities,
     connections: Connections,
     levels: Levels,
 
-    /// `None` unless [`Member::keep_raft_inputs`] was called.
     raft_inputs: Option<Vec<(Raft, Input)>>,
     outputs: Vec<Output>,
     effects: Vec<Effect<M::Reply>>,
@@ -139,8 +126,8 @@ impl<M: StateMachine> Member<M> {
         self.apply_committed(effects);
     }
 
-    /// The first half of a step: everything except applying, which may take long. A driver carries
-    /// out these effects first, so that the disk and the followers work in parallel.
+    /// The first half of a step: all but applying. Its effects go first, so that the disk and the
+    /// followers work in parallel.
     pub(crate) fn take(
         &mut self,
         now: Now,
@@ -172,7 +159,7 @@ impl<M: StateMachine> Member<M> {
         std::mem::swap(&mut self.effects, effects);
     }
 
-    /// The second half of a step: applies committed entries, and responds to clients.
+    /// The second half of a step.
     pub(crate) fn apply_committed(&mut self, effects: &mut Vec<Effect<M::Reply>>) {
         std::mem::swap(&mut self.effects, effects);
         self.tell_log_durable();
@@ -232,8 +219,8 @@ impl<M: StateMachine> Member<M> {
         &self.raft
     }
 
-    /// From now on, keeps each input of the consensus module with the module's state before it, for
-    /// a debugger. Call [`Member::take_raft_inputs`] after each step, or they accumulate.
+    /// Keeps each input of the consensus module with the state before it, for a debugger. Call
+    /// [`Member::take_raft_inputs`] after each step.
     pub fn keep_raft_inputs(&mut self) {
         self.raft_inputs.get_or_insert_default();
     }
@@ -283,8 +270,6 @@ impl<M: StateMachine> Member<M> {
     fn send(&mut self, to: NodeId, message: PeerMessage) {
         self.effects.push(Effect::Send { to, message });
     }
-
-    // ---- events ----
 
     fn event(&mut self, event: Event) {
         match event {
@@ -353,8 +338,6 @@ impl<M: StateMachine> Member<M> {
         self.log.writer.queue_metadata(metadata.encode());
     }
 
-    // ---- the consensus module ----
-
     fn tick_timers(&mut self) {
         while let Some(timer) = self.timers.due(self.now) {
             self.timer(timer);
@@ -362,7 +345,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     fn timer(&mut self, timer: Timer) {
-        // A member that could not lead does not campaign. It checks again after the next timeout.
+        // A member that could not lead does not campaign.
         let campaigns = matches!(timer, Timer::Election | Timer::FastElectionTimeout);
         if campaigns && (!self.may_lead() || self.skips_election()) {
             self.timers.restart(Timer::Election, self.now);
@@ -426,7 +409,6 @@ impl<M: StateMachine> Member<M> {
                     self.send(peer, PeerMessage::ReadIndexResponse { number, index });
                 }
             }
-            // The member reads the commit index from the module where it needs it.
             Output::Commit(_) => {}
             Output::SoftStateChanged(soft_state) => self.changed(soft_state),
             Output::ResetTimer(timer) => self.timers.restart(timer, self.now),

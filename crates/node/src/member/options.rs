@@ -10,40 +10,37 @@ use crate::snapshot::CHUNK_BYTES_MAX;
 pub struct Options {
     /// The interval between a leader's heartbeats. By default 100 ms.
     pub heartbeat_interval_us: u64,
-    /// How long a follower waits for its leader at least before it campaigns. It must cover several
-    /// heartbeats, or healthy leaders are deposed. By default one second.
+    /// The minimum time that a follower waits for its leader before it campaigns. It must cover
+    /// several heartbeats. By default one second.
     pub election_timeout_us: u64,
-    /// How long a proposal or a read waits for a leader, and how long a proposal that was sent to a
-    /// leader waits for its result. By default seven seconds.
+    /// How long a request waits for a leader, and then a proposal for its result. By default seven
+    /// seconds.
     pub leader_wait_us: u64,
     /// The limits of the consensus module.
     pub limits: Limits,
     /// The most bytes of durable and applied entries that stay in memory for lagging followers. By
     /// default 1 MiB.
     pub entry_cache_bytes_max: u64,
-    /// The most bytes of commands that wait for a leader, or on the leader for room in its log.
-    /// Further commands are rejected as [busy](crate::ProposeError::Busy). By default 64 MiB.
+    /// The most bytes of commands that wait for a leader or for room in its log. Further ones are
+    /// rejected as [busy](crate::ProposeError::Busy). By default 64 MiB.
     pub held_bytes_max: u64,
-    /// The most bytes of entries that are applied in one batch. Replies and queries wait for its
-    /// end, and so do heartbeats if the state machine runs inline. By default 4 MiB.
+    /// The most bytes applied in one batch. Replies and queries wait for its end. By default 4 MiB.
     pub apply_bytes_max: u64,
     /// How many committed entries may wait for a leader's state machine on a worker. Further
     /// commands wait before they enter the log. By default 65,536.
     pub unapplied_entries_max: u64,
-    /// The most bytes of entries that the log retains for lagging followers although the state
-    /// machine has persisted them. A follower that needs older entries receives a snapshot. By
-    /// default 64 MiB.
+    /// The most bytes of persisted entries that the log retains for lagging followers, to spare
+    /// them a snapshot. By default 64 MiB.
     pub trailing_bytes_max: u64,
-    /// The size in bytes up to which the log may grow while a snapshot is being sent. The receiver
-    /// needs the entries that are committed in the meantime. By default 1 GiB.
+    /// The size in bytes up to which the log retains entries for the receiver of a snapshot. By
+    /// default 1 GiB.
     pub transfer_log_bytes_max: u64,
     /// The most bytes of snapshots that are sent per second. By default 100 MiB.
     pub snapshot_bytes_per_second: u64,
     /// The approximate size of a snapshot chunk in bytes. By default 256 KiB.
     pub snapshot_chunk_bytes: usize,
-    /// How many bytes of entries are applied before the state of a state machine that persists
-    /// nothing is saved again. A larger state is saved after as many bytes as it has itself. By
-    /// default 64 MiB.
+    /// How many bytes are applied between saves of an in-memory state machine, or the state's size
+    /// if that is larger. By default 64 MiB.
     pub save_after_bytes: u64,
     /// How long a write to the log may take before the process stops
     /// ([`Effect::Abort`](crate::Effect)). By default one minute.
@@ -59,30 +56,20 @@ impl Default for Options {
             // etcd's request timeout: five seconds and two election timeouts.
             leader_wait_us: 7_000_000,
             limits: Limits::default(),
-            // Some fifty milliseconds of small entries at full speed. A slower follower needs
-            // entries from the log, which the operating system still has in its page cache.
+            // A follower that lags further is served from the page cache.
             entry_cache_bytes_max: 1 << 20,
-            // As much as a leader accepts uncommitted, so that a burst of large values can wait,
-            // too.
+            // As much as a leader accepts uncommitted.
             held_bytes_max: 64 << 20,
-            // A few milliseconds of work.
             apply_bytes_max: 4 << 20,
-            // More than the commands of all clients together, and what a database applies within
-            // seconds.
             unapplied_entries_max: 1 << 16,
-            // A restart of a member, or a network failure of one minute, at one megabyte per
-            // second.
+            // Covers a one-minute outage at one megabyte per second.
             trailing_bytes_max: 64 << 20,
-            // A transfer of ten minutes, at the same rate.
             transfer_log_bytes_max: 1 << 30,
-            // Less than a gigabit network carries, which leaves room for urgent messages.
+            // Less than a gigabit network carries.
             snapshot_bytes_per_second: 100 << 20,
-            // Large enough to make a message's overhead negligible, and small enough to be read or
-            // staged without a long pause.
             snapshot_chunk_bytes: 256 << 10,
-            // As much as the log retains anyway.
             save_after_bytes: 64 << 20,
-            // Far longer than a working disk needs, and than a storage system needs to fail over.
+            // Longer than a storage system needs to fail over.
             stall_abort_us: 60_000_000,
         }
     }

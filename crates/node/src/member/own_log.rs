@@ -11,7 +11,6 @@ use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
 use crate::snapshot::SnapshotSupport;
 
-/// Purging is cheap, and the log holds one interval of entries more than necessary.
 pub(super) const PURGE_INTERVAL_US: u64 = 1_000_000;
 
 #[derive(Debug)]
@@ -20,8 +19,7 @@ pub(super) struct OwnLog {
     pub(super) writer: Writer,
     /// Whether each batch is durable as soon as the driver has it.
     pub(super) writes_at_once: bool,
-    /// The entries of the input that the consensus module is processing. They enter the log when it
-    /// requests the write.
+    /// Entries of the current input, until the consensus module requests their write.
     pub(super) incoming: Vec<Entry>,
     /// The entry before the first one that the log retains.
     pub(super) last_purged: LogId,
@@ -105,8 +103,7 @@ impl<M: StateMachine> Member<M> {
             self.effects.push(Effect::Send { to, message: PeerMessage::Raft(message) });
         }
         self.input(Input::Persisted { write: written.number, last: written.last });
-        // All metadata that was queued before this batch was written with it. Later metadata gets a
-        // batch of its own, and the messages of its peers wait for that one.
+        // Later metadata gets its own batch, and its peers' messages wait for that one.
         if !self.log.writer.has_metadata() {
             for (peer, messages) in std::mem::take(&mut self.identities.unmet) {
                 for message in messages {
@@ -116,8 +113,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// No peer can be sent purged entries. Freed now, their memory is still in the processor's
-    /// cache if the log is short.
+    /// Frees purged entries while they are still in the CPU cache.
     pub(super) fn log_purged(&mut self, log_id: LogId) {
         self.log.last_purged = log_id;
         self.raft.purge(log_id);
@@ -126,9 +122,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The last index that is durable here and either applied or never will be. A quarantined
-    /// member applies nothing more if its state machine supports no snapshots, since nothing can
-    /// replace the state.
+    /// The last durable index that is applied or never will be. A quarantined member without
+    /// snapshots applies nothing more.
     pub(crate) fn settled(&self) -> Index {
         let applies_no_more =
             self.is_quarantined() && self.applier.offers() == SnapshotSupport::None;
@@ -137,9 +132,8 @@ impl<M: StateMachine> Member<M> {
         self.raft.durable_index().min(applied)
     }
 
-    /// The last entry that need not stay in memory. Entries normally stay until they are applied. A
-    /// follower that cannot keep up reads them back from the log instead: its memory would grow for
-    /// as long as other members write.
+    /// The last entry that need not stay in memory. A lagging follower releases unapplied entries,
+    /// too, or its memory would grow without bound.
     fn releasable(&self) -> Index {
         let lags =
             self.log.entry_cache.bytes() > self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
@@ -157,9 +151,7 @@ impl<M: StateMachine> Member<M> {
         self.log.entry_cache.shrink(self.options.entry_cache_bytes_max, releasable);
     }
 
-    /// Tells the state machine up to which index it may persist its own state: up to what is
-    /// durable in this member's log *and* committed. Durable alone is not enough, since such an
-    /// entry can be replaced:
+    /// The state machine may persist only what is durable here *and* committed:
     ///
     /// ```text
     ///   log        7 8 9      9 is durable, but not committed
@@ -167,15 +159,13 @@ impl<M: StateMachine> Member<M> {
     ///   commit 9'             the other members have persisted 9', so it is applied here
     /// ```
     ///
-    /// If the state machine took "9 is durable" as permission to persist the effects of 9', a crash
-    /// could leave it with an applied entry that its log does not hold.
+    /// If it persisted 9' because "9 is durable", a crash could leave it with an entry that its log
+    /// does not hold.
     pub(super) fn tell_log_durable(&mut self) {
         self.applier.log_is_safe(self.raft.durable_index().min(self.raft.commit_index()));
     }
 
-    /// Purges up to the last index that the state machine has persisted; a lagging follower then
-    /// receives a snapshot. Without snapshot support nothing is purged, since only the log can
-    /// rebuild a state machine.
+    /// Without snapshots nothing is purged, since only the log can rebuild the state.
     pub(super) fn purge_log(&mut self) {
         if self.now.monotonic_us < self.log.purged_at_us {
             return;

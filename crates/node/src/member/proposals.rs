@@ -1,5 +1,4 @@
-//! Submits, forwards and holds commands, so that each is put into a log at most once (member
-//! invariant 3). For applying, see [`super::applying`].
+//! Submits, forwards and holds commands (member invariant 3).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,8 +14,7 @@ pub(super) struct Submission {
     pub(super) builder: EntryBuilder,
     /// The member that forwarded it; `None` for this member's own.
     pub(super) from: Option<NodeId>,
-    /// Set if the command is only for this member's leadership in this term. It is then never
-    /// forwarded and never held.
+    /// Set if the command is only for this member's leadership in this term.
     pub(super) term: Option<Term>,
 }
 
@@ -32,7 +30,6 @@ impl Submission {
 
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
-    /// Commands that arrived in this step.
     pub(super) submissions: Vec<Submission>,
     pub(super) held: HeldCommands,
     /// The leader to which commands could not be forwarded, until the entries connection to it is
@@ -40,10 +37,10 @@ pub(super) struct Proposals {
     connection_awaited: Option<NodeId>,
     /// The highest sequence number of this member's commands in flight.
     pub(super) sequence_last: u64,
-    /// Commands up to these sequence numbers are in doubt from these times on, since their leader
-    /// was lost.
+    /// Commands up to each sequence number are in doubt from each time on, since their leader was
+    /// lost.
     in_doubt: VecDeque<(u64, u64)>,
-    /// Commands up to these sequence numbers are in doubt from these times on in any case.
+    /// As `in_doubt`, but for timeouts.
     pub(super) deadlines: VecDeque<(u64, u64)>,
 }
 
@@ -52,8 +49,7 @@ impl Proposals {
         self.connection_awaited.take_if(|leader| *leader == peer);
     }
 
-    /// Takes the highest sequence number that is now in doubt. All earlier ones are in doubt,
-    /// too.
+    /// Takes the highest sequence number that is now in doubt.
     fn take_in_doubt(&mut self, now_us: u64) -> Option<u64> {
         let mut in_doubt = 0;
         for queue in [&mut self.in_doubt, &mut self.deadlines] {
@@ -66,13 +62,10 @@ impl Proposals {
     }
 }
 
-/// Commands that wait for a leader, or for room in this leader's log, the oldest first.
 #[derive(Debug, Default)]
 pub(super) struct HeldCommands {
-    /// Each with the time at which it arrived.
     queue: VecDeque<(Submission, u64)>,
     bytes: u64,
-    /// How many of them other members forwarded.
     forwarded: usize,
 }
 
@@ -109,17 +102,15 @@ impl HeldCommands {
     }
 }
 
-/// Limits the entries in a leader's memory that are not durable or not applied; further commands
-/// wait. It is twice the default limit for uncommitted entries: a disk or state machine that lags
+/// Limits a leader's entries that are not durable or not applied. A disk or state machine that lags
 /// more will not catch up.
 pub(super) const UNSETTLED_BYTES_MAX: u64 = 128 << 20;
 
-/// The codec accepts no more in one forwarding or rejecting message.
 const FORWARD_PROPOSALS_MAX: usize = 4096;
 const _: () = assert!(FORWARD_PROPOSALS_MAX <= jangada_net::wire::PROPOSALS_MAX);
 
-/// A full connection rejects the whole message, so it must be small compared with the connection's
-/// buffer. A single command may exceed this.
+/// A full connection rejects the whole message, so it must be small. A single command may exceed
+/// this.
 const FORWARD_BYTES_MAX: u64 = 1 << 20;
 
 /// Deadlines are rounded up to multiples of this, so that a few dozen cover all commands in flight.
@@ -159,8 +150,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// These commands never left this member, so they wait for the connection. A member that has
-    /// just started receives from the leader before it can send to it.
+    /// These commands never left this member, so they can wait for the connection.
     pub(super) fn not_forwarded(&mut self, leader: NodeId, proposals: Vec<Proposal>) {
         self.proposals.connection_awaited = Some(leader);
         let mut refused = Vec::new();
@@ -180,8 +170,7 @@ impl<M: StateMachine> Member<M> {
         if self.proposals.held.is_empty() || leader.is_none() && !leads_no_more {
             return;
         }
-        // A member that has forwarded a command learns that this member does not lead. Without a
-        // leader, this member's own commands are held again.
+        // Forwarded commands are rejected, and this member's own are held again.
         let held = self.proposals.held.take();
         self.proposals.submissions.splice(0..0, held);
     }
@@ -195,7 +184,7 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         let arrived = std::mem::take(&mut self.proposals.submissions);
-        // The first command always passes if the log has room at all, however large the command is.
+        // The first command passes at any size if there is room at all.
         let mut fits = |submission: &Submission, is_first: bool| {
             let fits = submission.bytes() <= room || is_first && self.raft.uncommitted_bytes() == 0;
             let fits = fits && 0 < room;
@@ -222,8 +211,7 @@ impl<M: StateMachine> Member<M> {
         self.refuse_all(refused, ProposeError::Busy, ForwardRefusal::Busy);
     }
 
-    /// How many bytes a leader may accept into its log. The other members may commit entries while
-    /// its own disk or state machine lags.
+    /// Other members may commit entries while the leader's own disk or state machine lags.
     fn room_bytes(&self) -> u64 {
         let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
         if unsettled_bytes_max < self.log.entry_cache.bytes() || self.applier.is_write_stalled() {
@@ -256,7 +244,6 @@ impl<M: StateMachine> Member<M> {
         self.submit();
     }
 
-    /// Passes all commands of this step to the consensus module as one proposal.
     fn submit(&mut self) {
         self.turn_away();
         self.drop_out_of_term();
@@ -273,8 +260,6 @@ impl<M: StateMachine> Member<M> {
         assert!(self.proposals.submissions.is_empty(), "every command was stamped or refused");
     }
 
-    /// Rejects commands that this member cannot accept at all, before the consensus module sees
-    /// them.
     fn turn_away(&mut self) {
         let leads = self.raft.role() == RoleKind::Leader;
         let (reason, refusal) = if self.is_quarantined() {
@@ -340,7 +325,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Rejects commands. A member that has forwarded some rejects them to its own clients.
     pub(super) fn refuse_all<S: IntoIterator<Item = Submission>>(
         &mut self,
         submissions: S,
@@ -453,8 +437,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Commands in flight may be lost, or the next leader may still commit them. They get one
-    /// election timeout to appear in the log before their clients learn that they are in doubt.
+    /// The next leader may still commit commands in flight, so they get one election timeout before
+    /// they are in doubt.
     pub(super) fn mark_in_doubt(&mut self) {
         let sequence_max = self.proposals.sequence_last;
         if sequence_max == 0

@@ -1,11 +1,8 @@
 //! Linearizable reads.
 //!
-//! Reads that arrive between two steps form a batch. On the leader, a batch waits for a read round
-//! (thesis §6.4). On a follower, all waiting batches request one read index. A batch never joins a
-//! round that was opened before it arrived. Reads change nothing, so they are repeated after a
-//! leader change.
-//!
-//! A batch that names its own index skips all that, and only waits until the index is applied.
+//! Reads between two steps form a batch. On the leader, it waits for a read round (thesis §6.4),
+//! never one opened before it arrived. On a follower, all waiting batches request one read index.
+//! Reads are repeated after a leader change.
 
 use std::collections::VecDeque;
 
@@ -20,14 +17,12 @@ use crate::machine::StateMachine;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReadBatch(pub u64);
 
-/// A batch, and when it arrived (microseconds, monotonic).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Waiting {
     pub(super) batch: ReadBatch,
     pub(super) since_us: u64,
 }
 
-/// What waits for a read round on the leader: a batch, or a follower's request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReadIndexCaller {
     Local(Waiting),
@@ -45,9 +40,7 @@ struct ReadIndexRequest {
 pub(super) struct Reads {
     /// Batches without a read index request.
     pub(super) arrived: Vec<Waiting>,
-    /// On the leader: the rounds that are waited for, in order.
     rounds: VecDeque<(ReadRound, ReadIndexCaller)>,
-    /// On a follower: the request to the leader.
     request: Option<ReadIndexRequest>,
     request_last: u64,
     /// Batches with a known read index, which waits to be applied.
@@ -59,9 +52,8 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    /// `boot_id` must never have been used before, since request numbers derive from it. Otherwise,
-    /// a late response to an earlier process could confirm a round that was over before the read
-    /// began.
+    /// Request numbers derive from `boot_id`, which must be fresh. Otherwise, a late response to an
+    /// earlier process could confirm a stale read.
     pub(super) fn new(boot_id: u64, options: &Options) -> Reads {
         Reads {
             request_last: mix(boot_id, 0),
@@ -87,7 +79,6 @@ impl Reads {
         self.rounds.push_back((round, caller));
     }
 
-    /// Puts all new batches into one request, and returns its number.
     pub(super) fn ask(&mut self, now_us: u64) -> u64 {
         assert!(self.request.is_none(), "one request at a time");
         self.request_last = self.request_last.wrapping_add(1);
@@ -99,8 +90,7 @@ impl Reads {
 
     /// Ignores a late response, since its batches have been requested again.
     ///
-    /// A member that does not lead returns no index. Asking it again at once would be a busy loop.
-    /// All batches are requested again when another leader is known.
+    /// Without an index, the batches wait: asking again at once would be a busy loop.
     pub(super) fn answered(&mut self, number: u64, index: Option<Index>) {
         let Some(index) = index else { return };
         let Some(request) = self.request.take_if(|request| request.number == number) else {
@@ -109,8 +99,7 @@ impl Reads {
         self.ready.extend(request.batches.into_iter().map(|batch| (index, batch)));
     }
 
-    /// Rounds up to `round` are confirmed at `index`. Returns the requests of followers to respond
-    /// to.
+    /// Returns the followers' requests that are now confirmed.
     pub(super) fn confirmed(&mut self, round: ReadRound, index: Index) -> Vec<(NodeId, u64)> {
         let mut tell = Vec::new();
         while self.rounds.front().is_some_and(|(waits, _)| *waits <= round) {
@@ -123,8 +112,7 @@ impl Reads {
         tell
     }
 
-    /// Leadership is in doubt, so all batches are requested again. Returns the requests of
-    /// followers that get no index.
+    /// Requests all batches again. Returns the followers' requests that get no index.
     pub(super) fn start_over(&mut self) -> Vec<(NodeId, u64)> {
         let mut tell = Vec::new();
         for (_, caller) in self.rounds.drain(..) {
@@ -141,7 +129,6 @@ impl Reads {
         self.request.as_ref().is_some_and(|request| request.sent_us + self.retry_us <= now_us)
     }
 
-    /// The request may be lost: its batches wait for another one.
     pub(super) fn ask_again(&mut self) {
         if let Some(request) = self.request.take() {
             self.arrived.extend(request.batches);
@@ -254,7 +241,6 @@ impl<M: StateMachine> Member<M> {
         self.reads.take_waiting(is_late, |batch| effects.push(Effect::ReadExpired(batch)));
     }
 
-    /// Rejects all reads, since this member is quarantined.
     pub(super) fn refuse_reads(&mut self) {
         let effects = &mut self.effects;
         self.reads.take_waiting(|_| true, |batch| effects.push(Effect::ReadRejected(batch)));

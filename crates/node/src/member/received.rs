@@ -14,21 +14,15 @@ use super::{Effect, Member, ProposeError, RequestId, StopReason};
 use crate::applied_state::{PeerIncarnations, members_of};
 use crate::machine::StateMachine;
 
-/// Limits the messages kept while a peer's incarnation ID is being persisted. Only a handful
-/// arrive, and the protocol repeats any excess.
 pub(super) const UNMET_MESSAGES_MAX: usize = 256;
 
-/// Limits the peers that are remembered in addition to those in the configuration: as many as a
-/// cluster replaces while one member lags.
 pub(super) const PEER_INCARNATIONS_MAX: usize = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct Identities {
-    /// The incarnation that each peer first reported.
     pub(super) known: PeerIncarnations,
     /// Peers whose incarnation ID is being persisted, with their messages since then.
     pub(super) unmet: BTreeMap<NodeId, Vec<PeerMessage>>,
-    /// Peers that report another incarnation.
     strangers: BTreeSet<NodeId>,
 }
 
@@ -39,7 +33,6 @@ impl Identities {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Accepts a peer only with the incarnation ID that it first reported (member invariant 4).
     pub(super) fn hello(&mut self, peer: NodeId, incarnation: u64) {
         match self.identities.known.of(peer) {
             Some(met) if met == incarnation => {
@@ -54,8 +47,6 @@ impl<M: StateMachine> Member<M> {
                     });
                 }
             }
-            // The peer is in no configuration that this member knows, and too many such peers are
-            // remembered.
             None if PEER_INCARNATIONS_MAX <= self.identities.known.iter().count()
                 && !members_of(self.raft.configuration()).any(|member| member == peer) => {}
             None => {
@@ -167,9 +158,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether the heartbeat shows that this member's disk was replaced by an older image. A leader
-    /// names no commit index beyond what this member has acknowledged to it in the same term, and
-    /// what was acknowledged was durable.
+    /// Whether this member's disk is an older image. A leader names no commit index beyond what
+    /// this member has durably acknowledged.
     fn has_forgotten(&self, heartbeat: &Heartbeat) -> bool {
         !self.is_repairing()
             && self.raft.recovering().is_none()
@@ -201,8 +191,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether only a member that may lead handles this message: a request to campaign and, while
-    /// the member is quarantined, a vote request.
     fn is_for_a_leader_to_be(&self, message: &PeerMessage) -> bool {
         match message {
             PeerMessage::Raft(Message::TimeoutNow(_)) => true,

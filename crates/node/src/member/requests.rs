@@ -1,14 +1,7 @@
-//! Requests of this member to the leader: those of operators ([`super::admin`]) and of the
-//! application ([`super::leader_calls`]).
-//!
-//! Responsible for which requests wait for a leader, which have been sent to one, and when either
-//! has taken too long. Not responsible for commands and reads. There may be a million commands, so
-//! [`super::proposals`] keeps only their numbers. Reads change nothing, so [`super::reads`] repeats
-//! them (`docs/adr/011-requests-to-the-leader.md`).
+//! Admin requests and leader calls, until they are answered or expire.
 //!
 //! Invariants:
-//! 1. A request is sent to one leader at most: it waits, or it has been sent, and never goes back
-//!    to waiting.
+//! 1. A request is sent to one leader at most, and never goes back to waiting.
 //! 2. A request is answered once: whatever answers it takes it out of the table.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,12 +18,10 @@ pub(super) struct LeaderRequests<W, S> {
     sent: BTreeMap<RequestId, Sent<S>>,
 }
 
-/// A request that was sent to a leader, perhaps to this member.
 #[derive(Debug)]
 pub(super) struct Sent<S> {
     pub(super) request: S,
     pub(super) leader: NodeId,
-    /// When its outcome is in doubt.
     pub(super) in_doubt_us: u64,
 }
 

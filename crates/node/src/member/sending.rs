@@ -9,11 +9,10 @@ use jangada_raft::{Index, Input, LogId, NodeId, SendCredit};
 use super::{Effect, LogRead, LogReader, Member};
 use crate::machine::StateMachine;
 
-/// The longest that a commit index waits for entries to carry it.
 const PIGGYBACK_WAIT_US: u64 = 2_000;
 
-/// Delays the commit index, since sending it at once would double the messages. If a client makes
-/// one request after the other, the next entries carry it.
+/// Lets the next entries carry the commit index, since sending it at once would double the
+/// messages.
 #[derive(Debug, Default)]
 pub(super) struct CommitPiggyback {
     entries_us: u64,
@@ -21,7 +20,6 @@ pub(super) struct CommitPiggyback {
     in_a_row: bool,
     /// When a commit index that is held back must be sent at the latest.
     due_us: Option<u64>,
-    /// The commit index that followers have received.
     sent_commit: Index,
     /// The commit index that a client of a follower waits for.
     awaited: Index,
@@ -53,15 +51,12 @@ impl CommitPiggyback {
 #[derive(Debug, Default)]
 pub(super) struct Replication {
     pub(super) piggyback: CommitPiggyback,
-    /// The send credits that the consensus module has granted in this step.
     pub(super) credits: Vec<SendCredit>,
-    /// Credits whose entries are being read from the log.
     reading: BTreeMap<NodeId, SendCredit>,
-    /// The peers for which the log is being read, even if their credit is no longer valid. There is
-    /// one read at a time for each.
+    /// The peers for which the log is being read: one read each, even if the credit is no longer
+    /// valid.
     reads_in_flight: BTreeSet<NodeId>,
-    /// The peers that repair their logs and for which entries are being read, with the first of
-    /// these entries.
+    /// The first entry being read for each peer that repairs its log.
     pub(super) entries_for: BTreeMap<NodeId, LogId>,
 }
 
@@ -70,7 +65,6 @@ impl Replication {
         self.reading.remove(&peer);
     }
 
-    /// Role, term or leader changed, so no credit is valid any more.
     pub(super) fn forget_all(&mut self) {
         self.credits.clear();
         self.reading.clear();
@@ -108,7 +102,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Returns whether entries were sent. They may have to be read from the log first.
+    /// Returns whether entries were sent.
     pub(super) fn send_credit(&mut self, credit: SendCredit) -> bool {
         if credit.range.is_empty() {
             self.send_append(&credit, Vec::new());

@@ -41,31 +41,29 @@ pub struct MemberStart {
     pub id: NodeId,
     /// The group whose log this is.
     pub group: u64,
-    /// Names this run of the process and must never have been used before. Identifies the proposals
-    /// of this member's clients.
+    /// Unique to this run of the process. Identifies its proposals.
     pub boot_id: u64,
     /// The durable term and vote.
     pub hard_state: HardState,
-    /// The configuration in force before the log's first entry.
+    /// The configuration before the log's first entry.
     pub configuration: Configuration,
-    /// The configurations among the log's entries, by index.
+    /// The configurations in the log, by index.
     pub configurations: Vec<(Index, Configuration)>,
     /// The log IDs of the durable entries.
     pub log: LogIdRange,
-    /// The time stamped on the log's last entry, in milliseconds since the Unix epoch.
+    /// The time of the last entry, in Unix milliseconds.
     pub time_ms: u64,
     /// The member's metadata from its log.
     pub metadata: bytes::Bytes,
-    /// The encoded [`Versions`] that this program supports, as its handshakes announce them.
+    /// The encoded [`Versions`] that this program supports.
     pub level: u16,
-    /// The log IDs of entries whose payloads are corrupted.
+    /// The entries with corrupted payloads.
     pub faulty: Vec<LogId>,
-    /// Whether the log is marked as recovering: entries that this member had acknowledged may be
-    /// lost.
+    /// Whether acknowledged entries may have been lost.
     pub recovering: bool,
-    /// The last saved state of a state machine that persists nothing, if there is one.
+    /// The saved state of a state machine that persists nothing.
     pub saved: Option<SavedState>,
-    /// The member's limits and intervals.
+    /// Limits and intervals.
     pub options: Options,
     /// The seed of all random decisions.
     pub seed: u64,
@@ -77,16 +75,16 @@ pub struct MemberStart {
 pub enum StartError {
     /// The log ends before, or begins after, what the state machine has applied.
     Gap {
-        /// The last entry applied by the state machine.
+        /// The last applied entry.
         applied: LogId,
         /// The log ID before the first entry.
         begins: LogId,
         /// The log's last entry.
         ends: LogId,
     },
-    /// The state machine has applied entries, and there is no log at all.
+    /// The state machine has applied entries, but there is no log.
     NoLog {
-        /// The last entry applied by the state machine.
+        /// The last applied entry.
         applied: LogId,
     },
     /// Stored metadata cannot be decoded.
@@ -95,19 +93,19 @@ pub enum StartError {
     Version {
         /// The cluster version.
         cluster: u16,
-        /// The highest version that this program supports.
+        /// The highest supported version.
         own: u16,
     },
     /// This member was removed from the cluster.
     Removed(NodeId),
-    /// The log has lost entries, and there is no other member that could return them.
+    /// The log has lost entries, and there is no peer to restore them.
     Alone {
         /// The log's last entry.
         ends: LogId,
     },
-    /// The state machine rejects the state that was saved for it.
+    /// The state machine rejects its saved state.
     Saved(SnapshotError),
-    /// The [`Options`] cannot work, for the reason given.
+    /// The [`Options`] are invalid.
     Options(String),
 }
 
@@ -169,10 +167,10 @@ impl From<MetadataError> for StartError {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Starts a member on a recovered log and a recovered state machine.
+    /// Starts a member on a recovered log and state machine.
     ///
     /// # Errors
-    /// If the log and the state machine do not match, or an option cannot work.
+    /// If the two do not match, or an option is invalid.
     pub fn new(now: Now, start: MemberStart, mut machine: M) -> Result<Member<M>, StartError> {
         let options = start.options.checked()?;
         let (mut applied_state, saver) = recovered(&mut machine, start.saved.as_ref())?;
@@ -236,9 +234,9 @@ impl<M: StateMachine> Member<M> {
         Ok(member)
     }
 
-    /// For a log that is durable at once, such as one in memory; saves a step for each
-    /// acknowledgement. The driver carries out each [`Effect::Write`](crate::Effect::Write) before
-    /// any later effect, and reports no [`Event::LogWritten`](crate::Event::LogWritten).
+    /// For a log that is durable at once, such as one in memory. The driver completes each
+    /// [`Effect::Write`](crate::Effect::Write) before any later effect, and reports no
+    /// [`Event::LogWritten`](crate::Event::LogWritten).
     #[must_use]
     pub fn writing_at_once(mut self) -> Member<M> {
         self.log.writes_at_once = true;
@@ -275,7 +273,7 @@ fn check(
         return Err(StartError::Removed(start.id));
     }
     let (applied, begins, ends) = (applied_state.applied, start.log.prev, start.log.last_log_id());
-    // A member may lose its state machine and keep its log, which was purged in the meantime.
+    // A member may lose its state machine and keep its purged log.
     let has_peers = has_peers(start, applied_state);
     let is_needed = offers != SnapshotSupport::None && has_peers && applied.index < begins.index;
     if !is_needed && start.log.term_at(applied.index) != Some(applied.term) {
@@ -287,8 +285,7 @@ fn check(
     Ok(is_needed.then_some(begins.index))
 }
 
-/// A server that joined begins with an empty configuration, and learns the other members from its
-/// log, or later.
+/// A server that joined begins with an empty configuration.
 fn has_peers(start: &MemberStart, applied_state: &AppliedState) -> bool {
     let newest = start.configurations.last().map(|(_, newest)| newest);
     let known =
@@ -298,7 +295,6 @@ fn has_peers(start: &MemberStart, applied_state: &AppliedState) -> bool {
     members.peek().is_none() || members.any(|member| member != start.id)
 }
 
-/// Adds what only the log says about the members to the applied state.
 fn know_members(applied_state: &mut AppliedState, start: &MemberStart) {
     let applied = applied_state.applied.index;
     if applied_state.membership.configuration() == &Configuration::default() {
@@ -308,8 +304,8 @@ fn know_members(applied_state: &mut AppliedState, start: &MemberStart) {
         let configuration = newest.map_or(&start.configuration, |(_, c)| c);
         applied_state.membership = Arc::new(Membership::new(configuration.clone()));
     }
-    // Members that were given up may run with the old majority. They must be rejected before the
-    // entry is applied, or this member would follow their leader.
+    // Members removed by force may run with the old majority. Reject them before the entry is
+    // applied, or this member would follow their leader.
     let forced = |(at, next): &&(Index, Configuration)| applied < *at && next.forced;
     for (_, next) in start.configurations.iter().filter(forced) {
         applied_state.membership = Arc::new(applied_state.membership.followed_by(next.clone()));

@@ -11,12 +11,11 @@ use crate::machine::StateMachine;
 use crate::metadata::Quarantine;
 use crate::snapshot::SnapshotSupport;
 
-/// A problem that does not prevent the start, but should be reported.
+/// A problem that does not prevent the start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum StartupWarning {
     /// The state machine persists its state and supports no snapshots, so the log is never purged.
-    /// If the log ever loses its first entries, no new member can catch up.
     NoSnapshots,
     /// The log has lost its first entries, and new members cannot catch up.
     NewMembersCannotCatchUp {
@@ -52,55 +51,51 @@ pub struct Status {
     pub soft_state: SoftState,
     /// The highest index known to be committed.
     pub commit: Index,
-    /// The last applied entry, with the cluster time, the running hash, the membership and the
-    /// cluster version as of it.
+    /// The last applied entry, and the cluster's state as of it.
     pub applied_state: AppliedState,
-    /// The configuration in force here, which may not be committed.
+    /// The latest configuration, which may not be committed.
     pub configuration: Arc<Configuration>,
     /// The member's monotonic clock at its last step, in microseconds.
     pub now_us: u64,
-    /// The connected peers, and since when on that clock. A leader counts only peers that have
-    /// answered it within the last election timeout.
+    /// The connected peers, and since when on the clock of `now_us`. A leader counts only peers
+    /// that responded within the last election timeout.
     pub connected: Arc<BTreeMap<NodeId, u64>>,
-    /// On a leader: when it last received a message from each peer, on that clock. The time may be
-    /// up to 20 ms too early.
+    /// On a leader: when each peer's last message arrived, up to 20 ms too early.
     pub heard_us: Arc<BTreeMap<NodeId, u64>>,
-    /// When this member last received a heartbeat or entries from its leader, on that clock. On a
-    /// leader: when a quorum last responded, as of its last heartbeat. `None` before the first
-    /// leader is known.
+    /// When the leader's last heartbeat or entries arrived. On a leader: when a quorum last
+    /// responded. `None` before a leader is known.
     pub leader_contact_us: Option<u64>,
     /// The log's last entry.
     pub last: Index,
-    /// The log ID before the first entry that the log retains.
+    /// The log ID before the first retained entry.
     pub last_purged: LogId,
     /// The last index that the state machine has persisted.
     pub machine_durable: Index,
-    /// How many leader changes the member has seen since it started.
+    /// Leader changes seen since the start.
     pub leader_changes: u64,
-    /// How many snapshots this member has sent completely since it started.
+    /// Snapshots sent completely since the start.
     pub snapshots_sent: u64,
-    /// How many snapshots it has installed since it started.
+    /// Snapshots installed since the start.
     pub snapshots_installed: u64,
-    /// The same by peer, and the transfers in progress.
+    /// Snapshot counts by peer, and the transfers in progress.
     pub snapshots_by_peer: Arc<BTreeMap<NodeId, PeerSnapshots>>,
-    /// Whether the state machine needs entries that no longer are in the log. The member serves
-    /// nothing until it has installed a snapshot.
+    /// Whether the member serves nothing until it has installed a snapshot.
     pub needs_snapshot: bool,
     /// Whether the log may have lost entries to corruption. The member does not vote until a leader
     /// has replaced them.
     pub is_recovering: bool,
     /// Whether the log is short of space.
     pub log_full: bool,
-    /// How long the log's oldest incomplete write has taken, in microseconds.
+    /// The age of the log's oldest incomplete write, in microseconds.
     pub log_stalled_us: u64,
-    /// Why this member is quarantined, if it is.
+    /// Why this member is quarantined.
     pub quarantine: Option<Quarantine>,
-    /// On the leader: where the members' states differ without a majority for one of them.
+    /// On the leader: where the members' states differ and none has a majority.
     pub hashes_differ: Option<Index>,
 }
 
 impl<M: StateMachine> Member<M> {
-    /// A problem that the program should report when it starts this member.
+    /// A problem to report at the start.
     #[must_use]
     pub fn startup_warning(&self) -> Option<StartupWarning> {
         if self.applier.offers() != SnapshotSupport::None {
@@ -114,7 +109,7 @@ impl<M: StateMachine> Member<M> {
         (Index(0) < self.applier.durable_index()).then_some(StartupWarning::NoSnapshots)
     }
 
-    /// The member's present status.
+    /// The current status.
     #[must_use]
     pub fn status(&self) -> Status {
         Status {

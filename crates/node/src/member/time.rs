@@ -1,26 +1,22 @@
 //! The cluster time, which a leader stamps on entries.
 //!
-//! It never falls, since state machines have no other clock and sessions expire by it. A member
-//! advances the last stamped time towards its wall clock, at seven to nine eighths of the pace of
-//! its monotonic clock. A leader whose wall clock is an hour ahead thus ends no session at once,
-//! and a cluster time that is ahead does not stand still.
+//! It never falls, since sessions expire by it. It advances towards the wall clock at 7/8 to 9/8 of
+//! the monotonic clock's pace. A wrong wall clock thus neither ends sessions at once nor stops the
+//! time.
 
 use super::Now;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClusterTime {
-    /// The highest time stamped on an entry of the log (milliseconds since the Unix epoch).
     latest_ms: u64,
-    /// The cluster time and the monotonic time (microseconds) from which later times are
-    /// calculated. `None` before the first entry of this process, which may have any time.
+    /// A cluster time (ms) and its monotonic time (µs). `None` before this process sees an entry.
     anchor: Option<(u64, u64)>,
 }
 
-/// How long an anchor is used (microseconds): long compared with what rounding loses.
+/// Long compared with what rounding loses.
 const ANCHORED_US: u64 = 1_000_000;
 
 impl ClusterTime {
-    /// `latest_ms` is the time of the log's last entry.
     pub(super) fn new(latest_ms: u64) -> ClusterTime {
         ClusterTime { latest_ms, anchor: None }
     }
@@ -59,8 +55,6 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    /// Stamps an entry every 100 microseconds for one second, with a wall clock that is off by
-    /// `off_ms`.
     fn pass(time: &mut ClusterTime, now: &mut Now, off_ms: i64) -> u64 {
         let before = time.latest_ms;
         for _ in 0..10_000 {
@@ -83,7 +77,6 @@ mod tests {
             assert!((1_100..=1_260).contains(&pass(&mut time, &mut now, off_ms)), "ahead");
         }
         assert!((600..=880).contains(&pass(&mut time, &mut now, -(HOUR_MS as i64))), "behind");
-        // A time that another leader has stamped counts, however wrong it is.
         time.saw(2_000 * HOUR_MS, now);
         assert!((860..=1_005).contains(&(pass(&mut time, &mut now, 0))), "it does not stand still");
     }

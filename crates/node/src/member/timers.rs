@@ -1,4 +1,4 @@
-//! The deadlines of the consensus module's timers. They depend on the monotonic clock alone.
+//! The deadlines of the consensus module's timers.
 
 use jangada_raft::Timer;
 
@@ -8,24 +8,21 @@ use crate::machine::StateMachine;
 /// The clocks as the driver reads them for a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Now {
-    /// Microseconds on a clock that never goes back, with an arbitrary origin.
+    /// Monotonic microseconds since an arbitrary origin.
     pub monotonic_us: u64,
-    /// Milliseconds since the Unix epoch, according to the host. Only the leader uses it, to stamp
-    /// entries, and no decision relies on it.
+    /// Unix milliseconds. Used only by the leader, to stamp entries.
     pub wall_ms: u64,
 }
 
 /// The election timeout after the connection to the leader broke: long enough for followers not to
-/// collide, too short for clients to notice.
+/// collide.
 const FAST_ELECTION_US: std::ops::Range<u64> = 1_000..10_000;
 
 #[derive(Debug)]
 pub(super) struct Timers {
     heartbeat_interval_us: u64,
     election_timeout_us: u64,
-    /// No election timer has been set since the start.
     first: bool,
-    /// One deadline for each timer in [`ALL`].
     deadlines: [Option<u64>; ALL.len()],
     random: fastrand::Rng,
 }
@@ -40,11 +37,7 @@ const ALL: [Timer; 6] = [
 ];
 
 impl Timers {
-    /// No timer runs until the module resets it.
-    ///
-    /// A pre-vote disturbs no other member, so the first election comes after one to three
-    /// heartbeat intervals. An existing leader can send a heartbeat by then, and a new cluster
-    /// serves at once.
+    /// A pre-vote disturbs no other member, so the first election can come early.
     pub(super) fn new(
         heartbeat_interval_us: u64,
         election_timeout_us: u64,
@@ -86,8 +79,8 @@ impl Timers {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// When a timer of the consensus module fires, in microseconds of the monotonic clock; `None`
-    /// if it does not run. A debugger changes this between two steps, to hold or to fire the timer.
+    /// A timer's deadline in monotonic microseconds, if it runs. A debugger may change it between
+    /// steps.
     pub fn timer_deadline_mut(&mut self, timer: Timer) -> &mut Option<u64> {
         self.timers.place(timer)
     }

@@ -1,5 +1,4 @@
-//! Starts leadership transfers (thesis §3.10), for an operator or before a shutdown, and reports
-//! their results.
+//! Leadership transfers (thesis §3.10).
 
 use jangada_net::{AdminError, AdminRequest, AdminResponse};
 use jangada_raft::{Input, NodeId, TransferAborted};
@@ -18,9 +17,7 @@ struct PendingTransfer {
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     pending: Vec<PendingTransfer>,
-    /// The transfers that the consensus module has aborted since the last step.
     pub(super) aborted: Vec<TransferAborted>,
-    /// Until when a member that is about to stop tries to transfer leadership.
     leaving_leadership_us: Option<u64>,
 }
 
@@ -29,7 +26,6 @@ impl Transfers {
         self.pending.len()
     }
 
-    /// When the outcome of a transfer is known at the latest.
     pub(super) fn next_us(&self) -> Option<u64> {
         let in_doubt = self.pending.iter().map(|pending| pending.in_doubt_us);
         in_doubt.chain(self.leaving_leadership_us).min()
@@ -38,8 +34,7 @@ impl Transfers {
 
 impl<M: StateMachine> Member<M> {
     pub(super) fn transfer_leadership(&mut self, caller: AdminCaller, to: Option<NodeId>) {
-        // The module gives the transfer one election timeout, and the next leader needs as much to
-        // send a heartbeat.
+        // One election timeout for the transfer, and one for the next leader's heartbeat.
         let in_doubt_us = self.now.monotonic_us + 2 * self.options.election_timeout_us;
         let pending = PendingTransfer { caller, to, in_doubt_us };
         if to == Some(self.id) {
@@ -57,7 +52,6 @@ impl<M: StateMachine> Member<M> {
             Some(aborted) => {
                 self.answer_transfer(pending, AdminResponse::Refused(refusal(*aborted)))
             }
-            // The transfer has begun, or had begun before.
             None => self.transfers.pending.push(pending),
         }
     }
@@ -78,14 +72,12 @@ impl<M: StateMachine> Member<M> {
         }
         let aborted = std::mem::take(&mut self.transfers.aborted);
         let now_us = self.now.monotonic_us;
-        // With or without a new leader: the member does not delay its end any longer.
         if self.transfers.leaving_leadership_us.is_some_and(|deadline_us| deadline_us <= now_us) {
             self.left_leadership();
         }
         if self.leads() && aborted.is_empty() {
             return;
         }
-        // Without a leader, the outcome is still open. With one, the transfer has ended either way.
         let leader = self.leader();
         if leader.is_some() || aborted.iter().any(|e| *e != TransferAborted::Replaced) {
             self.left_leadership();

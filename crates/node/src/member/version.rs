@@ -1,5 +1,5 @@
-//! The cluster version: the feature level and the command version that every member supports. It
-//! gates new commands and formats. All levels here are encoded [`Versions`].
+//! The cluster version, which gates new commands and formats. All levels here are encoded
+//! [`Versions`].
 //!
 //! An entry raises it as soon as all members support more. It never falls, since data written in
 //! the meantime may need it.
@@ -20,9 +20,7 @@ const PAYLOAD_VERSION: u16 = 1;
 #[derive(Debug)]
 pub(super) struct Levels {
     pub(super) own: u16,
-    /// The level that each peer reported in its last handshake.
     peers: BTreeMap<NodeId, u16>,
-    /// The last proposal: its term and its level.
     proposed: (Term, u16),
 }
 
@@ -31,7 +29,6 @@ impl Levels {
         Levels { own, peers: BTreeMap::new(), proposed: (Term(0), 0) }
     }
 
-    /// The last proposal did not enter the log, so it must be made again.
     pub(super) fn refused(&mut self) {
         self.proposed = (Term(0), 0);
     }
@@ -39,13 +36,12 @@ impl Levels {
 
 impl<M: StateMachine> Member<M> {
     pub(super) fn level_shown(&mut self, peer: NodeId, level: u16) {
-        // Only peers that count are recorded, so their number is limited.
+        // Only known peers, to bound the map.
         if self.identities.known.of(peer).is_some() {
             self.levels.peers.insert(peer, level);
         }
     }
 
-    /// Proposes the highest version that all members of the configuration support, if that is new.
     pub(super) fn raise_version(&mut self) {
         let cluster = self.applier.state().version;
         if !self.leads() || supports(cluster, self.levels.own) {

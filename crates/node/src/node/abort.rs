@@ -1,10 +1,9 @@
-//! Ends the process when a member cannot continue. The next start decides by what it finds on the
-//! disk.
+//! Ends the process when a member cannot continue.
 
 use std::fmt::Display;
 use std::time::Duration;
 
-/// After a failed write or sync, nothing is known about the file, so the write is never retried.
+/// After a failed write or sync, the file's state is unknown, so nothing is retried.
 pub(super) fn broken(error: &impl Display) -> ! {
     tracing::error!(target: "jangada::fatal", "{error}");
     eprintln!("jangada: {error}");
@@ -19,8 +18,7 @@ pub(super) fn stuck(stalled: Duration) -> ! {
     ))
 }
 
-/// Held by the log's threads. After a panic there, the member would keep running but respond to no
-/// client.
+/// After a panic in a log thread, the member would keep running but never respond.
 pub(super) struct StopOnPanic;
 
 impl Drop for StopOnPanic {

@@ -1,32 +1,26 @@
 //! Corrects the member list when members have moved.
 //!
-//! A member's addresses stand in the log, and in the flags that it is started with. Where they
-//! differ, the newer ones count:
+//! Where a member's flags and the member list differ, the newer addresses count:
 //!
-//! 1. Flags that differ from the member list when the member starts are newer: the member
-//!    advertises that its addresses replace the listed ones.
-//! 2. A change of the list while the member runs (`member update`) is newer than its flags. The
-//!    member saves the overruled addresses, so that they stay overruled for as long as its flags
-//!    name them.
-//! 3. A change to addresses that the member itself has advertised before is no such change. It is
-//!    the late correction of an earlier move, and the member has moved again since:
+//! 1. Flags that differ from the list at the start are newer.
+//! 2. A change of the list while the member runs (`member update`) is newer. The overruled
+//!    addresses are saved, and stay overruled while the flags name them.
+//! 3. A change to addresses that the member advertised before is only the late correction of an
+//!    earlier move:
 //!
 //! ```text
 //!   flags   a     b          c                 starts; b and c are unconfirmed from then on
 //!   list    a                     b       c    b is late: the member advertises that c replaces it
 //! ```
 //!
-//! 4. A change that the log held when the member started is older than its flags. If it was not
-//!    committed, the list may still fall back to earlier addresses, which is no operator's change.
+//! 4. A change that the log held at the start is older than the flags. If it was not committed, the
+//!    list may revert, which is no operator's change.
 //!
-//! Responsible for that rule, and for changing the list. A member asks the leader to list the
-//! addresses of a peer once the peer has answered there under its incarnation. Followers ask, too:
-//! the peer may be the leader, or lag too far to know the leader. A single member corrects its log
-//! when it starts ([`super::forced::move_alone`]). Not responsible for finding members: see
-//! `jangada_net::Transport`.
+//! A member asks the leader to list a peer's addresses once the peer has answered there under its
+//! incarnation. Followers ask too, since the peer may be the leader or not know the leader.
 //!
-//! Invariant: a change names the configuration that it was made from, and none is made while
-//! another is in progress, so that no correction undoes an operator's change.
+//! Invariant: a correction names the configuration that it was made from, so it never undoes an
+//! operator's change.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,46 +39,35 @@ use crate::handle::Handle;
 use crate::machine::StateMachine;
 use crate::member::{Peers, Status};
 
-/// A file in the log's directory, with one address a line.
 const OVERRULED: &str = "overruled-addresses";
 
 const OVERRULED_HEADER: &str = "jangada addresses 1";
 
-/// A file in the log's directory, with the addresses of one start a line. Earlier versions ignore
-/// it.
+/// Each line holds the addresses of one start.
 const UNCONFIRMED: &str = "unconfirmed-addresses";
 
 const UNCONFIRMED_HEADER: &str = "jangada unconfirmed addresses 1";
 
-/// The leader corrects the list within seconds, and a member rarely moves this often without a
-/// leader.
 const UNCONFIRMED_MAX: usize = 16;
 
-/// Long enough to find a leader, or to finish a membership change.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 
-/// The longest pause: two members may keep listing one address for long.
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// The addresses that a member advertises, and whether they are newer than the member list.
+/// A member's advertised addresses, and whether they are newer than the member list.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct OwnAddresses {
-    /// Sorted. Empty if the member was started without any.
+    /// Sorted, like the next three fields.
     advertised: Vec<String>,
-    /// Sorted.
     listed: Vec<String>,
-    /// What the newest configuration in the log listed at the start, sorted. It may not be
-    /// committed. Empty once a later configuration is applied.
+    /// What the log's newest configuration listed at the start, until a later one is applied.
     logged: Vec<String>,
-    /// Sorted.
     overruled: Vec<String>,
-    /// What this member has advertised since the list last changed to its addresses, and those
-    /// addresses, each start's sorted and joined by commas, the newest last. The list may still
-    /// change to any of them. Empty while the list takes precedence.
+    /// The addresses that the list may still change to (rule 3): one comma-separated item for each
+    /// start, the newest last.
     unconfirmed: Vec<String>,
 }
 
-/// Whether both lead to the same ports, regardless of all other parts of the addresses.
 fn is_same(one: &[String], other: &[String]) -> bool {
     let ports = |all: &[String]| -> BTreeSet<(String, bool)> {
         all.iter().map(|address| (host_port(address).to_owned(), is_secured(address))).collect()
@@ -92,7 +75,6 @@ fn is_same(one: &[String], other: &[String]) -> bool {
     ports(one) == ports(other)
 }
 
-/// Whether an address of one leads where one of the other leads.
 fn overlaps(one: &[String], other: &[String]) -> bool {
     one.iter().any(|address| other.iter().any(|other| host_port(address) == host_port(other)))
 }
@@ -104,14 +86,13 @@ fn sorted(addresses: &[String]) -> Vec<String> {
 }
 
 impl OwnAddresses {
-    /// A file that cannot be read counts as empty.
     fn load<D: Disk>(disk: &D) -> OwnAddresses {
         let overruled = lines::load(disk, OVERRULED, OVERRULED_HEADER);
         let unconfirmed = lines::load(disk, UNCONFIRMED, UNCONFIRMED_HEADER);
         OwnAddresses { overruled, unconfirmed, ..OwnAddresses::default() }
     }
 
-    /// Saves what the next start has to know, each file atomically.
+    /// Saves what the next start needs.
     ///
     /// # Errors
     /// If the disk is full or fails.
@@ -121,8 +102,6 @@ impl OwnAddresses {
         lines::save(disk, UNCONFIRMED, UNCONFIRMED_HEADER, &self.unconfirmed)
     }
 
-    /// Forgets what was overruled if the member starts with other addresses, or with the listed
-    /// ones.
     pub(super) fn started(mut self, advertised: &[String], listed: &[String]) -> OwnAddresses {
         [self.advertised, self.listed] = [advertised, listed].map(sorted);
         self.logged.clone_from(&self.listed);
@@ -146,7 +125,6 @@ impl OwnAddresses {
         self
     }
 
-    /// A full disk does not prevent the start.
     pub(super) fn open<D: Disk>(
         advertised: &[String],
         listed: &[String],
@@ -191,7 +169,8 @@ impl OwnAddresses {
         );
     }
 
-    /// The checksum of the listed addresses that the advertised ones replace; 0 if the list counts.
+    /// The checksum of the listed addresses that the advertised ones replace; 0 if the list takes
+    /// precedence.
     pub(super) fn replaces(&self) -> u32 {
         let OwnAddresses { advertised, overruled, .. } = self;
         // A new member that has not received its own addition is listed where it first started.
@@ -205,14 +184,12 @@ impl OwnAddresses {
         if is_moved { checksum_of(listed) } else { 0 }
     }
 
-    /// Takes the listed addresses as of an applied entry that the log may have held at the start
-    /// (rule 4).
+    /// For an entry that the log may have held at the start (rule 4).
     pub(super) fn replay(&mut self, listed: &[String]) {
         self.listed = sorted(listed);
     }
 
-    /// Takes the listed addresses as of an applied entry that was written after the start. Returns
-    /// whether there is something to save.
+    /// For an entry written after the start. Returns whether there is something to save.
     pub(super) fn update(&mut self, listed: &[String]) -> bool {
         let before = std::mem::replace(&mut self.listed, sorted(listed));
         let logged = std::mem::take(&mut self.logged);
@@ -231,8 +208,8 @@ impl OwnAddresses {
         if !is_listed {
             self.warn_overruled();
         }
-        // The entry may not be durable in this member's log. After a crash it would arrive again,
-        // and must not pass for an operator's change if the member has moved meanwhile.
+        // After a crash this entry may arrive again, and must not pass for an operator's change if
+        // the member has moved.
         let (overruled, unconfirmed) = match is_listed {
             true => (Vec::new(), vec![self.advertised.join(",")]),
             false => (self.advertised.clone(), Vec::new()),
@@ -251,7 +228,7 @@ impl OwnAddresses {
     }
 }
 
-/// New addresses of a member, which it has proven.
+/// A member's new addresses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Move {
     /// Where the member has answered.
@@ -266,18 +243,18 @@ impl Move {
     }
 }
 
-/// The members that have moved and are listed at their old addresses.
+/// The members that are still listed at their old addresses.
 #[derive(Debug)]
 pub struct Moves {
     own: NodeId,
-    /// Where this member has moved. It cannot prove that others reach it there.
+    /// Where this member has moved, unconfirmed by peers.
     own_move: RefCell<Option<Move>>,
     members: RefCell<BTreeMap<NodeId, Move>>,
     news: Notify,
 }
 
 impl Moves {
-    /// No other member is known to have moved.
+    /// Starts without moves.
     #[must_use]
     pub fn new(own: NodeId) -> Moves {
         Moves {
@@ -288,8 +265,7 @@ impl Moves {
         }
     }
 
-    /// The member list may have changed. A move that is listed is done, even if the list changes
-    /// back. `own_move` is that of this member.
+    /// Forgets the moves that are now listed, and sets this member's own.
     pub fn follow(&self, peers: &Peers, own_move: Option<Move>) {
         // The newest list may not be committed, and may be lost.
         let lists = [&peers.addresses, &peers.membership.configuration().addresses];
@@ -300,7 +276,7 @@ impl Moves {
         *self.own_move.borrow_mut() = own_move;
     }
 
-    /// A member has moved, and has answered at its new addresses.
+    /// Records that a member has answered at new addresses.
     pub fn insert(&self, member: NodeId, moved: Move) {
         self.members.borrow_mut().insert(member, moved);
         self.news.notify_one();
@@ -322,8 +298,7 @@ impl Moves {
         if leader != self.own {
             return due;
         }
-        // If another member has answered at this member's listed addresses, this member is no
-        // longer there, even if no peer has confirmed its new addresses.
+        // If a peer has answered at this member's listed addresses, this member has moved.
         let listed = list.get(&self.own).map_or(&[][..], |listed| listed);
         let own_move = self.own_move.borrow();
         if let Some(own_move) = own_move.as_ref().filter(|own| own.is_due(self.own, list))
@@ -337,8 +312,7 @@ impl Moves {
 
 type Corrections = BTreeMap<NodeId, Vec<String>>;
 
-/// The change that lists members at their new addresses. `None` while the voters change.
-/// An address of another member is left out until that member has moved, too.
+/// Skips a member whose new address another member still holds.
 fn correction(configuration: &Configuration, mut moved: Corrections) -> Option<MemberChange> {
     if configuration.is_joint() {
         return None;
@@ -356,8 +330,8 @@ fn correction(configuration: &Configuration, mut moved: Corrections) -> Option<M
         moved.remove(&taken);
     }
     let Configuration { voters, mut learners, pending_voters, .. } = configuration.clone();
-    // A voter that was added and never started may be awaited for ever. The change is made to what
-    // the members are about to become, so it is still awaited.
+    // A pending voter may never start. Change the pending configuration, so that it is still
+    // awaited.
     let voters = if pending_voters.is_empty() { voters } else { pending_voters };
     learners.retain(|learner| !voters.contains(learner));
     let change = MemberChange { voters, learners, addresses: moved, catch_up: CatchUp::First };
@@ -403,7 +377,6 @@ mod tests {
         OwnAddresses::open(&at(flags), &at(listed), disk).expect("a sound disk")
     }
 
-    /// Changes the list, and returns whether the flags replace it.
     fn lists(own: &mut OwnAddresses, listed: &str, disk: &MemoryDisk) -> bool {
         if own.update(&at(listed)) {
             own.save(disk).expect("a sound disk");
@@ -411,8 +384,7 @@ mod tests {
         own.replaces() != 0
     }
 
-    /// A member is started with flags, sees the list change, and is started again: whether its
-    /// flags replace the list at the first start, at the second, and what is overruled then.
+    /// `expect`: whether the flags replace the list at each of two starts, and what is overruled.
     fn check(
         (flags, listed): (&str, &str),
         update: &str,
@@ -440,20 +412,14 @@ mod tests {
 
     #[test]
     fn the_newer_of_flags_and_list_counts() {
-        // The flags have changed, and the list follows.
         check(("b", "a"), "b", "b", (true, false, &[]));
-        // An operator has updated the list, and the flags are old.
         check(("a", "a"), "b", "a", (false, false, &["a"]));
         check(("b", "a"), "c", "b", (true, false, &["b"]));
-        // Then the flags change.
         check(("a", "a"), "b", "c", (false, true, &[]));
         check(("a", "a"), "b", "b", (false, false, &[]));
-        // The member moves back.
         check(("b", "a"), "b", "a", (true, true, &[]));
     }
 
-    /// A member listed at "a" is started with each of `flags` in turn. Then its log receives
-    /// changes of the list: whether the last flags replace what each has listed.
     fn check_late(flags: &[&str], changes: &[(&str, bool)]) {
         let disk = MemoryDisk::new();
         let mut own = OwnAddresses::default();
@@ -472,18 +438,14 @@ mod tests {
     fn a_late_correction_overrules_no_later_move() {
         check_late(&["b", "c"], &[("b", true), ("c", false)]);
         check_late(&["b", "c", "d"], &[("c", true)]);
-        // It has moved back, and the list does not know that it had left.
         check_late(&["b", "a"], &[("b", true), ("a", false)]);
         check_late(&["b", "a", "a"], &[("b", true)]);
-        // An operator has updated the list, to new addresses or, after the last move was listed, to
-        // former ones.
         check_late(&["b", "c"], &[("d", false), ("b", false)]);
         check_late(&["b", "c"], &[("b", true), ("c", false), ("b", false)]);
         // A crash has lost the entry that listed "b", and the member has moved since.
         let disk = MemoryDisk::new();
         assert!(!lists(&mut start("b", "a", &disk), "b", &disk));
         assert!(lists(&mut start("c", "a", &disk), "b", &disk), "it is the same change again");
-        // What was advertised long ago is forgotten.
         let moves: Vec<String> = (0..=UNCONFIRMED_MAX).map(|port| format!("b:{port}")).collect();
         let moves: Vec<&str> = moves.iter().map(String::as_str).collect();
         check_late(&moves, &[(moves[1], true)]);
@@ -541,8 +503,6 @@ mod tests {
         assert_eq!(corrected(&joint, &[(1, "d:1")]), None, "the voters change");
     }
 
-    /// The members that `own` would have listed while `leader` leads, where each of `moved` has
-    /// proven its new address.
     fn due(own: (u64, &str), leader: u64, moved: &[(u64, &str)]) -> Vec<u64> {
         let three = three();
         let to = |id: u64, address: &str| {

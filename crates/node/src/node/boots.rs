@@ -1,8 +1,5 @@
 //! Counts the starts on a data directory, so that peers recognise a copy of it.
 //!
-//! Responsible for the file `boots` next to the log. Not responsible for what the count means to a
-//! peer: see [`BootHistory`](jangada_net::handshake::BootHistory).
-//!
 //! | bytes | content |
 //! |---|---|
 //! | 0..8 | magic: `jboots` and two line feeds |
@@ -11,10 +8,9 @@
 //! | 20..28 | the member that recognised this directory as a copy, 0 if none did |
 //! | 28..32 | CRC-32C of the bytes before |
 //!
-//! The file is written in place, within one sector, and synced before any peer receives the count.
-//! A power failure can tear that sector or leave it unreadable. A file that is missing, torn or
-//! unreadable begins a new count at the time of day in seconds, which is above any count so far:
-//! peers would take a member that counts from 1 again for an older image.
+//! The file is written in place and synced before any peer receives the count. If it is missing or
+//! torn, the count restarts at the Unix time in seconds. Peers would take a lower count for an
+//! older image.
 
 use std::io::{self, ErrorKind};
 
@@ -25,8 +21,7 @@ const NAME: &str = "boots";
 const MAGIC: &[u8; 8] = b"jboots\n\n";
 const BYTES: usize = 32;
 
-/// A read that fails this often is taken for an unreadable sector. One failure may be transient,
-/// and must not remove the mark of a copy.
+/// One failure may be transient, and must not remove the mark of a copy.
 const READS_MAX: usize = 3;
 
 /// What the file holds.
@@ -34,9 +29,8 @@ const READS_MAX: usize = 3;
 pub struct Boots {
     /// Counts the starts, this one included.
     pub count: u32,
-    /// Names the process that has counted last.
     boot_id: u64,
-    /// Which member recognised this directory as a copy. Such a directory is not used again.
+    /// The member that recognised this directory as a copy, which ends its use.
     pub copy_seen_by: Option<NodeId>,
 }
 
@@ -66,9 +60,8 @@ impl Boots {
         }))
     }
 
-    /// Counts this start; durable on return. `boot_id` is random, `time_s` the time of day. `None`
-    /// if the disk is full, which is no reason not to start; peers then recognise no copy by the
-    /// count.
+    /// Durably counts this start. `boot_id` is random. Returns `None` if the disk is full, which
+    /// does not prevent the start.
     ///
     /// # Errors
     /// If the disk fails.
@@ -91,8 +84,8 @@ impl Boots {
         }
     }
 
-    /// Records that `witness` recognised this directory as a copy, unless another process has taken
-    /// the directory over since.
+    /// Records that `witness` recognised a copy, unless another process has taken the directory
+    /// over.
     ///
     /// # Errors
     /// If the disk is full or fails.

@@ -24,20 +24,19 @@ pub struct MemberAddress {
     pub addresses: Vec<String>,
 }
 
-/// How a member without a log starts. A member with a log follows its log.
+/// How a member without a log starts.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum InitialClusterState {
-    /// With all other members of a new cluster. The members of the [`Config`] are its first
-    /// configuration.
+    /// In a new cluster, whose first configuration is the members of the [`Config`].
     #[default]
     Bootstrap,
-    /// As a member that was added to a cluster. It learns the configuration from the log, and uses
-    /// the members of the [`Config`] to find the cluster (see [`jangada_net::fetch_member_list`]).
+    /// As a member added to a cluster, which it finds through the members of the [`Config`] (see
+    /// [`jangada_net::fetch_member_list`]).
     Join,
 }
 
-/// Receives the time that each batch of the log took to become durable, and its bytes of entries.
-/// It runs on the log's thread and should only record these metrics.
+/// Receives each batch's time to become durable, and its bytes. It runs on the log's thread, so
+/// keep it short.
 pub type SyncObserver = Box<dyn Fn(Duration, u64) + Send>;
 
 /// The configuration of a member.
@@ -61,8 +60,7 @@ pub struct Config {
     /// member that is alone already.
     pub force_new_cluster: bool,
     /// For [`restore`](crate::restore): how often any backup was restored since this one was made.
-    /// It keeps indexes and terms above those of the clusters that came of these restores. All
-    /// members need the same number, which may be too high.
+    /// It keeps indexes and terms rising. All members need the same number. Overestimating is safe.
     pub earlier_restores: u16,
     /// The addresses at which others should find this member; if empty, its addresses in `members`.
     /// If the log lists others, the newer ones count and the log is corrected. These are newer if
@@ -70,11 +68,10 @@ pub struct Config {
     pub advertised: Vec<String>,
     /// The log's directory, which is created if it is missing.
     pub log_directory: PathBuf,
-    /// The log's directory, if the caller has opened it already to hold its lock while the state
-    /// machine is opened.
+    /// The log's directory, if the caller has opened and locked it already.
     pub log_disk: Option<FileDisk>,
-    /// Stores the log in place of the built-in write-ahead log. `log_directory` then holds only
-    /// saved states and some small files, and `log_options` has no effect.
+    /// Replaces the built-in log. `log_directory` then holds only saved states and small files, and
+    /// `log_options` has no effect.
     pub log_store: Option<Box<dyn LogStore>>,
     /// Carries the messages between members in place of the built-in transport. All members must
     /// use the same kind. The member then opens no socket, and addresses are any text that the
@@ -83,12 +80,11 @@ pub struct Config {
     pub transport: Option<Box<dyn PeerTransport>>,
     /// Observes each sync of the log.
     pub sync_observer: Option<SyncObserver>,
-    /// Where the member accepts peers. If empty, it binds its own addresses when it starts.
+    /// Where the member accepts peers. If empty, it binds its own addresses.
     pub listeners: Vec<PeerListener>,
     /// Secures the connections between members, if set.
     pub security: Option<Arc<dyn Security>>,
-    /// The keys of the other members, as far as the cluster has returned them
-    /// ([`MemberList::keys`]). The keys of known peers are stored next to the log.
+    /// The keys of the other members ([`MemberList::keys`]).
     pub peer_keys: BTreeMap<NodeId, PublicKey>,
     /// Whether a member that has shown a key must prove that it still holds it. Only disable this
     /// while members are downgraded to a version without keys.
@@ -115,8 +111,8 @@ impl std::fmt::Debug for Config {
 }
 
 impl Config {
-    /// A member of a new cluster, with default options. Each address is `host:port`. Give different
-    /// clusters different IDs ([`Config::cluster`]), so that their members reject one another.
+    /// A member of a new cluster, with default options. Each address is `host:port`. Give each
+    /// cluster its own [`Config::cluster`].
     pub fn new(
         id: NodeId,
         members: impl IntoIterator<Item = (NodeId, String)>,
@@ -150,10 +146,8 @@ impl Config {
         }
     }
 
-    /// A member that was added to a running cluster
-    /// ([`Handle::change_members`](crate::Handle::change_members)), as listed by the cluster
-    /// ([`jangada_net::fetch_member_list`]). `None` if the list does not name the new member. The
-    /// group is 0: set [`Config::group`] if yours is another one.
+    /// A member that was added to a running cluster, from [`jangada_net::fetch_member_list`].
+    /// `None` if the list does not name the new member. [`Config::group`] is 0.
     #[must_use]
     pub fn join(member_list: &MemberList, log_directory: impl Into<PathBuf>) -> Option<Config> {
         let known = |member: &MemberInfo| MemberAddress {
@@ -169,7 +163,6 @@ impl Config {
         })
     }
 
-    /// Checks that the log can store the members, and that the transport can run.
     pub(super) fn check(&self) -> Result<(), String> {
         if CONFIGURATION_MEMBERS_MAX < self.members.len() {
             return Err(format!(
@@ -197,7 +190,7 @@ impl Config {
                             `security` and `listeners`";
             return Err(sentence.to_owned());
         }
-        // It rewrites the built-in log, after asking over TCP whether the others still run.
+        // It rewrites the built-in log, and probes the others over TCP.
         if self.force_new_cluster && (self.log_store.is_some() || self.transport.is_some()) {
             return Err("`force_new_cluster` needs the built-in log and transport".to_owned());
         }
@@ -209,7 +202,6 @@ impl Config {
         own.flat_map(|member| &member.addresses)
     }
 
-    /// Empty if the member was given no address.
     pub(super) fn advertised_addresses(&self) -> Vec<String> {
         match self.advertised.is_empty() {
             true => self.own_addresses().cloned().collect(),
@@ -232,8 +224,6 @@ impl Config {
                 addresses: self.members.iter().map(|m| (m.id, m.addresses.clone())).collect(),
                 ..Configuration::of_voters(self.members.iter().map(|m| m.id))
             },
-            // A joining member has no vote and counts no voters before it has received a
-            // configuration.
             InitialClusterState::Join => Configuration::default(),
         }
     }

@@ -1,4 +1,4 @@
-//! Errors of a networked member that cannot start, or has stopped.
+//! Errors of a networked member.
 
 use std::path::PathBuf;
 
@@ -39,7 +39,7 @@ pub enum NodeError {
     },
     /// Reading the log's last entry failed.
     Read(WalError),
-    /// The state that was saved for the state machine cannot be read.
+    /// The saved state cannot be read.
     Saved(SavedError),
     /// The member cannot force a new cluster.
     Force(ForceError),
@@ -54,11 +54,11 @@ pub enum NodeError {
     },
     /// The configuration does not list this member.
     NotAMember(NodeId),
-    /// The configuration exceeds a limit, as the sentence explains.
+    /// The configuration exceeds a limit.
     Config(String),
     /// The member has stopped by itself.
     Ended(StopReason),
-    /// The operating system provides no randomness or no thread, or the transport does not start.
+    /// Randomness, a thread or the transport is unavailable.
     System(std::io::Error),
 }
 
@@ -111,7 +111,6 @@ impl std::error::Error for NodeError {
         match self {
             NodeError::Log { error, .. } => Some(error),
             NodeError::Listen { error, .. } | NodeError::System(error) => Some(error),
-            // These display the errors that they hold, so their source is one level deeper.
             NodeError::Read(error) => std::error::Error::source(error),
             NodeError::Saved(error) => std::error::Error::source(error),
             NodeError::Start(error) => std::error::Error::source(error),

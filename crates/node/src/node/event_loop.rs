@@ -1,5 +1,4 @@
-//! The event thread runs the member's loop and the transport. The log, snapshots and the state
-//! machine have threads of their own.
+//! The event thread runs the member's loop and the transport.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -44,8 +43,8 @@ impl<M: StateMachine> Opened<M> {
     /// Needs a `LocalSet` on a current-thread tokio runtime with I/O and time enabled.
     ///
     /// # Errors
-    /// If the operating system refuses a thread or a socket. [`NodeError::Ended`] if the member was
-    /// removed, or cannot be a member any more for another reason.
+    /// If the operating system refuses a thread or a socket. [`NodeError::Ended`] if the member
+    /// stops by itself.
     pub async fn run(self) -> Result<(), NodeError> {
         let Opened { mut driver, handle, clock, log, disk, metrics, .. } = self;
         let stall_abort_us = driver.member().options().stall_abort_us;
@@ -86,7 +85,7 @@ impl<M: StateMachine> Opened<M> {
         io.peers(driver.member().peers());
         let stop_reason = run_loop(driver, &clock, io, &metrics).await;
         corrector.abort();
-        // Their last jobs may take long on a slow disk, and other tasks share this thread.
+        // Their last jobs may take long, and other tasks share this thread.
         let saved = tokio::task::spawn_blocking(|| snapshot_thread.join()).await;
         let logged = tokio::task::spawn_blocking(|| log_thread.join());
         let patience = Duration::from_micros(stall_abort_us);
@@ -111,7 +110,7 @@ impl<M: StateMachine> Opened<M> {
     }
 }
 
-/// Other ready tasks run before each iteration, so batches form by themselves under load.
+/// Other tasks run between iterations, so batches form under load.
 async fn run_loop<M: StateMachine>(
     mut driver: Driver<M>,
     clock: &Clock,
@@ -123,8 +122,7 @@ async fn run_loop<M: StateMachine>(
     let mut metrics_at = Instant::now();
     loop {
         io.transport.believe_terms_up_to(driver.member().raft().accepted_term_max());
-        // Most iterations postpone the deadline, so the alarm is only moved earlier. If it rings
-        // too early, it is set again.
+        // Most iterations postpone the deadline, so the alarm is only moved earlier.
         let deadline = clock.instant(driver.member().next_step_us());
         if deadline < armed {
             armed = deadline;
@@ -148,7 +146,6 @@ async fn run_loop<M: StateMachine>(
             }
         }
         if driver.step(clock.now(), &mut io) {
-            // Clients with new results run first. The messages to the followers can wait that long.
             others_first().await;
         }
         io.transport.flush();
@@ -162,8 +159,8 @@ async fn run_loop<M: StateMachine>(
         if let Some(stop_reason) = driver.ended() {
             tracing::error!("{stop_reason}");
             if let StopReason::ClonedDirectory { .. } = stop_reason {
-                // The peers may not have recognised the copy: an image of a running member
-                // continues its count.
+                // An image of a running member continues its boot count, so the peers may not have
+                // recognised it.
                 io.transport.end(stop_reason.to_string());
                 tokio::time::sleep(FAREWELL).await;
             }
@@ -177,15 +174,13 @@ async fn run_loop<M: StateMachine>(
     }
 }
 
-/// Whether the member has applied all entries of earlier terms, and its leader is a known member.
 fn knows_members(Status { soft_state, applied_state, .. }: &Status) -> bool {
     let configuration = applied_state.membership.configuration();
     applied_state.applied.term == soft_state.term
         && soft_state.leader.is_some_and(|leader| configuration.is_member(leader))
 }
 
-/// Lets the other tasks that are ready run. Unlike `tokio::task::yield_now`, this does not look for
-/// new I/O.
+/// Unlike `tokio::task::yield_now`, this does not look for new I/O.
 async fn others_first() {
     let mut waits = true;
     poll_fn(|context| match std::mem::take(&mut waits) {
@@ -198,8 +193,7 @@ async fn others_first() {
     .await;
 }
 
-/// How long a stopping member stays to tell its peers the reason. They redial at once, so a few
-/// round trips suffice.
+/// How long a stopping member stays to tell its peers the reason.
 const FAREWELL: Duration = Duration::from_millis(500);
 
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
@@ -241,8 +235,8 @@ fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: Tr
         }
         TransportEvent::ConnectionLost { class: ConnectionClass::Control, .. }
         | TransportEvent::ConnectionUp { class: ConnectionClass::Snapshots, .. } => {}
-        // Members stay connected to a removed one for a moment, so that it learns of its removal.
-        // Its address may already belong to its successor.
+        // Members stay connected to a removed peer for a moment, and its address may already belong
+        // to its successor.
         TransportEvent::Refused { peer: Some(peer), is_outgoing: true, .. }
             if shared.has_removed(peer) => {}
         TransportEvent::Refused { peer, sentence, .. } => {
@@ -264,15 +258,13 @@ struct Network {
     metrics: Arc<NodeMetrics>,
 }
 
-/// As for the log thread.
 const SNAPSHOT_THREAD_LIVES: &str = "the thread for snapshots outlives the loop";
 
-/// The log thread ends only after the loop has dropped its sender, or with the process.
 const LOG_THREAD_LIVES: &str = "the log thread outlives the loop";
 
 impl Io for Network {
     fn write(&mut self, batch: LogBatch) {
-        // The followers' disks write at the same time as this one, so their messages go first.
+        // Messages go first, so that the followers' disks write in parallel.
         self.transport.flush();
         self.jobs.send(Job::Write(batch)).expect(LOG_THREAD_LIVES);
     }
@@ -310,7 +302,7 @@ impl Io for Network {
             _ if class == ConnectionClass::Entries => {
                 self.events.borrow_mut().push(Event::ConnectionLost(to))
             }
-            // Small and urgent. The protocol repeats it.
+            // The protocol repeats a dropped control message.
             _ if error == SendError::Full => {
                 self.metrics.control_queue_full.fetch_add(1, Ordering::Relaxed);
             }
@@ -377,8 +369,7 @@ pub(super) fn tell_quarantine(Quarantine { index, own, others }: Quarantine) {
     );
 }
 
-/// Commands that were not sent will not happen, so that their clients need not be left in doubt.
-/// They wait for the entries connection, or fail as if the leader had rejected them.
+/// Commands that were not sent are not in doubt: they wait for the connection, or fail.
 fn not_sent(leader: NodeId, proposals: Vec<Proposal>, error: SendError) -> Event {
     let reason = match error {
         SendError::UnknownPeer | SendError::NotConnected => {

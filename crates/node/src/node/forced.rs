@@ -1,16 +1,13 @@
-//! Forces a new cluster: after a permanent quorum loss, one member becomes the only voter. Only an
-//! operator can know that the others will never come back.
+//! Forces a new cluster: after a permanent quorum loss, one member becomes the only voter.
 //!
-//! The entry ([`Configuration::forced`]) is written before the member runs, unless it is alone
-//! already. Once it is applied, the others count as removed. Committed entries that have not
-//! reached this member are lost. Its uncommitted entries are committed, since they may have been
-//! acknowledged.
+//! Once the entry ([`Configuration::forced`]) is applied, the others count as removed. Committed
+//! entries that this member lacks are lost. Its uncommitted entries are committed, since they may
+//! have been acknowledged.
 //!
-//! # A term that no elections explain
+//! # Lowering the term
 //!
-//! An impostor may have raised the term so far that no leader can be elected. The member then takes
-//! its term back to that of its last entry ([`take_term_back`]). Raft forbids that for two reasons,
-//! and neither applies:
+//! An impostor may have raised the term so far that no leader can be elected. [`take_term_back`]
+//! then lowers it. Raft forbids that for two reasons, and neither applies:
 //!
 //! - *The member could vote twice in one term.* It is now the only voter, and any member that it
 //!   voted for counts as removed.
@@ -39,31 +36,29 @@ use crate::metadata::MemberMetadata;
 pub enum ForceError {
     /// There is no log to continue from.
     NoLog,
-    /// The log has lost entries, or some are corrupted, and the state machine does not hold them.
+    /// The log has lost or corrupted entries that the state machine does not hold.
     Corrupted {
         /// The log's last entry.
         ends: Index,
     },
     /// The state machine needs entries that the log no longer holds.
     MachineBehind {
-        /// The last entry that the state machine has applied.
+        /// The last applied entry.
         applied: Index,
         /// The entry before the log's first.
         begins: Index,
     },
-    /// Another member is running. Two members that each continue alone would be two clusters with
-    /// one ID.
+    /// Another member is running.
     OthersRun {
-        /// The address at which it responds.
+        /// Its address.
         address: String,
     },
-    /// A process holds the peer port of another member, and does not respond. It may be forcing a
-    /// new cluster, too.
+    /// Another member's peer port is open but silent. It may be forcing a new cluster, too.
     OtherIsSilent {
         /// The address of that port.
         address: String,
     },
-    /// This member is quarantined: its state differs from the majority's.
+    /// This member is quarantined.
     Quarantined,
     /// This member was removed from its cluster.
     Removed,
@@ -122,7 +117,6 @@ impl std::fmt::Display for ForceError {
 impl std::error::Error for ForceError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            // These display the errors that they hold, so their source is one level deeper.
             ForceError::Metadata(error) => std::error::Error::source(error),
             ForceError::Log(error) => std::error::Error::source(error),
             _ => None,
@@ -130,18 +124,16 @@ impl std::error::Error for ForceError {
     }
 }
 
-/// A running member responds at once.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 pub(super) struct Others<'a> {
-    /// Addresses to try in addition to those in the log.
     pub(super) seeds: Vec<String>,
     pub(super) security: Option<&'a dyn Security>,
 }
 
 impl Others<'_> {
-    /// A server opens its peer port before it calls this. So of two that force a new cluster at
-    /// once, at least one finds the other.
+    /// A server opens its peer port first, so of two that force a new cluster at once, one finds
+    /// the other.
     pub(super) fn check_gone(
         &self,
         own: &[String],
@@ -165,9 +157,8 @@ impl Others<'_> {
     }
 }
 
-/// Makes `own` the only member. Its addresses become `addresses` or, if that is empty, stay as they
-/// were. `check_gone` fails if another member of this configuration runs. Returns the
-/// members that are given up, or none if `own` was alone before.
+/// Makes `own` the only member, at `addresses` unless that is empty. `check_gone` fails if another
+/// member runs. Returns the removed members.
 ///
 /// # Errors
 /// See [`ForceError`]. The log is then unchanged.
@@ -218,7 +209,6 @@ pub fn continue_alone<D: Disk + Clone>(
     Ok(others)
 }
 
-/// Takes the member's term back to that of its last entry, if no elections explain the difference.
 fn take_term_back<D: Disk + Clone>(
     own: NodeId,
     wal: &mut Wal<D>,
@@ -241,7 +231,6 @@ fn take_term_back<D: Disk + Clone>(
     Ok(())
 }
 
-/// Lists the new addresses of `own` if it is the only member. Returns whether it did.
 pub(super) fn move_alone<D: Disk>(
     own: NodeId,
     addresses: &OwnAddresses,
@@ -252,7 +241,6 @@ pub(super) fn move_alone<D: Disk>(
     let newest = &recovered.configuration;
     let is_alone = newest.voters == [own] && members_of(newest).all(|member| member == own);
     let listed = newest.addresses.get(&own);
-    // The newest configuration may not be applied yet.
     let is_due = listed.is_some_and(|listed| checksum_of(listed) == addresses.replaces());
     if !is_alone || !is_due || recovered.recovering || !recovered.faulty.is_empty() {
         return Ok(false);
@@ -262,8 +250,6 @@ pub(super) fn move_alone<D: Disk>(
     decide_alone(Weight::Ordinary, wal, recovered, applied_state, configuration).map(|()| true)
 }
 
-/// Appends a configuration in which the owner of the log is the only voter, before that member
-/// runs.
 fn decide_alone<D: Disk>(
     weight: Weight,
     wal: &mut Wal<D>,
@@ -272,7 +258,7 @@ fn decide_alone<D: Disk>(
     configuration: Configuration,
 ) -> Result<(), WalError> {
     let (own, last) = (NodeId(recovered.identity.member), recovered.range.last_log_id());
-    // No other member has ever had this term, and this member votes for itself in it.
+    // No other member has ever had this term.
     let term = Term(recovered.hard_state.term.0.max(last.term.0) + 1);
     let log_id = LogId { index: last.index.next(), term };
     let payload = encode_configuration(&configuration);
@@ -307,7 +293,6 @@ mod tests {
         Configuration { addresses, ..Configuration::of_voters([1, 2, 3].map(NodeId)) }
     }
 
-    /// The log of a member of three, with so many entries of term 5.
     fn log(entries: u64) -> (MemoryDisk, Wal<MemoryDisk>, Recovered) {
         let disk = MemoryDisk::new();
         let identity = Identity { cluster: 1, member: 3, incarnation: 9, group: 0 };
@@ -367,7 +352,6 @@ mod tests {
         wal.append(&batch).expect("in memory");
         drop(wal);
         let (mut wal, mut recovered) = open(&disk);
-        // The state machine is behind the log.
         let applied = LogId { index: Index(2), term: Term(5) };
         let applied_state = AppliedState { applied, ..AppliedState::default() };
         let given_up =

@@ -1,8 +1,4 @@
-//! The key with which a member proves its identity, and the keys of its peers, in files next to the
-//! log.
-//!
-//! Responsible for creating and finding them. Not responsible for what they mean: see
-//! [`Proof`](jangada_net::transport::Proof).
+//! This member's key and those of its peers, in files next to the log.
 //!
 //! | file | content |
 //! |---|---|
@@ -10,9 +6,8 @@
 //! | `known-peers` | a line for each known peer: its ID and its public key, in hexadecimal |
 //! | `spent-seeds` | a line for each seed at which no unknown member is accepted any more |
 //!
-//! The first start of a version with keys creates them, and earlier versions ignore them. The keys
-//! are not part of the metadata in the log, with the peers' incarnations, because earlier versions
-//! reject metadata of another form.
+//! The keys are not in the log's metadata, because earlier versions reject metadata of another
+//! form.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -25,7 +20,6 @@ use super::lines;
 
 const OWN: &str = "peer-key";
 
-/// More than a key pair needs as PKCS#8.
 const OWN_BYTES_MAX: u64 = 1 << 10;
 
 const PEERS: &str = "known-peers";
@@ -53,14 +47,13 @@ pub(super) fn own<D: Disk>(disk: &D) -> io::Result<PeerKey> {
     })
 }
 
-/// A crash leaves no file or a complete one.
 fn make<D: Disk>(disk: &D) -> io::Result<PeerKey> {
     let key = PeerKey::generate();
     lines::write(disk, OWN, &key.to_pkcs8())?;
     Ok(key)
 }
 
-/// Lines that cannot be decoded are skipped, and their peers count as new.
+/// Undecodable lines are skipped, and their peers count as new.
 pub(super) fn load<D: Disk>(disk: &D) -> BTreeMap<NodeId, PublicKey> {
     let peer = |line: String| {
         let (id, key) = line.split_once(' ')?;

@@ -4,10 +4,9 @@ use std::io::{self, ErrorKind};
 
 use jangada_wal::{Disk, File};
 
-/// More than the members of any cluster need.
 const BYTES_MAX: u64 = 64 << 10;
 
-/// A file that cannot be read, or has another header, counts as empty.
+/// An unreadable file counts as empty.
 pub(super) fn load<D: Disk>(disk: &D, name: &str, header: &str) -> Vec<String> {
     let read = || -> io::Result<String> {
         let file = disk.open(name)?;
@@ -21,8 +20,6 @@ pub(super) fn load<D: Disk>(disk: &D, name: &str, header: &str) -> Vec<String> {
     lines.into_iter().flatten().map(str::to_owned).collect()
 }
 
-/// Saves the lines, or removes the file if there are none. A crash leaves the old file or the new
-/// one.
 pub(super) fn save<D: Disk>(
     disk: &D,
     name: &str,
@@ -37,7 +34,6 @@ pub(super) fn save<D: Disk>(
     write(disk, name, text.as_bytes())
 }
 
-/// Replaces a file atomically.
 pub(super) fn write<D: Disk>(disk: &D, name: &str, bytes: &[u8]) -> io::Result<()> {
     let unfinished = &format!("{name}-unfinished");
     remove(disk, unfinished)?;

@@ -1,7 +1,6 @@
 //! The log thread writes, syncs, reads and purges the log.
 //!
-//! A second thread preallocates segments, so that no write waits for one. On a full disk, the batch
-//! waits unacknowledged and is retried each second.
+//! On a full disk, a batch waits unacknowledged and is retried.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,7 +28,6 @@ pub(super) enum Job {
     Repair(RepairCommand),
 }
 
-/// The built-in log, or one in the application's store.
 pub(super) enum OpenLog {
     Wal(Box<Wal<FileDisk>>),
     Store(Box<StoredLog>),
@@ -59,13 +57,11 @@ impl OpenLog {
 
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
-/// A full disk may also hold the text log, which must not grow by a line for each retry.
+/// Limits warnings, which may be written to the same full disk.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often a log that waits for space checks whether the member must stop.
 const STOP_POLL: Duration = Duration::from_millis(20);
 
-/// The thread ends once the sender is dropped and all jobs are done.
 pub(super) fn start<M: StateMachine>(
     log: OpenLog,
     disk: FileDisk,
@@ -100,7 +96,6 @@ struct Background {
     thread: JoinHandle<()>,
 }
 
-/// The thread preallocates segments, and ends with the log thread.
 fn start_background_thread(disk: FileDisk) -> Result<Background, NodeError> {
     let (preallocations, to_run) = mpsc::channel::<Preallocation>();
     let (done, prepared) = mpsc::channel();
@@ -122,13 +117,11 @@ struct LogThread<M: StateMachine> {
     log: OpenLog,
     shared: Arc<Shared<M>>,
     jobs: mpsc::Receiver<Job>,
-    /// Jobs that arrived while another one waited for space, and that need space themselves.
     postponed: VecDeque<Job>,
     sync_observer: SyncObserver,
     metrics: Arc<NodeMetrics>,
     background: Background,
     preparing: bool,
-    /// What the member last learned about space.
     is_full: bool,
 }
 
@@ -137,8 +130,6 @@ impl<M: StateMachine> LogThread<M> {
         let _whole = StopOnPanic;
         self.prepare();
         loop {
-            // While space is short, the thread regularly checks whether there is some again, even
-            // without writes.
             let job = match self.postponed.pop_front() {
                 Some(job) => Ok(job),
                 None if self.is_full => self.jobs.recv_timeout(FULL_RETRY),
@@ -173,15 +164,12 @@ impl<M: StateMachine> LogThread<M> {
             self.prepare();
             self.metrics.log_bytes.store(self.log.bytes(), Ordering::Relaxed);
         }
-        // The background thread has a handle to the log's directory, so the lock is released with
-        // both.
+        // The background thread also holds the directory's lock.
         let Background { preallocations, thread, .. } = self.background;
         drop(preallocations);
         thread.join().expect("the background thread does not panic");
     }
 
-    /// Does a job that needs no space, and returns any other. A purge needs space only if it
-    /// removes all entries.
     fn without_space(&mut self, job: Job) -> Option<Job> {
         match job {
             Job::Read(read) => {
@@ -201,11 +189,9 @@ impl<M: StateMachine> LogThread<M> {
         }
     }
 
-    /// Waits for space if necessary. A member that must stop drops the batch, which was not
-    /// acknowledged.
+    /// A stopping member drops a batch that waits for space: it was not acknowledged.
     fn write(&mut self, batch: &LogBatch) {
         let metrics = Arc::clone(&self.metrics);
-        // Excludes the time spent waiting for space.
         let mut took = Duration::ZERO;
         let append = |log: &mut dyn Log| {
             let began = Instant::now();
@@ -225,8 +211,7 @@ impl<M: StateMachine> LogThread<M> {
         self.shared.push(Event::LogWritten(LogWritten { number, last }));
     }
 
-    /// Returns `None` if the member must stop first. Jobs that need no space continue, since a
-    /// purge may free some.
+    /// Returns `None` if the member stops first. Other jobs continue, since a purge may free space.
     fn until_there_is_space<T>(
         &mut self,
         mut act: impl FnMut(&mut dyn Log) -> Result<T, WalError>,
@@ -269,14 +254,12 @@ impl<M: StateMachine> LogThread<M> {
         Some(done)
     }
 
-    /// Adopts preallocated segments, and requests the next ones.
     fn prepare(&mut self) {
         let OpenLog::Wal(wal) = &mut self.log else { return };
         wal.record_newest();
         while let Ok(prepared) = self.background.prepared.try_recv() {
             self.preparing = false;
             if let Err(error) = wal.prepared(prepared) {
-                // Without space, the log continues with the segments that it has.
                 let WalError::Full = error else { broken(&error) };
             }
         }

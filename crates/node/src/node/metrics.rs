@@ -1,4 +1,4 @@
-//! Metrics of a networked member: the counters that its threads update, and a copy of them.
+//! Metrics of a networked member.
 
 use std::fmt::{self, Display, Formatter};
 use std::sync::Mutex;
@@ -10,18 +10,17 @@ use jangada_raft::{Index, NodeId, RoleKind, Term};
 
 use crate::member::Status;
 
-/// The counters that a running member updates. [`Metrics`] is a copy of them.
+/// The live counters, of which [`Metrics`] is a copy.
 #[derive(Debug, Default)]
 pub struct NodeMetrics {
     /// The bytes that the log retains.
     pub log_bytes: AtomicU64,
-    /// Set while the log is short of space on its disk.
+    /// Whether the log is short of space.
     pub log_full: AtomicBool,
-    /// Set while the log has used up its reserve, too, and a write waits for space.
+    /// Whether the log has used up its reserve, so that a write waits.
     pub log_blocked: AtomicBool,
-    /// The heartbeats and votes that were not sent because the queue to the peer was full.
+    /// Heartbeats and votes dropped because a peer's queue was full.
     pub control_queue_full: AtomicU64,
-    /// When the write to the log in progress began.
     log_write: Mutex<Option<Instant>>,
     log_writes: Mutex<LogWrites>,
     peers: Mutex<Vec<PeerStats>>,
@@ -30,7 +29,7 @@ pub struct NodeMetrics {
 const ONLY_COPIED: &str = "metrics are only copied under the lock";
 
 impl NodeMetrics {
-    /// How long the log has been writing and syncing its present batch; zero if there is none.
+    /// The age of the write in progress, or zero.
     #[must_use]
     pub fn log_write_lasts(&self) -> Duration {
         let began = *self.log_write.lock().expect(ONLY_COPIED);
@@ -51,7 +50,7 @@ impl NodeMetrics {
         }
     }
 
-    /// Each peer's counters, as of the last second or so.
+    /// Each peer's counters, about a second old.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerStats> {
         self.peers.lock().expect(ONLY_COPIED).clone()
@@ -62,12 +61,12 @@ impl NodeMetrics {
     }
 }
 
-/// The batches that the log has written and synced since the member started.
+/// The batches written and synced since the start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LogWrites {
     /// Their number.
     pub count: u64,
-    /// The time that they took together.
+    /// Their total time.
     pub time: Duration,
     /// The bytes of their entries.
     pub bytes: u64,
@@ -76,7 +75,7 @@ pub struct LogWrites {
 }
 
 impl LogWrites {
-    /// From a disk with a protected cache to one that costs a leader its role.
+    /// The upper bounds of the buckets.
     pub const BOUNDS: [Duration; 8] = [
         Duration::from_micros(250),
         Duration::from_millis(1),
@@ -89,8 +88,7 @@ impl LogWrites {
     ];
 }
 
-/// A member's metrics at one moment: see [`Node::metrics`](crate::Node::metrics). Counters begin at
-/// 0 with each start.
+/// A member's metrics at one moment. Counters begin at 0 with each start.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Metrics {
@@ -98,37 +96,37 @@ pub struct Metrics {
     pub role: RoleKind,
     /// Its current term.
     pub term: Term,
-    /// The leader of that term, if the member knows it.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// How many leader changes the member has seen.
+    /// Leader changes seen.
     pub leader_changes: u64,
-    /// The number of voters in the configuration in force.
+    /// The number of voters.
     pub voters: usize,
     /// The last entry of the log.
     pub last_index: Index,
     /// The highest index known to be committed.
     pub commit_index: Index,
-    /// The last applied entry. Its distance from `commit_index` is the state machine's backlog.
+    /// The last applied entry.
     pub applied_index: Index,
-    /// The last entry whose effects the state machine or a saved state holds durably.
+    /// The last entry whose effects are durable.
     pub persisted_index: Index,
-    /// The entry before the first that the log retains.
+    /// The last purged entry.
     pub purged_index: Index,
     /// The bytes that the log retains.
     pub log_bytes: u64,
     /// Whether the log is short of space.
     pub log_full: bool,
-    /// How long the log's write in progress has taken; zero if there is none.
+    /// The age of the log's write in progress, or zero.
     pub log_write_in_progress: Duration,
     /// The log's completed writes.
     pub log_writes: LogWrites,
-    /// How many snapshots the member has sent completely.
+    /// Snapshots sent completely.
     pub snapshots_sent: u64,
-    /// How many snapshots it has installed.
+    /// Snapshots installed.
     pub snapshots_installed: u64,
     /// Whether its state differs from the majority's, so that it serves no requests.
     pub quarantined: bool,
-    /// Each peer's counters, as of the last second or so.
+    /// Each peer's counters, about a second old.
     pub peers: Vec<PeerStats>,
 }
 
@@ -159,8 +157,7 @@ impl Metrics {
         }
     }
 
-    /// The metrics in the Prometheus text format, version 0.0.4. All names begin with
-    /// `jangada_raft_`, so the text can be appended to that of the application's own metrics.
+    /// The metrics in the Prometheus text format 0.0.4. All names begin with `jangada_raft_`.
     #[must_use]
     pub fn to_prometheus(&self) -> String {
         Prometheus(self).to_string()

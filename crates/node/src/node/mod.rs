@@ -1,7 +1,7 @@
-//! The networked driver: one member of a cluster in its own process, on a real disk and network.
+//! The networked driver: one member on a real disk and network.
 //!
-//! [`open()`] prepares a member and [`Opened::run`] runs it on the caller's event loop. [`Node`]
-//! does both on a thread of its own. A member has these threads:
+//! [`open()`] prepares a member, and [`Opened::run`] runs it on the caller's event loop. [`Node`]
+//! does both on its own thread.
 //!
 //! | thread | does | module |
 //! |---|---|---|
@@ -11,11 +11,8 @@
 //! | `jangada-prepare` | preallocates segments of the log | `log_thread` |
 //! | `jangada-snapshot` | reads, stages and saves snapshots, and small files | `snapshot_thread` |
 //!
-//! A thread switch costs some 5 microseconds. A batch therefore makes only two to the log thread
-//! and back, and two more if the state machine runs on a worker.
-//!
-//! A failed disk stops the process: after a failed write or sync nothing is known about the file
-//! (Rebello et al., ATC '20).
+//! A failed write or sync stops the process, since the file's state is then unknown (Rebello et
+//! al., ATC '20).
 
 mod abort;
 mod addresses;
@@ -50,8 +47,7 @@ pub use open::{Opened, open, own_list_entry};
 pub use peers::{Contacts, Directory};
 pub use restore::{RestoreError, restore};
 
-/// A member on a thread of its own, for programs that have no event loop to share. It stops when
-/// this is dropped.
+/// A member on a thread of its own. It stops when this is dropped.
 pub struct Node<M: StateMachine> {
     handle: Handle<M>,
     metrics: Arc<NodeMetrics>,
@@ -74,7 +70,6 @@ impl<M: StateMachine> Node<M> {
                     .build()
                     .map_err(NodeError::System)?;
                 let ended = tokio::task::LocalSet::new().block_on(&runtime, opened.run());
-                // A lookup of a peer's name may take long, and its result is no longer needed.
                 runtime.shutdown_background();
                 ended
             })
@@ -88,16 +83,16 @@ impl<M: StateMachine> Node<M> {
         &self.handle
     }
 
-    /// The member's metrics now. [`Metrics::to_prometheus`] writes them as text.
+    /// The current metrics.
     #[must_use]
     pub fn metrics(&self) -> Metrics {
         Metrics::new(&self.handle.status(), &self.metrics)
     }
 
-    /// Waits until the member has stopped, by itself or because of [`Handle::stop`].
+    /// Waits until the member has stopped.
     ///
     /// # Errors
-    /// Why the member has stopped, if it did so by itself.
+    /// If the member stopped by itself.
     ///
     /// # Panics
     /// If the member's thread has panicked.
@@ -107,10 +102,10 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Stops the member, and waits until its log is closed and its state machine is dropped. A
-    /// batch or a query that has begun runs to its end first.
+    /// running batch or query finishes first.
     ///
     /// # Errors
-    /// Why the member has stopped, if it did so by itself.
+    /// If the member stopped by itself.
     ///
     /// # Panics
     /// If the member's thread has panicked.

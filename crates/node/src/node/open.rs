@@ -1,6 +1,4 @@
-//! Opens a member: recovers its log, and checks that log and state machine belong to it.
-//!
-//! Nothing is sent or accepted before [`Opened::run`].
+//! Opens a member and recovers its log.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -36,7 +34,7 @@ use crate::metadata::MemberMetadata;
 use crate::saved::SavedState;
 use crate::versions::Versions;
 
-/// A member that has been opened and waits to be run.
+/// An opened member, which sends and accepts nothing until it runs.
 pub struct Opened<M: StateMachine> {
     pub(super) driver: Driver<M>,
     pub(super) handle: Handle<M>,
@@ -44,7 +42,7 @@ pub struct Opened<M: StateMachine> {
     pub(super) log: OpenLog,
     pub(super) disk: FileDisk,
     pub(super) transport: TransportConfig,
-    /// `None` if a full disk has not let this start be counted.
+    /// `None` if the disk was full.
     pub(super) boots: Option<Boots>,
     pub(super) carrier: Carrier,
     pub(super) peer_incarnations: PeerIncarnations,
@@ -67,14 +65,14 @@ impl<M: StateMachine> Opened<M> {
         self.metrics.clone()
     }
 
-    /// A sentence about what the log was found to hold.
+    /// A summary of the log's recovery.
     #[must_use]
     pub fn recovered(&self) -> &str {
         &self.recovered
     }
 }
 
-/// Opens the log, recovers what it holds and joins it with the state machine.
+/// Recovers the log and joins it with the state machine.
 ///
 /// # Errors
 /// See [`NodeError`]. Nothing on disk changes if the log belongs to another member.
@@ -185,7 +183,6 @@ struct RecoveredLog {
     log: OpenLog,
     recovered: Recovered,
     own: OwnAddresses,
-    /// The time stamped on the last entry.
     time_ms: u64,
 }
 
@@ -242,14 +239,13 @@ fn recover_store(
 
 fn last_applied(config: &Config, applied_state: &AppliedState) -> LastApplied {
     let configuration = match applied_state.membership.configuration() {
-        // Nothing was applied yet, or only by a version that did not store the membership.
         none if none.voters.is_empty() => config.first_configuration(),
         known => known.clone(),
     };
     LastApplied { applied: applied_state.applied, configuration }
 }
 
-/// Ignored for a member that continues alone, since no other member is left that could hold more.
+/// Ignored when forcing a new cluster.
 fn copy_seen_by(config: &Config, disk: &FileDisk) -> Result<Option<NodeId>, NodeError> {
     let boots = Boots::load(disk).map_err(|error| disk_failed(config, error))?;
     Ok(boots.and_then(|boots| boots.copy_seen_by).filter(|_| !config.force_new_cluster))
@@ -260,8 +256,7 @@ fn count_boot(config: &Config, disk: &FileDisk, clock: &Clock) -> Result<Option<
     Boots::count(disk, random()?, time_s).map_err(|error| disk_failed(config, error))
 }
 
-/// A full disk does not prevent a start: a member without a key neither gives nor demands proof
-/// until its next start.
+/// On a full disk, a member starts without a key and neither gives nor demands proof.
 fn proof(config: &Config, disk: &FileDisk) -> Result<Option<Proof>, NodeError> {
     let key = match keys::own(disk) {
         Ok(key) => Arc::new(key),
@@ -337,7 +332,7 @@ fn open_log(
     Ok((wal, recovered))
 }
 
-/// Whether log and state machine have no member in common. The applied state has no cluster ID.
+/// Compares members, since the applied state has no cluster ID.
 fn is_foreign_state(
     own: NodeId,
     disk: &FileDisk,
@@ -356,8 +351,8 @@ fn is_foreign_state(
     Ok(!logged.voters.is_empty() && !members_of(&logged).any(knows))
 }
 
-/// Whether the directory holds the log of another member that never took part in a cluster. A start
-/// leaves such a log if the other members reject it, or if it is stopped while it waits for them.
+/// Whether the directory holds another member's log that never took part in a cluster. A rejected
+/// start leaves such a log.
 fn is_left_over(
     disk: &FileDisk,
     wanted: Identity,
@@ -369,8 +364,7 @@ fn is_left_over(
     Ok(is_another && applied_state.applied == LogId::default() && jangada_wal::is_unused(disk)?)
 }
 
-/// Compares the addresses that this member advertises with those in its log. The log of a single
-/// member is corrected at once.
+/// Compares the advertised addresses with the log's. A single member's log is corrected at once.
 ///
 /// # Errors
 /// The disk fails.
@@ -386,7 +380,6 @@ pub fn own_list_entry<D: Disk>(
     let own = OwnAddresses::open(advertised, listed, disk).map_err(WalError::Io)?;
     match move_alone(id, &own, wal, recovered, applied_state) {
         Ok(_) => Ok(own),
-        // The next start corrects it, and the member can serve in the meantime.
         Err(error @ (WalError::Full | WalError::Reserved)) => {
             tracing::warn!(%error, "cannot correct this member's addresses in the member list");
             Ok(own)

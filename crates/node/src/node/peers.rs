@@ -1,7 +1,4 @@
-//! The peers that a member connects to, both in the transport and in the simulator.
-//!
-//! The members and addresses given at the start fill the gaps of the log. Where the two differ, see
-//! [`super::addresses`].
+//! The peers that a member connects to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +12,7 @@ use super::{InitialClusterState, MemberAddress};
 use crate::applied_state::{Membership, members_of};
 use crate::member::Peers;
 
-/// The peers that a member connects to from now on, and what it tells them.
+/// A member's current peers, and what it tells them.
 #[derive(Debug)]
 pub struct Contacts {
     /// All peers to connect to.
@@ -24,8 +21,8 @@ pub struct Contacts {
     pub removed: Vec<NodeId>,
     /// The member list for new servers; `None` before any members are known.
     pub member_list: Option<MemberList>,
-    /// The checksum of the listed addresses that this member's advertised addresses replace. 0 if
-    /// the member list takes precedence.
+    /// The checksum of the listed addresses that the advertised ones replace; 0 if the list takes
+    /// precedence.
     pub replaces: u32,
     /// This member's addresses, if they must be saved.
     pub unsaved: Option<OwnAddresses>,
@@ -38,9 +35,7 @@ pub struct Directory {
     given: BTreeMap<NodeId, Vec<String>>,
     initial_cluster_state: InitialClusterState,
     own: OwnAddresses,
-    /// The log's newest configuration when the member started. It may not be committed.
     newest: Index,
-    /// The last one received.
     membership: Arc<Membership>,
 }
 
@@ -60,8 +55,8 @@ impl Directory {
 
     pub(super) fn peers(&self, latest: &Peers) -> Vec<Peer> {
         let mut all: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
-        // Until its log contains its own addition, a new member replays older configurations. It
-        // also needs the members that it was started with.
+        // A new member replays older configurations, so it also needs the members that it was
+        // started with.
         let is_new = self.initial_cluster_state == InitialClusterState::Join
             && !members_of(latest.membership.configuration()).any(|id| id == self.id);
         if is_new {
@@ -96,8 +91,6 @@ impl Directory {
         self.given.get(&id).cloned().unwrap_or_default()
     }
 
-    /// Takes the member list as of the last applied entry. Returns this member's addresses if they
-    /// must be saved.
     fn update(&mut self, latest: &Peers) -> Option<OwnAddresses> {
         let before = std::mem::replace(&mut self.membership, latest.membership.clone());
         let addresses = &latest.membership.configuration().addresses;
@@ -116,13 +109,13 @@ impl Directory {
         self.own.update(listed).then(|| self.own.clone())
     }
 
-    /// The addresses at which this member asks others to find it.
+    /// Where others should find this member.
     #[must_use]
     pub fn advertised(&self) -> Advertised {
         Advertised { addresses: self.own.current().to_vec(), replaces: self.own.replaces() }
     }
 
-    /// Where this member has moved, if its own addresses are newer than the member list.
+    /// This member's addresses, if they are newer than the member list.
     #[must_use]
     pub fn own_move(&self) -> Option<Move> {
         let replaces = self.own.replaces();
@@ -130,7 +123,7 @@ impl Directory {
         (replaces != 0).then_some(Move { addresses, replaces })
     }
 
-    /// The members or their addresses may have changed.
+    /// Takes in changes to the members or their addresses.
     pub fn follow(&mut self, latest: &Peers) -> Contacts {
         let is_news = !Arc::ptr_eq(&self.membership, &latest.membership);
         let unsaved = is_news.then(|| self.update(latest)).flatten();
@@ -170,11 +163,9 @@ mod tests {
 
     #[test]
     fn a_correction_that_was_never_committed_is_made_again() {
-        // The log ends with entry 9, which lists "b". The flags name "c".
         let own = OwnAddresses::default().started(&at("c"), &at("b"));
         let mut directory =
             Directory::new(NodeId(1), InitialClusterState::Join, &[], own, Index(9));
-        // A new leader overwrites entry 9. The list falls back to "a".
         for index in [5, 10] {
             let contacts = directory.follow(&list(index, "a"));
             assert_eq!(contacts.replaces, checksum_of(&at("a")), "the list as of {index}");
@@ -189,10 +180,8 @@ mod tests {
         let mut directory =
             Directory::new(NodeId(1), InitialClusterState::Join, &[], own, Index(9));
         directory.follow(&list(5, "a"));
-        // The snapshot holds the effect of entry 9.
         let contacts = directory.follow(&list(20, "b"));
         assert_eq!(contacts.replaces, checksum_of(&at("b")));
-        // An operator changes the list afterwards.
         assert_eq!(directory.follow(&list(21, "d")).replaces, 0);
     }
 }

@@ -1,7 +1,6 @@
 //! Restores a backup for one member of a new cluster.
 //!
-//! The state is written first, and then a log that begins after it. A crash in between leaves a
-//! state without a log, on which no member starts.
+//! The state is written before the log, so that no member starts after a crash in between.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -20,10 +19,9 @@ use crate::saved::SavedState;
 use crate::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport, StepResult};
 use crate::versions::{Versions, supports};
 
-/// The new log begins at the next multiples of these, far beyond what the old cluster reached after
-/// the backup. Its clients may still hold session IDs, which are indexes, and terms as fencing
-/// tokens. Members that were given different backups begin at the same log ID, too, so that the
-/// first comparison of their running hashes reveals it.
+/// The new log begins at the next multiples of these, since old clients may hold session IDs
+/// (indexes) and fencing tokens (terms). Members given different backups then begin at the same log
+/// ID, and their running hashes reveal the mistake.
 const INDEX_STEP: u64 = 1_000_000_000_000;
 const TERM_STEP: u64 = 1_000_000;
 
@@ -31,7 +29,7 @@ const TERM_STEP: u64 = 1_000_000;
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// The configuration cannot start a new cluster, as the sentence explains.
+    /// The configuration cannot start a new cluster.
     Config(String),
     /// The member has a log or a state already. Nothing was changed.
     NotEmpty,
@@ -39,12 +37,12 @@ pub enum RestoreError {
     Backup(io::Error),
     /// The backup needs a newer program.
     Version {
-        /// The versions of the cluster that the backup is from.
+        /// The backup's versions.
         backup: Versions,
         /// What this program supports.
         own: Versions,
     },
-    /// The state machine cannot take the backup's state.
+    /// The state machine rejects the backup.
     StateMachine(SnapshotError),
     /// The log cannot be written.
     Log(Box<dyn std::error::Error + Send + Sync>),
@@ -87,8 +85,7 @@ fn log_failed(error: impl std::error::Error + Send + Sync + 'static) -> RestoreE
 }
 
 /// Restores a [backup](crate::Handle::backup) for one member of a new cluster, which consists of
-/// the members of `config`. `machine` is an empty state machine, made as for a first start. Of
-/// `config`, only the contents of a [`Config::log_store`] change.
+/// the members of `config`. `machine` must be empty.
 ///
 /// Restore the same backup for every member, and then start each as usual. Give the new cluster
 /// another [`Config::cluster`] than the old one, so that surviving old members are rejected.
@@ -146,7 +143,6 @@ pub fn restore<M: StateMachine>(
     Ok(stream.summary(&old))
 }
 
-/// Opens the log's directory, if the member has neither a log nor a state.
 fn empty_log<M: StateMachine>(config: &mut Config, machine: &M) -> Result<FileDisk, RestoreError> {
     config.check().map_err(RestoreError::Config)?;
     let is_member = config.members.iter().any(|member| member.id == config.id);
@@ -168,7 +164,6 @@ fn empty_log<M: StateMachine>(config: &mut Config, machine: &M) -> Result<FileDi
     Ok(disk)
 }
 
-/// Returns the whole state, once the state machine has accepted it.
 fn load<M: StateMachine>(
     stream: &mut Stream<impl Read>,
     machine: &mut M,

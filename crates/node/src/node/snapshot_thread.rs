@@ -1,7 +1,4 @@
-//! The snapshot thread reads views, stages chunks and saves states, so that neither the event
-//! thread nor the log waits.
-//!
-//! Pieces of work alternate, so that a slow transfer does not delay the others.
+//! The snapshot thread reads views, stages chunks and saves states.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
@@ -26,7 +23,6 @@ use crate::snapshot::StepResult;
 pub(super) enum SnapshotJob {
     Work(SnapshotWork),
     Save(UnsavedState),
-    /// The next start needs to know these addresses of this member.
     SaveAddresses(OwnAddresses),
     SaveKeys(BTreeMap<NodeId, PublicKey>),
     SaveSpentSeeds(Vec<String>),
@@ -34,7 +30,6 @@ pub(super) enum SnapshotJob {
 
 const FULL_RETRY: Duration = Duration::from_secs(1);
 
-/// The thread ends once the sender is dropped, even if work is in progress.
 pub(super) fn start<M: StateMachine, D: Disk>(
     disk: D,
     shared: Arc<Shared<M>>,
@@ -50,9 +45,7 @@ pub(super) fn start<M: StateMachine, D: Disk>(
 struct SnapshotThread<M: StateMachine, D: Disk> {
     disk: D,
     shared: Arc<Shared<M>>,
-    /// Work in progress, each with the time from which it continues.
     works: VecDeque<(Instant, SnapshotWork)>,
-    /// A state that must be saved, and when to try it.
     unsaved: Option<(Instant, SavedState)>,
 }
 

@@ -1,4 +1,4 @@
-//! The transport of a networked member: the built-in one over TCP, or the application's.
+//! The built-in transport over TCP, or the application's.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,6 @@ use super::peers::Contacts;
 use crate::applied_state::PeerIncarnations;
 use crate::member::Options;
 
-/// What a transport starts from.
 pub(super) enum Carrier {
     Tcp(Vec<PeerListener>),
     Custom(Box<dyn PeerTransport>),

@@ -1,4 +1,4 @@
-//! The client's side of a session: it repeats a command until it has the reply.
+//! The client's side of a session.
 
 use std::collections::BTreeSet;
 use std::future::{Future, poll_fn};
@@ -12,40 +12,38 @@ use crate::handle::{Handle, block_on};
 use crate::machine::StateMachine;
 use crate::member::ProposeError;
 
-/// Limits a session's commands in flight. By default, a state machine stores more replies than
-/// this.
+/// Limits commands in flight. It must stay below the default number of stored replies.
 const WINDOW: u64 = 32;
 
 /// Why a command of a session has no reply.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum SessionError {
-    /// The session has expired: it was not used for too long, or others took its place.
+    /// The session was idle for too long, or was evicted.
     Expired {
-        /// Whether the command may have been applied, once. Otherwise it never will be.
+        /// Whether the command may have been applied.
         in_doubt: bool,
     },
-    /// All members that the session knows have stopped.
+    /// All of the session's members have stopped.
     Stopped {
-        /// Whether the command may have been applied, or may yet be, once.
+        /// Whether the command may have been applied, or may yet be.
         in_doubt: bool,
     },
     /// The leader's disk is nearly full, and the command frees no space.
     NoSpace {
-        /// Whether the command may have been applied, or may yet be, once.
+        /// Whether the command may have been applied, or may yet be.
         in_doubt: bool,
     },
-    /// All running members that the session knows are quarantined.
+    /// All of the session's running members are quarantined.
     Quarantined {
-        /// Whether the command may have been applied, or may yet be, once.
+        /// Whether the command may have been applied, or may yet be.
         in_doubt: bool,
     },
-    /// The command was applied, once. Its reply was lost, and was too large to be stored.
+    /// The command was applied, but its reply was lost and too large to store.
     ReplyLost,
-    /// The session was resumed with a serial number that it had left behind. The command was not
-    /// applied by this call.
+    /// The session was resumed with an outdated serial number. This call applied nothing.
     StaleSerial,
-    /// The command is larger than an entry may be. It was not applied.
+    /// The command is too large, and was not applied.
     TooLarge,
     /// Not all members support the command's version. It was not applied.
     UnsupportedVersion,
@@ -103,15 +101,12 @@ impl<R> std::fmt::Debug for SessionAnswer<'_, R> {
 /// Applies commands exactly once, as long as the session lasts. An unused session expires: see
 /// [`Session::keep_alive`].
 ///
-/// Works with any async runtime, or without one: retries wait for a linearizable read instead of a
-/// timer.
+/// It needs no async runtime.
 pub struct Session<M: StateMachine<Reply: StoredReply>> {
     handles: Vec<Handle<Sessions<M>>>,
-    /// The handle that is used first.
     at: AtomicUsize,
     id: SessionId,
     window: Mutex<Window>,
-    /// Whether an earlier process may have proposed the same commands.
     is_resumed: bool,
 }
 
@@ -119,7 +114,6 @@ pub struct Session<M: StateMachine<Reply: StoredReply>> {
 struct Window {
     serial_last: u64,
     answered_up_to: u64,
-    /// Commands that have their reply although an earlier one does not.
     answered_beyond: BTreeSet<u64>,
     wakers: Vec<Waker>,
 }
@@ -134,8 +128,7 @@ impl Window {
     }
 }
 
-/// A slot in the window. It is freed when the command has its reply, or when its future is dropped.
-/// The command then happens at most once, and soon not at all.
+/// A slot in the window, freed on the reply or when the future is dropped.
 struct Serial<'a> {
     window: &'a Mutex<Window>,
     serial: u64,
@@ -154,12 +147,12 @@ fn lock(window: &Mutex<Window>) -> MutexGuard<'_, Window> {
 /// A command of a session in flight.
 ///
 /// # Cancel safety
-/// Dropping this ends the retries. A command that was polled before is applied at most once.
+/// Dropping this ends the retries. The command is applied at most once.
 #[must_use = "a command is proposed when it is awaited"]
 pub struct SessionAnswer<'a, R>(Pin<Box<dyn Future<Output = Result<R, SessionError>> + Send + 'a>>);
 
 impl<R> SessionAnswer<'_, R> {
-    /// Blocks the calling thread until the command has its reply.
+    /// Blocks until the command has its reply.
     ///
     /// # Errors
     /// As the future.
@@ -178,20 +171,17 @@ impl<R> Future for SessionAnswer<'_, R> {
 
 struct Repeated<R> {
     reply: Result<SessionReply<R>, SessionError>,
-    /// Whether an attempt before the last one may have been applied.
     in_doubt: bool,
 }
 
 impl<M: StateMachine<Reply: StoredReply>> Session<M> {
-    /// Opens a session. It uses `handles` in turn, so that it outlives some of their members. One
-    /// is enough for a member that stays.
+    /// Opens a session, which tries `handles` in turn. One is enough for a member that stays.
     pub fn open<'a>(
         handles: impl IntoIterator<Item = Handle<Sessions<M>>>,
     ) -> SessionAnswer<'a, Session<M>> {
         let handles: Vec<_> = handles.into_iter().collect();
         SessionAnswer(Box::pin(async move {
             let at = AtomicUsize::new(0);
-            // A session that is opened twice, because the first reply was lost, expires unused.
             let opened = ask(&handles, &at, 1, || SessionCommand::Open).await;
             match opened.reply? {
                 SessionReply::Opened(id) => {
@@ -206,13 +196,13 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
     /// [ID](Session::id), and each command with its [serial number](Session::next_serial) before
     /// proposing it.
     ///
-    /// `next_serial` is the serial number of the first command whose reply it has not recorded.
-    /// Propose that command and all later ones again, in their order. Each that was applied gets
-    /// its stored reply. A different command would get that reply, too, and not be applied.
+    /// `next_serial` belongs to the first command without a recorded reply. Propose that command
+    /// and all later ones again, unchanged and in order. Each that was applied gets its stored
+    /// reply.
     ///
-    /// Each command lets the cluster forget the replies that have arrived before it. So record a
-    /// reply before another command of the session is polled. Otherwise the repeated command fails
-    /// with [`SessionError::StaleSerial`], although it may have been applied.
+    /// Each command lets the cluster forget the replies that have arrived, so record a reply before
+    /// polling another command. Otherwise the repeated command fails with
+    /// [`SessionError::StaleSerial`], although it may have been applied.
     ///
     /// Fails with [`SessionError::Expired`] if the session has ended.
     pub fn resume<'a>(
@@ -252,14 +242,13 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
         Session { handles: handles.into_iter().collect(), ..self }
     }
 
-    /// Proposes a command, and repeats it until it has its reply. It is applied exactly once if
-    /// there is a reply, and at most once if not, or if the future is dropped. The command is in
-    /// flight once the future is polled.
+    /// Proposes a command once the future is polled, and retries until it has a reply. It is
+    /// applied exactly once if there is a reply, and otherwise at most once.
     pub fn propose<'a>(&'a self, command: &'a [u8]) -> SessionAnswer<'a, M::Reply> {
         self.propose_version(command, 1)
     }
 
-    /// As [`Session::propose`]. `version` tells the state machine how the command is encoded.
+    /// As [`Session::propose`], with the `version` of the command's encoding.
     pub fn propose_version<'a>(
         &'a self,
         command: &'a [u8],
@@ -281,7 +270,6 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
                 | SessionError::Quarantined { in_doubt },
             ) = &mut reply
             {
-                // The earlier process may have proposed the same command.
                 *in_doubt |= self.is_resumed;
             }
             match reply? {
@@ -307,8 +295,7 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
         }))
     }
 
-    /// Closes the session, so that it takes no room until it expires. Succeeds if the session has
-    /// ended already.
+    /// Closes the session. Succeeds if it has ended already.
     pub fn close<'a>(self) -> SessionAnswer<'a, ()>
     where
         M: 'a,
@@ -319,7 +306,6 @@ impl<M: StateMachine<Reply: StoredReply>> Session<M> {
         }))
     }
 
-    /// Takes the next serial number once there is room in the window.
     async fn place(&self) -> Serial<'_> {
         let serial = poll_fn(|context| {
             let mut window = lock(&self.window);
@@ -343,12 +329,11 @@ async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
 ) -> Repeated<M::Reply> {
     let mut in_doubt = false;
     let mut turned_away = 0;
-    // This command's own place: concurrent ones must not make it skip a member.
+    // A private position, so that concurrent commands cannot make this one skip a member.
     let mut next = running(handles, at.load(Ordering::Relaxed));
     while let Some(place) = next {
         let handle = &handles[place];
         let reply = match handle.propose_buffer(make().encode(), version).await {
-            // An earlier reply will have been acknowledged by the next attempt.
             Ok(SessionReply::Refused(SessionRefusal::TooMany))
             | Err(ProposeError::Busy | ProposeError::NoLeader) => {
                 turned_away = 0;
@@ -373,8 +358,7 @@ async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
         if let Some(reply) = reply {
             return Repeated { reply, in_doubt };
         }
-        // Another member may do better. The read only paces the attempts: it completes once there
-        // is a leader.
+        // The read paces the attempts: it completes once there is a leader.
         at.store(place + 1, Ordering::Relaxed);
         if let Some(place) = running(handles, place + 1) {
             let _ = handles[place].read_barrier().await;
@@ -384,7 +368,6 @@ async fn ask<'a, M: StateMachine<Reply: StoredReply>>(
     Repeated { reply: Err(SessionError::Stopped { in_doubt }), in_doubt }
 }
 
-/// The place of the first handle from `first` on whose member has not stopped.
 fn running<M: StateMachine>(handles: &[Handle<M>], first: usize) -> Option<usize> {
     let mut in_turn = (0..handles.len()).map(|step| (first + step) % handles.len());
     in_turn.find(|place| !handles[*place].is_stopped())

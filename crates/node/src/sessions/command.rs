@@ -1,9 +1,9 @@
-//! The encoding of commands that go through sessions.
+//! The encoding of session commands.
 
 use bytes::{BufMut, BytesMut};
 use jangada_entry::EntryBuilder;
 
-/// The ID of a session: the index of the entry that opened it, so that no two sessions share one.
+/// The index of the entry that opened the session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SessionId(pub u64);
 
@@ -13,22 +13,21 @@ impl std::fmt::Display for SessionId {
     }
 }
 
-/// A command for a state machine with [`Sessions`](crate::Sessions). The encoding begins with a
-/// byte for the kind of command. Little-endian words follow, and then the inner state machine's own
-/// command.
+/// A command for [`Sessions`](crate::Sessions), encoded as a tag byte, little-endian words and the
+/// inner command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SessionCommand<'a> {
-    /// For the inner state machine, without a session: applied as often as the log contains it.
+    /// A command without a session, which is not deduplicated.
     Plain(&'a [u8]),
     /// Opens a session.
     Open,
-    /// For the inner state machine, at most once for each session and serial number.
+    /// A command that is applied at most once.
     Propose {
         /// The session.
         session: SessionId,
-        /// The number of the command within its session, from 1.
+        /// Its number in the session, from 1.
         serial: u64,
-        /// The client has the replies to all of its commands up to this number.
+        /// The client has all replies up to this number.
         answered_up_to: u64,
         /// The inner state machine's command.
         command: &'a [u8],
@@ -46,7 +45,7 @@ const KEEP_ALIVE: u8 = 3;
 const CLOSE: u8 = 4;
 
 impl<'a> SessionCommand<'a> {
-    /// The encoded command, with room before it for the header of an entry.
+    /// Encodes the command, with room for an entry's header.
     #[must_use]
     pub fn encode(&self) -> BytesMut {
         let payload_bytes = match self {
@@ -81,7 +80,7 @@ impl<'a> SessionCommand<'a> {
         buffer
     }
 
-    /// Decodes a command; `None` if the bytes are not one.
+    /// Decodes a command, if it is valid.
     #[must_use]
     pub fn decode(payload: &'a [u8]) -> Option<SessionCommand<'a>> {
         let (tag, mut rest) = payload.split_first()?;
@@ -91,8 +90,6 @@ impl<'a> SessionCommand<'a> {
                 let session = SessionId(word(&mut rest)?);
                 let (serial, answered_up_to) = (word(&mut rest)?, word(&mut rest)?);
                 let command = rest;
-                // The client cannot have the reply to this command yet, and 0 is the number before
-                // the first command.
                 return (answered_up_to < serial).then_some(SessionCommand::Propose {
                     session,
                     serial,

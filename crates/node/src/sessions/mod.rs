@@ -1,15 +1,14 @@
 //! Exactly-once semantics: sessions for any state machine (thesis §6.3).
 //!
-//! A proposal that ends in doubt and is repeated could be applied twice. Each command therefore
-//! names its session and a serial number, and a repeated one gets the stored reply. [`Sessions`]
-//! wraps the state machine, and [`Session`] is the client. Commands in flight at the same time are
-//! not ordered, and [`SessionCommand::Plain`] is not deduplicated.
+//! A retried proposal could be applied twice. Each command therefore names its session and a serial
+//! number, and a repeated one gets the stored reply. [`Sessions`] wraps the state machine, and
+//! [`Session`] is the client. Concurrent commands are not ordered.
 //!
-//! Invariants, in addition to those of the table:
+//! Invariants:
 //! 1. A command of a session is applied at most once, and never after the session has ended.
 //! 2. The table is stored in the same transaction and snapshot as the state. Otherwise, a command
 //!    could be applied again, or get the reply to a command that never happened.
-//! 3. There is no clock here: sessions expire by the time stamped on the entries.
+//! 3. Sessions expire only by the time stamped on the entries.
 
 mod client;
 mod command;
@@ -32,18 +31,17 @@ use crate::snapshot::{SnapshotError, SnapshotReader, SnapshotStage, SnapshotSupp
 use snapshot::{Reader, Stage, Staged};
 use table::{Stored, Table, Verdict};
 
-/// Marks a record that holds sessions in addition to the node's own record. That one begins with
-/// its version, which is far below this number.
+/// Marks a record with sessions. A plain record begins with its version, which is far lower.
 const MARK: u32 = u32::from_le_bytes(*b"JSES");
 
-/// The reply to a command through sessions. Check it: a command that is
-/// [rejected](SessionReply::Refused) has reached the log and was not applied.
+/// The reply to a session command. Check it: a [rejected](SessionReply::Refused) command was not
+/// applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use = "a refused command was not applied"]
 pub enum SessionReply<R> {
     /// The session with this ID is open.
     Opened(SessionId),
-    /// The state machine's reply, from now or from when the command was first applied.
+    /// The state machine's reply, which may be a stored one.
     Applied(R),
     /// The session remains open.
     KeptAlive,
@@ -53,31 +51,27 @@ pub enum SessionReply<R> {
     Refused(SessionRefusal),
 }
 
-/// Why a command was not applied. Like every reply, this follows from the log alone.
+/// Why a command was not applied.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum SessionRefusal {
     /// The session has expired, was closed, or never existed.
     Unknown,
     /// The client has acknowledged the reply.
     Answered,
-    /// Too many of the session's replies are not acknowledged: see [`SessionLimits::replies_max`].
+    /// Too many replies are unacknowledged: see [`SessionLimits::replies_max`].
     TooMany,
-    /// The command was applied before, and its reply was too large to be stored: see
-    /// [`SessionLimits::session_bytes_max`].
+    /// The command was applied before, but its reply exceeded [`SessionLimits::session_bytes_max`].
     NotKept,
-    /// The bytes are no [`SessionCommand`].
+    /// The bytes are not a [`SessionCommand`].
     Unreadable,
 }
 
-/// A state machine that applies each command of a session once, however often the log contains it.
-///
-/// All commands proposed to it are [`SessionCommand`]s. Reads can query the inner state machine:
-/// see [`Sessions::machine`].
+/// A state machine that applies each command of a session once. It accepts only
+/// [`SessionCommand`]s.
 #[derive(Debug)]
 pub struct Sessions<M> {
     machine: M,
     table: Table,
-    /// The table of another member's snapshot that is being staged.
     staged: Staged,
     inner: Vec<Entry>,
 }
@@ -86,10 +80,10 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
     /// Adds sessions to a state machine, with the default limits.
     ///
     /// **Use them from a cluster's first start on, or never.** Commands that were proposed without
-    /// sessions are no [`SessionCommand`]s. If a log holds some, they are not applied.
+    /// sessions are not applied.
     ///
     /// # Errors
-    /// If the state machine has recovered a record without readable sessions.
+    /// If the recovered record has no readable sessions.
     pub fn new(machine: M) -> Result<Sessions<M>, SessionsError> {
         Sessions::with_limits(machine, SessionLimits::default())
     }
@@ -97,8 +91,7 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
     /// Adds sessions to a state machine.
     ///
     /// # Errors
-    /// If the state machine has recovered a record without readable sessions.
-    /// [`SessionsError::InvalidLimits`] if the limits leave no room for a single session.
+    /// If the recovered record has no readable sessions, or the limits leave no room for a session.
     pub fn with_limits(machine: M, limits: SessionLimits) -> Result<Sessions<M>, SessionsError> {
         if !limits.fit_one_session() {
             return Err(SessionsError::InvalidLimits);
@@ -121,7 +114,7 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
         self.table.len()
     }
 
-    /// The bytes of the stored table; never above [`SessionLimits::table_bytes_max`].
+    /// The size of the stored table.
     #[must_use]
     pub fn table_bytes(&self) -> usize {
         self.table.bytes()
@@ -173,7 +166,6 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
         }
     }
 
-    /// Carries out the table's verdict on a session's command (sessions invariant 1).
     fn carry_out(
         &mut self,
         entry: &Entry,
@@ -193,8 +185,7 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
             }
             Verdict::Again(Stored::Kept(bytes)) => {
                 let digest = mix(crc32c::crc32c(&bytes).into(), expired);
-                // Another version of the state machine may have stored a reply that this one cannot
-                // decode.
+                // Another version may have stored a reply that this one cannot decode.
                 let reply = match M::Reply::restore(&bytes) {
                     Some(reply) => SessionReply::Applied(reply),
                     None => SessionReply::Refused(SessionRefusal::NotKept),
@@ -208,8 +199,8 @@ impl<M: StateMachine<Reply: StoredReply>> Sessions<M> {
         }
     }
 
-    /// Applies one command at a time: whether the next one is applied may depend on this reply, and
-    /// must not depend on batching.
+    /// One command at a time: whether the next is applied may depend on this reply, but not on
+    /// batching.
     fn apply_within(&mut self, entry: &Entry, command: &[u8]) -> ApplyResult<M::Reply> {
         let header = entry.header();
         let mut buffer = EntryBuilder::buffer(command.len());
@@ -238,13 +229,11 @@ fn extend(metadata: &[u8], table: &Table) -> Bytes {
     bytes.freeze()
 }
 
-/// Splits a stored record into the node's record and the table.
 fn split(record: &Bytes) -> Result<(Bytes, Bytes), SessionsError> {
     let (metadata, table) = divide(record)?;
     Ok((record.slice_ref(metadata), record.slice_ref(table)))
 }
 
-/// Splits marked bytes into the part whose length they state, and the rest.
 fn divide(marked: &[u8]) -> Result<(&[u8], &[u8]), SessionsError> {
     let (mark, rest) = marked.split_first_chunk::<4>().ok_or(SessionsError::Without)?;
     if u32::from_le_bytes(*mark) != MARK {
@@ -286,7 +275,7 @@ impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
         self.machine.placement()
     }
 
-    /// The digests of the commands already cover every change of the table.
+    /// The commands' digests already cover the table.
     fn checksum(&self, command_version: u16) -> Option<u64> {
         self.machine.checksum(command_version)
     }
@@ -301,14 +290,13 @@ impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
             Some(SessionCommand::Plain(command) | SessionCommand::Propose { command, .. }) => {
                 self.machine.is_essential(version, command)
             }
-            // Closing frees a little space, and needs less.
             Some(SessionCommand::Close(_)) => true,
             Some(SessionCommand::Open | SessionCommand::KeepAlive(_)) | None => false,
         }
     }
 
     fn end_batch(&mut self, applied: Index, record: Bytes) {
-        // A state machine that is saved as a whole stores no table with its batches.
+        // A whole state gets its table when it is saved.
         let is_saved = self.machine.snapshots() == SnapshotSupport::Whole;
         let record = if is_saved { record } else { extend(&record, &self.table) };
         self.machine.end_batch(applied, record);
@@ -330,13 +318,11 @@ impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
         self.machine.snapshots()
     }
 
-    /// Appends the length of the table, the table, and the inner state.
     fn save(&self, out: &mut Vec<u8>) {
         self.save_table(out);
         self.machine.save(out);
     }
 
-    /// As [`Sessions::save`]. The table is limited, so it is written at once.
     fn view(&self) -> Option<StateView> {
         let machine = self.machine.view()?;
         let mut table = Vec::new();

@@ -1,15 +1,14 @@
-//! Replies that can be stored and returned again.
+//! Storable replies.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// A reply that can be stored with its session and returned again, on any member and after any
-/// restart.
+/// A reply that can be stored with its session and returned again.
 pub trait StoredReply: Clone + Send + 'static {
     /// Appends the encoded reply.
     fn store(&self, bytes: &mut BytesMut);
 
-    /// Decodes what [`StoredReply::store`] wrote; `None` for anything else, such as an earlier
-    /// version's encoding. The client then learns that the reply was not stored.
+    /// Decodes what [`StoredReply::store`] wrote. On `None`, the client learns that the reply was
+    /// not stored.
     fn restore(bytes: &Bytes) -> Option<Self>;
 }
 
@@ -85,7 +84,6 @@ impl StoredReply for String {
     }
 }
 
-/// The first byte tells whether there is a reply.
 impl<R: StoredReply> StoredReply for Option<R> {
     fn store(&self, bytes: &mut BytesMut) {
         bytes.put_u8(u8::from(self.is_some()));
@@ -103,7 +101,6 @@ impl<R: StoredReply> StoredReply for Option<R> {
     }
 }
 
-/// The first byte tells which of the two it is.
 impl<R: StoredReply, E: StoredReply> StoredReply for Result<R, E> {
     fn store(&self, bytes: &mut BytesMut) {
         bytes.put_u8(u8::from(self.is_err()));

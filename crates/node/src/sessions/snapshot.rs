@@ -1,9 +1,7 @@
 //! Sessions in streamed snapshots.
 //!
-//! The table is sent as the first chunk, also in a resumed transfer, whose view may be newer. The
-//! first byte of each chunk and resume token marks its kind, so the inner state machine has one
-//! byte less of [`CHUNK_BYTES_MAX`](crate::CHUNK_BYTES_MAX) and
-//! [`RESUME_BYTES_MAX`](crate::RESUME_BYTES_MAX).
+//! The table is the first chunk, also in a resumed transfer, whose view may be newer. A tag takes
+//! one byte of each chunk and resume token.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -14,14 +12,11 @@ use super::table::{SessionLimits, Table};
 use super::{extend, split};
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult};
 
-/// Marks a chunk that holds the table, and a token after which nothing of the inner state is
-/// staged.
+/// Marks the table's chunk, and a token with no inner state staged.
 const TABLE: u8 = 0;
 
-/// Marks a chunk or a token of the inner state machine.
 const MACHINE: u8 = 1;
 
-/// The token for the inner state machine in a token of [`Reader`].
 pub(super) fn within(resume: Option<&[u8]>) -> Option<&[u8]> {
     match resume?.split_first()? {
         (&MACHINE, token) => Some(token),
@@ -36,11 +31,9 @@ fn marked(kind: u8, bytes: &[u8]) -> Bytes {
     marked.freeze()
 }
 
-/// A view of the inner state machine, with the sessions as of the same index.
 pub(super) struct Reader {
     machine: Box<dyn SnapshotReader>,
     metadata: Bytes,
-    /// The table's chunk, until it is read.
     table: Option<Chunk>,
     resumes: bool,
 }
@@ -53,7 +46,6 @@ impl Reader {
         let broken = |error| SnapshotError::Broken(format!("{error}"));
         let (metadata, table) = split(&machine.applied_state()).map_err(broken)?;
         let continues = within(resume).is_some() && machine.resumes();
-        // After the table alone, nothing of the inner state is staged, so any view continues it.
         let resumes = continues || resume == Some(&[TABLE]);
         let resume = match resume {
             Some(token) if continues => Bytes::copy_from_slice(token),
@@ -82,7 +74,6 @@ impl SnapshotReader for Reader {
     }
 }
 
-/// The table of a staged snapshot, until the snapshot is installed.
 pub(super) type Staged = Arc<Mutex<Option<Table>>>;
 
 pub(super) fn lock(staged: &Staged) -> MutexGuard<'_, Option<Table>> {
@@ -93,7 +84,6 @@ pub(super) struct Stage {
     machine: Box<dyn SnapshotStage>,
     limits: SessionLimits,
     staged: Staged,
-    /// The last command: one for the inner state machine, or the result if it has nothing to do.
     last_command: LastCommand,
 }
 

@@ -1,8 +1,7 @@
 //! The open sessions, and the stored replies.
 //!
 //! Invariants:
-//! 1. The table follows from the log alone: the commands' order, indexes and cluster time. Batching
-//!    and the member's clock change nothing.
+//! 1. The table follows from the log alone, regardless of batching and the member's clock.
 //! 2. It never exceeds its limits.
 //! 3. A reply is stored until its client has acknowledged it, or the session ends.
 
@@ -18,45 +17,37 @@ use crate::applied_state::mix;
 /// cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionLimits {
-    /// The most sessions. When another one is opened, the least recently used one ends. By default
-    /// 1,024.
+    /// The most sessions. Beyond that, the least recently used one ends. By default 1,024.
     pub sessions_max: usize,
-    /// The most applied commands of one session whose replies the client has not acknowledged.
-    /// Further commands are rejected, and may be proposed again. By default 64.
+    /// The most unacknowledged replies of a session. Further commands are rejected, and may be
+    /// retried. By default 64.
     pub replies_max: usize,
-    /// The most bytes of stored replies of one session. A reply that does not fit is not stored. If
-    /// its command is repeated, the client gets an error, and the command is not applied again. By
-    /// default 64 KiB.
+    /// The most bytes of a session's stored replies. If a reply did not fit, a retry of its command
+    /// fails without being applied again. By default 64 KiB.
     pub session_bytes_max: usize,
-    /// The most bytes of the whole table, which is stored with each batch of a durable state
-    /// machine and in each snapshot. Beyond that, the least recently used sessions end. By default
-    /// 1 MiB.
+    /// The most bytes of the table, which is stored with each durable batch and snapshot. Beyond
+    /// that, the least recently used sessions end. By default 1 MiB.
     pub table_bytes_max: usize,
-    /// How long a session lasts without being used, by the time that the leader stamps on entries
-    /// (milliseconds). By default an hour. A leader whose clock is ahead by as much can end all
-    /// sessions if it has seen no entry since it started.
+    /// How long an unused session lasts, in milliseconds of cluster time. By default an hour. A
+    /// leader whose clock is that far ahead can end all sessions if it has seen no entry since its
+    /// start.
     pub timeout_ms: u64,
 }
 
 impl Default for SessionLimits {
     fn default() -> SessionLimits {
         SessionLimits {
-            // A session is one client process; a few dozen bytes each.
             sessions_max: 1024,
-            // As many commands as a client has in flight without noticing the limit.
             replies_max: 64,
             session_bytes_max: 64 << 10,
-            // The table is written with each batch of a durable state machine, so it must be small
-            // compared with a batch.
             table_bytes_max: 1 << 20,
-            // As in LogCabin: an hour is longer than any interruption that a client should outlive.
+            // As in LogCabin.
             timeout_ms: 3_600_000,
         }
     }
 }
 
 impl SessionLimits {
-    /// Whether the table can hold one session of the largest size.
     pub(super) fn fit_one_session(&self) -> bool {
         let replies =
             self.replies_max as u128 * REPLY_BYTES as u128 + self.session_bytes_max as u128;
@@ -77,22 +68,21 @@ impl SessionLimits {
 
 const VERSION: u16 = 1;
 
-/// The bytes of an empty table: version, limits, number of sessions.
+/// Version, limits, number of sessions.
 const TABLE_BYTES: usize = 2 + 8 + 4;
 
-/// The bytes of a session without replies: id, last use (index and time), acknowledged, replies.
+/// ID, last use (index and time), acknowledged, replies.
 const SESSION_BYTES: usize = 8 + 8 + 8 + 8 + 4;
 
-/// The bytes of a stored reply in addition to its own: serial number and length.
+/// Serial number and length.
 const REPLY_BYTES: usize = 8 + 4;
 
-/// The length that stands for a reply that was not stored.
+/// The length that marks an unstored reply.
 const NOT_KEPT: u32 = u32::MAX;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Stored {
     Kept(Bytes),
-    /// The reply was too large.
     NotKept,
 }
 
@@ -107,12 +97,10 @@ impl Stored {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Open {
-    /// The last entry that used the session, and its cluster time.
     used_at: Index,
     used_ms: u64,
     answered_up_to: u64,
     replies: BTreeMap<u64, Stored>,
-    /// The bytes of the replies alone.
     reply_bytes: usize,
 }
 
@@ -125,13 +113,9 @@ impl Open {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     Apply,
-    /// The command was applied before.
     Again(Stored),
-    /// The client has acknowledged the reply.
     Answered,
-    /// Too many replies are not acknowledged.
     TooMany,
-    /// The session has ended, or never existed.
     Unknown,
 }
 
@@ -139,7 +123,6 @@ pub(super) enum Verdict {
 pub(super) struct Table {
     limits: SessionLimits,
     sessions: BTreeMap<SessionId, Open>,
-    /// Ordered by their last use, the least recently used one first.
     by_use: BTreeSet<(Index, SessionId)>,
     bytes: usize,
 }
@@ -166,7 +149,7 @@ impl Table {
         self.bytes
     }
 
-    /// `now_ms` is the cluster time. Returns a digest of the expired IDs; 0 if there are none.
+    /// Returns a digest of the expired IDs, or 0.
     pub(super) fn expire(&mut self, now_ms: u64) -> u64 {
         let mut digest = 0;
         while let Some((_, session)) = self.by_use.first() {
@@ -181,7 +164,7 @@ impl Table {
         digest
     }
 
-    /// Returns a digest of the sessions that ended to make room.
+    /// Returns a digest of the evicted sessions.
     pub(super) fn open(&mut self, session: SessionId, now_ms: u64) -> u64 {
         let mut digest = 0;
         if self.sessions.len() == self.limits.sessions_max {
@@ -202,7 +185,6 @@ impl Table {
         self.fit(digest)
     }
 
-    /// Returns false if the session does not exist.
     pub(super) fn close(&mut self, session: SessionId) -> bool {
         let Some(open) = self.sessions.remove(&session) else { return false };
         self.bytes -= open.bytes();
@@ -211,7 +193,6 @@ impl Table {
         true
     }
 
-    /// Returns false if the session does not exist.
     pub(super) fn touch(&mut self, session: SessionId, index: Index, now_ms: u64) -> bool {
         let Some(open) = self.sessions.get_mut(&session) else { return false };
         self.by_use.remove(&(open.used_at, session));
@@ -220,7 +201,6 @@ impl Table {
         true
     }
 
-    /// Also drops the replies that the client has acknowledged.
     pub(super) fn check(
         &mut self,
         session: SessionId,
@@ -241,15 +221,14 @@ impl Table {
         if let Some(stored) = open.replies.get(&serial) {
             return Verdict::Again(stored.clone());
         }
-        // The serial number decides, so that the oldest command without an acknowledgement always
-        // passes, whatever came before it.
+        // The serial number decides, so that the oldest unacknowledged command always passes.
         if open.answered_up_to.saturating_add(self.limits.replies_max as u64) < serial {
             return Verdict::TooMany;
         }
         Verdict::Apply
     }
 
-    /// Returns a digest of the sessions that ended to make room.
+    /// Returns a digest of the evicted sessions.
     pub(super) fn store(&mut self, session: SessionId, serial: u64, reply: Bytes) -> u64 {
         let open = self.sessions.get_mut(&session).expect("its command was just judged");
         let fits = open.reply_bytes + reply.len() <= self.limits.session_bytes_max;
@@ -261,8 +240,6 @@ impl Table {
         self.fit(0)
     }
 
-    /// Ends sessions until the table is within its limit. The newest one always remains, since it
-    /// fits alone.
     fn fit(&mut self, mut digest: u64) -> u64 {
         while self.limits.table_bytes_max < self.bytes {
             digest = mix(digest, self.close_oldest());
@@ -275,8 +252,6 @@ impl Table {
         self.close(session);
         session.0
     }
-
-    // ---- encoding, for the state machine and for snapshots ----
 
     pub(super) fn encode(&self, bytes: &mut BytesMut) {
         let start = bytes.len();
@@ -362,11 +337,11 @@ fn decode_session(rest: &mut &[u8]) -> Option<(SessionId, Open)> {
     Some((session, open))
 }
 
-/// Why sessions cannot be set up, or stored ones cannot be decoded.
+/// Why sessions cannot be set up or decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum SessionsError {
-    /// They have a version that this program does not support.
+    /// Their version is not supported.
     Version(u16),
     /// They were stored with other limits.
     Limits,

@@ -84,7 +84,6 @@ fn a_durable_state_is_restored_with_its_sessions() {
     check_restore::<OnDisk>();
 }
 
-/// A log in memory: the record at index 0, and the entries.
 #[derive(Default)]
 struct Map(BTreeMap<u64, Bytes>);
 
@@ -178,7 +177,6 @@ fn a_member_without_a_quorum_writes_a_local_backup_only() {
     assert!(matches!(stopped, Err(BackupError::Read(ReadError::Stopped))));
 }
 
-/// Blocks until its sender is dropped, and then fails.
 struct Blocked(mpsc::Receiver<()>);
 
 impl Write for Blocked {

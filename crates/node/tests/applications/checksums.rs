@@ -20,7 +20,6 @@ fn a_state_that_differs_outside_the_digests_is_replaced() {
     assert_eq!(sum(&wrong), 9);
 }
 
-/// A restarted member applies its whole log at once, and the others have applied it one by one.
 #[test]
 fn checksums_do_not_depend_on_batches() {
     let cluster = Cluster::new();

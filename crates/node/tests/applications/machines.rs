@@ -53,7 +53,7 @@ impl<const VERSION: u16> StateMachine for Sum<VERSION> {
     }
 }
 
-/// Keeps the sum and the mark in one file. Commits that are not synced are lost at a restart.
+/// Unsynced commits are lost at a restart.
 pub(crate) struct FileSum {
     directory: PathBuf,
     pub(crate) sum: u64,
@@ -102,7 +102,6 @@ impl DurableStateMachine for FileSum {
     }
 
     fn checkpoint(&mut self, into: &Path) -> Result<(), StorageError> {
-        // More than a window of chunks.
         fs::write(into.join("ballast"), vec![7; 3 << 20])?;
         self.write(into)
     }
@@ -112,7 +111,6 @@ impl DurableStateMachine for FileSum {
     }
 }
 
-/// A state machine of these tests.
 pub(crate) trait Summing: StateMachine<Reply = u64> + Sized {
     fn open(directory: &Path) -> Self;
     fn sum(&self) -> u64;
@@ -142,7 +140,6 @@ impl Summing for OnDisk {
 
 pub(crate) type Running<M> = Node<Sessions<M>>;
 
-/// The addresses and directories of three members, which are numbered from 1.
 pub(crate) struct Cluster {
     folder: tempfile::TempDir,
     members: Vec<(NodeId, String)>,
@@ -190,7 +187,6 @@ pub(crate) fn session<M: Summing>(node: &Running<M>) -> Session<M> {
     Session::open([node.handle().clone()]).wait().expect("the member runs")
 }
 
-/// Reads linearizably.
 pub(crate) fn sum<M: Summing>(node: &Running<M>) -> u64 {
     until("a read", || node.handle().read(|it| it.machine().sum()).wait().ok())
 }

@@ -1,5 +1,4 @@
-//! What an application needs next to consensus: state on disk, backups, upgrades, checksums and
-//! sessions that outlive their process. The members use real files and loopback sockets.
+//! State on disk, backups, upgrades, checksums and sessions, on real files and sockets.
 
 mod backups;
 mod checksums;

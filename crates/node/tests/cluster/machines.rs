@@ -9,7 +9,6 @@ use jangada::{
     SnapshotSupport, StateMachine, StateView, StepResult,
 };
 
-/// The persisted state, which survives a crash.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Kept(Arc<Mutex<Durable>>);
 
@@ -19,9 +18,7 @@ pub(crate) struct Durable {
     record: Option<Bytes>,
     rows: Vec<Bytes>,
     staged: Vec<Bytes>,
-    /// Whether the state machine computes wrong digests.
     pub(crate) lies: bool,
-    /// How many more complete snapshots the state machine rejects.
     pub(crate) turns_down: usize,
 }
 
@@ -43,7 +40,6 @@ pub(crate) trait Remembers: StateMachine<Reply = usize> {
 pub(crate) struct Streamed {
     kept: Kept,
     rows: Vec<Bytes>,
-    /// The batches that may not be durable yet: index, record, number of rows.
     batches: VecDeque<(u64, Bytes, usize)>,
     log_durable: u64,
 }
@@ -181,7 +177,6 @@ impl SnapshotStage for Stage {
         self.finish = Some((applied.0, record));
     }
 
-    /// Needs several calls for each order.
     fn step(&mut self) -> Result<StepResult, SnapshotError> {
         self.turns += 1;
         match self.turns % 3 {
@@ -190,7 +185,6 @@ impl SnapshotStage for Stage {
             _ => {}
         }
         let mut durable = self.kept.lock();
-        // An empty chunk ends a state whose rows were all staged before.
         durable.staged.extend(self.chunk.take().filter(|chunk| !chunk.is_empty()));
         if self.finish.is_some() && 0 < durable.turns_down {
             durable.turns_down -= 1;

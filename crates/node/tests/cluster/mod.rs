@@ -1,5 +1,4 @@
-//! A cluster whose clock, network and disks the test provides. A process can crash at any effect;
-//! its disks remain.
+//! A cluster with a simulated clock, network and disks.
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
@@ -18,7 +17,6 @@ use jangada::{
 
 use machines::{Kept, Remembers};
 
-/// What survives a crash.
 #[derive(Clone, Default)]
 pub(crate) struct Disks {
     pub(crate) log: MemoryDisk,
@@ -31,9 +29,7 @@ pub(crate) struct Process<M: Remembers> {
     wal: Wal<MemoryDisk>,
     events: Vec<Event>,
     works: VecDeque<(u64, SnapshotWork)>,
-    /// States that must be written and saved, and when.
     unsaved: VecDeque<(u64, UnsavedState)>,
-    /// The end of a slow sync, and when it comes.
     syncing: Option<(u64, Event)>,
 }
 
@@ -49,19 +45,16 @@ pub(crate) struct Cluster<M: Remembers> {
     now_us: u64,
     lives: u64,
     sent: VecDeque<(u64, u64, PeerMessage)>,
-    /// Messages about snapshots from the first of these members to the second are lost.
+    /// Pairs (from, to) that lose snapshot messages.
     pub(crate) no_snapshots: BTreeSet<(u64, u64)>,
-    /// A process that crashes after this many more effects.
     pub(crate) dies: Option<(u64, usize)>,
     pub(crate) chunks: BTreeMap<u64, usize>,
     pub(crate) read_us: u64,
-    /// The member whose log takes [`SLOW_SYNC_US`] for each batch.
     pub(crate) slow_disk: Option<u64>,
     proposed: u64,
     pub(crate) doubtful: BTreeMap<u64, u64>,
 }
 
-/// Small limits, so that a few entries reach them.
 pub(crate) fn options() -> Options {
     Options { trailing_bytes_max: 400, save_after_bytes: 300, ..Options::default() }
 }
@@ -157,7 +150,6 @@ impl<M: Remembers> Cluster<M> {
         Ok(())
     }
 
-    /// Crashes a process. The messages from it and to it are lost.
     pub(crate) fn kill(&mut self, id: u64) {
         self.running.remove(&id);
         self.sent.retain(|(from, to, _)| *from != id && *to != id);
@@ -180,7 +172,6 @@ impl<M: Remembers> Cluster<M> {
         self.running.iter().filter(leads).max_by_key(term).map(|(id, _)| *id)
     }
 
-    /// Waits until the leader has applied each command.
     pub(crate) fn propose(&mut self, count: u64) {
         for _ in 0..count {
             self.until("there is a leader", |cluster| cluster.leader().is_some());
@@ -197,7 +188,6 @@ impl<M: Remembers> Cluster<M> {
         }
     }
 
-    /// Puts a command into the log of an isolated leader.
     pub(crate) fn propose_unheard(&mut self, leader: u64) {
         let last = self.member(leader).status().last;
         self.propose_on(leader);
@@ -219,7 +209,6 @@ impl<M: Remembers> Cluster<M> {
         process.events.push(Event::Propose(builder));
     }
 
-    /// Waits until all running members have applied the same entries.
     pub(crate) fn settle(&mut self) {
         self.until("all have applied the same", |cluster| {
             let commit = cluster.running.values().map(|p| p.member.status().commit).max();
@@ -249,7 +238,6 @@ impl<M: Remembers> Cluster<M> {
         }
     }
 
-    /// Does everything that is due, and then advances the clock.
     pub(crate) fn round(&mut self) {
         let mut idle = true;
         for id in self.running.keys().copied().collect::<Vec<_>>() {
@@ -311,7 +299,6 @@ impl<M: Remembers> Cluster<M> {
                     process.works.push_back((now_us + microseconds, work))
                 }
             }
-            // A process can also crash after a piece of work.
             if self.dies_now(id) {
                 return true;
             }

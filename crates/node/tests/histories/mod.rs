@@ -1,5 +1,4 @@
-//! Chosen histories of one member, with late responses to earlier requests, and with entries that
-//! are not committed or not durable yet.
+//! Chosen histories of one member.
 
 use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada::net::PeerMessage;
@@ -13,8 +12,7 @@ use crate::single_member::{
     Disk, Harness, Journal, PROCESS, THREE, TWO, append, at, heartbeat, matched, raft,
 };
 
-/// The read began after the round that the earlier process requested, so it must not use that index
-/// (etcd #20418 in kind).
+/// The read must not use the earlier process's round (like etcd #20418).
 pub(crate) fn a_response_to_an_earlier_process_completes_no_read() {
     let question = |boot_id| {
         let mut harness = Harness::start_as(boot_id, MemoryLog::default(), LogIdRange::default());
@@ -93,9 +91,8 @@ pub(crate) fn entries_read_for_one_place_are_not_sent_for_another() {
     assert!(8 <= appends, "the peer gets what it lacks");
 }
 
-/// Entry 2 of term 1 is durable here and not committed. The leader of term 2 replaces it, and the
-/// other members commit the new one before it is durable here. If the state machine persisted its
-/// effects by then, a crash would leave a state that is ahead of the log.
+/// Entry 2 is replaced, and committed before it is durable here. Persisting its effects by then
+/// could leave a state ahead of the log.
 pub(crate) fn a_durable_entry_can_be_overwritten_before_it_is_committed() {
     let mut harness = Harness::follower();
     harness.step([append(TWO, 1, at(0, 0), 2, 1)]);
@@ -111,8 +108,7 @@ pub(crate) fn a_durable_entry_can_be_overwritten_before_it_is_committed() {
     assert_eq!(harness.log_durable(), 2);
 }
 
-/// Three entries are applied and only the first is persisted. After a crash, the others are needed
-/// from the log (etcd #10219 in kind).
+/// Three entries are applied, and only the first is persisted (like etcd #10219).
 pub(crate) fn the_log_is_purged_up_to_the_persisted_state() {
     let machine = Journal { durable: 1, has_snapshots: true, ..Journal::default() };
     let (log, range) = (MemoryLog::default(), LogIdRange::empty(LogId::default()));
@@ -125,8 +121,7 @@ pub(crate) fn the_log_is_purged_up_to_the_persisted_state() {
     assert!(harness.purges.iter().all(|purge| purge.up_to == at(1, 1)), "{:?}", harness.purges);
 }
 
-/// A deposed leader would name too few entries, so the response waits for a read round that began
-/// after the request (thesis §6.4).
+/// A deposed leader would name too few entries (thesis §6.4).
 pub(crate) fn a_leader_names_the_recovery_target_once_its_leadership_is_confirmed() {
     let mut harness = Harness::leader();
     let recovering = Some(RecoveryNonce(5));
@@ -145,7 +140,6 @@ pub(crate) fn a_leader_names_the_recovery_target_once_its_leadership_is_confirme
     let until_us = harness.now_us + 300_000;
     while harness.now_us < until_us {
         harness.sleep();
-        // A response to an earlier round does not confirm the present leadership.
         harness.step([matched(TWO, 1, 1), answers(TWO, 0, None), answers(THREE, 1, recovering)]);
     }
     assert_eq!(named(&harness), None, "no peer has confirmed that this member still leads");

@@ -1,4 +1,4 @@
-//! Chosen histories of operators' requests to one member. The finders of known bugs run them, too.
+//! Chosen histories of operators' requests.
 
 use jangada::net::{AdminError, AdminRequest, AdminResponse, ConfigurationTag, PeerMessage};
 use jangada::raft::{Index, LogId, NodeId};
@@ -44,8 +44,7 @@ pub(crate) fn put_to(harness: &Harness, leader: NodeId) -> Vec<u64> {
     numbers.collect()
 }
 
-/// The next leader must not receive the request, since the lost one may have made the change (etcd
-/// clients).
+/// The lost request may have made the change.
 pub(crate) fn an_admin_request_waits_for_a_leader_and_is_sent_once() {
     let mut harness = Harness::new();
     harness.step([change(1, &[SELF, TWO])]);
@@ -61,7 +60,6 @@ pub(crate) fn an_admin_request_waits_for_a_leader_and_is_sent_once() {
     harness.sleep_until(Options::default().election_timeout_us + 100_000, THREE, 2);
     assert_eq!(harness.observed, [Observed::Changed(1, Some(ChangeError::InDoubt))]);
     assert_eq!((put_to(&harness, TWO), put_to(&harness, THREE)), (vec![1], vec![]));
-    // A late response changes nothing.
     harness.step([answer(PROCESS, 1, AdminResponse::Refused(AdminError::InProgress))]);
     assert_eq!(harness.observed.len(), 1);
 }
@@ -78,7 +76,6 @@ pub(crate) fn a_membership_change_completes_once_it_is_applied_locally() {
     assert_eq!(harness.configurations, [Configuration::of_voters([SELF, TWO])]);
 }
 
-/// Removed members are disconnected only after a while.
 pub(crate) fn the_leader_responds_once_the_change_is_final_and_disconnects_removed_members() {
     let mut harness = Harness::leader();
     let request =
@@ -109,7 +106,6 @@ pub(crate) fn the_leader_responds_once_the_change_is_final_and_disconnects_remov
     let named = |peers: &Peers| (peers.addresses.contains_key(&THREE), peers.removed.clone());
     assert!(harness.peers.iter().all(|peers| named(peers) == (true, vec![])), "it learns first");
 
-    // IDs are not used again.
     harness.observed.clear();
     harness.step([change(10, &[SELF, TWO, THREE])]);
     assert_eq!(harness.observed, [Observed::Changed(10, Some(ChangeError::RemovedBefore))]);
@@ -121,7 +117,6 @@ pub(crate) fn the_leader_responds_once_the_change_is_final_and_disconnects_remov
     assert_eq!(harness.peers.last().map(named), Some((false, vec![THREE])));
 }
 
-/// Two operators have seen the same members, and request different ones.
 pub(crate) fn a_change_based_on_an_outdated_membership_is_rejected() {
     let mut harness = Harness::leader();
     let tag =
@@ -138,7 +133,6 @@ pub(crate) fn a_change_based_on_an_outdated_membership_is_rejected() {
     assert_eq!(harness.observed, [Observed::Changed(1, None)]);
     harness.observed.clear();
 
-    // It would bring back a member that the first change removed, or remove a member that it added.
     harness.step([of(2, &[SELF, TWO, NodeId(7)])]);
     assert_eq!(harness.observed, [Observed::Changed(2, Some(ChangeError::Conflict))]);
     harness.observed.clear();

@@ -1,4 +1,4 @@
-//! Networked members that remember every command, on real files and loopback sockets.
+//! Networked members that remember every command.
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
@@ -45,7 +45,6 @@ pub(crate) fn start_all(members: &[(NodeId, String)], directory: &Path) -> Vec<N
     members.iter().map(one).collect::<Result<_, _>>().expect("all members start")
 }
 
-/// Proposes until the outcome is certain. A command in doubt may then occur twice.
 pub(crate) fn propose<M: StateMachine>(node: &Node<M>, command: &[u8]) {
     while let Err(error) = node.handle().propose(command).wait() {
         assert_ne!(error, ProposeError::Stopped);

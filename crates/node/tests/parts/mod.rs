@@ -1,5 +1,4 @@
-//! Members with a custom log and a custom transport, both of which misbehave within their
-//! contracts; TLS; metrics and spans.
+//! A custom log and transport, TLS, metrics and spans.
 
 mod doubles;
 mod spans;
@@ -19,7 +18,6 @@ use jangada_tls::{Authorities, PeerSecurity};
 use crate::journals::{self, Journal, propose};
 use doubles::{Network, Store};
 
-/// The numbers of all applied commands, with snapshots.
 #[derive(Default)]
 struct Numbers(Vec<u64>);
 
@@ -110,7 +108,6 @@ fn numbers(node: &Node<Numbers>) -> Vec<u64> {
     eventually("a read", || node.handle().read(|numbers| numbers.0.clone()).wait().ok())
 }
 
-/// Proposes each number once, and remembers the acknowledged ones.
 #[derive(Default)]
 struct Load {
     last: u64,
@@ -162,7 +159,6 @@ fn no_command_is_lost_or_applied_twice_over_a_transport_that_loses_repeats_and_r
     load.until("a snapshot arrives", &nodes[..2], |_| 0 < nodes[2].metrics().snapshots_installed);
     load.check(&nodes);
 
-    // The network still holds messages for the earlier processes.
     drop(nodes);
     let (nodes, before) = (cluster.start_all(), load.acknowledged.len());
     load.until("restarted members commit", &nodes, |load| before < load.acknowledged.len());
@@ -175,7 +171,6 @@ fn members_join_and_leave_over_a_custom_transport() {
     let (cluster, mut load) = (Cluster::of(3), Load::default());
     let mut nodes = cluster.start_all();
     load.until("three members commit", &nodes, |load| !load.acknowledged.is_empty());
-    // The first member misses its own removal.
     nodes.remove(0).stop().expect("an orderly end");
     nodes.push(cluster.start(4));
     let change = || MemberChange {

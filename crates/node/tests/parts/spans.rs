@@ -13,7 +13,6 @@ use tracing_subscriber::registry::{Registry, SpanRef};
 use super::{Cluster, Load, eventually};
 use crate::journals::propose;
 
-/// The spans below one named `client` with their fields, and the names of all others.
 static SEEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 struct Recorder;

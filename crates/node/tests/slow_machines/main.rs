@@ -1,5 +1,4 @@
-//! Read levels, readers, the leadership watch, and state machines that take long, on networked
-//! members.
+//! Reads and slow state machines on networked members.
 
 #[path = "../journals/mod.rs"]
 mod journals;

@@ -178,7 +178,6 @@ fn the_queries_of_a_member_are_limited() {
     assert_eq!(admitted.pop().expect("there are many").wait(), Err(ReadError::Stopped));
 }
 
-/// The state machine and the reader are not `Sync`.
 #[test]
 fn all_futures_can_move_to_another_thread() {
     struct Unshared(std::cell::Cell<u64>);

@@ -13,7 +13,6 @@ use tempfile::TempDir;
 
 use crate::journals::{config, places, propose};
 
-/// Only a failing test waits this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
@@ -24,7 +23,6 @@ pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Blocks threads at one named place, and counts them.
 #[derive(Clone, Default)]
 pub(crate) struct Gate(Arc<(Mutex<(&'static str, usize)>, Condvar)>);
 
@@ -51,7 +49,6 @@ impl Gate {
 
 #[derive(Default)]
 pub(crate) struct Counter {
-    /// Shared with live readers. A snapshot replaces it, as it would replace a database file.
     pub(crate) count: Arc<AtomicU64>,
     pub(crate) gate: Gate,
 }
@@ -159,7 +156,6 @@ impl Cluster {
         propose(self.nodes[at].as_ref().expect("it runs"), command);
     }
 
-    /// Stops the member at 2, and writes until it needs a snapshot.
     pub(crate) fn leave_behind(&mut self) {
         let last = self.handle(0).status().last;
         self.stop(2);
@@ -172,7 +168,6 @@ impl Cluster {
 }
 
 impl Drop for Cluster {
-    /// A member stops only when its state machine has returned.
     fn drop(&mut self) {
         self.gates.iter().for_each(Gate::open);
     }

@@ -14,7 +14,6 @@ use jangada::{
 
 use crate::support::{Cluster, Counter, options, until};
 
-/// Waits until the follower has heard from member 1 fifty times, in the same term.
 fn heartbeats_arrive(follower: &Handle<Counter>) {
     let term = follower.status().soft_state.term;
     for _ in 0..50 {
@@ -29,7 +28,6 @@ fn is_pending(future: &mut (impl Future + Unpin)) -> bool {
     Pin::new(future).poll(&mut Context::from_waker(Waker::noop())).is_pending()
 }
 
-/// Blocks the member's state machine in a query, until its gate opens.
 fn block_in_query(handle: &Handle<Counter>) -> jangada::Read<Counter, ()> {
     let gate = handle.read(|counter| counter.gate.clone()).wait().expect("there is a leader");
     gate.close("query");
@@ -144,7 +142,6 @@ fn a_panic_on_the_worker_stops_the_member_and_resumes_in_the_caller_of_wait() {
     assert_eq!(handle.read(Counter::count).wait(), Err(ReadError::Stopped));
     let panic = catch_unwind(AssertUnwindSafe(|| node.wait())).expect_err("it resumes");
     assert_eq!(panic.downcast_ref::<&str>(), Some(&"the counter is broken"));
-    // The others stop too, or by the same panic.
     for at in 1..3 {
         let node = cluster.take(at);
         let _ = catch_unwind(AssertUnwindSafe(|| node.stop()));

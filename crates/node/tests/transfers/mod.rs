@@ -1,11 +1,10 @@
-//! Snapshots for a member that needs purged entries. The finders of known bugs send them, too.
+//! Snapshots for a member that needs purged entries.
 
 use jangada::raft::Index;
 
 use super::cluster::Cluster;
 use super::cluster::machines::Remembers;
 
-/// Member 3 is stopped while the others apply so much that their logs are purged.
 pub(crate) fn without_purged_entries<M: Remembers>() -> Cluster<M> {
     let mut cluster = Cluster::new(3);
     cluster.propose(3);
@@ -20,13 +19,11 @@ pub(crate) fn without_purged_entries<M: Remembers>() -> Cluster<M> {
     cluster
 }
 
-/// The member catches up, receives entries at once, and starts again from the snapshot.
 pub(crate) fn catches_up<M: Remembers>() {
     let mut cluster = without_purged_entries::<M>();
     cluster.start(3).expect("its disk is sound");
     cluster.settle();
     assert_eq!(cluster.member(3).status().snapshots_installed, 1);
-    // Entries are replicated at once: the next command needs no other snapshot.
     cluster.propose(5);
     cluster.settle();
     assert_eq!(cluster.member(3).status().snapshots_installed, 1);
@@ -36,8 +33,6 @@ pub(crate) fn catches_up<M: Remembers>() {
     assert_eq!(cluster.member(3).status().snapshots_installed, 0);
 }
 
-/// Crashes member 3 at its n-th effect, for every n until it has installed the snapshot and caught
-/// up.
 pub(crate) fn crash_points<M: Remembers>() {
     let mut points = 0;
     for left in 0.. {

@@ -16,22 +16,15 @@ use jangada_raft::{
 
 pub(crate) const ENTRY_BYTES: u64 = 10;
 
-/// The state that survives a crash.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
-    /// The entry before the first retained one.
     pub(crate) start: LogId,
-    /// The terms of the entries after it.
     pub(crate) terms: Vec<Term>,
-    /// The entries that the state machine has durably applied.
     pub(crate) applied: Index,
-    /// The configuration at `start`; by default the cluster's first.
     pub(crate) base: Option<Configuration>,
     pub(crate) configurations: Vec<(Index, Configuration)>,
-    /// The newest snapshot that the state machine has installed.
     pub(crate) snapshot: Snapshot,
-    /// Set while the log may have lost acknowledged entries.
     pub(crate) recovering: Option<RecoveryNonce>,
     /// The log before each of its last writes, the newest last.
     pub(crate) former: VecDeque<Former>,
@@ -43,10 +36,9 @@ pub(crate) struct Snapshot {
     pub(crate) configuration: Configuration,
 }
 
-/// A former state of a log: the entry before the first, the terms, and the configurations.
+/// A log's start, terms, base configuration and later configurations.
 pub(crate) type Former = (LogId, Vec<Term>, Option<Configuration>, Vec<(Index, Configuration)>);
 
-/// A requested write that is not durable yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Pending {
     pub(crate) number: WriteNumber,
@@ -55,26 +47,21 @@ pub(crate) struct Pending {
     pub(crate) configurations: Vec<(Index, Configuration)>,
     /// The configuration at the start of the log, if the log is reset.
     pub(crate) reset: Option<Configuration>,
-    /// The log's last entry as of this write.
     pub(crate) last: LogId,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
-    /// `None` while it is down.
     pub(crate) raft: Option<Raft>,
     pub(crate) disk: Disk,
     pub(crate) pending: VecDeque<Pending>,
     pub(crate) durable: WriteNumber,
-    /// Messages that wait for a write.
     pub(crate) held: Vec<(WriteNumber, NodeId, Message)>,
-    /// The completions since the last start, the newest last.
     pub(crate) completed: VecDeque<(WriteNumber, LogId)>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
-    /// An output of the module, except send credits.
     Output(NodeId, Output),
     /// A member became a candidate in this term, with this configuration.
     Stands(NodeId, Term, Configuration),
@@ -86,21 +73,16 @@ pub(crate) struct Cluster {
     pub(crate) network: BTreeMap<(NodeId, NodeId), VecDeque<Message>>,
     pub(crate) configuration: Configuration,
     pub(crate) limits: Limits,
-    /// The events since the test last took them.
     pub(crate) events: Vec<Event>,
     pub(crate) honours_credits: bool,
-    /// The links that lose all messages.
     pub(crate) cut: BTreeSet<(NodeId, NodeId)>,
-    /// The requested snapshots in progress. For each sender and receiver: the sender's term, and
-    /// its applied state at the time of the request.
+    /// By sender and receiver: the sender's term, and its applied state at the time of the request.
     pub(crate) transfers: BTreeMap<(NodeId, NodeId), (Term, Snapshot)>,
     pub(crate) recoveries: u64,
 }
 
-/// How many former states a disk remembers, for corruption to return to.
 const FORMER_MAX: usize = 6;
 
-/// How many completions are kept, to be reported again.
 const COMPLETED_MAX: usize = 8;
 
 impl Disk {
@@ -118,13 +100,10 @@ impl Disk {
         }
     }
 
-    /// The disk of a joining member, which knows no other.
     pub(crate) fn of_joiner() -> Disk {
         Disk { base: Some(Configuration::default()), ..Disk::empty() }
     }
 
-    /// At a start, the state machine may be ahead of the log. The driver then resets the log to
-    /// start after the snapshot.
     fn join_snapshot(&mut self) {
         let Snapshot { last, configuration } = self.snapshot.clone();
         let held = self.term_at(last.index) == Some(last.term);
@@ -181,7 +160,6 @@ impl Disk {
 }
 
 impl Cluster {
-    /// Members 1 to `count`, all voters, with empty disks.
     pub(crate) fn new(count: u64) -> Cluster {
         let configuration = Configuration::of_voters((1..=count).map(NodeId));
         Cluster::with_configuration(configuration)
@@ -240,7 +218,6 @@ impl Cluster {
         self.members[&id].raft.is_some()
     }
 
-    /// Does not flush.
     pub(crate) fn step(&mut self, id: NodeId, input: Input) {
         let member = self.members.get_mut(&id).expect("a known member");
         let Some(raft) = member.raft.as_mut() else { return };
@@ -319,7 +296,6 @@ impl Cluster {
         }
     }
 
-    /// Flushes a member until it has nothing more to send.
     pub(crate) fn flush(&mut self, id: NodeId) {
         loop {
             let before = self.network.values().map(VecDeque::len).sum::<usize>();
@@ -340,7 +316,6 @@ impl Cluster {
         !member.pending.is_empty() && self.persist_merged(id, 1)
     }
 
-    /// Completes the `count` oldest writes of a member at once, if so many are pending.
     pub(crate) fn persist_merged(&mut self, id: NodeId, count: usize) -> bool {
         let member = self.members.get_mut(&id).expect("a known member");
         if member.pending.len() < count {
@@ -363,32 +338,25 @@ impl Cluster {
         true
     }
 
-    /// Reports a completion to a member again, the `back`-th before the last.
     pub(crate) fn complete_again(&mut self, id: NodeId, back: usize) {
         let completed = &self.members[&id].completed;
         let Some((write, last)) = completed.iter().rev().nth(back).copied() else { return };
         self.step(id, Input::Persisted { write, last });
     }
 
-    /// Stops a member. The first `survive` of its pending writes reach the disk.
     pub(crate) fn crash(&mut self, id: NodeId, survive: usize) {
         let member = self.members.get_mut(&id).expect("a known member");
         for write in member.pending.drain(..).take(survive) {
             member.disk.write(&write);
         }
         if let Some(raft) = member.raft.take() {
-            // The state machine applies entries that are committed and durable in the member's own
-            // log.
             let applied = raft.commit_index().min(raft.durable_index());
             member.disk.applied = member.disk.applied.max(applied);
         }
         member.held.clear();
-        // Its connections end with the process.
         self.transfers.retain(|(from, _), _| *from != id);
     }
 
-    /// As `crash`, but the state machine keeps only the entries that it had applied up to
-    /// `applied`.
     pub(crate) fn crash_applied(&mut self, id: NodeId, survive: usize, applied: Index) {
         let before = self.members[&id].disk.applied;
         self.crash(id, survive);
@@ -407,9 +375,7 @@ impl Cluster {
         self.start(id, disk);
     }
 
-    /// Undoes up to `writes` writes to a stopped member's log; term and vote stay. If the state
-    /// machine has applied other entries than the log now holds, the log is reset to start after
-    /// them.
+    /// Undoes up to `writes` writes to a stopped member's log; term and vote stay.
     pub(crate) fn corrupt(&mut self, id: NodeId, writes: usize) {
         let configuration = self.configuration.clone();
         let member = self.members.get_mut(&id).expect("a known member");
@@ -437,14 +403,12 @@ impl Cluster {
         }
     }
 
-    /// Restores a stopped member's disk from an image before its first write.
     pub(crate) fn roll_back(&mut self, id: NodeId) {
         let member = self.members.get_mut(&id).expect("a known member");
         assert!(member.raft.is_none(), "a disk is restored while its member is down");
         member.disk = Disk::empty();
     }
 
-    /// A stopped member's log loses the entries after `last`.
     pub(crate) fn corrupt_to(&mut self, id: NodeId, last: Index) {
         let disk = &mut self.members.get_mut(&id).expect("a known member").disk;
         assert!(disk.applied <= last, "applied entries are not needed from the log");
@@ -453,8 +417,8 @@ impl Cluster {
         disk.recovering = Some(RecoveryNonce(0));
     }
 
-    /// Installs the given snapshot, or else the sender's applied state. Returns whether it was
-    /// installed; otherwise it has failed.
+    /// Installs the given snapshot, or else the sender's applied state. Returns whether that
+    /// succeeded.
     pub(crate) fn deliver_snapshot(
         &mut self,
         from: NodeId,
@@ -484,7 +448,6 @@ impl Cluster {
         true
     }
 
-    /// The state machine of `to` durably holds a snapshot that was not reported to the module yet.
     pub(crate) fn hold_snapshot(&mut self, to: NodeId, snapshot: Snapshot) {
         let Member { raft, disk, .. } = self.members.get_mut(&to).expect("a known member");
         let applied = raft.as_ref().map_or(disk.applied, Raft::commit_index);
@@ -502,7 +465,7 @@ impl Cluster {
         Some(Snapshot { last, configuration: raft.configuration_at(index)?.clone() })
     }
 
-    /// Purges a member's log before `index`. All its writes must be complete.
+    /// Purges a member's log up to and including `index`.
     pub(crate) fn purge(&mut self, id: NodeId, index: Index) {
         let member = self.members.get_mut(&id).expect("a known member");
         assert!(member.pending.is_empty(), "only entries on disk are purged");
@@ -529,7 +492,6 @@ impl Cluster {
         self.network.entry((from, to)).or_default().push_back(message);
     }
 
-    /// Delivers all messages and completes all writes, in order, until nothing is left to do.
     pub(crate) fn settle(&mut self) {
         for _ in 0..10_000 {
             let mut busy = false;
@@ -559,8 +521,7 @@ impl Cluster {
         panic!("the cluster never comes to rest");
     }
 
-    /// Everything on which a message relies is on disk (figure 2, "updated on stable storage before
-    /// responding to RPCs").
+    /// Figure 2: "updated on stable storage before responding to RPCs".
     fn assert_durable(&self, from: NodeId, to: NodeId, message: &Message) {
         let Member { raft: Some(raft), disk, .. } = &self.members[&from] else { return };
         let HardState { term, vote } = disk.hard_state;
@@ -648,8 +609,6 @@ impl Cluster {
     }
 }
 
-/// Whether this response of the current term rejects entries that its sender has acknowledged
-/// since.
 fn is_stale_refusal(raft: &Raft, input: &Input) -> bool {
     let Input::Receive { from, message: Message::AppendResponse(response) } = input else {
         return false;
@@ -663,7 +622,6 @@ fn is_stale_refusal(raft: &Raft, input: &Input) -> bool {
     }
 }
 
-/// What the contract requires of a message, and a decoder checks.
 fn is_well_formed(message: &Message) -> bool {
     match message {
         Message::AppendRequest(request) => {

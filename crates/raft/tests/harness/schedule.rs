@@ -1,5 +1,4 @@
-//! Random schedules of steps and faults. Every new fact is checked against all earlier ones. Then
-//! the faults stop for a connected majority, which must recover.
+//! Random schedules of steps and faults, after which a connected majority must recover.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,8 +9,7 @@ use jangada_raft::{
 
 use super::{Cluster, Disk, Event, Member};
 
-/// Decisions come from the given bytes, which a fuzzer can change, and then from xorshift64*, which
-/// is reproducible everywhere.
+/// Decisions come from a fuzzer's bytes, and then from xorshift64*.
 pub(crate) struct Random {
     bytes: VecDeque<u8>,
     state: u64,
@@ -45,7 +43,6 @@ impl Random {
     }
 }
 
-/// Facts that an outside observer knows, and that no later step may contradict.
 #[derive(Default)]
 pub(crate) struct Facts {
     leaders: BTreeMap<Term, NodeId>,
@@ -62,8 +59,7 @@ pub(crate) struct Facts {
     pub(crate) elections: u64,
 }
 
-/// The faults of one schedule, as percentages. Most schedules have few kinds, so that logs also
-/// grow undisturbed.
+/// Percentages. Most schedules have few kinds of faults, so that logs also grow undisturbed.
 struct Faults {
     loss: u64,
     duplication: u64,
@@ -71,17 +67,11 @@ struct Faults {
     crash: u64,
     slow_disk: u64,
     elections: u64,
-    /// How often a leadership transfer is requested, or the leader abandoned.
     transfers: u64,
-    /// How often another membership is requested.
     changes: u64,
-    /// How often a log is purged regardless of the other members.
     purges: u64,
-    /// How often a member restarts without the last writes to its log.
     corruption: u64,
-    /// How often the broken links are drawn again.
     partition: u64,
-    /// The links that currently lose all messages.
     cut: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -149,8 +139,7 @@ impl Facts {
                         self.elections += 1;
                         let known = self.leaders.insert(soft_state.term, member);
                         assert!(known.is_none_or(|known| known == member), "election safety");
-                        // A leader that is elected late, after a later term has started, may lack
-                        // entries committed in that term.
+                        // A leader that is elected late may lack entries committed in a later term.
                         let before = |(_, (_, at)): &(&Index, &(Term, Term))| *at < soft_state.term;
                         for (index, (term, _)) in self.committed.iter().filter(before) {
                             let held = raft.term_at(*index);
@@ -206,12 +195,10 @@ impl Facts {
     }
 }
 
-/// Returns the facts, so that a test can check that something happened.
 pub(crate) fn run(random: Random, configuration: &Configuration, steps: u64) -> Facts {
     run_with_joiners(random, configuration, 0, steps)
 }
 
-/// The membership changes as well, and `joiners` more members may join.
 pub(crate) fn run_with_joiners(
     mut random: Random,
     configuration: &Configuration,
@@ -271,7 +258,6 @@ fn act(cluster: &mut Cluster, random: &mut Random, faults: &mut Faults, id: Node
     if random.percent(faults.partition) && random.percent(25) {
         faults.cut = draw_cut(random, cluster.members.len() as u64);
     }
-    // A shortcut to an election: the minimum election timeout of all other members has passed, too.
     if random.percent(faults.elections) && random.percent(10) {
         cluster.members.keys().copied().collect::<Vec<_>>().into_iter().for_each(|other| {
             cluster.step(other, Input::Timer(Timer::MinElectionTimeout));
@@ -336,7 +322,6 @@ fn draw_change(cluster: &Cluster, random: &mut Random) -> MemberChange {
     change
 }
 
-/// Usually none. Otherwise all links of one member, a random set of links, or one direction only.
 fn draw_cut(random: &mut Random, members: u64) -> BTreeSet<(NodeId, NodeId)> {
     let shape = random.below(4);
     let alone = NodeId(1 + random.below(members));
@@ -368,8 +353,6 @@ fn receive(cluster: &mut Cluster, random: &mut Random, faults: &Faults, to: Node
     cluster.step(to, Input::Receive { from, message });
 }
 
-/// Ends a snapshot transfer. It arrives, as of its request or later, or it is lost. Or the receiver
-/// crashes after its state machine has the snapshot and before its log does.
 fn snapshot(cluster: &mut Cluster, random: &mut Random, from: NodeId) {
     let in_flight = cluster.transfers.iter().filter(|((sender, _), _)| *sender == from);
     let all: Vec<_> = in_flight.map(|((_, to), (term, made))| (*to, *term, made.clone())).collect();
@@ -400,14 +383,10 @@ fn snapshot(cluster: &mut Cluster, random: &mut Random, from: NodeId) {
     cluster.flush(to);
 }
 
-/// Whether a member may lose its last writes without stopping the cluster: the other members that
-/// have lost nothing must be a quorum.
 fn may_corrupt(cluster: &Cluster, id: NodeId) -> bool {
     is_sound(cluster, &BTreeSet::from([id]))
 }
 
-/// Purges a log as the node would: up to an entry that all members hold, including stopped ones, or
-/// up to the last entry that the member itself has applied.
 fn purge(cluster: &mut Cluster, random: &mut Random, faults: &Faults, id: NodeId) {
     let bound = |member: &Member| {
         let durable = member.disk.names().last;
@@ -426,9 +405,7 @@ fn purge(cluster: &mut Cluster, random: &mut Random, faults: &Faults, id: NodeId
 
 const ROUNDS_MAX: usize = 200;
 
-/// Stops the faults for a connected majority; the other members are down or partly linked. A leader
-/// must emerge and commit its whole log. So must every member of the majority, unless the leader is
-/// outside it and may not reach them all.
+/// Stops the faults for a connected majority. A leader must emerge and commit its whole log.
 fn heal(cluster: &mut Cluster, random: &mut Random, facts: &mut Facts) {
     let apart = draw_apart(cluster, random);
     if !is_sound(cluster, &apart) {
@@ -471,8 +448,7 @@ fn heal(cluster: &mut Cluster, random: &mut Random, facts: &mut Facts) {
     panic!("the cluster does not recover without {apart:?}, cut: {:?}", cluster.cut);
 }
 
-/// A member whose election timer fires, or that believes its leader to be gone, must not depose a
-/// leader that the others hear (thesis §4.2.3, §9.6).
+/// One member's timeout must not depose a live leader (thesis §4.2.3, §9.6).
 fn disturb(
     cluster: &mut Cluster,
     random: &mut Random,
@@ -511,8 +487,7 @@ fn disturb(
     );
 }
 
-/// Every configuration that may decide something: those in logs, written or not, those on their way
-/// to a log, and those that follow from them.
+/// The voter sets that may decide something: those in logs, pending writes and messages.
 fn configurations_at_work(cluster: &Cluster) -> BTreeSet<Vec<NodeId>> {
     let mut all: Vec<Configuration> = Vec::new();
     for member in cluster.members.values() {
@@ -537,15 +512,12 @@ fn configurations_at_work(cluster: &Cluster) -> BTreeSet<Vec<NodeId>> {
     halves.filter(|half| !half.is_empty()).collect()
 }
 
-/// Whether the members that have lost nothing and are not in `apart` are a quorum in every such
-/// configuration.
 fn is_sound(cluster: &Cluster, apart: &BTreeSet<NodeId>) -> bool {
     let sound = |id| cluster.members[&id].disk.recovering.is_none() && !apart.contains(&id);
     let halves = configurations_at_work(cluster);
     halves.iter().all(|half| Configuration::of_voters(half.clone()).is_quorum(sound))
 }
 
-/// Members without which the others are still a quorum.
 fn draw_apart(cluster: &Cluster, random: &mut Random) -> BTreeSet<NodeId> {
     let mut apart = BTreeSet::new();
     for _ in 0..random.below(cluster.members.len() as u64) {
@@ -558,8 +530,6 @@ fn draw_apart(cluster: &Cluster, random: &mut Random) -> BTreeSet<NodeId> {
     apart
 }
 
-/// Checks the new events. Returns the members that need no election: leaders, and those that have
-/// reset their election timer.
 fn hear(cluster: &mut Cluster, facts: &mut Facts) -> BTreeSet<NodeId> {
     let heard = cluster.events.iter().filter_map(|event| match event {
         Event::Output(id, Output::ResetTimer(Timer::Election)) => Some(*id),

@@ -1,9 +1,8 @@
 //! Fair queue for password hashing.
 //!
-//! A hash takes tens of milliseconds, and any unauthenticated client can cause one. So the queue is
-//! fair by address, then by user name, then by connection. Since a client can invent names and
-//! connections, users who have logged in from the same address before (behind a NAT gateway, say)
-//! get half of its permits.
+//! Any unauthenticated client can cause a hash, so the queue is fair by address, then user name,
+//! then connection. Since names can be invented, half of an address's permits go to users who have
+//! logged in from it before.
 //!
 //! Invariants:
 //! 1. The number of hashes in progress never exceeds the number of permits.
@@ -18,20 +17,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// Four processors hash this many in about fifteen seconds, longer than most clients wait.
+/// About fifteen seconds of hashing on four processors.
 const WAITING_MAX: usize = 1024;
 
-/// How many pairs of user and login address are remembered; new ones overwrite old ones. Takes 32
-/// KiB.
+/// How many pairs of user and login address are remembered.
 const REMEMBERED_MAX: usize = 4096;
 
-/// A request's group at each level, outermost first.
 type Path = [u64; 4];
 
 #[derive(Debug)]
 pub(super) struct HashQueue {
     state: Mutex<State>,
-    /// Keyed, so that no client can choose a user name whose hash collides with another's.
+    /// Keyed, so that no client can choose a colliding user name.
     hasher: RandomState,
 }
 
@@ -39,17 +36,15 @@ pub(super) struct HashQueue {
 struct State {
     free: usize,
     waiting: Group,
-    /// Hashes of users and addresses. The slot of each follows from its hash.
+    /// Hashes of users and addresses that have logged in.
     remembered: Vec<u64>,
 }
 
-/// Passes to the next request on drop.
 #[derive(Debug)]
 pub(super) struct HashPermit(Option<Arc<HashQueue>>);
 
 type Waiter = oneshot::Sender<HashPermit>;
 
-/// Waiting requests, or groups of them that take turns.
 #[derive(Debug, Default)]
 struct Group {
     len: usize,
@@ -116,8 +111,7 @@ impl HashQueue {
         while let Some(waiter) = state.waiting.pop() {
             match waiter.send(HashPermit(Some(Arc::clone(&self)))) {
                 Ok(()) => return,
-                // The client has disconnected. The permit must not pass itself on while the lock is
-                // held.
+                // The permit must not pass itself on while the lock is held.
                 Err(mut permit) => drop(permit.0.take()),
             }
         }
@@ -129,7 +123,7 @@ impl HashQueue {
     }
 }
 
-/// The client's address; 0 for a Unix socket.
+/// 0 for a Unix socket.
 fn address(remote: Option<&SocketAddr>) -> u64 {
     remote.map_or(0, |remote| match remote.ip().to_canonical() {
         IpAddr::V4(address) => u64::from(address.to_bits()),
@@ -161,7 +155,6 @@ impl Group {
         self.groups[at].1.push(rest, waiter);
     }
 
-    /// Takes the next request, and moves its groups to the end of their queues.
     fn pop(&mut self) -> Option<Waiter> {
         let popped = self.waiters.pop_front().or_else(|| {
             let (key, mut group) = self.groups.pop_front()?;
@@ -175,8 +168,6 @@ impl Group {
         popped
     }
 
-    /// Removes the newest request of the largest group, if the new request's group stays smaller
-    /// even with that request (invariant 3).
     fn make_room(&mut self, path: &[u64]) -> bool {
         let Some((key, rest)) = path.split_first() else { return false };
         let own = self.groups.iter().find(|(other, _)| other == key);
@@ -226,7 +217,6 @@ mod tests {
 
     type Asked = Pin<Box<dyn Future<Output = Result<HashPermit, Full>>>>;
 
-    /// Requests a permit, and polls once.
     fn ask(queue: &Arc<HashQueue>, remote: &str, user: &'static str) -> Asked {
         let (queue, remote) = (Arc::clone(queue), remote.parse().expect("it is an address"));
         let mut asked: Asked = Box::pin(async move { queue.permit(Some(&remote), user).await });
@@ -241,7 +231,6 @@ mod tests {
         }
     }
 
-    /// A queue whose only permit is taken.
     fn taken() -> (Arc<HashQueue>, HashPermit) {
         let queue = HashQueue::new(1);
         let mut first: Asked = {
@@ -252,7 +241,6 @@ mod tests {
         (queue, permit)
     }
 
-    /// The order in which requests get the only permit.
     fn order(permit: HashPermit, mut asked: Vec<(&'static str, Asked)>) -> Vec<&'static str> {
         let mut order = Vec::new();
         let mut held = permit;
@@ -303,7 +291,6 @@ mod tests {
         let mut asked: Vec<_> =
             tries.map(|(remote, user)| ("made up", ask(&queue, remote, user))).collect();
         asked.push(("known", ask(&queue, "10.0.0.1:4", "ada")));
-        // The same name from another address counts as another user.
         asked.push(("elsewhere", ask(&queue, "10.0.0.2:4", "ada")));
         let expected = ["made up", "elsewhere", "known", "made up", "made up"];
         assert_eq!(order(permit, asked), expected);
@@ -340,7 +327,6 @@ mod tests {
         }
         assert!(flood.iter_mut().all(|asked| poll(asked).is_none()));
         assert_eq!(queue.lock().waiting.len, WAITING_MAX);
-        // A disconnected client's place is free at once.
         drop(flood.pop());
         let last = ask(&queue, "10.0.0.1:1", "root");
         drop((flood, last));

@@ -1,14 +1,14 @@
-//! Authentication, and authorisation of requests that need no command. The store
-//! (`jangada_kv::auth`) authorises each command when it is applied.
+//! Authentication, and authorisation of reads. The store (`jangada_kv::auth`) authorises commands
+//! when it applies them.
 //!
 //! Invariants:
 //! 1. While authentication is enabled, a client's command carries its user, so that every member
 //!    decides alike. A command without a user is a member's own.
-//! 2. A read is authorised against the state that it reads, after its read index. It is rejected if
-//!    permissions changed meanwhile. Open streams are checked again when permissions change.
+//! 2. A read is authorised after its read index, and rejected if permissions change meanwhile. Open
+//!    streams are checked again on a change.
 //! 3. Passwords and tokens are never logged or stored.
-//! 4. A request is authorised before the store is examined for it. Otherwise its error or its
-//!    duration would tell which keys exist.
+//! 4. A request is authorised before the store is examined, or its error or duration would reveal
+//!    which keys exist.
 
 mod hash_queue;
 mod open_call;
@@ -35,11 +35,9 @@ use simple::{SimpleTokens, TokenError};
 pub(crate) struct Credentials<'a> {
     pub(crate) headers: &'a HeaderMap,
     common_name: Option<&'a str>,
-    /// The client's address: for log lines, and for fair password hashing.
     pub(crate) remote: Option<&'a SocketAddr>,
 }
 
-/// Owned [`Credentials`], for as long as a stream is open.
 #[derive(Clone, Debug)]
 pub(crate) struct OwnedCredentials {
     headers: HeaderMap,
@@ -62,7 +60,6 @@ impl<'a> Credentials<'a> {
         OwnedCredentials { headers: self.headers.clone(), common_name }
     }
 
-    /// `common_name` comes from the verified client certificate.
     pub(crate) fn new(headers: &'a HeaderMap, common_name: Option<&'a str>) -> Credentials<'a> {
         Credentials { headers, common_name, remote: None }
     }
@@ -80,7 +77,6 @@ impl<'a> Credentials<'a> {
         Credentials::new(headers, None)
     }
 
-    /// The token: from gRPC's header, or from the JSON gateway's, where the scheme is optional.
     fn token(&self) -> Option<&'a [u8]> {
         let token = self.headers.get("token").or_else(|| self.headers.get("authorization"))?;
         let token = token.as_bytes();
@@ -88,7 +84,6 @@ impl<'a> Credentials<'a> {
     }
 }
 
-/// Authenticates and authorises requests. A member has one.
 #[derive(Debug)]
 pub(crate) struct Guard {
     tokens: Tokens,
@@ -102,29 +97,21 @@ enum Tokens {
     Jwt(Jwt),
 }
 
-/// Why a user gets no token although the password was right.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Unissued {
-    /// The user's password has changed, the user was deleted, or authentication was disabled.
     Changed,
-    /// The cluster has no key for tokens yet.
     WithoutKey,
-    /// This member has only the public key, for verification.
     ForVerifyingAlone,
 }
 
-/// What a method requires before its message is examined.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Needs {
-    /// Nothing: any client may call it, or permission depends on the message.
     Nothing,
-    /// An authenticated user.
     Known,
     Root,
 }
 
-/// As in etcd. Requirements that depend on the message are checked by the handler, or when the
-/// command is applied.
+/// As in etcd. Requirements that depend on the message are checked later.
 fn needs(method: Method) -> Needs {
     use Method as M;
     match method {
@@ -148,7 +135,7 @@ fn needs(method: Method) -> Needs {
         | M::RoleDelete
         | M::RoleGrantPermission
         | M::RoleRevokePermission => Needs::Nothing,
-        // Authorised after the read index, against the state that they read.
+        // Authorised after the read index.
         M::AuthStatus | M::UserList | M::RoleList => Needs::Nothing,
         M::Alarm | M::LeaseLeases | M::LeaseTimeToLive => Needs::Nothing,
         M::LeaseGrant | M::LeaseRevoke => Needs::Known,
@@ -161,13 +148,13 @@ fn needs(method: Method) -> Needs {
     }
 }
 
-/// Whether a method causes a change that is not authorised again when it is applied. Such a method
-/// is authorised after a read index, because a lagging member may still know a deleted user.
+/// These methods are not authorised again when applied. They need a read index first, because a
+/// lagging member may still know a deleted user.
 fn is_judged_once(method: Method, has_leader: bool) -> bool {
     use Method as M;
     match method {
         M::LeaseGrant | M::LeaseRevoke => true,
-        // Without a leader, the membership cannot change, and the response says so at once.
+        // Without a leader, a membership change fails at once anyway.
         M::MemberAdd | M::MemberRemove | M::MemberUpdate | M::MemberPromote | M::MoveLeader => {
             has_leader
         }
@@ -175,13 +162,11 @@ fn is_judged_once(method: Method, has_leader: bool) -> bool {
     }
 }
 
-/// An authorised read, with the [auth version](ReadHandle::auth_version) that it was checked
-/// against.
+/// The [auth version](ReadHandle::auth_version) at which a read was authorised.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Authorized(u64);
 
 impl Authorized {
-    /// Fails if permissions have changed since (invariant 2).
     pub(crate) fn still_holds(self, store: &ReadHandle) -> Result<(), ApiError> {
         if store.auth_version() == self.0 { Ok(()) } else { Err(ApiError::AuthOldRevision) }
     }
@@ -197,8 +182,7 @@ impl Guard {
         Guard { tokens, passwords, certificates: settings.certificates }
     }
 
-    /// `None` while authentication is disabled. A request without credentials is
-    /// [anonymous](AuthInfo::anonymous).
+    /// `None` while authentication is disabled.
     pub(crate) async fn caller<B: MemberApi>(
         &self,
         api: &B,
@@ -207,7 +191,6 @@ impl Guard {
         if !api.store().is_auth_enabled() {
             return Ok(None);
         }
-        // Boxed, so that this rare case does not enlarge every call's future.
         Box::pin(self.identify(api, credentials)).await
     }
 
@@ -218,7 +201,6 @@ impl Guard {
     ) -> Result<Option<AuthInfo>, ApiError> {
         if credentials.token().is_some() {
             self.know_time(api).await?;
-            // Authentication may have been disabled meanwhile.
             if !api.store().is_auth_enabled() {
                 return Ok(None);
             }
@@ -229,31 +211,28 @@ impl Guard {
         if identified.is_ok() || matches!(&self.tokens, Tokens::Jwt(jwt) if is_forged(jwt)) {
             return identified.map(Some);
         }
-        // This member may not have applied yet what makes the token valid. Until it can tell, it
-        // must not reject the token, or the client would discard it.
+        // This member may lag. It must not reject a valid token, or the client would discard it.
         api.read_barrier().await?;
         if credentials.token().is_some_and(|token| self.is_expired(api, token)) {
             // Its issuer may follow a new leader whose time is behind.
             api.renew_time().await?;
         }
         match self.identify_now(api, credentials) {
-            // Authentication may have been disabled meanwhile.
             _ if !api.store().is_auth_enabled() => Ok(None),
             identified => identified.map(Some),
         }
     }
 
-    /// Waits until this member can tell the age of a token. Without a leader the token may still be
-    /// valid, so the error does not call it invalid.
+    /// Waits until this member can tell a token's age. A failure does not mean that the token is
+    /// invalid.
     pub(crate) async fn know_time<B: MemberApi>(&self, api: &B) -> Result<(), ApiError> {
         match self.tokens {
             Tokens::Simple(_) => Ok(api.know_time().await?),
-            // They expire by the wall clock, as their issuer intended.
+            // JWTs expire by the wall clock.
             Tokens::Jwt(_) => Ok(()),
         }
     }
 
-    /// The request's user, according to the state that this member has applied.
     fn identify_now<B: MemberApi>(
         &self,
         api: &B,
@@ -274,13 +253,12 @@ impl Guard {
         }
     }
 
-    /// Whether authentication is enabled and this member's state does not confirm the credentials.
     pub(crate) fn is_stranger<B: MemberApi>(&self, api: &B, credentials: Credentials<'_>) -> bool {
         api.store().is_auth_enabled()
             && !self.identify_now(api, credentials).is_ok_and(|user| !user.is_anonymous())
     }
 
-    /// Whether a token's check can take as long as a whole time slice.
+    /// Whether checking a token is CPU-intensive.
     pub(crate) fn verifies_signatures(&self) -> bool {
         matches!(self.tokens, Tokens::Jwt(_))
     }
@@ -290,8 +268,7 @@ impl Guard {
             Tokens::Simple(tokens) => {
                 tokens.read(api.store().read().auth(), api.time_ms(), token).ok()
             }
-            // The signature guarantees the token's lifetime, whatever has happened to the user
-            // since.
+            // The signature alone says nothing about what has happened to the user since.
             Tokens::Jwt(jwt) => {
                 let auth_info = jwt.read(token)?;
                 api.store().read().auth().knows(&auth_info).then_some(auth_info)
@@ -299,15 +276,14 @@ impl Guard {
         }
     }
 
-    /// Whether a valid token is too old by this member's view of the cluster's time.
     fn is_expired<B: MemberApi>(&self, api: &B, token: &[u8]) -> bool {
         let Tokens::Simple(tokens) = &self.tokens else { return false };
         let read = tokens.read(api.store().read().auth(), api.time_ms(), token);
         read == Err(TokenError::Expired)
     }
 
-    /// `generation` is the one at which the password was verified. Reads the user and issues the
-    /// token in one view of the state, and also returns the store's revision.
+    /// `generation` is the one at which the password was verified. Also returns the store's
+    /// revision.
     pub(crate) fn issue<B: MemberApi>(
         &self,
         api: &B,
@@ -331,7 +307,6 @@ impl Guard {
         Ok((token, guard.revision()))
     }
 
-    /// Runs before the message is examined.
     pub(crate) async fn check_method<B: MemberApi>(
         &self,
         api: &B,
@@ -356,8 +331,7 @@ impl Guard {
         self.authorize_without_barrier(api, credentials, access).await
     }
 
-    /// As [`Guard::authorize`], for a request that has not waited for a read index. It waits for
-    /// one before it fails, because this member may lag, especially after a restart.
+    /// Waits for a read index only if the first check fails, because this member may lag.
     pub(crate) async fn authorize_without_barrier<B: MemberApi>(
         &self,
         api: &B,
@@ -371,8 +345,7 @@ impl Guard {
         Ok(())
     }
 
-    /// Runs before the message takes memory to receive or time to decode. A large message without
-    /// credentials fails with [`ApiError::UserEmpty`].
+    /// Runs before the message takes memory to receive or time to decode.
     pub(crate) async fn check_sender<B: MemberApi>(
         &self,
         api: &B,
@@ -386,7 +359,7 @@ impl Guard {
             }
             Method::Authenticate => return Err(ApiError::AuthFailed),
             Method::HealthCheck | Method::HealthWatch => return Err(ApiError::RequestTooLarge),
-            // The watch stream begins anyway, and reports for each watcher why it is rejected.
+            // The stream begins anyway, and rejects each watcher.
             Method::Watch if is_small => return Ok(()),
             _ => {}
         }
@@ -405,11 +378,9 @@ impl Guard {
         if !api.store().is_auth_enabled() {
             return Ok(Authorized(0));
         }
-        // Boxed, as in `caller`.
         Box::pin(self.authorize_caller(api, credentials, access)).await.map(|(_, judged)| judged)
     }
 
-    /// As [`Guard::authorize`]. Also returns the user, while authentication is enabled.
     async fn authorize_caller<B: MemberApi>(
         &self,
         api: &B,
@@ -425,8 +396,7 @@ impl Guard {
         Ok((Some(auth_info), Authorized(api.store().auth_version())))
     }
 
-    /// As [`Guard::caller`], for a request that writes. A client without credentials gets
-    /// [`ApiError::UserEmpty`], so that it can neither fill the log nor raise the quota's alarm.
+    /// As [`Guard::caller`], but rejects anonymous clients, which could otherwise fill the log.
     pub(crate) async fn writer<B: MemberApi>(
         &self,
         api: &B,
@@ -442,8 +412,8 @@ impl Guard {
         }
     }
 
-    /// Adds the user to the command (invariant 1), or else marks it as a client's. Otherwise it
-    /// would pass for a member's own if authentication is enabled before it is applied.
+    /// Invariant 1. An unmarked command would pass for a member's own if authentication is enabled
+    /// before it is applied.
     pub(crate) async fn add_auth_info<B: MemberApi>(
         &self,
         api: &B,
@@ -460,8 +430,7 @@ impl Guard {
     }
 }
 
-/// Whether etcd's gateway has forwarded the call. The certificate is then the gateway's, not the
-/// user's.
+/// Through etcd's gateway, the certificate is the gateway's, not the user's.
 fn is_of_gateway(headers: &HeaderMap) -> bool {
     headers.contains_key("grpcgateway-accept")
 }

@@ -1,11 +1,10 @@
-//! Authorisation of calls that stay open: watches, other streams, and waiting calls.
+//! Authorisation of calls that stay open, such as watches.
 //!
-//! As in etcd, a token's lifetime limits when a call begins, not how long it lasts. An open call
-//! ends when its user is deleted, gets another password or loses the permission. It also ends when
-//! authentication is enabled and the client has not authenticated.
+//! As in etcd, an open call outlives its token. It ends when its user is deleted, gets another
+//! password or loses the permission. An anonymous call ends when authentication is enabled.
 //!
 //! Invariants:
-//! 1. While users, roles and permissions do not change, a check costs one atomic load.
+//! 1. While nothing changes, a check costs one atomic load.
 
 use jangada_kv::ReadHandle;
 use jangada_kv::auth::{Access, AuthInfo};
@@ -18,14 +17,11 @@ use crate::member_api::MemberApi;
 #[derive(Clone, Debug)]
 pub(crate) struct OpenCall {
     credentials: OwnedCredentials,
-    /// The user at the last check; `None` if authentication has been disabled since the call began.
     auth_info: Option<AuthInfo>,
-    /// The auth version of the last check: see [`ReadHandle::auth_version`].
     version: u64,
 }
 
 impl OpenCall {
-    /// A call that has not been authorised yet.
     pub(crate) fn new(store: &ReadHandle, credentials: Credentials<'_>) -> OpenCall {
         OpenCall {
             credentials: credentials.into_owned(),
@@ -46,18 +42,16 @@ impl OpenCall {
         Ok(call)
     }
 
-    /// Whether nothing has changed since the last complete check.
     pub(crate) fn is_judged(&self, store: &ReadHandle) -> bool {
         self.version == store.auth_version()
     }
 
-    /// Records a complete check against this auth version.
     pub(crate) fn authorized_by(&mut self, version: u64) {
         self.version = version;
     }
 
-    /// Authorises something new on the open call. A stream cannot wait for a read index, so a
-    /// client whose token is not known here yet logs in again.
+    /// A stream cannot wait for a read index, so a client whose token is not known here yet logs in
+    /// again.
     pub(crate) fn permit_new<B: MemberApi>(
         &mut self,
         guard: &Guard,
@@ -73,8 +67,7 @@ impl OpenCall {
         Ok(())
     }
 
-    /// `None` while authentication is disabled. Fails if the user was deleted or has another
-    /// password; the call must then end.
+    /// `None` while authentication is disabled. On an error, the call must end.
     pub(crate) fn identify<B: MemberApi>(
         &mut self,
         guard: &Guard,
@@ -95,7 +88,7 @@ impl OpenCall {
         let auth = guard.auth();
         let is_same = match by_token {
             true => auth.knows(&auth_info),
-            // A certificate identifies the user even after a change of password.
+            // A certificate survives a change of password.
             false => auth.users().contains_key(&auth_info.user),
         };
         if auth.is_enabled() && !is_same {
@@ -113,7 +106,6 @@ impl OpenCall {
         access: Access<'_>,
     ) -> Result<(), Status> {
         let store = api.store();
-        // If there is another change during the check, it is repeated.
         while !self.is_judged(store) {
             let version = store.auth_version();
             if let Some(auth_info) = self.identify(guard, api).map_err(ended)? {
@@ -128,8 +120,7 @@ impl OpenCall {
     }
 }
 
-/// The status of a call whose user was deleted or changed. etcd's clients recognise the text. With
-/// this code, instead of the text's own, they log in again and resume.
+/// With this code instead of the text's own, etcd's clients log in again and resume.
 pub(crate) fn ended(error: ApiError) -> Status {
     Status::unavailable(error.text())
 }

@@ -1,5 +1,4 @@
-//! Password hashing with bcrypt. A hash takes some fifty milliseconds by default, so it runs away
-//! from the threads that serve requests.
+//! Password hashing with bcrypt, off the threads that serve requests.
 //!
 //! Invariants:
 //! 1. A login takes the same time whether or not the user exists or has a password.
@@ -53,7 +52,7 @@ impl Passwords {
         self.work(api, requester, move || hashed(&password, cost, salt)).await?
     }
 
-    /// A hash of `None` stands for a user that does not exist.
+    /// `hash` is `None` if the user does not exist.
     pub(crate) async fn is_right<B: MemberApi>(
         &self,
         api: &B,
@@ -78,8 +77,7 @@ impl Passwords {
     ) -> Result<T, ApiError> {
         let permit = self.queue.permit(requester.remote, requester.user).await;
         let permit = permit.map_err(|Full| ApiError::TooManyRequests)?;
-        // A hash in progress completes even if the client disconnects, and holds its permit until
-        // then.
+        // The hash keeps its permit even if the client disconnects.
         let work = move || {
             let _permit = permit;
             work()
@@ -93,11 +91,10 @@ type Salt = [u8; 16];
 fn hashed(password: &str, cost: u32, salt: Salt) -> Result<PasswordHash, Status> {
     let parts = bcrypt::hash_with_salt(password, cost, salt);
     let parts = parts.map_err(|error| Status::unknown(format!("bcrypt: {error}")))?;
-    // The prefix that Go's implementation writes, for tools that read it.
     Ok(PasswordHash(Bytes::from(parts.format_for_version(Version::TwoA))))
 }
 
-/// Without a valid hash, computes another one, so that the duration reveals nothing.
+/// Without a valid hash, computes a dummy (invariant 1).
 fn matches(password: &str, hash: Option<&PasswordHash>, cost: u32) -> bool {
     let hash = hash.and_then(|hash| std::str::from_utf8(&hash.0).ok());
     let compared = hash.map(|hash| bcrypt::verify(password, hash));

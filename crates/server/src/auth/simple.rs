@@ -1,11 +1,10 @@
-//! etcd's simple tokens, in a form that every member can verify and that survives restarts.
+//! etcd's simple tokens, signed so that every member can verify them, even after a restart.
 //!
-//! A token holds a user name and its creation time, signed with a key in the replicated state. As
-//! in etcd, each use restarts its lifetime; a member counts only the uses that it has seen.
+//! As in etcd, each use restarts a token's lifetime. A member counts only the uses that it has
+//! seen.
 //!
 //! Invariants:
-//! 1. A token becomes invalid when authentication is disabled, which drops the key, and when the
-//!    user's password changes.
+//! 1. A token becomes invalid when authentication is disabled or the user's password changes.
 //! 2. The memory for uses is bounded.
 
 use std::collections::HashMap;
@@ -18,36 +17,31 @@ use jangada_kv::auth::{Auth, AuthInfo};
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
-/// The first byte of a token: the version of its format.
 const FORM: u8 = 1;
 
-/// Format, time and generation; the user name and the tag follow.
+/// Format, time and generation. The user name and the tag follow.
 const HEAD_BYTES: usize = 1 + 8 + 8;
 
-/// Length of the tag, in bytes: HMAC-SHA-256, truncated to half as RFC 2104 allows.
+/// HMAC-SHA-256, truncated to half as RFC 2104 allows.
 const TAG_BYTES: usize = 16;
 
-/// User names are short, and headers have a limit of their own.
 const TOKEN_CHARACTERS_MAX: usize = 8 << 10;
 
-/// How many tokens' uses are remembered. The lifetime of any further token counts from its
-/// creation.
+/// Beyond this many tokens, a lifetime counts from creation.
 const USES_MAX: usize = 1 << 16;
 
 type Tag = [u8; TAG_BYTES];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum TokenError {
-    /// It was not signed with this key, or its user has changed since.
     Invalid,
-    /// It is too old, according to this member's view of the cluster's time.
     Expired,
 }
 
 #[derive(Debug)]
 pub(super) struct SimpleTokens {
     ttl_ms: u64,
-    /// The time of each token's last use, in the cluster's time.
+    /// Each token's last use, in the cluster's time.
     uses: Mutex<HashMap<Tag, u64>>,
 }
 
@@ -70,7 +64,6 @@ impl SimpleTokens {
         Some(BASE64.encode(token))
     }
 
-    /// As in etcd, the current auth revision decides what the user may do.
     pub(super) fn read(
         &self,
         auth: &Auth,
@@ -84,7 +77,6 @@ impl SimpleTokens {
         Ok(AuthInfo { user, revision: auth.revision() })
     }
 
-    /// Also records this use.
     fn is_fresh(&self, tag: Tag, made_ms: u64, now_ms: u64) -> bool {
         let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = |at_ms: u64| now_ms <= at_ms.saturating_add(self.ttl_ms);
@@ -102,8 +94,7 @@ impl SimpleTokens {
     }
 }
 
-/// The tag, creation time and user of a token that was signed with this state's key for the user's
-/// current generation.
+/// Returns the tag, creation time and user.
 fn verified(auth: &Auth, token: &[u8]) -> Option<(Tag, u64, String)> {
     if TOKEN_CHARACTERS_MAX < token.len() {
         return None;

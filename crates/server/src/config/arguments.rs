@@ -1,7 +1,4 @@
 //! Parses the command line as Go's flag package does.
-//!
-//! Flags have one or two dashes. A value follows `=` or, except for booleans, a space. The last of
-//! repeated flags wins, and `--` ends the flags.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,7 +11,7 @@ use super::table;
 pub(super) struct Arguments {
     /// The flags with their values.
     pub flags: BTreeMap<&'static str, String>,
-    /// The flag of [`table::ACTIONS`], if any.
+    /// The flag of [`table::ACTIONS`].
     pub action: Option<&'static str>,
 }
 
@@ -54,7 +51,6 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Argumen
     Ok(arguments)
 }
 
-/// The flag's name without dashes; `None` if the word is no flag.
 fn flag_of(word: &str) -> Option<&str> {
     let flag = word.strip_prefix("--").or_else(|| word.strip_prefix('-'))?;
     (!flag.is_empty() && !flag.starts_with(['-', '='])).then_some(flag)

@@ -1,4 +1,4 @@
-//! The initial members of a cluster, from `--initial-cluster`.
+//! Parses `--initial-cluster`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs;
@@ -10,7 +10,7 @@ use super::url::Url;
 /// An initial member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member {
-    /// Its ID: as in etcd, a hash of its peer URLs and the cluster token.
+    /// A hash of its peer URLs and the cluster token.
     pub id: MemberId,
     /// Its name.
     pub name: String,
@@ -18,14 +18,14 @@ pub struct Member {
     pub peer_urls: Vec<Url>,
 }
 
-/// The initial members, sorted by ID.
+/// The initial members.
 ///
 /// Invariants: 1. at least one member; 2. IDs, names and peer URLs are unique.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InitialCluster {
     /// Sorted by ID.
     pub members: Vec<Member>,
-    /// A hash of the members' IDs, unless the member joins an existing cluster.
+    /// A hash of the members' IDs, unless joining an existing cluster.
     pub id: ClusterId,
 }
 
@@ -34,7 +34,6 @@ fn bad(problem: String) -> ConfigError {
 }
 
 impl InitialCluster {
-    /// Parses `name=url,name=url`. A repeated name has several URLs.
     pub(super) fn parse(text: &str, token: &str) -> Result<InitialCluster, ConfigError> {
         let mut by_name: BTreeMap<&str, Vec<Url>> = BTreeMap::new();
         let mut seen = BTreeSet::new();
@@ -69,7 +68,6 @@ impl InitialCluster {
         Ok(InitialCluster { members, id })
     }
 
-    /// The member with this name, if its URLs equal the advertised ones.
     pub(super) fn own(&self, name: &str, advertised: &[Url]) -> Result<&Member, ConfigError> {
         let member = self.members.iter().find(|member| member.name == name).ok_or_else(|| {
             ConfigError::NameNotInCluster {
@@ -88,7 +86,6 @@ impl InitialCluster {
         })
     }
 
-    /// Whether the URLs of this name include all advertised ones.
     pub(super) fn has_all(&self, name: &str, advertised: &[Url]) -> bool {
         let named = self.members.iter().filter(|member| member.name == name);
         let mut named: Vec<&Url> = named.flat_map(|member| &member.peer_urls).collect();
@@ -96,10 +93,8 @@ impl InitialCluster {
     }
 }
 
-/// Removes an equivalent URL from a list. Returns false if there is none.
 pub(crate) fn take(urls: &mut Vec<&Url>, url: &Url) -> bool {
     let same = |other: &&Url| same_places(std::slice::from_ref(*other), std::slice::from_ref(url));
-    // Resolves names only if no text matches.
     let at = urls.iter().position(|other| *other == url).or_else(|| urls.iter().position(same));
     at.map(|at| urls.swap_remove(at)).is_some()
 }
@@ -112,12 +107,11 @@ pub(super) fn check_peer_url(name: &'static str, url: &Url) -> Result<(), Config
     Err(ConfigError::UnusableUrl { name, url: url.to_string(), problem })
 }
 
-/// Compares by text, or else by address, so `localhost` equals `127.0.0.1` as in etcd.
+/// `localhost` equals `127.0.0.1`, as in etcd.
 pub(crate) fn same_places(left: &[Url], right: &[Url]) -> bool {
     left == right || (left.len() == right.len() && addresses(left) == addresses(right))
 }
 
-/// The first address of each URL, preferring IPv4. A host that does not resolve stands for itself.
 fn addresses(urls: &[Url]) -> BTreeSet<String> {
     urls.iter()
         .map(|url| {

@@ -1,4 +1,4 @@
-//! Parses `--auto-compaction-mode` and `--auto-compaction-retention` as etcd does.
+//! Parses the `--auto-compaction-*` flags as etcd does.
 
 use std::time::Duration;
 
@@ -18,7 +18,6 @@ pub enum AutoCompaction {
 const RETENTION: &str = "auto-compaction-retention";
 
 impl AutoCompaction {
-    /// `None` if automatic compaction is off.
     pub(super) fn from_settings(
         settings: &Settings,
     ) -> Result<Option<AutoCompaction>, ConfigError> {
@@ -42,13 +41,13 @@ impl AutoCompaction {
     }
 }
 
-/// `None` if the text is invalid.
+/// The outer `None` means invalid text.
 fn revisions(text: &str) -> Option<Option<AutoCompaction>> {
     let kept = if text.is_empty() { 0 } else { text.parse::<i64>().ok()? };
     (0 <= kept).then(|| (0 < kept).then_some(AutoCompaction::Revision(kept)))
 }
 
-/// Parses a duration; a bare number means hours. `None` if the text is invalid.
+/// A bare number means hours.
 fn period(text: &str) -> Option<Option<AutoCompaction>> {
     let kept = match text.parse::<u32>() {
         Ok(hours) => Duration::from_secs(u64::from(hours) * 60 * 60),

@@ -1,5 +1,4 @@
-//! The configuration as a whole: precedence, shadowing, rejected settings, and checks across
-//! settings.
+//! Tests of the configuration as a whole.
 
 use std::ffi::OsString;
 use std::time::Duration;

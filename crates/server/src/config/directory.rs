@@ -1,7 +1,6 @@
 //! Creates and locks a member's directories.
 //!
-//! Both are locked: the lock of a separate log directory alone would let two processes write to one
-//! store.
+//! Both are locked, or two processes with different log directories could write to one store.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -23,13 +22,11 @@ pub struct Directories {
 }
 
 impl Config {
-    /// Locks the data and log directories, and creates missing ones with access for their owner
-    /// only.
+    /// Locks the data and log directories, and creates missing ones with owner-only access.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Directory`], also if another process uses one of them, or if the data
-    /// directory contains etcd's own data, which is never changed.
+    /// [`ConfigError::Directory`], also if one is in use or holds etcd's own data.
     pub fn open_directories(&self) -> Result<Directories, ConfigError> {
         if self.data_dir.join("member").join("snap").exists() {
             let problem = "it holds the data of an etcd, which cannot be taken over in place; take a \
@@ -55,7 +52,6 @@ impl Config {
 
 const DATA: &str = "data-dir";
 
-/// The canonical path; the given one if nothing exists there.
 pub(crate) fn real(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_owned())
 }
@@ -116,7 +112,6 @@ mod tests {
                 .expect("a good line")
         };
         let held = at("one").open_directories().expect("the directories are free");
-        // The lock file of another process contains that process's ID.
         std::fs::write(folder.path().join("data/lock"), "1\n").expect("there is space");
         let error = at("two").open_directories().expect_err("the store is in use").to_string();
         assert!(

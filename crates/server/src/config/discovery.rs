@@ -1,5 +1,4 @@
-//! DNS discovery of members and endpoints through SRV records (RFC 2782), as in etcd. Host
-//! addresses are resolved on connect.
+//! Discovery through DNS SRV records (RFC 2782), as in etcd.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
@@ -13,20 +12,19 @@ use domain::resolv::stub::conf::{ResolvConf, ServerConf, Transport};
 
 use crate::config::{Scheme, Url};
 
-/// Timeout for one name: the system's resolver queries each server twice within it.
+/// Allows the system's resolver two queries per server.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// More members than any cluster has. Further records are ignored.
 const RECORDS_MAX: usize = 256;
 
 /// Where to find a cluster's records.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Discovery {
-    /// The domain (`--discovery-srv`).
+    /// `--discovery-srv`.
     pub domain: String,
-    /// What tells clusters of one domain apart (`--discovery-srv-name`); empty for none.
+    /// `--discovery-srv-name`; empty for none.
     pub name: String,
-    /// The DNS server (`--discovery-srv-resolver`); `None` for the system's.
+    /// The DNS server; `None` for the system's.
     pub resolver: Option<SocketAddr>,
 }
 
@@ -34,7 +32,7 @@ pub struct Discovery {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DiscoveryError {
-    /// No records exist, neither for TLS nor for plain text.
+    /// No records exist.
     NoRecords {
         /// The queried names, each with its result.
         queried: Vec<String>,
@@ -46,7 +44,7 @@ pub enum DiscoveryError {
         /// The discovered peer URLs.
         found: Vec<String>,
     },
-    /// The records name this member with another URL scheme than it uses.
+    /// The records give this member another URL scheme.
     Scheme {
         /// This member's peer URL.
         advertised: String,
@@ -95,8 +93,8 @@ impl SrvRecord {
 }
 
 impl Discovery {
-    /// The initial members in the form of `--initial-cluster`. This member appears as `own` with
-    /// its `advertised` URLs. The others get numbered names, because SRV records contain none.
+    /// The initial members in the form of `--initial-cluster`. This member is named `own`, and the
+    /// others are numbered.
     ///
     /// # Errors
     /// See [`DiscoveryError`].
@@ -114,7 +112,6 @@ impl Discovery {
         Ok(found.iter().map(|(scheme, record)| record.url(scheme)).collect())
     }
 
-    /// The SRV targets of these services, each with its URL scheme. Fails if there are none.
     fn srv_records(
         &self,
         services: &[(&str, &'static str)],
@@ -146,7 +143,6 @@ impl Discovery {
         }
     }
 
-    /// The SRV records of one name, in order of priority.
     async fn lookup(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
         let name = Name::<Vec<u8>>::from_str(name).map_err(|error| error.to_string())?;
         let resolver = match self.resolver {
@@ -175,7 +171,7 @@ impl Discovery {
                 host: record.data().target().to_string(),
                 port: record.data().port(),
             })
-            // A target of `.` means that the service does not exist (RFC 2782).
+            // `.` means no such service (RFC 2782).
             .filter(|record| !record.host.is_empty() && record.host != ".")
             .collect();
         srv_records.iter_mut().for_each(|record| {
@@ -188,7 +184,6 @@ impl Discovery {
     }
 }
 
-/// `name=url` of each member, separated by commas.
 fn cluster(
     own: &str,
     advertised: &[Url],
@@ -222,8 +217,6 @@ fn scheme_of(text: &str) -> Scheme {
     if text == "https" { Scheme::Https } else { Scheme::Http }
 }
 
-/// Whether a URL refers to an SRV target: by host name, or else by address. A host that does not
-/// resolve matches by name only.
 fn is_at(url: &Url, record: &SrvRecord) -> bool {
     if url.port() != record.port {
         return false;

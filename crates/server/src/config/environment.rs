@@ -1,4 +1,4 @@
-//! Reads settings from environment variables: `ETCD_` and the flag's name in upper case.
+//! Reads settings from `ETCD_*` environment variables.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,13 @@ pub fn variable_of(name: &str) -> String {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Environment {
-    /// The settings with a non-empty variable, and their values.
+    /// The non-empty variables, by setting.
     pub settings: BTreeMap<&'static str, String>,
-    /// Unknown variables with etcd's prefix, each with the most similar known one. They cause a
-    /// warning and no error, because Kubernetes sets such variables for a service named `etcd`.
+    /// Unknown variables, each with the most similar known one. They only warn, because Kubernetes
+    /// sets some for a service named `etcd`.
     pub unknown: Vec<(String, Option<String>)>,
 }
 
-/// An empty variable counts as unset.
 pub(super) fn parse(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
     let known: BTreeMap<String, &'static str> =
         table::all().map(|setting| (variable_of(setting.name), setting.name)).collect();

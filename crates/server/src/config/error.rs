@@ -1,4 +1,4 @@
-//! Errors in the configuration, each with its remedy.
+//! Configuration errors.
 
 use std::fmt::{self, Display};
 use std::path::PathBuf;
@@ -9,18 +9,18 @@ use crate::config::discovery::DiscoveryError;
 
 use super::source::Source;
 
-/// Why the server cannot start with its settings. These are detected before anything is written.
+/// Why the server cannot start with its settings.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// A flag that neither etcd nor Jangada has ever had.
+    /// An unknown flag.
     UnknownFlag {
         /// The flag without dashes.
         name: String,
         /// The most similar flag.
         nearest: Option<&'static str>,
     },
-    /// A word that is neither a flag nor a flag's value.
+    /// A word that is neither a flag nor a value.
     UnexpectedArgument {
         /// The word.
         argument: String,
@@ -32,10 +32,10 @@ pub enum ConfigError {
     },
     /// An argument that is not UTF-8.
     NotUtf8 {
-        /// The argument, with invalid bytes replaced.
+        /// The argument, converted lossily.
         argument: String,
     },
-    /// A value that is invalid for its setting.
+    /// An invalid value.
     InvalidValue {
         /// The setting.
         name: &'static str,
@@ -46,27 +46,27 @@ pub enum ConfigError {
         /// The valid values.
         expected: String,
     },
-    /// A flag and its environment variable have different values. As in etcd, this is an error.
+    /// A flag and its environment variable differ, which etcd rejects too.
     Shadowed {
         /// The environment variable.
         variable: String,
         /// The flag that shadows it.
         flag: &'static str,
     },
-    /// The current and the older name of a setting have different values.
+    /// A setting's current and older names have different values.
     TwoValues {
         /// The current name.
         name: &'static str,
-        /// The name with the prefix `experimental-`.
+        /// The `experimental-` name.
         older: &'static str,
     },
-    /// A setting whose feature does not exist, and that would be dangerous to ignore.
+    /// An unsupported setting that would be dangerous to ignore.
     Refused {
         /// The setting.
         name: &'static str,
         /// Where it was set.
         source: Source,
-        /// Why it is rejected, and what to do instead.
+        /// The reason and the remedy.
         reason: &'static str,
     },
     /// The configuration file cannot be read.
@@ -76,7 +76,7 @@ pub enum ConfigError {
         /// The system's error.
         error: std::io::Error,
     },
-    /// The configuration file is neither YAML nor JSON, or no map of settings.
+    /// The configuration file is not a YAML or JSON map.
     FileMalformed {
         /// The file.
         path: PathBuf,
@@ -94,23 +94,23 @@ pub enum ConfigError {
     },
     /// The election timeout is less than five heartbeat intervals.
     ElectionTooShort {
-        /// The election timeout, in milliseconds.
+        /// The election timeout.
         election_ms: u64,
-        /// The heartbeat interval, in milliseconds.
+        /// The heartbeat interval.
         heartbeat_ms: u64,
     },
     /// The election timeout exceeds the maximum.
     ElectionTooLong {
-        /// The election timeout, in milliseconds.
+        /// The election timeout.
         election_ms: u64,
-        /// The maximum, in milliseconds.
+        /// The maximum.
         limit_ms: u64,
     },
     /// `--listen-client-urls` without `--advertise-client-urls`.
     AdvertiseMissing,
     /// `--initial-cluster` is invalid.
     InitialCluster {
-        /// What is wrong with it.
+        /// The reason.
         problem: String,
     },
     /// DNS discovery failed.
@@ -122,7 +122,7 @@ pub enum ConfigError {
         /// The names in `--initial-cluster`.
         members: Vec<String>,
     },
-    /// This member's URLs in `--initial-cluster` differ from those it advertises.
+    /// This member's initial and advertised peer URLs differ.
     PeerUrlsDiffer {
         /// This member's name.
         name: String,
@@ -137,10 +137,10 @@ pub enum ConfigError {
         name: &'static str,
         /// The URL.
         url: String,
-        /// The reason, and what to write instead.
+        /// The reason and the remedy.
         problem: String,
     },
-    /// The TLS settings are inconsistent, or a file cannot be used.
+    /// The TLS settings or files are unusable.
     Tls(TlsError),
     /// A listen address cannot be opened.
     Listen {
@@ -157,22 +157,22 @@ pub enum ConfigError {
         name: &'static str,
         /// The directory.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason.
         problem: String,
     },
     /// A log output cannot be opened.
     LogOutput {
         /// The output.
         output: String,
-        /// What is wrong with it.
+        /// The reason.
         problem: String,
     },
     /// `--auth-token` is invalid.
     AuthToken {
-        /// What is wrong with it.
+        /// The reason.
         problem: String,
     },
-    /// `etcd gateway` and `etcd grpc-proxy`, which Jangada does not have.
+    /// `etcd gateway` or `etcd grpc-proxy`, which are unsupported.
     SubCommand {
         /// The command.
         command: String,
@@ -317,7 +317,6 @@ impl std::error::Error for ConfigError {
             ConfigError::FileUnreadable { error, .. } | ConfigError::Listen { error, .. } => {
                 Some(error)
             }
-            // The variant prints the inner error itself, so its source is the inner error's.
             ConfigError::Tls(error) => std::error::Error::source(error),
             _ => None,
         }
@@ -325,10 +324,7 @@ impl std::error::Error for ConfigError {
 }
 
 impl ConfigError {
-    /// Whether the command line or configuration file is invalid, as opposed to a problem of the
-    /// host.
-    ///
-    /// The program then exits with status 2.
+    /// Whether the settings are at fault rather than the host (exit status 2).
     #[must_use]
     pub fn is_usage(&self) -> bool {
         !matches!(

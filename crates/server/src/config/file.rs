@@ -1,5 +1,4 @@
-//! Reads a configuration file in etcd's format: a YAML map whose keys are flags (JSON is YAML,
-//! too). The TLS settings are in two nested maps, and socket options in a third.
+//! Reads etcd's YAML configuration file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,7 +48,6 @@ fn parse(path: &Path, text: &str) -> Result<BTreeMap<&'static str, Value>, Confi
     Ok(settings)
 }
 
-/// The prefix of a section's flags that its keys omit.
 fn section_prefix(key: &str) -> Option<&'static str> {
     match key {
         "client-transport-security" => Some(""),
@@ -125,7 +123,6 @@ fn read_key(
     Ok(())
 }
 
-/// The value as the flag's text; `None` if it is empty.
 fn text_of(kind: Kind, node: &Node) -> Result<Option<String>, String> {
     match node {
         Node::Null => Ok(None),
@@ -142,7 +139,6 @@ fn text_of(kind: Kind, node: &Node) -> Result<Option<String>, String> {
             match (kind, texts) {
                 (Kind::List | Kind::Urls, Some(texts)) => Ok(Some(texts.join(","))),
                 (Kind::List | Kind::Urls, None) => Err("a list of texts".to_owned()),
-                // Newer versions of etcd's file have lists where the flags have one value.
                 (_, Some(texts)) if texts.len() == 1 => Ok(Some(texts.concat())),
                 _ => Err("one value, not a list".to_owned()),
             }
@@ -211,7 +207,6 @@ mod tests {
         parse_text("name: [a, b]\n").expect_err("a member has one name");
     }
 
-    /// An unescaped DEL character is invalid in YAML.
     #[test]
     fn a_printed_configuration_reads_back_with_any_characters() {
         for name in

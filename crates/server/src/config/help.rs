@@ -1,4 +1,4 @@
-//! The output of `--help`, `--version` and `--print-config`, generated from the settings table.
+//! The output of `--help`, `--version` and `--print-config`.
 
 use std::fmt::Write;
 
@@ -11,7 +11,7 @@ use super::value::Value;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The first line is etcd's, which tools parse. Jangada's version has its own line.
+/// Tools parse the first line, which is etcd's.
 pub(super) fn version(reported: &str) -> String {
     format!(
         "etcd Version: {reported}\nJangada Version: {VERSION}\nOS/Arch: {}/{}\n",
@@ -22,7 +22,6 @@ pub(super) fn version(reported: &str) -> String {
 
 const WIDTH: usize = 80;
 
-/// Ignored and rejected flags are listed only by name.
 pub(super) fn help() -> String {
     let mut text = String::from(
         "Run one member of a replicated key-value store with the etcd v3 API.\n\n\
@@ -81,7 +80,6 @@ fn append_names(text: &mut String, title: &str, wanted: impl Fn(State) -> bool) 
     append(text, format_args!("{line}\n"));
 }
 
-/// A configuration file with every supported setting, each with its source in a comment.
 pub(super) fn print_config(settings: &Settings) -> String {
     let mut text = String::new();
     for setting in table::all().filter(|setting| setting.name != "config-file") {

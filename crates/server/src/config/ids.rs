@@ -6,7 +6,7 @@ use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 
 use super::url::Url;
 
-/// A member ID, printed in hexadecimal as etcd does.
+/// A member ID, printed in hexadecimal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct MemberId(pub u64);
 
@@ -27,7 +27,7 @@ impl fmt::Display for ClusterId {
 }
 
 impl MemberId {
-    /// The ID of an initial member: SHA-1 over its sorted peer URLs and the cluster token.
+    /// SHA-1 over the sorted peer URLs and the cluster token.
     #[must_use]
     pub fn of_first_member(peer_urls: &[Url], token: &str) -> MemberId {
         let mut hash = hash_of(peer_urls);
@@ -35,9 +35,7 @@ impl MemberId {
         MemberId(first_eight_bytes(hash))
     }
 
-    /// The ID of a member that is added later: SHA-1 over its sorted peer URLs, the ID of the
-    /// member that adds it, and that member's applied index. No two additions have the same
-    /// combination.
+    /// SHA-1 over the sorted peer URLs, and the adding member's ID and applied index.
     #[must_use]
     pub fn of_later_member(peer_urls: &[Url], adder: u64, applied: u64) -> MemberId {
         let mut hash = hash_of(peer_urls);
@@ -58,7 +56,7 @@ fn hash_of(peer_urls: &[Url]) -> Context {
 }
 
 impl ClusterId {
-    /// The ID of a cluster: SHA-1 over the sorted IDs of its initial members.
+    /// SHA-1 over the sorted IDs of the initial members.
     #[must_use]
     pub fn of_first_members(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
         let mut ids: Vec<MemberId> = members.into_iter().collect();
@@ -70,13 +68,13 @@ impl ClusterId {
         ClusterId(first_eight_bytes(hash))
     }
 
-    /// The ID of this cluster if it is restored from a state with the running hash `state`. Only
-    /// the lower half changes, and always does.
+    /// The ID after a restore from the running hash `state`. Only the lower half changes, and
+    /// always does.
     pub(crate) fn restored(self, state: u64) -> ClusterId {
         ClusterId(self.0 ^ u64::from(((state >> 32 ^ state) as u32).max(1)))
     }
 
-    /// Whether this is the ID that the flags give, or that of a restore with these flags.
+    /// Whether this is the ID that the flags give, or that of a restore.
     pub(crate) fn comes_from(self, flags: ClusterId) -> bool {
         self.0 >> 32 == flags.0 >> 32
     }

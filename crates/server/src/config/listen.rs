@@ -1,6 +1,4 @@
 //! Opens a member's listening sockets.
-//!
-//! As in Go and etcd, an unspecified address covers IPv4 and IPv6, and `localhost` prefers IPv4.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -14,7 +12,6 @@ use super::Config;
 use super::error::ConfigError;
 use super::url::{Scheme, Url};
 
-/// The accept queue's length; the system's own limit is usually lower.
 const BACKLOG: i32 = 4096;
 
 /// A listening socket and its URL.
@@ -24,7 +21,7 @@ pub struct Listener {
     pub url: Url,
     /// The socket, non-blocking.
     pub socket: Socket,
-    /// The scheme of a second URL with the same address, if it differs.
+    /// The other scheme on the same address, if any.
     pub also: Option<Scheme>,
 }
 
@@ -52,7 +49,7 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Listen`] for the first one that cannot be opened.
+    /// [`ConfigError::Listen`].
     pub fn listen(&self) -> Result<Listeners, ConfigError> {
         let open = |name, urls: &[Url]| {
             urls.iter().map(|url| self.open(name, url)).collect::<Result<Vec<Listener>, _>>()
@@ -111,7 +108,7 @@ fn bind(url: &Url, reuse_port: bool) -> io::Result<Socket> {
     }
 }
 
-/// Replaces the socket of an earlier run, but no other file and no socket that is in use.
+/// Replaces only a stale socket.
 fn bind_path(path: &str) -> io::Result<Socket> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
@@ -130,7 +127,6 @@ fn resolve(url: &Url) -> io::Result<SocketAddr> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host has no address"))
 }
 
-/// Falls back to IPv4 if the host has no IPv6.
 fn bind_everywhere(port: u16, reuse_port: bool) -> io::Result<Socket> {
     match bind_address(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port), reuse_port) {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
@@ -145,7 +141,7 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
         socket.set_only_v6(false)?;
     }
-    // Otherwise a restart would have to wait for old connections in TIME_WAIT.
+    // A restart must not wait for connections in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(reuse_port)?;
     socket.bind(&address.into())?;

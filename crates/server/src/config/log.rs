@@ -1,7 +1,6 @@
-//! Writes `tracing` events in etcd's format: JSON lines, or zap's console format.
+//! Writes `tracing` events in etcd's log formats.
 //!
-//! Libraries log from `warn` on, so that `debug` stays readable. Callers must keep secrets out of
-//! their events. This module adds members' names to their IDs.
+//! Callers must keep secrets out of their events.
 
 use std::cell::RefCell;
 use std::fmt::{self, Write as _};
@@ -43,7 +42,7 @@ pub enum LogLevel {
 pub enum LogFormat {
     /// JSON lines.
     Json,
-    /// Columns separated by tabs, with the fields as JSON at the end.
+    /// Tab-separated columns.
     Console,
 }
 
@@ -54,8 +53,7 @@ pub struct LogConfig {
     pub level: LogLevel,
     /// The format.
     pub format: LogFormat,
-    /// The outputs: `default`, `stderr`, `stdout`, `systemd/journal` (stderr, which the journal
-    /// reads), or paths of files to append to.
+    /// `default`, `stderr`, `stdout`, `systemd/journal` (stderr), or files to append to.
     pub outputs: Vec<String>,
 }
 
@@ -73,8 +71,6 @@ impl LogConfig {
                 _ => LogFormat::Json,
             },
             outputs: match settings.list("log-outputs") {
-                // A template that leaves the value empty probably does not intend to disable the
-                // log.
                 [] => vec!["default".to_owned()],
                 outputs => outputs.to_vec(),
             },
@@ -82,7 +78,7 @@ impl LogConfig {
     }
 }
 
-/// Opens the outputs and installs the process's log. Only the first call has an effect.
+/// Installs the process's log. Only the first call has an effect.
 ///
 /// # Errors
 ///
@@ -99,23 +95,20 @@ pub fn install_log(config: &LogConfig) -> Result<(), ConfigError> {
     let filter =
         Targets::new().with_default(level.min(LevelFilter::WARN)).with_target("jangada", level);
     let subscriber = tracing_subscriber::registry().with(layer.with_filter(filter));
-    // An error means that a log is installed already.
     let _ = tracing::subscriber::set_global_default(subscriber);
     Ok(())
 }
 
-/// How long a line waits for a pipe, socket or terminal that is full. Half a default heartbeat.
+/// How long a line waits for a full output: half a default heartbeat.
 const PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 
-/// `PIPE_BUF` of Linux: a pipe that is ready takes this much without blocking.
+/// Linux's `PIPE_BUF`: a ready pipe takes this much without blocking.
 const PIECE_BYTES: usize = 4096;
 
-/// Drops lines while its reader is stuck, since a member that waited would serve no client.
+/// Drops lines while its reader is stuck, so that the member keeps serving.
 struct Output {
     file: File,
-    /// How many lines this output has dropped since its last complete write.
     dropped: u64,
-    /// Whether only the beginning of a line was written.
     is_within_line: bool,
 }
 
@@ -175,7 +168,6 @@ thread_local! {
 impl<S: Subscriber> Layer<S> for Lines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         LINE.with(|line| {
-            // Formatting a field may itself log an event. That inner event is dropped.
             let Ok(mut line) = line.try_borrow_mut() else { return };
             line.clear();
             let (mut fields, metadata) = (Fields::default(), event.metadata());
@@ -216,8 +208,7 @@ fn format_line(format: LogFormat, level: &str, caller: &str, fields: &Fields, li
     line.push('\n');
 }
 
-/// Target of events after which the process exits. `tracing` has no level above `ERROR`; etcd logs
-/// "fatal", and start scripts wait for that.
+/// Target of events logged as "fatal", which start scripts wait for. `tracing` has no such level.
 pub const FATAL_TARGET: &str = "jangada::fatal";
 
 fn level_name(metadata: &Metadata<'_>) -> &'static str {
@@ -230,7 +221,6 @@ fn level_name(metadata: &Metadata<'_>) -> &'static str {
     }
 }
 
-/// Like zap's short caller, but skips the folder `src`.
 fn caller(metadata: &Metadata<'_>) -> String {
     let path = metadata.file().unwrap_or("unknown");
     let mut parts = path.rsplit(['/', '\\']).filter(|part| *part != "src");
@@ -246,7 +236,7 @@ fn append_json<T: serde::Serialize + ?Sized>(line: &mut String, value: &T) {
     line.push_str(&serde_json::to_string(value).expect("texts and numbers are always JSON"));
 }
 
-/// An event's message, and its other fields, each as `,"name":value`.
+/// `rest` holds each other field as `,"name":value`.
 #[derive(Default)]
 struct Fields {
     message: String,
@@ -268,7 +258,7 @@ impl Visit for Fields {
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        // Programs parse fields whose names end in "id", so these keep the plain ID.
+        // Programs parse these fields, so they keep the plain ID.
         let named = if field.name().ends_with("id") { None } else { names::add_names(value) };
         let value = named.as_deref().unwrap_or(value);
         match field.name() {

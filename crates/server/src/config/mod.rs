@@ -1,9 +1,4 @@
-//! The server's configuration: reads etcd's flags, environment variables and configuration file,
-//! and validates them into one [`Config`].
-//!
-//! Responsible for parsing, precedence, help, IDs, URLs, sockets and setting up the log. Not
-//! responsible for the effect of the settings. One table ([`table::GROUPS`]) drives parsing, help
-//! and the printed configuration.
+//! Reads etcd's flags, environment variables and configuration file into a [`Config`].
 //!
 //! Invariants of a [`Config`]:
 //! 1. `initial` has at least one member.
@@ -65,13 +60,13 @@ use crate::config::discovery::Discovery;
 use crate::jwt::Jwt;
 use crate::settings::{AuthSettings, TokenSettings, UiMode};
 
-/// etcd's maximum for `--election-timeout`.
+/// etcd's maximum.
 const ELECTION_MS_MAX: u64 = 50_000;
-/// An election timeout must allow for some lost heartbeats; etcd's factor.
+/// etcd's factor.
 const HEARTBEATS_PER_ELECTION: u64 = 5;
-/// The quota if the flag is 0, as in etcd.
+/// etcd's default.
 const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
-/// The lifetime if `--auth-token-ttl` is 0, as in etcd.
+/// etcd's default.
 const TOKEN_TTL_DEFAULT: Duration = Duration::from_secs(300);
 /// etcd warns above this quota.
 const QUOTA_BYTES_SUGGESTED: u64 = 8 << 30;
@@ -81,18 +76,18 @@ const REQUEST_BYTES_SUGGESTED: usize = 10 << 20;
 /// The action that a command line requests.
 #[derive(Debug)]
 pub enum Invocation {
-    /// Run the server with this configuration.
+    /// Run the server.
     Serve(Box<Config>),
-    /// Print this text to standard output and exit with status 0.
+    /// Print this text and exit.
     Print(String),
 }
 
 impl Invocation {
-    /// Parses the words after the program's name (and after `server`), and the environment.
+    /// Parses the arguments after `server`, and the environment.
     ///
     /// # Errors
     ///
-    /// The first error, as a sentence.
+    /// The first error.
     pub fn parse(
         words: impl IntoIterator<Item = OsString>,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -110,92 +105,90 @@ impl Invocation {
 /// Whether to bootstrap a new cluster or join an existing one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClusterState {
-    /// The initial members bootstrap a cluster, unless the data directory shows that they already
-    /// have.
+    /// Members without data bootstrap a cluster.
     New,
-    /// The cluster exists: a member without data joins it.
+    /// A member without data joins the cluster.
     Existing,
 }
 
 /// Limits for clients.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// The largest request, in bytes.
+    /// The largest request.
     pub request_bytes_max: usize,
-    /// The most operations in one transaction.
+    /// The most operations per transaction.
     pub transaction_operations_max: usize,
-    /// The size of the data at which writes are rejected, in bytes; `None` for no limit.
+    /// The data size at which writes are rejected; `None` for no limit.
     pub quota_backend_bytes: Option<u64>,
-    /// The most concurrent streams on one client connection.
+    /// The most streams per connection.
     pub concurrent_streams_max: u32,
-    /// How long a client connection may be idle before it is pinged; `None` to disable pings.
+    /// The idle time before a client is pinged; `None` disables pings.
     pub keepalive_interval: Option<Duration>,
     /// How long a client may take to answer a ping.
     pub keepalive_timeout: Duration,
-    /// The minimum interval between pings of an otherwise idle client; zero for no limit.
+    /// The minimum interval between an idle client's pings; zero for no limit.
     pub keepalive_interval_min: Duration,
     /// The most learners.
     pub learners_max: usize,
-    /// The interval of progress notifications for watchers that request them.
+    /// The interval of progress notifications.
     pub watch_progress_interval: Duration,
-    /// How long to wait for a leader before the service manager is notified that the member is
-    /// ready.
+    /// How long to wait for a leader before reporting readiness to the service manager.
     pub ready_timeout: Duration,
 }
 
-/// A validated configuration. Holds no open files or sockets: see [`Config::listen`].
+/// A validated configuration, without open files or sockets.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This member's name.
     pub name: String,
-    /// The data directory, which may not exist yet: see [`Config::open_directories`].
+    /// The data directory, which may not exist yet.
     pub data_dir: PathBuf,
-    /// The log's directory: by default `wal` in the data directory.
+    /// By default `wal` in the data directory.
     pub wal_dir: PathBuf,
     /// Listen addresses for peers.
     pub listen_peer_urls: Vec<Url>,
     /// Listen addresses for clients.
     pub listen_client_urls: Vec<Url>,
-    /// Additional listen addresses for clients, without gRPC.
+    /// Listen addresses for clients, without gRPC.
     pub listen_client_http_urls: Vec<Url>,
-    /// Additional listen addresses for metrics and health.
+    /// Listen addresses for metrics and health.
     pub listen_metrics_urls: Vec<Url>,
-    /// The peer URLs that other members connect to.
+    /// The URLs that peers connect to.
     pub advertise_peer_urls: Vec<Url>,
     /// Whether they were set explicitly.
     pub advertise_peer_urls_set: bool,
-    /// The client URLs that clients connect to.
+    /// The URLs that clients connect to.
     pub advertise_client_urls: Vec<Url>,
     /// The initial members, which matter only until this member has data.
     pub initial: InitialCluster,
-    /// Finds the initial members through DNS. `initial` has only this member in that case.
+    /// DNS discovery; `initial` then has only this member.
     pub discovery: Option<Discovery>,
-    /// The cluster at which the initial members register. The caller of [`run`](crate::run) does
-    /// that, and passes the result to [`Config::set_initial_members`].
+    /// The v3 discovery service. The caller of [`run`](crate::run) registers there, and calls
+    /// [`Config::set_initial_members`].
     pub discovery_service: Option<DiscoveryService>,
-    /// The address from which peers are dialled; `None` lets the system choose.
+    /// The local address for dialling peers; `None` lets the system choose.
     pub peer_source_address: Option<IpAddr>,
-    /// Whether the settings name a cluster, as opposed to this member alone by default.
+    /// Whether the settings name a cluster explicitly.
     pub names_cluster: bool,
     /// Distinguishes clusters with the same URLs.
     pub cluster_token: String,
     /// Whether to bootstrap a cluster.
     pub cluster_state: ClusterState,
-    /// Whether to drop all other members and continue alone with the existing data.
+    /// Whether to drop all other members and keep the data.
     pub force_new_cluster: bool,
     /// Whether peers with a known key must prove that they have it.
     pub peer_proof: bool,
-    /// The interval of the leader's heartbeats.
+    /// The heartbeat interval.
     pub heartbeat_interval: Duration,
     /// The minimum election timeout.
     pub election_timeout: Duration,
     /// Limits for clients.
     pub limits: Limits,
-    /// The allowed origins for cross-origin requests; `*` for all.
+    /// The allowed CORS origins; `*` for all.
     pub cors: Vec<String>,
-    /// The allowed `Host` headers of HTTP requests; `*` for all.
+    /// The allowed `Host` headers; `*` for all.
     pub host_whitelist: Vec<String>,
-    /// Authentication: tokens and passwords.
+    /// Tokens and passwords.
     pub auth: AuthSettings,
     /// TLS settings.
     pub tls: Tls,
@@ -205,21 +198,21 @@ pub struct Config {
     pub ui: UiMode,
     /// Whether to reject membership changes that leave too few running members.
     pub strict_reconfig: bool,
-    /// How much history automatic compaction keeps; `None` disables it.
+    /// `None` disables automatic compaction.
     pub auto_compaction: Option<AutoCompaction>,
-    /// How much of the log to keep for lagging members, in bytes.
+    /// How much of the log to keep for lagging members.
     pub snapshot_catchup_bytes: u64,
-    /// The store's memory for values and buffers, in bytes; `None` to derive it from the machine.
+    /// The store's memory, in bytes; `None` derives it from the host.
     pub memory_budget: Option<u64>,
-    /// Whether to measure the duration of every call.
+    /// Whether to time every call.
     pub metrics_extensive: bool,
-    /// The duration from which a call is logged.
+    /// Slower calls are logged.
     pub warning_unary_request: Duration,
-    /// The duration from which an apply or a read is logged.
+    /// Slower applies and reads are logged.
     pub warning_apply: Duration,
     /// Whether listeners set `SO_REUSEPORT`.
     pub reuse_port: bool,
-    /// The etcd version that the API reports, as `major.minor.patch`.
+    /// The etcd version that the API reports.
     pub reported_version: String,
     /// Configuration of the log.
     pub log: LogConfig,
@@ -228,11 +221,11 @@ pub struct Config {
 }
 
 impl Config {
-    /// Validates the settings and their combination.
+    /// Validates the settings.
     ///
     /// # Errors
     ///
-    /// The first error, as a sentence.
+    /// The first error.
     pub fn from_settings(settings: &Settings) -> Result<Config, ConfigError> {
         let name = settings.text("name").to_owned();
         let data_dir = settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into());
@@ -328,8 +321,8 @@ impl Config {
         self.initial.own(&self.name, &self.advertise_peer_urls)
     }
 
-    /// This member's peer URLs in `--initial-cluster`. Unnamed members are all called "default", so
-    /// a joining member is identified by its URLs alone.
+    /// This member's initial peer URLs. A joining member is identified by its URLs, since names may
+    /// all be "default".
     ///
     /// # Errors
     ///
@@ -347,13 +340,11 @@ impl Config {
         }
     }
 
-    /// Finds the initial members through DNS if `--discovery-srv` is set. Blocks for as long as the
-    /// resolver takes.
+    /// Finds the initial members through DNS if `--discovery-srv` is set. Blocks.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Discovery`], or [`ConfigError::InitialCluster`] if the discovered members
-    /// form no valid cluster.
+    /// [`ConfigError::Discovery`] or [`ConfigError::InitialCluster`].
     pub fn discover(&mut self) -> Result<(), ConfigError> {
         let Some(discovery) = &self.discovery else { return Ok(()) };
         let members = discovery.members(&self.name, &self.advertise_peer_urls);
@@ -362,11 +353,11 @@ impl Config {
         self.set_initial_members(&members)
     }
 
-    /// Replaces the initial members by discovered ones, in the form of `--initial-cluster`.
+    /// Replaces the initial members, given in the form of `--initial-cluster`.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::InitialCluster`] if they form no valid cluster.
+    /// [`ConfigError::InitialCluster`].
     pub fn set_initial_members(&mut self, members: &str) -> Result<(), ConfigError> {
         self.initial = InitialCluster::parse(members, &self.cluster_token)?;
         Ok(())
@@ -448,8 +439,6 @@ fn discovery(settings: &Settings) -> Result<Option<Discovery>, ConfigError> {
     Ok(Some(Discovery { domain: domain.trim_end_matches('.').to_owned(), name, resolver }))
 }
 
-/// The members of `--initial-cluster`. Without the flag, this member alone with its advertised
-/// URLs.
 fn first_members(
     settings: &Settings,
     name: &str,

@@ -1,20 +1,18 @@
-//! A row of the settings table. Only [`super::Config`] has code for single settings.
+//! A row of the settings table.
 
 /// The type of a setting's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// A boolean, as in Go: `1 t T true TRUE True` and their opposites; a flag without a value
-    /// means true.
+    /// A boolean, as in Go.
     Bool,
-    /// An integer between two inclusive bounds.
+    /// An integer within inclusive bounds.
     Integer {
         /// The minimum.
         min: i64,
         /// The maximum.
         max: i64,
     },
-    /// A duration, as in Go (`300ms`, `1h2m3.5s`); in the configuration file also integer
-    /// nanoseconds.
+    /// A Go duration (`300ms`); in the configuration file also integer nanoseconds.
     Duration,
     /// Any text.
     Text,
@@ -22,9 +20,9 @@ pub enum Kind {
     Secret,
     /// A path.
     Path,
-    /// Items separated by commas; in the configuration file also a list.
+    /// Comma-separated items.
     List,
-    /// URLs separated by commas, each with scheme, host and port.
+    /// Comma-separated URLs.
     Urls,
     /// One of these words.
     Choice(&'static [&'static str]),
@@ -35,25 +33,22 @@ pub enum Kind {
 pub enum State {
     /// It has the documented effect.
     Supported,
-    /// Accepted, so that existing service files and Helm charts work. A warning explains why it has
-    /// no effect.
+    /// Accepted for compatibility, with this warning.
     Ignored(&'static str),
-    /// Rejected unless it has its default value, because ignoring it would be dangerous. The text
-    /// explains what to do instead.
+    /// Rejected with this advice, unless it has its default value.
     Rejected(&'static str),
 }
 
 /// Definition of a setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Setting {
-    /// The flag without dashes, which is also the key in the configuration file. The name of the
-    /// environment variable follows from it.
+    /// The flag without dashes.
     pub name: &'static str,
     /// The type of its value.
     pub kind: Kind,
-    /// The default, in the command line's format.
+    /// The default, as a flag value.
     pub default: &'static str,
-    /// Its description in the help text, including the unit.
+    /// The help text, including the unit.
     pub meaning: &'static str,
     /// How the server treats it.
     pub state: State,
@@ -71,7 +66,7 @@ impl Setting {
         Setting { name, kind, default, meaning, state: State::Supported }
     }
 
-    /// A setting that is ignored with a warning.
+    /// An ignored setting.
     #[must_use]
     pub const fn ignored(
         name: &'static str,
@@ -82,7 +77,7 @@ impl Setting {
         Setting { name, kind, default, meaning: why, state: State::Ignored(why) }
     }
 
-    /// A setting that is rejected unless it has its default value.
+    /// A rejected setting.
     #[must_use]
     pub const fn rejected(
         name: &'static str,
@@ -94,7 +89,7 @@ impl Setting {
     }
 }
 
-/// Related settings, in the order of the help text.
+/// A section of the help text.
 #[derive(Clone, Copy, Debug)]
 pub struct Group {
     /// The heading.

@@ -1,4 +1,4 @@
-//! The values of all settings, and their sources.
+//! The values and sources of all settings.
 //!
 //! Invariants:
 //! 1. Every setting of the table has a value of its type.
@@ -20,8 +20,7 @@ use super::url::Url;
 use super::value::Value;
 use super::warning::Warning;
 
-/// The merged settings. A flag takes precedence over the environment, and a configuration file
-/// replaces both.
+/// The merged settings. A configuration file replaces flags and environment.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Settings {
     values: BTreeMap<&'static str, (Value, Source)>,
@@ -30,12 +29,11 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Merges the settings from the command line, the environment and, if either names one, the
-    /// configuration file.
+    /// Merges the command line, the environment and the configuration file.
     ///
     /// # Errors
     ///
-    /// The first error, as a sentence.
+    /// The first error.
     pub fn gather(
         words: impl IntoIterator<Item = OsString>,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -88,7 +86,6 @@ impl Settings {
         Ok(())
     }
 
-    /// As in etcd, a flag that differs from its environment variable is an error.
     fn take(&mut self, name: &'static str, text: &str, source: Source) -> Result<(), ConfigError> {
         let setting = table::find(name).expect("the readers return names of the table alone");
         let value = Value::parse(setting.kind, text).map_err(|expected| {
@@ -122,7 +119,6 @@ impl Settings {
         Ok(())
     }
 
-    /// Gives a setting and its older name, with the prefix `experimental-`, the same value.
     fn join_names(&mut self) -> Result<(), ConfigError> {
         for older in table::all().map(|setting| setting.name) {
             let current = older.strip_prefix("experimental-").and_then(table::find);
@@ -154,7 +150,7 @@ impl Settings {
         &self.warnings
     }
 
-    /// `help`, `version` or `print-config`, if the command line requests it.
+    /// `help`, `version` or `print-config`, if requested.
     #[must_use]
     pub fn action(&self) -> Option<&'static str> {
         self.action
@@ -177,7 +173,6 @@ impl Settings {
         }
     }
 
-    /// `None` for an empty path.
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
         Some(self.text(name)).filter(|path| !path.is_empty()).map(PathBuf::from)
     }

@@ -16,7 +16,7 @@ pub enum Source {
 }
 
 impl Source {
-    /// The setting's name in messages, in the spelling of its source.
+    /// The setting's name as this source spells it.
     #[must_use]
     pub fn label(self, name: &str) -> String {
         match self {

@@ -1,11 +1,8 @@
 //! Suggests a known name for a mistyped one.
 
-/// More than twice any setting's name. A key in a file may have a megabyte, and would take long to
-/// compare.
+/// Bounds the time to compare a huge key from a file.
 const WRITTEN_BYTES_MAX: usize = 128;
 
-/// The candidate with the smallest edit distance, if at most a third of the letters differ. The
-/// first one wins a tie.
 pub(super) fn nearest(
     written: &str,
     candidates: impl Iterator<Item = &'static str>,
@@ -21,7 +18,6 @@ pub(super) fn nearest(
         .map(|(_, candidate)| candidate)
 }
 
-/// The edit distance, in which swapping neighbours counts as one edit.
 fn distance(left: &[u8], right: &[u8]) -> usize {
     let mut above: Vec<usize> = Vec::new();
     let mut row: Vec<usize> = (0..=right.len()).collect();

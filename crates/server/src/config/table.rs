@@ -1,4 +1,4 @@
-//! The table of settings: every flag of etcd up to its current main branch, and Jangada's own.
+//! The table of settings: every flag of etcd, and Jangada's own.
 //!
 //! Invariants (tested below): 1. names are unique; 2. each default is a valid value of its setting.
 
@@ -627,7 +627,6 @@ pub fn find(name: &str) -> Option<&'static Setting> {
     all().find(|setting| setting.name == name)
 }
 
-/// A command line with `***` for the values of secret settings.
 pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
     let is_secret =
         |flag: &str| find(flag.trim_start_matches('-')).is_some_and(|s| s.kind == Secret);
@@ -640,10 +639,10 @@ pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String
     shown.collect()
 }
 
-/// Flags that print something and exit, and are no settings.
+/// Flags that print something and exit.
 pub const ACTIONS: &[&str] = &["help", "version", "print-config"];
 
-/// The most similar name, as a suggestion for a mistyped one. Prefers supported settings.
+/// The most similar name, preferring supported settings.
 #[must_use]
 pub fn nearest(name: &str) -> Option<&'static str> {
     let used = all().filter(|s| s.state == State::Supported).map(|s| s.name);

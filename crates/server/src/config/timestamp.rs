@@ -24,7 +24,7 @@ pub(crate) fn append_ms(line: &mut String, time_ms: u64) {
     append(line, SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms));
 }
 
-/// The civil date of a day counted from 1970-01-01. Uses eras of 400 years that begin in March.
+/// The date of a day since 1970-01-01, by 400-year eras that begin in March.
 fn date_of(days: u64) -> (u64, u64, u64) {
     const DAYS_PER_ERA: u64 = 146_097;
     const DAYS_TO_EPOCH: u64 = 719_468;

@@ -1,5 +1,4 @@
-//! Parses and checks the TLS settings for clients and peers. The files are read later, once the
-//! data directory exists.
+//! Parses the TLS settings. The files are read later.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -14,7 +13,7 @@ use super::warning::Warning;
 /// TLS settings.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    /// Protocol versions and cipher suites, for clients and peers.
+    /// Protocol versions and cipher suites.
     pub protocol: Protocol,
     /// Validity of self-signed certificates, in years.
     pub self_signed_years: u32,
@@ -29,9 +28,9 @@ pub struct Tls {
 pub struct TlsSide {
     /// The server certificate and its key.
     pub own: Option<KeyPair>,
-    /// The client certificate for outgoing connections; that of `own` if not set.
+    /// The certificate for outgoing connections; by default `own`.
     pub dialling: Option<KeyPair>,
-    /// The trusted certificate authorities (CA file).
+    /// The CA file.
     pub trusted: Option<PathBuf>,
     /// The certificate revocation list.
     pub revoked: Option<PathBuf>,
@@ -39,9 +38,9 @@ pub struct TlsSide {
     pub client_cert_auth: bool,
     /// Whether to create a self-signed certificate.
     pub is_self_signed: bool,
-    /// The allowed common names of client certificates; empty for any.
+    /// The allowed common names of clients; empty for any.
     pub common_names: Vec<String>,
-    /// The allowed host names in client certificates; empty for any.
+    /// The allowed host names of clients; empty for any.
     pub host_names: Vec<String>,
     /// Whether a client's address must match its certificate's subject alternative names.
     pub check_origin: bool,
@@ -100,7 +99,6 @@ impl Tls {
         };
         let suites = settings.list("cipher-suites").iter().cloned();
         let (weak, strong): (Vec<_>, Vec<_>) = suites.partition(|name| is_weak_suite(name));
-        // If all are weak, the error names the first.
         let suites = if strong.is_empty() { &weak } else { &strong };
         let protocol =
             Protocol::new(suites, version("tls-min-version")?, version("tls-max-version")?)
@@ -172,8 +170,8 @@ fn side(
             names.trusted
         )));
     }
-    // etcd ignores these settings then, also with a self-signed certificate. To refuse or enforce
-    // them would stop a cluster that works under etcd.
+    // etcd ignores these settings here. Rejecting or enforcing them would stop a cluster that works
+    // under etcd.
     if found.own.is_none() && asks {
         let asking =
             [(found.client_cert_auth, names.auth), (found.trusted.is_some(), names.trusted)];
@@ -185,7 +183,6 @@ fn side(
     Ok(found)
 }
 
-/// Checks that the URLs' schemes match the configured files.
 fn check_urls(
     settings: &Settings,
     names: &Names,
@@ -217,7 +214,6 @@ fn check_urls(
     Ok(())
 }
 
-/// The plain-text addresses that other hosts can reach.
 pub(super) fn exposed(urls: &[&[Url]]) -> Vec<String> {
     let is_exposed = |url: &&Url| {
         let is_local = url.host() == "localhost"

@@ -1,7 +1,6 @@
-//! URLs of members and clients: a scheme, a host and a port.
+//! URLs of members and clients.
 //!
-//! As in etcd, nothing else is allowed. Member IDs are hashes of peer URLs, so a URL keeps its
-//! original spelling.
+//! Member IDs are hashes of peer URLs, so a URL keeps its original spelling.
 
 use std::fmt;
 use std::str::FromStr;
@@ -32,7 +31,7 @@ impl Url {
         self.scheme
     }
 
-    /// The host name or IP address, without brackets for IPv6. May be empty.
+    /// The host, without brackets for IPv6. May be empty.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
@@ -44,13 +43,13 @@ impl Url {
         self.port
     }
 
-    /// The path of a Unix domain socket. Such a URL has no host.
+    /// The path of a Unix domain socket.
     #[must_use]
     pub fn socket_path(&self) -> Option<&str> {
         self.socket_path.as_deref()
     }
 
-    /// `host:port`, with brackets around an IPv6 address, or the path of a socket.
+    /// `host:port`, or the path of a socket.
     #[must_use]
     pub fn authority(&self) -> String {
         if let Some(path) = &self.socket_path {
@@ -75,7 +74,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// Why a text is no valid URL; completes the sentence "it takes ...".
+/// Why a URL is invalid; completes the sentence "it takes ...".
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UrlError(&'static str);
 
@@ -131,7 +130,6 @@ impl FromStr for Url {
     }
 }
 
-/// Sorts the URLs as etcd does. An empty text is an empty list.
 pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, UrlError> {
     if text.trim().is_empty() {
         return Ok(Vec::new());

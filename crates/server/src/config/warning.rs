@@ -1,11 +1,11 @@
-//! Warnings about settings without effect, or with a surprising one.
+//! Warnings about settings.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use super::source::Source;
 
-/// A warning to log at startup. Each variant's [`fmt::Display`] is a sentence.
+/// A warning to log at startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Warning {
     /// An ignored setting.
@@ -17,7 +17,7 @@ pub enum Warning {
         /// Why it has no effect.
         why: &'static str,
     },
-    /// A flag or environment variable that the configuration file replaces.
+    /// A setting that the configuration file replaces.
     ReplacedByFile {
         /// The setting.
         name: &'static str,
@@ -26,7 +26,7 @@ pub enum Warning {
         /// The configuration file.
         path: PathBuf,
     },
-    /// An unknown environment variable with etcd's prefix.
+    /// An unknown `ETCD_*` variable.
     UnknownVariable {
         /// The variable.
         variable: String,
@@ -49,14 +49,14 @@ pub enum Warning {
         /// The setting with the TLS files.
         files: &'static str,
     },
-    /// Settings demand certificates on a port that has no certificate file of its own.
+    /// Settings demand certificates on a port without a certificate file.
     CertificatesUnchecked {
         /// The settings.
         names: Vec<&'static str>,
         /// The missing setting with the TLS files.
         files: &'static str,
     },
-    /// Cipher suites that were configured and are not used.
+    /// Configured cipher suites that are not used.
     WeakCipherSuites(Vec<String>),
     /// Plain-text addresses that other hosts can reach.
     PlainText {
@@ -65,14 +65,14 @@ pub enum Warning {
     },
     /// The quota exceeds etcd's recommended maximum.
     LargeQuota {
-        /// The quota, in bytes.
+        /// The quota.
         bytes: u64,
         /// The recommended maximum, in bytes.
         suggested: u64,
     },
     /// The request size exceeds etcd's recommended maximum.
     LargeRequests {
-        /// The request size, in bytes.
+        /// The request size.
         bytes: usize,
         /// The recommended maximum, in bytes.
         suggested: usize,

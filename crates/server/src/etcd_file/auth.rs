@@ -55,7 +55,6 @@ pub(crate) fn users(auth: &Auth) -> Entries {
     auth.users().iter().map(entry).collect()
 }
 
-/// Users and roles read from the three buckets.
 #[derive(Default)]
 pub(crate) struct Found {
     enabled: bool,
@@ -107,8 +106,7 @@ impl Found {
         Ok(())
     }
 
-    /// The state has no key for tokens, so that a copy of the file cannot be used to forge one. Old
-    /// tokens become invalid, because all users count as new.
+    /// The file holds no token key, so that a copy cannot forge tokens. Old tokens become invalid.
     pub(crate) fn finish(mut self) -> Result<Auth, SnapshotFileError> {
         let Found { enabled, revision, .. } = self;
         for user in self.users.values_mut() {

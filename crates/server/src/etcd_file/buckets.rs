@@ -22,11 +22,9 @@ const TERM: &[u8] = b"term";
 const CONF_STATE: &[u8] = b"confState";
 const STORAGE_VERSION: &[u8] = b"storageVersion";
 
-/// The oldest schema that has a version. etcd rejects one that is newer than itself, and ignores
-/// the entry before 3.6.
+/// The oldest versioned schema. etcd rejects one that is newer than itself.
 const SCHEMA: &[u8] = b"3.6.0";
 
-/// Receives buckets and their entries, both in order.
 pub(crate) trait Buckets<E> {
     fn bucket(&mut self, name: &[u8]) -> Result<(), E>;
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), E>;
@@ -105,8 +103,7 @@ pub(crate) fn fill<E: From<EngineError>>(
     out.put(TERM, &term.to_be_bytes())
 }
 
-/// The hash over the whole state, as in etcd's `Hash`: all buckets' names and entries, except for
-/// those that differ between members.
+/// As etcd's `Hash`, which skips the entries that differ between members.
 pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
     struct Hasher {
         hash: u32,
@@ -132,7 +129,7 @@ pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
     Ok(hasher.hash)
 }
 
-/// Keys are IDs without leading zeros, so their order is not numeric.
+/// Keys have no leading zeros, so their order is not numeric.
 fn named(members: &[Member]) -> Vec<(Vec<u8>, String)> {
     let entry = |member: &Member| (name_of(member.id), member_json(member).to_string());
     let mut entries: Vec<_> = members.iter().map(entry).collect();
@@ -140,7 +137,6 @@ fn named(members: &[Member]) -> Vec<(Vec<u8>, String)> {
     entries
 }
 
-/// The encoded messages are the keys, and the values are empty.
 fn alarms(alarms: &[Alarm]) -> Vec<Vec<u8>> {
     let message = |alarm: &Alarm| {
         let kind = match alarm.kind {
@@ -199,12 +195,10 @@ fn conf_state(members: &[Member]) -> Value {
     value
 }
 
-/// The encoding of a revision in `meta`: a row's key.
 fn revision_bytes(revision: i64) -> Vec<u8> {
     [revision.to_be_bytes().as_slice(), b"_", &0_u64.to_be_bytes()].concat()
 }
 
-/// The main revision in a row's key.
 pub(crate) fn revision_of(row_key: &[u8]) -> Option<i64> {
     row_key.first_chunk().map(|main| i64::from_be_bytes(*main))
 }
@@ -213,7 +207,6 @@ pub(crate) fn revision_of(row_key: &[u8]) -> Option<i64> {
 mod tests {
     use super::*;
 
-    /// A member ID with a leading zero is a digit shorter.
     #[test]
     fn members_are_in_the_order_of_their_names_however_long_these_are() {
         let member = |id| Member {

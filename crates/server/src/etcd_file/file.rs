@@ -10,8 +10,7 @@ use ring::digest::{Context, SHA256};
 
 const SUM_BYTES: u64 = 32;
 
-/// The content's length is a multiple of this, in bytes. Any other file length means that a
-/// checksum follows.
+/// The content's length is a multiple of this. Any other file length means that a checksum follows.
 const SECTOR_BYTES: u64 = 512;
 
 const READ_BYTES: usize = 1 << 20;
@@ -31,7 +30,7 @@ pub enum SnapshotFileError {
     NoChecksum(PathBuf),
     /// The checksum does not match the content.
     Checksum(PathBuf),
-    /// The file's pages are corrupted, or it is no bbolt database.
+    /// The file is corrupted, or not a bbolt database.
     Read(ReadError),
     /// An entry is malformed.
     Entry {
@@ -42,7 +41,7 @@ pub enum SnapshotFileError {
     },
     /// The new store cannot be written, or a row is malformed.
     Import(ImportError),
-    /// The file is the database of an etcd whose log has, or may have, later writes.
+    /// etcd's log may have writes that this database lacks.
     Incomplete(String),
     /// The target directory is not empty.
     NotEmpty(PathBuf),
@@ -92,7 +91,6 @@ impl std::fmt::Display for SnapshotFileError {
 
 impl std::error::Error for SnapshotFileError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        // Some variants print the inner error itself, so their source is the inner error's.
         let inner: &dyn std::error::Error = match self {
             SnapshotFileError::Io { error, .. } => return Some(error),
             SnapshotFileError::Read(error) => error,
@@ -118,7 +116,6 @@ impl From<ImportError> for SnapshotFileError {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Check {
-    /// Fails without a valid checksum.
     Always,
     /// Fails only if there is an invalid checksum.
     IfThere,
@@ -127,7 +124,6 @@ pub(crate) enum Check {
 
 pub(crate) struct SnapshotFile {
     file: File,
-    /// The content's length, in bytes.
     length: u64,
 }
 

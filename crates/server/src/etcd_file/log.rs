@@ -1,5 +1,5 @@
-//! Reads enough of etcd's write-ahead log to tell whether its database is complete. Entries are
-//! never applied, and checksums are not verified (`docs/snapshot-file.md`).
+//! Reads enough of etcd's write-ahead log to tell whether its database is complete. Checksums are
+//! not verified (`docs/snapshot-file.md`).
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -21,15 +21,12 @@ const HEADER_FIELD: u32 = 100;
 const WRITE_FIELDS: [u32; 16] =
     [4, 5, 6, 8, 9, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204];
 
-/// A summary of the log.
 #[derive(Default)]
 pub(crate) struct EtcdLog {
     pub(crate) owner: Owner,
-    /// The members that the cluster was created with.
     pub(crate) members: Vec<MemberAddress>,
     /// Whether a leader has appended an entry.
     pub(crate) has_served: bool,
-    /// The indexes of the entries with writes, ascending.
     pub(crate) writes: Vec<u64>,
 }
 
@@ -79,7 +76,7 @@ struct Member {
 }
 
 impl EtcdLog {
-    /// Reads the log in a directory. Without the directory, the log is empty.
+    /// Without the directory, the log is empty.
     pub(crate) fn read(folder: &Path) -> io::Result<EtcdLog> {
         let mut log = EtcdLog::default();
         for path in files(folder)?.iter().filter(|path| is_segment(path)) {
@@ -111,7 +108,6 @@ impl EtcdLog {
     }
 }
 
-/// The files in a directory, by name; none if it does not exist.
 pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -123,14 +119,13 @@ pub(crate) fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Whether the file has the name of one of etcd's segments: `SEQUENCE-INDEX.wal`.
 pub(crate) fn is_segment(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
     let numbers = name.and_then(|name| name.strip_suffix(".wal")?.split_once('-'));
     numbers.is_some_and(|(sequence, index)| sequence.len() == 16 && index.len() == 16)
 }
 
-/// The next record; `None` at the end of the file or at its preallocated zeros.
+/// `None` at the end of the file or at its preallocated zeros.
 fn next_record(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let mut word = [0; 8];
     match file.read_exact(&mut word) {
@@ -139,7 +134,7 @@ fn next_record(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     }
     let padding = usize::from(std::mem::take(&mut word[7]) & 7);
     let length = u64::from_le_bytes(word);
-    // Grows with the bytes that exist, whatever the length claims.
+    // Not preallocated, since the length may be corrupt.
     let mut record = Vec::new();
     file.by_ref().take(length).read_to_end(&mut record)?;
     file.read_exact(&mut word[..padding])?;

@@ -1,5 +1,4 @@
-//! Snapshots in etcd's file format, which etcd and Jangada can both read. `docs/snapshot-file.md`
-//! describes the layout.
+//! Snapshots in etcd's file format (`docs/snapshot-file.md`).
 
 pub(crate) mod auth;
 pub(crate) mod buckets;
@@ -18,7 +17,7 @@ use jangada_kv::{EngineError, Export};
 
 use crate::membership::Member;
 
-/// The whole snapshot file, for callers without a connection to stream it on.
+/// The whole snapshot file, in memory.
 ///
 /// # Errors
 /// The storage engine cannot be read.
@@ -32,7 +31,7 @@ pub fn file_of(exported: &Exported) -> Result<Vec<u8>, EngineError> {
     Ok(file)
 }
 
-/// A consistent copy of the store, and the other state that etcd's file contains.
+/// A consistent copy of everything that etcd's file contains.
 pub struct Exported {
     /// The store's state.
     pub state: Export,

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! 1. Memory holds only one piece, and a page for each level of a tree.
-//! 2. The length is known before the first piece. Computing it takes a separate scan of the rows.
+//! 2. The length is known before the first piece, from a separate scan.
 
 use jangada_kv::EngineError;
 use ring::digest::{Context, SHA256};
@@ -21,7 +21,6 @@ pub(crate) struct Piece {
 
 pub(crate) enum SendError {
     Engine(EngineError),
-    /// The receiver has stopped.
     Gone,
 }
 

@@ -10,17 +10,17 @@ use super::file::{Check, SnapshotFile, SnapshotFileError};
 /// The status of a snapshot file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SnapshotStatus {
-    /// CRC-32C over the names and entries of all buckets.
+    /// CRC-32C over all buckets.
     pub hash: u32,
     /// The main revision of the last row.
     pub revision: i64,
-    /// The number of entries in all buckets, including every version of a key.
+    /// The number of entries in all buckets.
     pub total_keys: u64,
     /// The size of all pages, in bytes.
     pub total_bytes: u64,
 }
 
-/// Reads a whole snapshot file. Verifies its checksum if it has one.
+/// Reads a snapshot file, and verifies its checksum if it has one.
 ///
 /// # Errors
 /// The file cannot be read, or is corrupted.

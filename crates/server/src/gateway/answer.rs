@@ -1,4 +1,4 @@
-//! Converts a call's response messages to JSON: a single value, or lines.
+//! Converts response messages to JSON.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -29,7 +29,7 @@ pub(super) async fn only(
     if let Some(status) = collected.trailers().and_then(failure_of) {
         return Err(status);
     }
-    // The message counts towards the backlog while it waits to be converted.
+    // Counts towards the backlog while it waits.
     let mut message = backlog.count_text(collected.to_bytes());
     if message.len() < PREFIX_BYTES {
         return Err(Status::internal("the call has no response"));
@@ -38,19 +38,15 @@ pub(super) async fn only(
     translator.write(&described.output(), message, [""; 2]).await
 }
 
-/// Finds the messages in the pieces of a body, without copying them.
 #[derive(Default)]
 struct Splitter {
-    /// The rest of the last piece.
     rest: Bytes,
     prefix: Vec<u8>,
     parts: Vec<Bytes>,
-    /// The length of the parts together.
     bytes: usize,
 }
 
 impl Splitter {
-    /// The parts of the next message. `None` once `rest` is used up.
     fn next(&mut self) -> Option<Vec<Bytes>> {
         let missing = PREFIX_BYTES - self.prefix.len();
         self.prefix.extend_from_slice(&self.rest.split_to(missing.min(self.rest.len())));
@@ -70,13 +66,12 @@ impl Splitter {
     }
 }
 
-/// Converts the messages of a stream, within the backlog of its connection.
 #[derive(Clone)]
 pub(super) struct LineWriter {
     pub(super) translator: Translator,
     pub(super) backlog: Backlog,
     pub(super) kind: MessageDescriptor,
-    /// Whether the backlog does not count the messages, since watches share their events.
+    /// Set for watches, whose shared events the backlog does not count.
     pub(super) are_shared: bool,
 }
 
@@ -93,17 +88,14 @@ fn failure_of(trailers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(trailers).filter(|status| status.code() != Code::Ok)
 }
 
-/// The text before and after a message of a stream.
 const LINE: [&str; 2] = ["{\"result\":", "}\n"];
 
-/// A stream of messages, each as a line `{"result":...}`. An error is the last line.
 pub(super) struct Lines {
     body: Body,
     splitter: Splitter,
     writer: LineWriter,
-    /// The line that is being converted.
     pending: Pending,
-    /// The first line, read before the response began.
+    /// The first line, read ahead.
     ahead: Option<Bytes>,
     deadline: Option<Pin<Box<Sleep>>>,
     refusal: Refusal,

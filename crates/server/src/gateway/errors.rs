@@ -9,7 +9,7 @@ use super::{HttpResponse, with_json};
 use crate::http_common::text;
 use crate::settings::Versions;
 
-/// The major version of the library grpc-gateway that etcd uses.
+/// The major version of grpc-gateway.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ErrorFormat {
     /// Up to etcd 3.5.

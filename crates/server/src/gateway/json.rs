@@ -1,4 +1,4 @@
-//! Converts messages between protobuf and JSON by their descriptors.
+//! Converts between protobuf and JSON.
 
 use std::sync::LazyLock;
 
@@ -25,10 +25,8 @@ const WRITTEN: SerializeOptions = SerializeOptions::new()
     .use_proto_field_name(true)
     .skip_default_fields(true);
 
-/// Options for requests without unknown fields, as nearly all are.
 const KNOWN: DeserializeOptions = DeserializeOptions::new();
 
-/// Options for requests with unknown fields, which are ignored as in etcd.
 const UNKNOWN: DeserializeOptions = DeserializeOptions::new().deny_unknown_fields(false);
 
 pub(super) fn described(method: Method) -> Described {
@@ -72,8 +70,8 @@ fn invalid(error: serde_json::Error) -> Status {
     Status::invalid_argument(format!("the request is not the JSON of its message: {error}"))
 }
 
-/// Rejects unknown names of enumeration values, which the parser would take for the default. It
-/// keeps nothing: as a tree, JSON can take a hundred times its size. The parser limits the depth.
+/// Rejects unknown enum names, which the parser would take for the default. It builds no tree,
+/// which could take a hundred times the JSON's size.
 struct EnumNames(Kind);
 
 impl<'de> DeserializeSeed<'de> for EnumNames {

@@ -1,8 +1,7 @@
 //! The JSON gateway: each gRPC method as an HTTP path.
 //!
-//! The format is etcd's: names from the proto files, 64-bit numbers as strings, bytes in base64,
-//! default values omitted. Each request becomes a gRPC call, with the same checks and metrics.
-//! Descriptors drive the conversion, so a new method needs only a row in [`paths::PATHS`].
+//! The format is etcd's. Each request becomes a gRPC call, so a new method needs only a row in
+//! [`paths::PATHS`].
 
 mod answer;
 mod errors;
@@ -33,7 +32,6 @@ use translate::Translator;
 
 type Described = MethodDescriptor;
 
-/// Prefix of HTTP headers that are passed on as gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
 pub(crate) async fn answer<B: MemberApi>(
@@ -65,7 +63,6 @@ pub(crate) async fn answer<B: MemberApi>(
     answer_post(context, method, sender, deadline, body, Rest::Read).await
 }
 
-/// An error in the gateway's format.
 pub(crate) fn error<B>(context: &Context<B>, status: &Status) -> HttpResponse {
     ErrorFormat::of(&context.settings.version).response(status)
 }
@@ -97,7 +94,7 @@ async fn answer_post<B: MemberApi>(
     let flow = method.description().flow;
     let begun = async {
         let is_small = messages.begin().await?;
-        // The conversion takes far longer than this check.
+        // Before the conversion, which takes far longer.
         grpc::check_sender(context, method, credentials, is_small).await?;
         match flow {
             Flow::Unary | Flow::ServerStream => messages.only(rest).await,
@@ -152,7 +149,7 @@ async fn answer_post<B: MemberApi>(
     }
 }
 
-/// Base64 adds a third, and so do field names, so no valid request exceeds twice the limit.
+/// Twice the limit: base64 adds a third, and so do field names.
 fn message_bytes_max<B>(context: &Context<B>) -> usize {
     context.settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES).saturating_mul(2)
 }

@@ -2,7 +2,6 @@
 
 use crate::methods::Method;
 
-/// All paths, in the order of etcd's own list.
 pub(crate) const PATHS: &[(&str, Method)] = &[
     ("/v3/kv/range", Method::Range),
     ("/v3/kv/put", Method::Put),
@@ -78,8 +77,8 @@ mod tests {
         let offered: BTreeSet<_> = PATHS.iter().map(|(_, method)| method.place()).collect();
         let missing = METHODS.iter().filter(|row| !offered.contains(&row.method.place()));
         let missing: Vec<_> = missing.map(|row| row.name).collect();
-        // As in etcd, range streams are only available over gRPC, and health checks have their own
-        // paths. Only `jangada migrate` drives a standby.
+        // etcd's gateway has no range streams or health checks either. `Step` is only for
+        // `jangada migrate`.
         assert_eq!(missing, ["RangeStream", "Step", "Check", "Watch"]);
     }
 

@@ -1,11 +1,10 @@
 //! Converts a request's JSON body into the messages of a call.
 //!
 //! Invariants:
-//! 1. The buffer for one message never exceeds the limit. No byte is scanned twice for the end of
-//!    the message, however small the received pieces are.
+//! 1. The buffer for one message never exceeds the limit, and no byte is scanned twice.
 //! 2. A method with a single request gets exactly one, which is empty if the body is.
-//! 3. Nothing is converted before [`JsonMessages::begin`] has returned, so that its caller can
-//!    authenticate the sender first.
+//! 3. Nothing is converted before [`JsonMessages::begin`] returns, so that the sender can be
+//!    authenticated first.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
@@ -26,7 +25,7 @@ use crate::context::INLINE_BYTES_MAX;
 use crate::grpc::body::BodyError;
 use crate::grpc::{framing, not_in_time};
 
-/// The error of an invalid request on an open stream. It replaces the call's own status.
+/// The error of an invalid request on a stream. It replaces the call's status.
 #[derive(Clone, Default)]
 pub(super) struct Refusal(Arc<OnceLock<Status>>);
 
@@ -36,56 +35,45 @@ impl Refusal {
     }
 
     fn set(&self, status: Status) {
-        // Only the first error counts, because no later request is read.
         let _ = self.0.set(status);
     }
 }
 
-/// How a call ends when one of its requests is invalid.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refused {
-    /// Completes the earlier requests, for a call that ends with its requests.
+    /// Completes the earlier requests.
     End,
-    /// Cancels the call, which would otherwise continue without requests.
+    /// Cancels the call.
     Break,
 }
 
-/// How to treat the rest of the body after a call's single message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rest {
-    /// Reads and discards it, so that the connection can be reused.
+    /// Discards the rest of the body, so that the connection can be reused.
     Read,
-    /// Ignores it, because the client may keep its side open.
+    /// Leaves it unread, because the client may keep its side open.
     Leave,
 }
 
-/// Enough for a megabyte over a slow link.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The scan yields to other tasks after this much, about 0.1 ms.
+/// The scan yields after this much, about 0.1 ms.
 const SCANNED_BYTES_MAX: usize = 64 << 10;
 
-/// The messages of a call, from consecutive JSON values.
 pub(super) struct JsonMessages {
     body: axum::body::Body,
     kind: MessageDescriptor,
     limit: usize,
     gathered: BytesMut,
     extent: Extent,
-    /// Whether the task has yielded since the last scan.
     has_yielded: bool,
-    /// The first value, until it is converted.
     value: Option<Bytes>,
     translator: Translator,
-    /// A later value that is being converted.
     pending: Pending,
-    /// A converted message with its prefix.
     ready: Option<Bytes>,
-    /// The client's memory budget, and what a large value has taken from it.
     budget: Budget,
     taken: Option<Taken>,
     reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
-    /// Timeout for the rest of the current value.
     deadline: Option<Pin<Box<Sleep>>>,
     is_over: bool,
     refused: Refused,
@@ -122,18 +110,15 @@ impl JsonMessages {
         }
     }
 
-    /// Changes the size limit of later messages, in bytes.
     pub(super) fn set_limit(&mut self, limit: usize) {
         self.limit = limit;
     }
 
-    /// Receives the error if a later request is invalid.
     pub(super) fn refusal(&self) -> Refusal {
         self.refusal.clone()
     }
 
-    /// Reads the first value, up to the size that is converted inline. Returns whether it is that
-    /// small.
+    /// Starts reading the first value. Returns whether it is small enough to convert inline.
     pub(super) async fn begin(&mut self) -> Result<bool, Status> {
         while self.value.is_none() && !self.is_over && self.gathered.len() <= INLINE_BYTES_MAX {
             self.value = match self.next_value(More::May) {
@@ -146,8 +131,8 @@ impl JsonMessages {
         Ok(bytes <= INLINE_BYTES_MAX)
     }
 
-    /// Reads the message of a call with a single request (invariant 2). Returns its part of the
-    /// budget, which the call keeps for as long as it keeps the message.
+    /// Reads a call's single request. The call must keep the returned budget as long as the
+    /// message.
     pub(super) async fn only(&mut self, rest: Rest) -> Result<Option<Taken>, Status> {
         let first = self.first_value().await?;
         self.is_over = true;
@@ -165,7 +150,7 @@ impl JsonMessages {
         Ok(taken)
     }
 
-    /// Keeps nothing, because these bytes have no part of the budget.
+    /// Keeps nothing, because these bytes are outside the budget.
     async fn skip_rest(&mut self) -> Result<(), Status> {
         let mut left = self.limit;
         while let Some(frame) = self.body.frame().await {
@@ -176,7 +161,6 @@ impl JsonMessages {
         Ok(())
     }
 
-    /// Reads the first message of a stream. An empty body is an error.
     pub(super) async fn first(&mut self) -> Result<(), Status> {
         let first = self.first_value().await?;
         let value = first.ok_or_else(|| {
@@ -186,10 +170,8 @@ impl JsonMessages {
         self.push(&message)
     }
 
-    /// Closing a connection while its client still sends resets it, and the client may miss the
-    /// response.
+    /// Closing while the client still sends resets the connection, which may lose the response.
     pub(super) async fn discard(mut self) {
-        // These bytes may have no part of the budget.
         (self.gathered, self.value) = (BytesMut::new(), None);
         let mut left = self.limit;
         let discarding = async {
@@ -199,11 +181,10 @@ impl JsonMessages {
                 left = rest;
             }
         };
-        // After the timeout, the response is sent anyway.
         let _ = tokio::time::timeout(DISCARD_TIMEOUT, discarding).await;
     }
 
-    /// Returns `None` if there is only white space.
+    /// `None` if there is only white space.
     async fn first_value(&mut self) -> Result<Option<Bytes>, Status> {
         if self.value.is_some() || self.is_over {
             return Ok(self.value.take());
@@ -222,7 +203,6 @@ impl JsonMessages {
         std::future::poll_fn(|context| self.poll_more(context)).await
     }
 
-    /// Returns whether there was more.
     fn poll_more(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, Status>> {
         if self.extent.looked_at < self.gathered.len() {
             self.has_yielded = !self.has_yielded;
@@ -261,7 +241,6 @@ impl JsonMessages {
         if let Ok(data) = response.map_err(broke)?.into_data() {
             self.gathered.extend_from_slice(&data);
         }
-        // Invariant 1.
         if self.limit < self.gathered.len() {
             return Err(crate::errors::ApiError::RequestTooLarge.into());
         }
@@ -279,7 +258,6 @@ impl JsonMessages {
         Some(value)
     }
 
-    /// The rest of the buffer at the end of the body.
     fn last_value(&mut self) -> Result<Option<Bytes>, Status> {
         self.is_over = true;
         match self.next_value(More::None) {
@@ -348,7 +326,6 @@ enum More {
     None,
 }
 
-/// Finds the end of the first JSON value incrementally, without validating it.
 #[derive(Clone, Copy, Default)]
 struct Extent {
     looked_at: usize,
@@ -360,7 +337,6 @@ struct Extent {
 enum ScanState {
     #[default]
     Before,
-    /// In a value without brackets or quotes.
     Bare,
     Brackets,
     Text,
@@ -368,13 +344,10 @@ enum ScanState {
 }
 
 impl Extent {
-    /// Whether anything but white space was found.
     fn has_begun(&self) -> bool {
         self.state != ScanState::Before
     }
 
-    /// The end of the value, if it is within the next [`SCANNED_BYTES_MAX`] bytes. A value without
-    /// brackets ends with white space or with the body.
     fn find_end(&mut self, bytes: &[u8], more: More) -> Option<usize> {
         let most = self.looked_at + SCANNED_BYTES_MAX;
         while self.looked_at < most
@@ -441,7 +414,6 @@ mod tests {
         JsonMessages::new(body, kind, 64, Refused::End, Translator::inline(), budget)
     }
 
-    /// The requested IDs, and the error of a later request.
     async fn ids(mut messages: JsonMessages) -> (Vec<i64>, Option<String>) {
         if let Err(status) = messages.first().await {
             return (Vec::new(), Some(status.message().to_owned()));

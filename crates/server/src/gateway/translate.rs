@@ -1,4 +1,4 @@
-//! Runs JSON conversions: inline for small messages, on a thread for clients' work for large ones.
+//! Runs JSON conversions, large ones on another thread.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,7 +16,6 @@ type Work = Box<dyn FnOnce() -> Result<Bytes, Status> + Send>;
 
 type Translation = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
-/// Converts the messages of one connection. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct Translator(Arc<dyn Fn(usize, Work) -> Translation + Send + Sync>);
 
@@ -34,13 +33,11 @@ impl Translator {
         Translator(Arc::new(|_, work| Box::pin(async move { work() })))
     }
 
-    /// Converts a message from a client to protobuf.
     pub(super) fn read(&self, kind: &MessageDescriptor, json: Bytes) -> Translation {
         let kind = kind.clone();
         (self.0)(json.len(), Box::new(move || json::read(&kind, &json)))
     }
 
-    /// Converts a message for a client to JSON, between two given texts.
     pub(super) fn write(
         &self,
         kind: &MessageDescriptor,
@@ -70,7 +67,6 @@ impl Pending {
         self.0 = Some(translation);
     }
 
-    /// The converted message; ready with `None` if there is none to wait for.
     pub(super) fn poll(
         &mut self,
         context: &mut Context<'_>,

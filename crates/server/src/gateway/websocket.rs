@@ -1,8 +1,6 @@
-//! Calls over WebSocket, as in etcd's gateway: browsers cannot read an HTTP response while they
-//! still send the request.
+//! Calls over WebSocket, as in etcd's gateway.
 //!
-//! The client's messages form the body of a POST to the same path. Each line of the response is a
-//! message, and its end closes the WebSocket.
+//! The client's messages form the body of a POST. Each line of the response is a message.
 
 use std::pin::Pin;
 use std::task::{Context as Task, Poll};
@@ -30,10 +28,9 @@ use crate::member_api::MemberApi;
 use crate::metered::Meter;
 use crate::methods::Method;
 
-/// The subprotocol with which browsers send a token: `Bearer`, followed by the token.
+/// Browsers send a token as `Sec-WebSocket-Protocol: Bearer, <token>`.
 const BEARER: &str = "Bearer";
 
-/// Most messages are smaller.
 const READ_BYTES: usize = 16 << 10;
 
 /// Larger messages are fragmented (RFC 6455 §5.4), since the library's send buffer never shrinks.
@@ -86,14 +83,12 @@ pub(super) fn open<B: MemberApi>(
             Some(slot) => {
                 slot.hold(conversation).await;
             }
-            // The transport has no connection slots.
             None => conversation.await,
         }
     });
     response
 }
 
-/// The token in `Sec-WebSocket-Protocol: Bearer, <token>`.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let protocols = headers.get(header::SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
     let (bearer, token) = protocols.split_once(',')?;
@@ -101,7 +96,6 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     (bearer.trim() == BEARER).then_some(token)
 }
 
-/// Makes the call. Ends when either side does.
 async fn converse<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -111,7 +105,6 @@ async fn converse<B: MemberApi>(
 ) {
     let (to_client, mut from_client) = socket.split();
     let to_client = Mutex::new(to_client);
-    // A capacity of one slows down a client that sends faster than the call reads.
     let (to_call, pieces) = mpsc::channel(1);
     let reading = async {
         while let Some(Ok(message)) = from_client.next().await {
@@ -136,8 +129,7 @@ async fn converse<B: MemberApi>(
                 }
                 Message::Close(_) | Message::Frame(_) => break,
             };
-            // A call with a single request reads no more, but its client may still close the
-            // WebSocket.
+            // A unary call reads no more, but its client may still close the WebSocket.
             let _ = to_call.send(piece).await;
         }
     };
@@ -145,18 +137,15 @@ async fn converse<B: MemberApi>(
         let body = axum::body::Body::new(Pieces { pieces, ends: false });
         let call = answer_post(context, method, sender, None, body, Rest::Leave);
         let answer = Box::pin(call).await;
-        // An error means that the client has disconnected.
         let _ = send_lines(answer.into_body(), &to_client).await;
     };
     tokio::select! {
         () = reading => {}
         () = writing => {}
     }
-    // The client may have disconnected already.
     let _ = to_client.into_inner().send(Message::Close(None)).await;
 }
 
-/// Sends each line of a response as a message. Fails if the client disconnects.
 async fn send_lines(mut body: axum::body::Body, to_client: &ToClient) -> Result<(), Error> {
     let mut kind = Data::Text;
     let mut send = async |fragment: Bytes, is_final: bool| {
@@ -173,7 +162,7 @@ async fn send_lines(mut body: axum::body::Body, to_client: &ToClient) -> Result<
             let newline = memchr::memchr(b'\n', &data[..length]);
             let fragment = data.split_to(newline.unwrap_or(length));
             data.advance(usize::from(newline.is_some()));
-            // The response of a unary call does not end with a newline.
+            // A unary response has no final newline.
             is_within_line = newline.is_none() && !(data.is_empty() && body.is_end_stream());
             send(fragment, !is_within_line).await?;
         }
@@ -181,10 +170,8 @@ async fn send_lines(mut body: axum::body::Body, to_client: &ToClient) -> Result<
     if is_within_line { send(Bytes::new(), true).await } else { Ok(()) }
 }
 
-/// The client's messages as a body, with one message per line as in etcd.
 struct Pieces {
     pieces: mpsc::Receiver<Bytes>,
-    /// Whether the current line still needs its newline.
     ends: bool,
 }
 

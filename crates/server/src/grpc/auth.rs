@@ -1,5 +1,4 @@
-//! The Auth service. Commands contain a bcrypt hash and never a password, and are authorised when
-//! they are applied. Reads are linearizable.
+//! The Auth service. Commands contain hashes, never passwords. Reads are linearizable.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -20,14 +19,12 @@ use crate::methods::Method;
 use crate::proto::authpb;
 use crate::proto::etcdserverpb as pb;
 
-/// How often a login is retried because the user's password changed while it was verified.
+/// A login is retried if the password changes during verification.
 const LOGINS_MAX: usize = 8;
 
-/// Any client may queue logins, and a thousand of this size take 8 MB. Passwords have at most 72
-/// bytes, and longer user names get no token.
+/// Bounds the memory of queued logins.
 const LOGIN_BYTES_MAX: usize = 8 << 10;
 
-/// etcd's error of a member that has only the public key for tokens.
 const NO_SIGNING: &str = "auth: token signing attempted with verify-only key";
 
 pub(crate) async fn answer<B: MemberApi>(
@@ -50,15 +47,13 @@ pub(crate) async fn answer<B: MemberApi>(
         _ => {
             let command = command(context, method, credentials, message).await?;
             let revision = change(context, credentials, command).await?;
-            // Every member logs the change when it applies it. Only this one knows the client's
-            // address.
             tracing::info!(
                 remote = credentials.remote.map(|remote| remote.to_string()).unwrap_or_default(),
                 method = method.description().name,
                 "served a change of users or roles"
             );
             let header = header(&context.api, revision);
-            // All their responses consist of a header, and so have the same encoding.
+            // All these responses have the same encoding.
             framing::encode(&pb::AuthEnableResponse { header: Some(header) })
         }
     }
@@ -131,7 +126,6 @@ async fn command<B: MemberApi>(
     })
 }
 
-/// Enables authentication with a new key for tokens.
 fn enable<B: MemberApi>(context: &Context<B>) -> Result<AuthCommand, Status> {
     let mut key = [0; TOKEN_KEY_BYTES];
     context.api.draw_secret(&mut key).map_err(without_randomness)?;
@@ -150,15 +144,14 @@ async fn change<B: MemberApi>(
     Ok(revision)
 }
 
-/// Decodes a base64 hash that the client has computed. An empty one disables login by password.
+/// An empty hash disables login by password.
 fn hashed(text: &str) -> Result<PasswordHash, Status> {
     let decoded = BASE64.decode(text);
     let hash = decoded.map_err(|error| Status::unknown(format!("hashedPassword: {error}")))?;
     Ok(PasswordHash(hash.into()))
 }
 
-/// Checks permission first, so that a client cannot cause useless work. Waits for a read index
-/// before that, in case this member lags.
+/// Checks permission first, so that a client cannot cause useless work.
 async fn hash<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -185,8 +178,8 @@ fn permission(permission: authpb::Permission) -> Result<Permission, ApiError> {
     Ok(Permission { kind, key: permission.key, range_end: permission.range_end })
 }
 
-/// Verifies the password after a read index, so that every member rejects an old one at once.
-/// Neither the response nor its duration reveals whether the user exists or has a password.
+/// The read index makes every member reject an old password at once. Neither the response nor its
+/// duration may reveal whether the user exists.
 async fn authenticate<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -211,7 +204,7 @@ async fn authenticate<B: MemberApi>(
         let is_right = passwords.is_right(&context.api, requester, password.clone(), hash);
         let is_right = is_right.await?;
         let Some(generation) = generation.filter(|_| is_right) else {
-            // An unknown user name may be a mistyped password, so it is not logged.
+            // Not logged: an unknown user name may be a mistyped password.
             let user_name = if generation.is_some() { &name } else { "" };
             let remote = credentials.remote.map(|remote| remote.to_string()).unwrap_or_default();
             tracing::info!(remote, user_name, "invalid user name or password");
@@ -234,7 +227,6 @@ async fn authenticate<B: MemberApi>(
     Err(ApiError::AuthOldRevision.into())
 }
 
-/// Authorises a linearizable read of users or roles. Returns the header.
 async fn look<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -298,7 +290,7 @@ async fn role_get<B: MemberApi>(
         let guard = context.api.store().read();
         let role = guard.auth().roles().get(&request.role).ok_or(ApiError::RoleNotFound)?;
         if request.role == ROOT_ROLE {
-            // The role `root` may do everything, whatever was granted to it.
+            // `root` may do everything, whatever was granted.
             vec![authpb::Permission {
                 perm_type: authpb::permission::Type::Readwrite as i32,
                 key: Bytes::new(),

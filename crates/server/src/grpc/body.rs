@@ -10,17 +10,13 @@ use tonic::Status;
 
 use crate::grpc::{OnceThenPending, Outgoing, framing};
 
-/// Error of a body's source.
 pub(crate) type BodyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A streaming response body.
 pub type StreamBody = http_body_util::combinators::UnsyncBoxBody<Bytes, BodyError>;
 
-/// The body of a request.
 pub(crate) enum RequestBody {
-    /// From a client's connection.
     Wire(jangada_http2::Incoming),
-    /// From the JSON gateway.
     Local(Pin<Box<dyn http_body::Body<Data = Bytes, Error = BodyError> + Send>>),
 }
 
@@ -59,24 +55,16 @@ impl http_body::Body for RequestBody {
     }
 }
 
-/// The body of a response.
 #[derive(Debug)]
 pub(crate) enum Body {
-    /// No content.
     Empty,
-    /// One length-prefixed gRPC message, then the trailers of a successful call.
+    /// One gRPC message, then the trailers of a successful call.
     Message(Bytes),
-    /// The same in several pieces, in order.
     Pieces(VecDeque<Bytes>),
-    /// The trailers of a successful call, without a message.
     Trailers,
-    /// One gRPC message on a stream that then stays open until the client closes it.
     OnceThenPending(OnceThenPending),
-    /// gRPC messages that are produced while they are sent, then their status.
     Outgoing(Outgoing),
-    /// A stream of gRPC messages, then trailers.
     Stream(StreamBody),
-    /// A plain HTTP response.
     Http(axum::body::Body),
 }
 

@@ -1,4 +1,4 @@
-//! The Cluster service. It reports the member list that this member has applied.
+//! The Cluster service.
 
 use bytes::Bytes;
 use http::HeaderMap;
@@ -14,8 +14,8 @@ use crate::member_api::MemberApi;
 use crate::membership::{Change, Member, NewRole, Rules};
 use crate::proto::etcdserverpb as pb;
 
-/// Metadata of `MemberAdd`: with the value `skip`, a new voter votes at once. The cluster may lack
-/// a quorum until it has caught up.
+/// Metadata of `MemberAdd`: with `skip`, a new voter votes before it has caught up, which may cost
+/// the quorum.
 pub const CATCH_UP_METADATA: &str = "jangada-catch-up";
 
 pub(crate) async fn member_list<B: MemberApi>(
@@ -27,7 +27,7 @@ pub(crate) async fn member_list<B: MemberApi>(
     // The user may have been deleted by then.
     context.guard.authorize(&context.api, credentials, Access::Known).await?;
     let (header, members) = (header(&context.api, 0), listed(context));
-    // A new member may have applied everything up to the read index, and still know no members.
+    // A new member may have reached the read index and still know no members.
     if request.message.linearizable && members.is_empty() {
         return Err(ApiError::NotSupportedForLearner.into());
     }
@@ -59,7 +59,6 @@ pub(crate) async fn member_add<B: MemberApi>(
     })
 }
 
-/// The ID is never used again.
 pub(crate) async fn member_remove<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::MemberRemoveRequest>,
@@ -97,8 +96,7 @@ async fn change<B: MemberApi>(context: &Context<B>, change: Change) -> Result<()
     api.change_members(change, rules).await
 }
 
-/// An ID that no member of this cluster has had. Like etcd's, it is a hash of the URLs, with this
-/// member's applied index where etcd uses the time of day.
+/// Like etcd's, a hash of the URLs, but with the applied index instead of the time.
 fn new_id<B: MemberApi>(context: &Context<B>, peer_urls: &[String]) -> Result<u64, ApiError> {
     let urls: Result<Vec<Url>, _> = peer_urls.iter().map(|url| url.parse()).collect();
     let urls = urls.map_err(|_| ApiError::MemberBadUrls)?;

@@ -1,4 +1,4 @@
-//! The Election service: elects a leader among clients, with the queue of `lock_queue.rs`.
+//! The Election service, built on `lock_queue.rs`.
 
 use bytes::Bytes;
 use jangada_kv::{DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest};
@@ -14,14 +14,12 @@ use crate::convert;
 use crate::member_api::MemberApi;
 use crate::proto::v3electionpb as pb;
 
-/// The error of etcd's client for a candidate that is not the leader.
+/// etcd's text.
 const NOT_LEADER: &str = "election: not leader";
 
-/// The error of etcd's client when there is no leader.
+/// etcd's text.
 const NO_LEADER: &str = "election: no leader";
 
-/// Campaigns until the client is elected or cancels the call. A client that is a candidate already
-/// changes its value.
 pub(crate) async fn campaign<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -46,7 +44,6 @@ pub(crate) async fn campaign<B: MemberApi>(
     })
 }
 
-/// Changes the leader's value.
 pub(crate) async fn proclaim<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -89,8 +86,6 @@ pub(crate) async fn leader<B: MemberApi>(
     framing::encode(&leader_response(context, revision, leader))
 }
 
-/// Streams the current leader, then each new leader and each new value. Skips changes that a later
-/// one has replaced.
 pub(crate) async fn observe<B: MemberApi>(
     context: Context<B>,
     credentials: OwnedCredentials,
@@ -127,7 +122,6 @@ fn leader_response<B: MemberApi>(
     pb::LeaderResponse { header, kv: Some(convert::key_value(leader)) }
 }
 
-/// The key that a client claims to hold.
 fn turn_of(leader: Option<pb::LeaderKey>) -> Result<LockWaiter, Status> {
     let missing = || Status::invalid_argument("\"leader\" field must be provided");
     let pb::LeaderKey { name, key, rev, lease } = leader.ok_or_else(missing)?;
@@ -135,7 +129,6 @@ fn turn_of(leader: Option<pb::LeaderKey>) -> Result<LockWaiter, Status> {
     Ok(LockWaiter { prefix, key, created: rev, lease, revision: rev })
 }
 
-/// Writes a value if the client's key still exists.
 async fn say<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,

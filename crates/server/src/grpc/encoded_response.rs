@@ -1,4 +1,4 @@
-//! Encodes a range response as its keys are read, in pieces, so that a large one is never copied.
+//! Encodes a range response in pieces, so that a large one is never copied.
 //!
 //! Invariants:
 //! 1. The concatenated pieces equal the encoded message with its length prefix.
@@ -15,13 +15,11 @@ use crate::backlog::{Backlog, COUNTED_BYTES};
 use crate::convert;
 use crate::proto::etcdserverpb as pb;
 
-/// Tag of the field `kvs` in a range response: number 2, length-delimited.
+/// Field 2 (`kvs`), length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
 
-/// Initial buffer size: a header, the last fields and a few small keys.
 const FIRST_BYTES: usize = 512;
 
-/// A message with its length prefix.
 #[derive(Debug)]
 pub(crate) enum EncodedResponse {
     Whole(Bytes),
@@ -38,7 +36,6 @@ impl EncodedResponse {
         bytes - PREFIX_BYTES
     }
 
-    /// Counts the response until it is sent.
     pub(crate) fn counted_in(self, backlog: &Backlog) -> EncodedResponse {
         match self {
             small if small.message_bytes() < COUNTED_BYTES => small,
@@ -63,8 +60,7 @@ impl EncodedResponse {
     }
 }
 
-/// Encodes the latest version of a single key directly from the store. `None` if the request asks
-/// for anything else.
+/// Encodes a single key's latest version. `None` for any other request.
 pub(crate) fn newest(
     store: &ReadHandle,
     range: &RangeRequest,
@@ -91,12 +87,10 @@ pub(crate) fn newest(
     })
 }
 
-/// The most that a key's numbers, lengths and tag take, in bytes.
+/// The most overhead per encoded key.
 const KEY_VALUE_BYTES: usize = 64;
 
-/// Encodes a range response slice by slice.
 pub(crate) struct RangeEncoder {
-    /// The prefix, the header and the first slice.
     first: BytesMut,
     rest: VecDeque<Bytes>,
     slices: usize,
@@ -168,7 +162,6 @@ mod tests {
         }
     }
 
-    /// Invariant 1.
     #[test]
     fn the_pieces_are_the_message() {
         let header = pb::ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 };

@@ -1,10 +1,8 @@
-//! gRPC framing of unary calls. Messages are decoded without a copy, and encoded once, including
-//! the prefix. `messages.rs` reads streams.
+//! gRPC framing of unary calls.
 //!
 //! Invariants:
 //! 1. The buffer for a message never exceeds the limit, whatever the prefix says.
-//! 2. A request is read to its end before the response, so that the stream closes in both
-//!    directions.
+//! 2. A request is read to its end before the response, so that the stream closes.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Response, header};
@@ -88,7 +86,6 @@ pub(super) fn several() -> Status {
 enum Gathered {
     #[default]
     Nothing,
-    /// A single frame of the stream, which is the usual case.
     One(Bytes),
     Many(BytesMut),
 }
@@ -122,7 +119,6 @@ impl Gathered {
         }
     }
 
-    /// Invariant 1.
     fn check(&self, limit: usize) -> Result<(), Status> {
         let bytes = self.bytes();
         let Some(length) = message_bytes(bytes) else { return Ok(()) };
@@ -146,24 +142,20 @@ impl Gathered {
     }
 }
 
-/// The length in the prefix; `None` if the prefix is incomplete.
 pub(crate) fn message_bytes(bytes: &[u8]) -> Option<usize> {
     let length = bytes.get(1..PREFIX_BYTES)?;
     let length = u32::from_be_bytes(length.try_into().expect("four bytes"));
     Some(length as usize)
 }
 
-/// The most steps for decoding inline: some 20 µs, as long as a few hand-offs to another thread.
-/// Each field takes at least two steps, whatever its length.
+/// Limits inline decoding to some 20 µs. A field takes at least two steps.
 const STEPS_MAX: usize = 4096;
 
 const VARINT_BYTES_MAX: usize = 10;
 
-/// A message that is decoded in a bounded number of steps.
 struct Steps {
     rest: Bytes,
     left: usize,
-    /// Whether the step limit has cut off the rest.
     is_cut: bool,
 }
 
@@ -203,7 +195,7 @@ fn decode_from<M: Message + Default>(steps: &mut Steps) -> Result<M, Status> {
         .map_err(|error| Status::internal(format!("grpc: error unmarshalling request: {error}")))
 }
 
-/// Returns the message as the error if it has too many fields to decode inline.
+/// Returns the message as the error if it has too many fields.
 pub(crate) fn decode_soon<M: Message + Default>(bytes: Bytes) -> Result<Result<M, Status>, Bytes> {
     if bytes.len() <= STEPS_MAX {
         return Ok(decode(bytes));
@@ -214,13 +206,12 @@ pub(crate) fn decode_soon<M: Message + Default>(bytes: Bytes) -> Result<Result<M
     if steps.is_cut { Err(whole) } else { Ok(decoded) }
 }
 
-/// Rejects a message with many fields, which no valid request of a stream has.
+/// No valid request of a stream has many fields.
 pub(crate) fn decode_of_stream<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     let problem = "the request has thousands of fields, most without a meaning; leave them out";
     decode_soon(bytes).unwrap_or_else(|_| Err(Status::resource_exhausted(problem)))
 }
 
-/// Encodes a message with its prefix.
 pub(crate) fn encode(message: &impl Message) -> Result<Bytes, Status> {
     let length = message.encoded_len();
     let prefix = prefix(length)?;
@@ -245,7 +236,6 @@ pub(crate) fn check_length(length: usize, limit: usize) -> Result<(), Status> {
     )))
 }
 
-/// A response whose body begins with a message from [`encode`].
 pub(crate) fn success(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     response
@@ -261,11 +251,11 @@ pub(crate) fn response(answer: ServerResponse<Body>) -> Response<Body> {
     }
 }
 
-/// The trailers that end a call, as grpc-go writes them. Clients without a gRPC library expect
-/// `grpc-message` even after a success, and compare it without decoding it.
+/// As grpc-go writes them. Clients without a gRPC library expect `grpc-message` even on success,
+/// and compare it undecoded.
 pub(crate) fn trailers(status: &Status) -> HeaderMap {
     let mut text = String::new();
-    // A field's value must not begin or end with a blank (RFC 9113 §8.2.1).
+    // No leading or trailing blank (RFC 9113 §8.2.1).
     for byte in status.message().trim().bytes() {
         match byte {
             b' '..=b'~' if byte != b'%' => text.push(char::from(byte)),
@@ -353,7 +343,6 @@ mod tests {
         let cut = encoded.slice(..1000);
         decode_soon::<PutRequest>(cut).expect("two fields").expect_err("it is cut short");
 
-        // Field 15 is unknown, and a number.
         let junk = [&encoded[..], &[15 << 3, 1].repeat(STEPS_MAX)].concat();
         let given_back = decode_soon::<PutRequest>(junk.into()).expect_err("too many fields");
         assert_eq!(decode::<PutRequest>(given_back.clone()).expect("it is one"), put);
@@ -378,7 +367,6 @@ mod tests {
         for value_bytes in [0, STEPS_MAX] {
             let value = vec![7; value_bytes].into();
             let put = PutRequest { key: "a".into(), value, ..PutRequest::default() };
-            // An unknown field takes three steps.
             for fields in STEPS_MAX / 3 - 12..STEPS_MAX / 3 + 12 {
                 for tail in [&[][..], &[0x78, 0x80, 0x80], &[0x80; 9]] {
                     let parts = [&put.encode_to_vec(), &[0x78, 0].repeat(fields), tail];

@@ -1,7 +1,6 @@
-//! Calls with `grpc-encoding: gzip`. As in grpc-go, their responses are compressed, too.
+//! gzip for calls. As in grpc-go, a compressed request gets a compressed response.
 //!
-//! A request can grow a thousandfold. So it counts with its decompressed size: for the size limit,
-//! for the check of credentials, for the client's memory budget and for the choice of the thread.
+//! A request can grow a thousandfold, so all limits apply to its decompressed size.
 
 use std::io::{Read, Write};
 
@@ -28,13 +27,10 @@ use crate::methods::{Flow, Method};
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
-/// The first byte of a compressed message's prefix.
 const COMPRESSED: u8 = 1;
 
-/// How much is compressed before other clients get the thread: some milliseconds of work.
 const STEP_BYTES: usize = 256 << 10;
 
-/// How a call's messages are encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Encoding {
     Identity,
@@ -54,7 +50,6 @@ impl Encoding {
     }
 }
 
-/// The decompressed messages of a request. A client may leave any of them uncompressed.
 pub(super) fn requests<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -72,7 +67,7 @@ pub(super) fn requests<B: MemberApi>(
         } else {
             wire.rest(length).await?
         };
-        // Watchers keep parts of their requests, which must not hold the client's budget.
+        // Copied, because watchers keep parts of their requests, which must not hold the budget.
         if method.description().flow == Flow::Bidirectional {
             message = Bytes::copy_from_slice(&message);
         }
@@ -81,7 +76,6 @@ pub(super) fn requests<B: MemberApi>(
     next.fuse().boxed()
 }
 
-/// The single message of a request.
 pub(super) async fn request<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -115,7 +109,6 @@ async fn check_sender<B: MemberApi>(
     Ok(())
 }
 
-/// A decompressed message, with its part of the client's memory budget.
 struct Decompressed {
     message: Vec<u8>,
     _budget: Taken,
@@ -143,13 +136,13 @@ async fn decompress<B: MemberApi>(
     }
     check_sender(context, method, credentials, length).await?;
     let _budget = context.share.budget().take(length + compressed.len()).await;
-    // Even a short message can take milliseconds, since each of its blocks needs new tables.
+    // Even a short message can take milliseconds to inflate.
     let inflate = context.share.charged(move || inflate(&compressed, length));
     let message = context.work_offloaded(inflate).await?;
     Ok(Bytes::from_owner(Decompressed { message, _budget }))
 }
 
-/// Stops after `length` bytes, since the client may have lied about the length.
+/// The client may have lied about `length`.
 fn inflate(mut compressed: &[u8], length: usize) -> Result<Vec<u8>, Status> {
     let mut message = Vec::with_capacity(length + 1);
     let read = GzDecoder::new(&mut compressed).take(length as u64 + 1).read_to_end(&mut message);
@@ -159,7 +152,6 @@ fn inflate(mut compressed: &[u8], length: usize) -> Result<Vec<u8>, Status> {
     }
 }
 
-/// Compresses each message of a response.
 pub(super) fn response<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -182,7 +174,6 @@ pub(super) fn response<B: MemberApi>(
     })
 }
 
-/// Compresses the message that begins with `piece` and continues in `body`.
 async fn compress<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -191,9 +182,9 @@ async fn compress<B: MemberApi>(
 ) -> Result<Bytes, BodyError> {
     let prefix = piece.split_to(PREFIX_BYTES);
     let mut left = framing::message_bytes(&prefix).expect("the prefix is complete");
-    // Watches share their events. Other responses count already, and must not wait for themselves.
+    // Only watches reserve. Other responses count already, and must not wait for themselves.
     let _copy = if method == Method::Watch { context.backlog.reserve(left).await } else { None };
-    // Created with the first step, so that a response that waits does not hold its tables.
+    // Created lazily, so that a waiting response holds no tables.
     let mut encoder = None;
     while 0 < left {
         if piece.is_empty() {

@@ -1,4 +1,4 @@
-//! The response header: cluster, member, term and revision.
+//! The response header.
 
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb::ResponseHeader;

@@ -1,5 +1,4 @@
-//! The KV service. Checks run in etcd's order: the request itself, its size, then the cluster and
-//! the store.
+//! The KV service. Checks run in etcd's order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,12 +22,11 @@ use crate::member_api::{MemberApi, Startup};
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb as pb;
 
-/// What etcd adds to a request in its log, in bytes: a header (a tag of two bytes, a length, and a
-/// request ID of ten) and the request's tag. The request's length field is counted separately.
+/// What etcd adds to a logged request: a header (tag, length, request ID) and the request's tag.
 const WRAPPING_BYTES: usize = 2 + 1 + 10 + 1;
 
-/// The request is converted before the future is made, which would otherwise hold it three times.
-/// Each call's future is copied once and then read from cold memory, so its size limits the rate.
+/// Not an `async fn`, whose future would hold the request three times. The future's size limits
+/// throughput.
 pub(crate) fn range<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -49,7 +47,6 @@ pub(crate) fn range<B: MemberApi>(
         let store = context.api.store();
         let header = header(&context.api, 0);
         let frame = match encoded_response::newest(store, &range, header) {
-            // Small responses ignore the backlog, and need not wait for the client to read.
             Some(frame) => frame,
             None => {
                 if !range.count_only {
@@ -83,10 +80,10 @@ pub(crate) fn range<B: MemberApi>(
 /// The most keys to read inline: about a millisecond.
 pub(crate) const LONG_KEYS: u64 = 4096;
 
-/// The maximum time per key for reading and returning it, during which no entries are applied.
+/// The most time that reading one key takes.
 const KEY_TIME: Duration = Duration::from_nanos(500);
 
-/// Waits until the client may cause a scan of `keys` keys, during which no entries are applied.
+/// A long scan blocks the state machine, so the client must wait its turn.
 pub(crate) async fn wait_to_scan<B: MemberApi>(context: &Context<B>, keys: u64) {
     if LONG_KEYS < keys {
         let takes = KEY_TIME.saturating_mul(u32::try_from(keys).unwrap_or(u32::MAX));
@@ -95,19 +92,17 @@ pub(crate) async fn wait_to_scan<B: MemberApi>(context: &Context<B>, keys: u64) 
     }
 }
 
-/// Whether a range that cannot be read in slices has too many keys to read inline.
 fn is_long(store: &ReadHandle, range: &RangeRequest) -> bool {
     LONG_KEYS < store.read().keys_examined_by(range)
 }
 
-/// The most bytes of keys and values to encode inline: some hundred microseconds.
+/// Encoding this much inline takes some hundred microseconds.
 const INLINE_BYTES_MAX: usize = 1 << 20;
 
-/// Applies unless the store holds more. A transaction's ranges may overlap, so a small request
-/// could ask for any amount.
+/// Bounds a transaction's response, unless the store holds more. Overlapping ranges could otherwise
+/// ask for any amount.
 const TXN_BYTES_MAX: u64 = 64 << 20;
 
-/// Another thread encodes responses with many `bytes` of keys and values.
 async fn encode<B: MemberApi, M: prost::Message>(
     context: &Context<B>,
     bytes: usize,
@@ -121,15 +116,13 @@ async fn encode<B: MemberApi, M: prost::Message>(
     let most = context.api.sizes().in_use.max(TXN_BYTES_MAX);
     framing::check_length(bytes, usize::try_from(most).unwrap_or(usize::MAX))?;
     Box::pin(async {
-        // Waits until the response before this one counts.
+        // Waits until the previous response counts.
         let _permit = context.backlog.permit(0).await;
         context.work_offloaded(encode).await
     })
     .await
 }
 
-/// Waits before a large result is copied into its response. Until then the result shares its keys
-/// and values with the store.
 pub(super) async fn room_for<B: MemberApi>(context: &Context<B>, bytes: usize) {
     if COUNTED_BYTES <= bytes {
         context.backlog.room().await;
@@ -159,10 +152,10 @@ fn encoded(
     framing::encode(&convert::range_response(response, header))
 }
 
-/// How often a read of the latest state is restarted because its revision was compacted meanwhile.
+/// A read of the latest state restarts if its revision is compacted meanwhile.
 const BEGINNINGS_MAX: usize = 8;
 
-/// Between slices, the thread does other work, such as heartbeats.
+/// Yields between slices, for the sake of heartbeats.
 async fn range_in_slices<B: MemberApi>(
     context: &Context<B>,
     range: RangeRequest,
@@ -201,15 +194,12 @@ async fn range_in_slices_once<B: MemberApi>(
     encoder.finish(slices.more(), slices.count())
 }
 
-/// The place of a slice in its response.
 #[derive(Clone, Copy)]
 pub(super) enum Slice {
     First,
-    /// The response has permission to be built.
     Further,
 }
 
-/// Reads a slice: inline if its values are in memory, and otherwise on another thread.
 pub(super) async fn next_slice<B: MemberApi>(
     context: &Context<B>,
     mut slices: RangeSlices,
@@ -225,9 +215,8 @@ pub(super) async fn next_slice<B: MemberApi>(
     })
 }
 
-/// Reads evicted values that a request needs. So only its own client waits for the disk, and not
-/// this member's event loop when it applies the command. A caller without `access` causes no read,
-/// and is refused later.
+/// Reads evicted values now, so that the event loop need not wait for the disk when it applies the
+/// command. A caller without `access` is refused later.
 async fn prefetch<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -314,7 +303,6 @@ pub(crate) async fn delete_range<B: MemberApi>(
     encode(context, bytes, move || convert::delete_response(response, header)).await
 }
 
-/// A read-only transaction needs no log entry.
 pub(crate) async fn txn<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -357,8 +345,7 @@ pub(crate) async fn txn<B: MemberApi>(
     encode(context, bytes, move || convert::txn_response(response, header)).await
 }
 
-/// Reads the evicted values that an authorised transaction needs. Returns how many keys it
-/// examines.
+/// Prefetches evicted values. Returns how many keys the transaction examines.
 async fn prepare<B: MemberApi>(context: &Context<B>, txn: &TxnRequest) -> Result<u64, ApiError> {
     let (reach, evicted) = {
         let guard = context.api.store().read();
@@ -405,7 +392,6 @@ async fn read_txn<B: MemberApi>(
     Ok(frame)
 }
 
-/// Counts a transaction's operations as if they were single requests.
 fn count_operations(metrics: &Metrics, response: &TxnResponse) {
     for operation in &response.responses {
         match operation {
@@ -430,8 +416,7 @@ pub(crate) async fn compact<B: MemberApi>(
     framing::encode(&pb::CompactionResponse { header: Some(header) })
 }
 
-/// Waits until a linearizable read may proceed. Fails with [`ApiError::Crashed`] if a client could
-/// see an older revision than before.
+/// Fails with [`ApiError::Crashed`] if a serializable read could see an older revision than before.
 pub(crate) async fn before_read<B: MemberApi>(
     context: &Context<B>,
     serializable: bool,
@@ -445,7 +430,6 @@ pub(crate) async fn before_read<B: MemberApi>(
     }
 }
 
-/// Waits for a read index, after which a read of this member's store is linearizable.
 pub(crate) async fn barrier<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
     context.api.read_barrier().await.map_err(|error| {
         context.metrics.read_indexes_failed.increment();
@@ -456,7 +440,6 @@ pub(crate) async fn barrier<B: MemberApi>(context: &Context<B>) -> Result<(), Ap
     })
 }
 
-/// Proposes a client's command, with its user and within the quota.
 pub(super) async fn propose_for<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -472,7 +455,7 @@ pub(super) async fn propose_for<B: MemberApi>(
     propose(context, command).await
 }
 
-/// Proposes a command of the member's own, which needs no permission.
+/// Proposes the member's own command, without authorisation.
 pub(super) async fn propose<B: MemberApi>(
     context: &Context<B>,
     command: Command,
@@ -480,12 +463,11 @@ pub(super) async fn propose<B: MemberApi>(
     answer(context.api.propose(command).await?)
 }
 
-/// The revision and the result of a command.
 fn answer(reply: Reply) -> Result<(i64, CommandResponse), ApiError> {
     Ok((reply.revision, reply.result?))
 }
 
-/// Rejects requests above the size limit, measured as in etcd.
+/// Measures the size as etcd does.
 fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), ApiError> {
     let wrapped = WRAPPING_BYTES + prost::length_delimiter_len(bytes) + bytes;
     if context.settings.max_request_bytes < wrapped {
@@ -494,17 +476,15 @@ fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), Ap
     Ok(())
 }
 
-/// A request that adds no data always fits.
 fn exceeds_quota<B: MemberApi>(Context { api, .. }: &Context<B>, cost: u64) -> bool {
     let Some(quota) = api.quota().filter(|_| 0 < cost) else { return false };
-    // The alarm stops the whole cluster, so only a member with an accurate count may raise it. With
-    // a full disk, a member still counts the rows that a compaction has freed on the others.
+    // The alarm stops the whole cluster, so the count must be accurate. A member with a full disk
+    // still counts compacted rows.
     let in_use = api.store().read().size_in_use();
     quota <= in_use.saturating_add(cost) && !api.store().is_short_of_space() && !api.is_disk_full()
 }
 
-/// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted. The
-/// state machine obeys only the replicated alarm, not this member's quota.
+/// Rejects a write that exceeds the quota, and raises the alarm if the write is permitted.
 async fn enforce_quota<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -514,7 +494,7 @@ async fn enforce_quota<B: MemberApi>(
     let Context { api, guard, .. } = context;
     guard.authorize_without_barrier(api, credentials, access).await?;
     if !api.store().read().is_raised(AlarmKind::NoSpace) {
-        // It may also lag.
+        // This member may lag.
         barrier(context).await?;
         if !exceeds_quota(context, cost) {
             return Ok(());

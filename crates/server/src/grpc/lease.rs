@@ -1,5 +1,4 @@
-//! The Lease service, with etcd's order of checks. The leader counts TTLs, and other members
-//! forward requests to it (`crate::lease`).
+//! The Lease service, with etcd's order of checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,13 +20,10 @@ use crate::lease::LEASES_ASKED_MAX;
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
-/// The most renewals of one stream in a single leader call.
 const KEEP_ALIVES_MAX: usize = 256;
 
-/// How often to try another ID if the client has chosen none. IDs are spread over 63 bits.
 const IDS_TRIED_MAX: usize = 8;
 
-/// The TTL in the response for a lease that does not exist.
 const GONE: i64 = -1;
 
 pub(crate) async fn grant<B: MemberApi>(
@@ -45,7 +41,7 @@ pub(crate) async fn grant<B: MemberApi>(
     })
 }
 
-/// Grants a lease with this ID, or with a new one if it is 0. Also returns the revision.
+/// An `id` of 0 picks a new one. Also returns the revision.
 pub(super) async fn granted<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -119,13 +115,12 @@ pub(crate) async fn time_to_live<B: MemberApi>(
     authorized.still_holds(api.store())?;
     if let Some(lease) = known {
         let remaining = api.leases_remaining(vec![id]).await.map_err(ApiError::from)?;
-        // The leader may have responded about another lease, granted with the same ID meanwhile.
+        // The ID may have been reused meanwhile.
         kv::barrier(context).await?;
         let now = api.store().read().lease(id);
         let same = now.is_some_and(|now| now.uid == lease.uid);
         match remaining.first().copied().flatten().filter(|_| same) {
             Some(seconds) => (response.ttl, response.granted_ttl) = (seconds, lease.ttl),
-            // The lease has expired meanwhile.
             None => response.keys.clear(),
         }
     }
@@ -133,8 +128,7 @@ pub(crate) async fn time_to_live<B: MemberApi>(
     framing::encode(&response)
 }
 
-/// Lists the leases by their remaining time, as etcd's leader does. The leader counts in whole
-/// seconds, so within a second the order is that of the grants.
+/// Sorted by remaining time, as by etcd's leader.
 pub(crate) async fn leases<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -161,7 +155,7 @@ pub(crate) async fn leases<B: MemberApi>(
     })
 }
 
-/// The remaining seconds of the leases, as far as the leader reports them. A standby counts none.
+/// In seconds.
 async fn remaining_times<B: MemberApi>(context: &Context<B>) -> BTreeMap<LeaseUid, i64> {
     let mut remaining = BTreeMap::new();
     let leases = context.api.store().read().leases();
@@ -177,8 +171,7 @@ async fn remaining_times<B: MemberApi>(context: &Context<B>) -> BTreeMap<LeaseUi
     remaining
 }
 
-/// Responds in the order of the requests. Those that arrive together share one leader call, because
-/// a stream may keep thousands of leases alive.
+/// Responds in order. Requests that arrive together share one leader call.
 pub(crate) async fn keep_alive<B: MemberApi>(
     context: Context<B>,
     credentials: OwnedCredentials,
@@ -198,7 +191,7 @@ pub(crate) async fn keep_alive<B: MemberApi>(
             kv::barrier(&context).await?;
             standby::refuse(&context)?;
         }
-        // Authenticates once for all requests, because verifying a signature may take long.
+        // Once for all requests, because verifying a signature is slow.
         let denied = match context.guard.caller(api, credentials.borrow()).await? {
             Some(auth_info) => denied(&context, &auth_info, &ids).await?,
             None => BTreeSet::new(),
@@ -218,7 +211,7 @@ pub(crate) async fn keep_alive<B: MemberApi>(
 }
 
 /// The leases whose keys the user may not write. They are reported as missing, since an error would
-/// end the stream and affect the client's other leases.
+/// end the stream.
 async fn denied<B: MemberApi>(
     context: &Context<B>,
     auth_info: &AuthInfo,
@@ -240,7 +233,6 @@ async fn denied<B: MemberApi>(
             Err(KvError::PermissionDenied) => drop(denied.insert(id)),
             Err(error) => return Err(error.into()),
         }
-        // A lease may have very many keys, so this yields to other tasks.
         tokio::task::yield_now().await;
     }
     Ok(denied)

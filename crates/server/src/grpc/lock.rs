@@ -1,8 +1,7 @@
-//! The Lock service: mutual exclusion with the queue of `lock_queue.rs`.
+//! The Lock service, built on `lock_queue.rs`.
 //!
-//! A lock can end without its holder's knowledge, when the lease expires. Operations that need
-//! strict mutual exclusion must use the key's create revision as a fencing token
-//! (`docs/locks-and-elections.md`).
+//! A lease can expire without the holder's knowledge, so strict mutual exclusion needs a fencing
+//! token (`docs/locks-and-elections.md`).
 
 use bytes::Bytes;
 use jangada_kv::{Command, CommandResponse, DeleteRangeRequest};
@@ -16,7 +15,7 @@ use crate::context::Context;
 use crate::member_api::MemberApi;
 use crate::proto::v3lockpb as pb;
 
-/// The error of etcd's client when the lease has expired while it waited.
+/// etcd's text.
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
 pub(crate) async fn lock<B: MemberApi>(

@@ -1,16 +1,13 @@
 //! The queue behind locks and elections.
 //!
-//! Each waiting client writes its own key under a common prefix, attached to its lease. The client
-//! whose key has the lowest create revision holds the lock. The next one follows when that key is
-//! deleted or its lease expires. The layout is that of etcd's Go package `concurrency`, so that its
-//! clients and these services share one queue:
+//! Each client writes a leased key under a common prefix, and the oldest key holds the lock. The
+//! layout is that of etcd's `concurrency` package, so that its clients share the queue:
 //!
 //! ```text
 //!   NAME/LEASE   the lease's id in hexadecimal; ordered by create revision
 //! ```
 //!
-//! The create revision of the holder's key is a fencing token: it is greater than that of every
-//! earlier holder, and a transaction that compares it has no effect once the lock is lost.
+//! The create revision of the holder's key is a fencing token.
 
 use std::task::Poll;
 
@@ -29,18 +26,15 @@ use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 
-/// TTL in seconds of a lease that the server grants to a client without one. No client renews it.
+/// In seconds, for clients that bring no lease. It is never renewed.
 const SESSION_TTL: i64 = 60;
 
-/// The key of a client that waits for the lock or holds it.
 #[derive(Clone, Debug)]
 pub(super) struct LockWaiter {
     pub(super) prefix: Bytes,
     pub(super) key: Bytes,
-    /// Its create revision.
     pub(super) created: i64,
     pub(super) lease: i64,
-    /// The revision at which it was written or found.
     pub(super) revision: i64,
 }
 
@@ -48,7 +42,6 @@ pub(super) fn prefix_of(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// The given lease, or a new one.
 pub(super) async fn session<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -63,7 +56,7 @@ pub(super) async fn session<B: MemberApi>(
     Ok(granted.uid.id)
 }
 
-/// Writes a client's key unless it exists. Returns the key, and its previous value if it existed.
+/// Writes the client's key, or returns the existing one.
 pub(super) async fn take<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -80,7 +73,7 @@ pub(super) async fn take<B: MemberApi>(
         success: vec![RequestOp::Put(put)],
         failure: vec![RequestOp::Range(known)],
     };
-    // Waiting for other clients' keys reveals them, so it requires permission to read.
+    // Waiting reveals other clients' keys, so it needs read permission.
     let access = Access::Read(&prefix, &end_of(&prefix));
     context.guard.authorize(&context.api, credentials, access).await?;
     let (revision, answer) = transact(context, credentials, transaction).await?;
@@ -96,7 +89,6 @@ pub(super) async fn take<B: MemberApi>(
     Ok((waiter, Some(known)))
 }
 
-/// Proposes a transaction with the client's permissions.
 pub(super) async fn transact<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -109,7 +101,6 @@ pub(super) async fn transact<B: MemberApi>(
     }
 }
 
-/// Compares a key's create revision; 0 for a key that does not exist.
 pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal,
@@ -119,7 +110,6 @@ pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
     }
 }
 
-/// Checks the permission to read the queue, for as long as the client waits or observes.
 pub(super) async fn begin<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -129,7 +119,6 @@ pub(super) async fn begin<B: MemberApi>(
     OpenCall::begin(&context.guard, &context.api, credentials, access).await
 }
 
-/// Repeats the check if users or permissions have changed.
 pub(super) fn check<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
@@ -139,8 +128,7 @@ pub(super) fn check<B: MemberApi>(
     user.check(&context.guard, &context.api, access)
 }
 
-/// Scans all keys under the prefix, perhaps thousands, for a create revision. Also returns the
-/// revision of the read.
+/// Also returns the revision.
 async fn find<B: MemberApi>(
     context: &Context<B>,
     range: &RangeRequest,
@@ -152,7 +140,6 @@ async fn find<B: MemberApi>(
     Ok((revision, response?.kvs.into_iter().next()))
 }
 
-/// The holder's key, and the revision of the read.
 pub(super) async fn first<B: MemberApi>(
     context: &Context<B>,
     prefix: &Bytes,
@@ -168,9 +155,8 @@ pub(super) async fn first<B: MemberApi>(
     find(context, &range).await
 }
 
-/// Waits until no key is older; returns false if the client's key is deleted, and fails if the user
-/// loses the permission. Each client waits for the key before its own, so that a release wakes only
-/// one.
+/// Returns false if the client's key is deleted. Each client watches the key before its own, so
+/// that a release wakes only one.
 pub(super) async fn wait<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -180,7 +166,7 @@ pub(super) async fn wait<B: MemberApi>(
     let mut user = begin(context, credentials, &waiter.prefix).await?;
     loop {
         check(context, &mut user, &waiter.prefix)?;
-        // What this member has applied is committed, so a key that is missing here is deleted.
+        // Applied state is committed, so a missing key was deleted.
         let own = RangeRequest { key: waiter.key.clone(), ..RangeRequest::default() };
         let (revision, own) = store.range(&own);
         let own = own.map_err(ApiError::from)?;
@@ -225,7 +211,6 @@ impl<'a, B: MemberApi> Changes<'a, B> {
         Changes { context, of: of.into() }
     }
 
-    /// Resolves once something may have changed since `seen`, or the user must be authorised again.
     pub(super) async fn after(&self, seen: i64, user: &OpenCall) -> Result<(), ApiError> {
         let store = self.context.api.store();
         let mut ended = self.context.shutdown.watch();
@@ -255,7 +240,6 @@ fn giving_up(waiter: &LockWaiter) -> Command {
     })
 }
 
-/// Leaves the queue on drop: the client has cancelled the call, or the request failed.
 pub(super) struct QueuePosition<'a, B: MemberApi> {
     context: &'a Context<B>,
     credentials: Credentials<'a>,
@@ -271,7 +255,6 @@ impl<'a, B: MemberApi> QueuePosition<'a, B> {
         QueuePosition { context, credentials, waiter: Some(waiter.clone()) }
     }
 
-    /// Keeps the key: the client holds the lock now, and releases it itself.
     pub(super) fn keep(mut self) {
         self.waiter = None;
     }
@@ -281,7 +264,7 @@ impl<B: MemberApi> Drop for QueuePosition<'_, B> {
     fn drop(&mut self) {
         if let Some(waiter) = self.waiter.take() {
             let (context, credentials) = (self.context.clone(), self.credentials.into_owned());
-            // If the proposal is lost, the expiry of the lease has the same effect.
+            // If the proposal is lost, the key expires with its lease.
             tokio::spawn(async move {
                 kv::propose_for(&context, credentials.borrow(), giving_up(&waiter)).await
             });
@@ -295,7 +278,6 @@ pub(crate) fn hexadecimal(lease: i64) -> String {
     format!("{sign}{:x}", lease.unsigned_abs())
 }
 
-/// The end of the range with this prefix, which ends in a slash.
 fn end_of(prefix: &Bytes) -> Bytes {
     let mut end = prefix.to_vec();
     *end.last_mut().expect("a prefix ends in a slash") = b'/' + 1;

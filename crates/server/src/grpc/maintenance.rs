@@ -1,4 +1,4 @@
-//! The Maintenance service: status, alarms, leadership transfer, hashes.
+//! The Maintenance service.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,6 @@ use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 
-/// Returns this member's status without calling other members.
 pub(crate) fn status<B: MemberApi>(
     context: &Context<B>,
     _: Received<pb::StatusRequest>,
@@ -38,7 +37,7 @@ pub(crate) fn status<B: MemberApi>(
         errors
             .push("jangada: its data was deleted or moved; read its log before you stop it".into());
     }
-    // The trailing space is etcd's, which prints a protobuf message here.
+    // The trailing space is etcd's.
     errors.extend(alarms.into_iter().map(|alarm| {
         format!("memberID:{} alarm:{} ", alarm.member, alarm_type(alarm.kind).as_str_name())
     }));
@@ -60,8 +59,8 @@ pub(crate) fn status<B: MemberApi>(
     })
 }
 
-/// Deactivating the alarms of member 0 covers every member. As in etcd, an alarm without a type
-/// changes nothing.
+/// Deactivating for member 0 covers every member. As in etcd, an alarm without a type changes
+/// nothing.
 pub(crate) async fn alarm<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -79,7 +78,6 @@ pub(crate) async fn alarm<B: MemberApi>(
         pb::AlarmType::Corrupt => Some(AlarmKind::Corrupt),
     };
     let (revision, alarms) = match (action, kind) {
-        // Any authenticated user may list alarms.
         (None, kind) => {
             kv::barrier(context).await?;
             let full = context.api.full_disks().await;
@@ -87,7 +85,6 @@ pub(crate) async fn alarm<B: MemberApi>(
             context.guard.authorize(&context.api, credentials, Access::Known).await?;
             raised(context, full, request.member_id, kind)
         }
-        // Authorised when the command is applied.
         (Some(action), Some(kind)) => {
             let command = Command::Alarm { action, member: request.member_id, kind };
             let (revision, response) = kv::propose_for(context, credentials, command).await?;
@@ -96,7 +93,6 @@ pub(crate) async fn alarm<B: MemberApi>(
             };
             (revision, alarms)
         }
-        // Without an alarm type, nothing changes.
         (Some(_), None) => {
             look(context, credentials, Access::Root).await?;
             (context.api.store().read().revision(), Vec::new())
@@ -112,7 +108,6 @@ pub(crate) async fn alarm<B: MemberApi>(
     })
 }
 
-/// Waits for a read index, then authorises the read against the state that it sees.
 async fn look<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -122,16 +117,14 @@ async fn look<B: MemberApi>(
     context.guard.authorize(&context.api, credentials, access).await.map(|_| ())
 }
 
-/// Lists full disks as alarms that etcd's clients know. They are not raised in the store, where
-/// they would make every member reject writes.
+/// Full disks are only listed as alarms. Raising them would make every member reject writes.
 fn add_full_disks(alarms: &mut Vec<Alarm>, members: impl IntoIterator<Item = u64>) {
     alarms.extend(members.into_iter().map(|member| Alarm { kind: AlarmKind::NoSpace, member }));
     alarms.sort_unstable();
     alarms.dedup();
 }
 
-/// The revision, and the alarms of a member (0: any) and type (`None`: any), including those for
-/// full disks.
+/// Member 0 and `None` match any alarm. Also returns the revision.
 fn raised<B: MemberApi>(
     context: &Context<B>,
     full: Vec<u64>,
@@ -148,7 +141,6 @@ fn raised<B: MemberApi>(
     (guard.revision(), alarms)
 }
 
-/// Only the leader accepts this.
 pub(crate) async fn move_leader<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::MoveLeaderRequest>,
@@ -168,7 +160,6 @@ pub(crate) async fn move_leader<B: MemberApi>(
     framing::encode(&pb::MoveLeaderResponse { header: None })
 }
 
-/// Hashes this member's rows up to a revision, without calling other members.
 pub(crate) async fn hash_kv<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::HashKvRequest>,
@@ -184,7 +175,6 @@ pub(crate) async fn hash_kv<B: MemberApi>(
     })
 }
 
-/// Hashes everything that this member has persisted; used by etcd's tests.
 pub(crate) async fn hash<B: MemberApi>(
     context: &Context<B>,
     _: Received<pb::HashRequest>,
@@ -196,11 +186,9 @@ pub(crate) async fn hash<B: MemberApi>(
     framing::encode(&pb::HashResponse { header: Some(header(&context.api, revision)), hash })
 }
 
-/// How often a call checks whether its defragmentation has ended.
 const DEFRAGMENT_POLL: Duration = Duration::from_millis(10);
 
-/// Responds once a copy has replaced the store's file. The member serves clients meanwhile. As in
-/// etcd, only the client's deadline limits the call, and the work continues after it.
+/// As in etcd, only the client's deadline limits the call, and the work continues after it.
 pub(crate) async fn defragment<B: MemberApi>(
     context: &Context<B>,
     _: Received<pb::DefragmentRequest>,
@@ -222,8 +210,7 @@ pub(crate) async fn defragment<B: MemberApi>(
     framing::encode(&pb::DefragmentResponse { header: None })
 }
 
-/// Validates as etcd does, but also rejects a valid target, since no other version could read these
-/// files.
+/// Rejects even a valid target, since no other version could read these files.
 pub(crate) async fn downgrade<B: MemberApi>(
     context: &Context<B>,
     request: Received<pb::DowngradeRequest>,
@@ -233,7 +220,7 @@ pub(crate) async fn downgrade<B: MemberApi>(
     let action = DowngradeAction::try_from(request.action)
         .map_err(|_| crate::errors::unknown_downgrade_action())?;
     if action == DowngradeAction::Cancel {
-        // etcd 3.6 returns success, whether or not a downgrade was in progress.
+        // etcd 3.6 returns success even if no downgrade was in progress.
         kv::barrier(context).await?;
         let revision = context.api.store().read().revision();
         return framing::encode(&pb::DowngradeResponse {
@@ -250,7 +237,6 @@ pub(crate) async fn downgrade<B: MemberApi>(
     Err(crate::errors::no_downgrade(&request.version))
 }
 
-/// The major and minor number of a version.
 fn minor_of(version: &str) -> Option<(u32, u32)> {
     let numbers: Option<Vec<u32>> = version.split('.').map(|part| part.parse().ok()).collect();
     match numbers?.as_slice() {
@@ -267,7 +253,6 @@ fn alarm_type(kind: AlarmKind) -> pb::AlarmType {
     }
 }
 
-/// Sizes are signed in protobuf; larger ones are capped.
 fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }

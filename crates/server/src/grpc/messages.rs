@@ -1,7 +1,7 @@
 //! Reads the messages of a client's stream.
 //!
 //! Invariants:
-//! 1. The buffer never holds more than one message and one frame of the connection.
+//! 1. The buffer holds at most one message and one frame.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -51,14 +51,11 @@ pub(crate) fn of_body<B: MemberApi>(
     }
 }
 
-/// The messages from a connection, which buffers each within the client's budget.
 pub(super) struct WireMessages {
     body: Incoming,
     limit: usize,
-    /// The length in the current message's prefix.
     length: Option<usize>,
     pause: Box<dyn Fn() -> Pause + Send>,
-    /// Timeout for the rest of the current message.
     deadline: Option<Pause>,
 }
 
@@ -76,7 +73,6 @@ impl WireMessages {
         poll_fn(|context| self.poll_prefix(context)).await
     }
 
-    /// The message after its prefix.
     pub(super) async fn rest(&mut self, length: usize) -> Result<Bytes, Status> {
         poll_fn(|context| self.poll_rest(context, length)).await
     }
@@ -89,7 +85,7 @@ impl WireMessages {
             self.length = Some(length);
         }
         let Some(length) = self.length else { return Poll::Ready(Ok(None)) };
-        // Copied, so that the small message does not keep the receive buffer alive.
+        // Copied, to release the receive buffer.
         self.poll_rest(context, length).map_ok(|message| Some(Bytes::copy_from_slice(&message)))
     }
 
@@ -151,7 +147,6 @@ impl<B> Messages<B> {
         let message = Bytes::copy_from_slice(&self.gathered[..length]);
         self.gathered.advance(length);
         if self.gathered.is_empty() {
-            // Requests are rare, so no buffer is kept between them.
             self.gathered = BytesMut::new();
         }
         Ok(Some(message))

@@ -1,9 +1,9 @@
-//! Dispatches, checks and counts gRPC calls. Framing messages here instead of in tonic saves a
-//! fifth of a call's processor time.
+//! Dispatches, checks and counts gRPC calls. Bypassing tonic's framing saves a fifth of a call's
+//! CPU time.
 //!
 //! Invariants:
-//! 1. Every call of a known method is counted once when it starts and once when it ends, however it
-//!    ends. A call whose client disconnects counts as cancelled.
+//! 1. Every call of a known method is counted once when it starts and once when it ends, even if
+//!    its client disconnects.
 
 mod auth;
 pub(crate) mod body;
@@ -72,7 +72,7 @@ pub(crate) async fn answer<B: MemberApi>(
         }
     };
     let call = Call::begin(&context.metrics, method);
-    // The JSON gateway passes its client's metadata on, but never compresses.
+    // The JSON gateway passes metadata on, but never compresses.
     let encoding = match &body {
         RequestBody::Wire(_) => Encoding::of(credentials.headers),
         RequestBody::Local(_) => Ok(Encoding::Identity),
@@ -95,13 +95,13 @@ pub(crate) async fn answer<B: MemberApi>(
             Err(status) => call.failed(status),
         }
     } else {
-        // Rare, and larger than the rest. Boxed, so that the future of every other call stays
-        // small.
+        // Boxed, to keep other calls' futures small.
         let streaming = answer_with_many(context, method, credentials, body, encoding, call);
         ServerResponse::Http(Box::pin(streaming).await)
     };
     match encoding {
-        // It needs no credentials, so it must not lengthen the connection's time slices.
+        // A health check needs no credentials, so it must not lengthen the connection's time
+        // slices.
         Encoding::Identity if method == Method::HealthCheck => {
             ServerResponse::Http(framing::response(response))
         }
@@ -112,7 +112,6 @@ pub(crate) async fn answer<B: MemberApi>(
     }
 }
 
-/// Handles a call with a stream of responses, and perhaps a stream of requests.
 async fn answer_with_many<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -184,7 +183,6 @@ async fn answer_with_many<B: MemberApi>(
     begun.unwrap_or_else(|(call, status)| call.refused(status))
 }
 
-/// Handles a unary call whose message was received already: [`answer`] without the connection.
 pub(crate) async fn answer_message<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -209,7 +207,6 @@ pub(crate) async fn answer_message<B: MemberApi>(
     }
 }
 
-/// Handles a bidirectional call: [`answer`] without the connection.
 pub(crate) async fn answer_stream<B: MemberApi, R>(
     context: &Context<B>,
     method: Method,
@@ -249,7 +246,6 @@ fn stream_of<B: MemberApi>(
     }
 }
 
-/// Handles a unary call, and logs it if it was slow.
 async fn unary<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -280,8 +276,7 @@ async fn answer_unary<B: MemberApi>(
             let putting = kv::put(context, credentials, decode(context, message).await?)?;
             putting.await.map(EncodedResponse::Whole)
         }
-        // Each branch enlarges the future of every call, so only the most frequent methods are
-        // handled inline.
+        // Each inline branch enlarges every call's future.
         Method::Txn => {
             // Checking thousands of nested operations takes milliseconds.
             if INLINE_BYTES_MAX < message.len() && context.api.store().is_auth_enabled() {
@@ -385,7 +380,6 @@ async fn dispatch_other<B: MemberApi>(
     }
 }
 
-/// Handles the methods of locks and elections.
 async fn dispatch_concurrency<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -405,15 +399,13 @@ async fn dispatch_concurrency<B: MemberApi>(
         Method::Leader => election::leader(context, user, decode(context, message).await?).await,
         other => panic!("{other:?} belongs to another service"),
     };
-    // etcd serves them through its own client, which drops the code of a refusal. The codes that
-    // make clients retry are kept.
+    // etcd's internal client drops the status code. Only codes that make clients retry are kept.
     response.map_err(|status| match status.code() {
         Code::Unavailable | Code::DeadlineExceeded => status,
         _ => Status::unknown(status.message()),
     })
 }
 
-/// A request's message and its encoded size in bytes.
 pub(crate) struct Received<M> {
     message: M,
     bytes: usize,
@@ -473,8 +465,7 @@ pub(crate) fn not_in_time() -> Status {
     Status::unavailable(format!("the message did not arrive within {seconds} seconds; try again"))
 }
 
-/// Rejects and counts a call with an invalid token, or a large message without one, before the
-/// message is received. A small message is rejected by its handler, as in etcd.
+/// Rejects an invalid token, or a large message without one, before the message is received.
 pub(crate) async fn check_sender<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -494,7 +485,6 @@ fn message_bytes_max<B>(context: &Context<B>) -> usize {
     context.settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)
 }
 
-/// A message with many fields is decoded on another thread, within the client's admission limits.
 async fn decode<B: MemberApi, M: Message + Default + 'static>(
     context: &Context<B>,
     message: Bytes,
@@ -502,8 +492,6 @@ async fn decode<B: MemberApi, M: Message + Default + 'static>(
     decode_checked(context, message, |_| Ok(())).await
 }
 
-/// As [`decode`], for a message that may take much more memory decoded than encoded. If it has many
-/// fields, `check` runs first.
 async fn decode_checked<B: MemberApi, M: Message + Default + 'static>(
     context: &Context<B>,
     message: Bytes,
@@ -523,10 +511,8 @@ async fn decode_checked<B: MemberApi, M: Message + Default + 'static>(
     Ok(Received { message, bytes })
 }
 
-/// About as long as a member takes to find the leader of a healthy cluster.
 const LEADER_POLL: Duration = Duration::from_millis(20);
 
-/// Checks a call before its message: its metadata and its user.
 pub(crate) async fn check_call<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -545,23 +531,22 @@ pub(crate) async fn check_call<B: MemberApi>(
     context.guard.check_method(&context.api, method, credentials).await
 }
 
-/// Whether the call waits until a restarted member has caught up, since its state may be too old to
-/// authorise requests. Calls that use only that state fail with [`ApiError::Crashed`]: the client
-/// may have seen a higher revision.
+/// Whether the call waits for a restarted member to catch up, since its state may be too old to
+/// authorise requests.
 fn waits_for_leader(status: member_api::Status, method: Method) -> Result<bool, ApiError> {
     use Method as M;
     let is_empty = status.applied_index == 0;
     Ok(match (status.startup, method) {
         (Startup::CaughtUp, _) | (_, M::HealthCheck | M::HealthWatch) => false,
-        // A permission that was revoked meanwhile would otherwise last as long as the stream.
+        // A revoked permission would otherwise last as long as the stream.
         (Startup::Complete, _) => matches!(method, M::Watch | M::LeaseKeepAlive | M::Observe),
-        // An empty store contains no data to protect, so reads need not wait.
+        // An empty store has no data to protect.
         (Startup::Joining, M::Range | M::RangeStream | M::Txn | M::MemberList) if is_empty => false,
         (Startup::Joining, _) => method != M::Status,
         (Startup::Crashed, M::Status | M::Hash | M::HashKv | M::Snapshot) => {
             return Err(ApiError::Crashed);
         }
-        // Their handlers know whether the read is linearizable (`kv::before_read`).
+        // `kv::before_read` handles these.
         (Startup::Crashed, M::Range | M::RangeStream | M::Txn | M::MemberList) => false,
         (Startup::Crashed, _) => method != M::Defragment,
     })
@@ -572,7 +557,7 @@ fn check_metadata(
     method: Method,
     metadata: &HeaderMap,
 ) -> Result<(), ApiError> {
-    // It would never learn the outcome of a write.
+    // A removed member would never learn the outcome of a write.
     if status.is_removed {
         return Err(ApiError::Stopped);
     }
@@ -588,8 +573,7 @@ fn check_metadata(
         return Err(ApiError::NotSupportedForLearner);
     }
     if status.is_quarantined {
-        // A quarantined member's state may be wrong. All other requests fail when they call the
-        // leader.
+        // A quarantined member's state may be wrong. Other requests fail when they call the leader.
         match method {
             Method::Range | Method::Txn => return Err(ApiError::Corrupt),
             // This code makes clients try another member.
@@ -606,24 +590,19 @@ fn check_metadata(
     {
         return Err(ApiError::InvalidClientApiVersion);
     }
-    // The client tries another member at once. An open stream survives an ordinary election
-    // (`watch/leader.rs`).
     if wants_leader(metadata) && status.leader.is_none() {
         return Err(ApiError::NoLeader);
     }
     Ok(())
 }
 
-/// Whether the client has asked for an error while the member knows no leader.
 pub(crate) fn wants_leader(metadata: &HeaderMap) -> bool {
     metadata.get("hasleader").is_some_and(|value| value == "true")
 }
 
-/// A call in progress, with its metrics (invariant 1).
 pub(crate) struct Call {
     metrics: Arc<Metrics>,
     method: Method,
-    /// When it began, if its duration is measured.
     began: Option<Instant>,
     ended: bool,
 }
@@ -657,12 +636,10 @@ impl Call {
         framing::success(Body::Outgoing(Outgoing::new(messages, self, serving)))
     }
 
-    /// A successful response whose messages are produced as the client reads them.
     fn streaming(self, body: impl FnOnce(Call) -> StreamBody) -> Response<Body> {
         framing::success(Body::Stream(body(self)))
     }
 
-    /// Counts a request and a response of `bytes` bytes.
     fn answered(&self, bytes: usize) {
         self.received();
         self.sent(bytes);
@@ -686,7 +663,6 @@ impl Call {
         framing::failure(status)
     }
 
-    /// Counts the end of the call, once.
     pub(crate) fn end(&mut self, code: Code) {
         if !self.ended {
             self.ended = true;

@@ -1,4 +1,4 @@
-//! A response that stays open until the client cancels the call or the server stops.
+//! A response that stays open after its only message.
 
 use std::task::{Context, Poll, ready};
 
@@ -9,7 +9,6 @@ use tonic::Status;
 use super::{Call, framing};
 use crate::shutdown::Ended;
 
-/// One message on a stream that then stays open.
 pub(crate) struct OnceThenPending {
     message: Option<Bytes>,
     /// Counted as cancelled when the response is dropped.
@@ -23,8 +22,6 @@ impl OnceThenPending {
         OnceThenPending { message: Some(message), call, serving, ended: false }
     }
 
-    /// The message, then a status once the member stops serving clients. The connection notices by
-    /// itself if the client has disconnected.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
         if let Some(message) = self.message.take() {
             return Poll::Ready(Some(Frame::data(message)));

@@ -1,5 +1,4 @@
-//! A response whose messages another task produces. The channel is bounded, so the producer waits
-//! for the client.
+//! A response whose messages another task produces, with backpressure.
 
 use std::task::{Context, Poll, ready};
 
@@ -11,13 +10,11 @@ use super::{Call, framing};
 use crate::shutdown::Ended;
 
 pub(crate) struct Messages {
-    /// Framed messages; an error ends the response.
     pub(crate) made: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>,
-    /// Checks the permission before each message, since the response may take hours.
+    /// Called before each message, since the response may take hours.
     pub(crate) is_permitted: Box<dyn FnMut() -> Result<(), Status> + Send>,
 }
 
-/// The body of the response.
 pub(crate) struct Outgoing {
     messages: Messages,
     call: Call,
@@ -49,7 +46,6 @@ impl Outgoing {
                 None => Status::new(Code::Ok, ""),
             },
         };
-        // Stops the producer.
         self.messages.made.close();
         self.ended = true;
         self.call.end(status.code());

@@ -1,5 +1,4 @@
-//! Range requests with a stream of responses, all at one revision. At most one slice is in memory.
-//! The last message has the header, the count and `more`.
+//! Streamed range responses, all at one revision. At most one slice is in memory.
 
 use std::pin::Pin;
 use std::task::{Context as Task, Poll, ready};
@@ -52,7 +51,6 @@ pub(crate) async fn range_stream<B: MemberApi>(
     Ok(RangeStream { context, source, user, key, range_end, pause: false })
 }
 
-/// etcd's checks, in its order.
 fn check(range: &RangeRequest) -> Result<(), Status> {
     if range.sort_target != SortTarget::Key || range.sort_order == SortOrder::Descend {
         return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
@@ -69,15 +67,12 @@ fn check(range: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// The rest of a response.
 pub(crate) struct RangeStream<B> {
     context: Context<B>,
     source: Source,
-    /// Authorised again for each message, because the response may take long.
     user: OpenCall,
     key: Bytes,
     range_end: Bytes,
-    /// Whether to yield before the next slice, so that heartbeats continue.
     pause: bool,
 }
 
@@ -129,7 +124,6 @@ impl<B: MemberApi> RangeStream<B> {
     }
 }
 
-/// Reads nothing until it is polled.
 fn read_slice<B: MemberApi>(context: &Context<B>, slices: RangeSlices) -> NextSlice {
     let context = context.clone();
     Box::pin(async move { kv::next_slice(&context, slices, kv::Slice::First).await })
@@ -138,7 +132,6 @@ fn read_slice<B: MemberApi>(context: &Context<B>, slices: RangeSlices) -> NextSl
 struct RangeBody<B> {
     answer: RangeStream<B>,
     call: Call,
-    /// Ready when the client has read enough of its backlog.
     room: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     done: bool,
 }

@@ -1,4 +1,4 @@
-//! Keeps the request of a unary call, for the log line if the call is slow.
+//! Logs slow unary calls.
 //!
 //! Invariant: the log line contains no values, passwords or tokens.
 
@@ -17,10 +17,8 @@ use crate::proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb as loc
 use crate::slow::{SlowCall, SlowRequests};
 use crate::{convert, request_text};
 
-/// The longest key of a put that is kept, in bytes.
 const KEY_BYTES_MAX: usize = 256;
 
-/// A call in progress. If the client disconnects before the response, it is logged as well.
 pub(super) struct TimedCall<'a> {
     slow: &'a SlowRequests,
     method: Method,
@@ -32,8 +30,7 @@ pub(super) struct TimedCall<'a> {
 }
 
 enum Kept {
-    /// A put's key. The whole message would keep the connection's receive buffer alive until the
-    /// put is applied.
+    /// The whole message would keep the connection's receive buffer alive.
     PutKey(Box<[u8]>),
     Whole(Bytes),
 }
@@ -54,7 +51,6 @@ impl<'a> TimedCall<'a> {
         TimedCall { slow, method, remote, began, request_bytes, request, has_ended: false }
     }
 
-    /// Returns the call's duration.
     pub(super) fn end(mut self, answered: &Result<EncodedResponse, Status>) -> Duration {
         self.has_ended = true;
         let took = self.began.elapsed();
@@ -99,7 +95,7 @@ impl Drop for TimedCall<'_> {
     }
 }
 
-/// The beginning of field 1 of a message, which every client encodes first; empty if it is missing.
+/// The start of field 1, which every client encodes first.
 fn first_field(message: &[u8]) -> &[u8] {
     const TAG: u8 = 1 << 3 | 2;
     let Some(mut rest) = message.strip_prefix(&[TAG]) else { return &[] };
@@ -121,8 +117,7 @@ impl From<String> for Described {
 
 fn describe(method: Method, message: &Bytes) -> Described {
     fn read<M: Message + Default>(message: &Bytes) -> M {
-        // A malformed message was rejected, and is shown as empty. So is a message that takes long
-        // to decode.
+        // A message that is malformed or slow to decode is shown as empty.
         framing::decode_soon(message.clone()).ok().and_then(Result::ok).unwrap_or_default()
     }
     let name = |name: String| request_text::of_name("name", &name);
@@ -173,7 +168,7 @@ fn describe(method: Method, message: &Bytes) -> Described {
         Method::RoleRevokePermission => {
             role(read::<pb::AuthRoleRevokePermissionRequest>(message).role)
         }
-        // The method is enough. The user name of a login may be a mistyped password.
+        // The user name of a login may be a mistyped password.
         _ => String::new(),
     };
     text.into()

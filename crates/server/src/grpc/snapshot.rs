@@ -15,17 +15,14 @@ use crate::etcd_file::{self, Piece};
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
-/// The most pieces that wait for the client: a quarter of a megabyte.
 const PIECES_MAX: usize = 8;
 
-/// How long a client may read nothing before the call ends. Until then, the storage engine keeps
-/// the snapshot's pages, and its file grows.
+/// How long a client may read nothing. Meanwhile the storage engine keeps the snapshot's pages, and
+/// its file grows.
 const STALL_MAX: Duration = Duration::from_secs(120);
 
-/// How long a client waits for its turn before it is refused.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Starts the response. A separate thread produces the file as fast as the client reads it.
 pub(crate) async fn begin<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -42,7 +39,6 @@ pub(crate) async fn begin<B: MemberApi>(
         let _permit = permit;
         let give = |message| {
             let sending = tokio::time::timeout(STALL_MAX, sender.send(message));
-            // Stops if the client is stalled or has disconnected.
             runtime.block_on(async { matches!(sending.await, Ok(Ok(()))) })
         };
         let mut take = |piece: Piece| {

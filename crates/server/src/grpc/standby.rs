@@ -12,20 +12,19 @@ use crate::errors::ApiError;
 use crate::member_api::MemberApi;
 use crate::proto::jangadapb::{self as pb, step_request::Step};
 
-/// Carries out a step, and returns the state afterwards.
 pub(crate) async fn step<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     message: Bytes,
 ) -> Result<Bytes, Status> {
-    // A new member does not know that it is a standby's before it has caught up.
+    // A new member learns that its cluster is a standby only by catching up.
     kv::barrier(context).await?;
     context.guard.authorize(&context.api, credentials, Access::Root).await?;
     let (mut revision, mut epoch) = {
         let guard = context.api.store().read();
         (guard.revision(), guard.standby_epoch())
     };
-    // In any other cluster, a command would stop members of older builds.
+    // Outside a standby, such a command would stop members of older builds.
     let pb::StepRequest { step, list_leases } = match epoch {
         Some(_) => decode(context, message).await?.message,
         None => pb::StepRequest::default(),
@@ -46,7 +45,6 @@ pub(crate) async fn step<B: MemberApi>(
     framing::encode(&pb::StepResponse { revision, epoch, leases: leases.collect() })
 }
 
-/// Rejects a request about the time of a lease, which only the source counts.
 pub(super) fn refuse<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
     context.api.store().read().standby_epoch().map_or(Ok(()), |_| Err(ApiError::Standby))
 }

@@ -1,5 +1,4 @@
-//! Streaming calls whose work is one future. The response body polls it, so the work continues only
-//! as fast as the client reads, and ends with the call.
+//! Streaming calls whose work is one future, which the response body polls.
 //!
 //! Invariants:
 //! 1. At most [`ANSWERS_WAITING_MAX`] responses of a call wait for its client.
@@ -29,7 +28,6 @@ use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::shutdown::Ended;
 
-/// Enough to send several at a time, and cheap if the client does not read.
 const ANSWERS_WAITING_MAX: usize = 8;
 
 pub(crate) struct Inbound<R> {
@@ -43,7 +41,6 @@ impl<R: Requests> Inbound<R> {
         Inbound { requests, metrics: Arc::clone(&call.metrics), method: call.method }
     }
 
-    /// `None` at the end of the client's stream.
     pub(crate) async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         std::future::poll_fn(|context| self.poll_next(context)).await
     }
@@ -77,7 +74,6 @@ pub(crate) struct Outbound {
 }
 
 impl Outbound {
-    /// Waits until the client has read enough of the earlier responses.
     pub(crate) async fn send(&self, message: &impl Message) -> Result<(), Status> {
         self.send_encoded(framing::encode(message)?).await
     }
@@ -90,13 +86,10 @@ impl Outbound {
 
 type Work = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
-/// Ready when the member has had no leader for too long.
 type Lost = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Conditions that end a call from outside.
 pub(super) struct Ends {
     serving: Ended,
-    /// For a client that requires a leader.
     lost: Option<Lost>,
 }
 
@@ -128,7 +121,6 @@ pub(super) struct Streaming {
 }
 
 impl Streaming {
-    /// The result of `work` is the call's status.
     pub(super) fn body<F>(call: Call, ends: Ends, work: impl FnOnce(Outbound) -> F) -> StreamBody
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -165,7 +157,6 @@ impl Body for Streaming {
                         streaming.work = None;
                         streaming.status = Some(outcome.err().unwrap_or_else(|| Status::ok("")));
                     }
-                    // Sends what the future has produced meanwhile.
                     Poll::Pending if streaming.answers.is_empty() => return Poll::Pending,
                     Poll::Pending => {}
                 }

@@ -1,7 +1,4 @@
 //! `/health`, `/livez` and `/readyz`, with etcd's bodies and reasons.
-//!
-//! A member is alive if it can read its store, and ready if it is connected to the cluster and its
-//! data is intact.
 
 use axum::extract::State;
 use http::{Method, StatusCode, Uri};
@@ -14,7 +11,6 @@ use crate::errors::ApiError;
 use crate::member_api::{MemberApi, Startup};
 use crate::metrics::HEALTH_CHECKS;
 
-/// The fields are in etcd's order.
 #[derive(Serialize)]
 struct HealthAnswer {
     health: &'static str,
@@ -24,13 +20,11 @@ struct HealthAnswer {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Read {
     Linearizable,
-    /// Not older than what clients have read from this member.
     Serializable,
     /// Of any age: a restart would not make the member's state newer.
     Any,
 }
 
-/// Whether the member is healthy: no alarm, a leader, and a successful read.
 pub(super) async fn health<B: MemberApi>(
     State(context): State<Context<B>>,
     method: Method,
@@ -65,15 +59,14 @@ async fn check_health<B: MemberApi>(
 ) -> Result<(), String> {
     let status = context.api.status();
     if status.startup == Startup::Crashed {
-        // Alarms, too, are reported only from a state that is not older than what clients have
-        // read.
+        // Alarms must not be reported from a stale state either.
         if read == Read::Linearizable && status.leader.is_none() {
             return Err("RAFT NO LEADER".to_owned());
         }
         check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))?;
     }
     let raised = context.api.store().read().alarms().into_iter().map(|alarm| alarm.kind);
-    // A full disk affects only the member that has it, and is no reason to restart the others.
+    // A full disk is no reason to restart the other members.
     let disk = context.api.is_disk_full().then_some(AlarmKind::NoSpace);
     for kind in raised.chain(disk) {
         let name = alarm_name(kind);
@@ -87,7 +80,6 @@ async fn check_health<B: MemberApi>(
     check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))
 }
 
-/// A member that fails this should be restarted.
 pub(super) async fn livez<B: MemberApi>(
     State(context): State<Context<B>>,
     method: Method,
@@ -96,7 +88,6 @@ pub(super) async fn livez<B: MemberApi>(
     checks(&context, method, &uri, "livez").await
 }
 
-/// A member that fails this should receive no requests.
 pub(super) async fn readyz<B: MemberApi>(
     State(context): State<Context<B>>,
     method: Method,
@@ -105,7 +96,6 @@ pub(super) async fn readyz<B: MemberApi>(
     checks(&context, method, &uri, "readyz").await
 }
 
-/// Runs all checks of an endpoint, or the one that the path names.
 async fn checks<B: MemberApi>(
     context: &Context<B>,
     method: Method,
@@ -183,7 +173,6 @@ async fn check<B: MemberApi>(
     }
 }
 
-/// Reads as a client would.
 async fn check_read<B: MemberApi>(context: &Context<B>, read: Read) -> Result<(), ApiError> {
     match read {
         Read::Linearizable => context.api.read_barrier().await?,
@@ -203,7 +192,6 @@ async fn check_read<B: MemberApi>(context: &Context<B>, read: Read) -> Result<()
     Ok(())
 }
 
-/// The alarm's name in reasons and in the parameter `exclude`.
 fn alarm_name(kind: AlarmKind) -> &'static str {
     match kind {
         AlarmKind::NoSpace => "NOSPACE",
@@ -212,7 +200,6 @@ fn alarm_name(kind: AlarmKind) -> &'static str {
     }
 }
 
-/// A query whose names and values need no escaping: names of alarms and checks, and `true`.
 struct Query<'a>(&'a str);
 
 impl<'a> Query<'a> {

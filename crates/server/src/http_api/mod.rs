@@ -1,5 +1,4 @@
-//! The API over HTTP: health, metrics, version, the JSON gateway and the web page. Errors look like
-//! those of Go's library. All but the gateway and the page is read-only.
+//! The HTTP API: health, metrics, version, the JSON gateway and the web page.
 
 mod health;
 
@@ -56,7 +55,6 @@ pub(crate) fn router<B: MemberApi>(context: Context<B>) -> Router {
     router.with_state(context)
 }
 
-/// Handles one request, if its host is allowed.
 pub(crate) async fn answer(
     router: &Router,
     settings: &Settings,
@@ -90,7 +88,6 @@ pub(crate) async fn answer(
     response.map(Body::Http)
 }
 
-/// The fields are in etcd's order.
 #[derive(Serialize)]
 struct VersionAnswer<'a> {
     etcdserver: &'a str,
@@ -134,8 +131,8 @@ async fn page<B: MemberApi>(
     ui::answer(&context, request).await
 }
 
-/// How long writing all metrics takes. It runs on the member's thread, because a thread with a
-/// lower priority could hold a lock that the member waits for.
+/// Rendering runs on the member's thread: a low-priority thread could hold a lock that the member
+/// waits for.
 const EXPOSITION_TIME: Duration = Duration::from_millis(1);
 
 async fn exposition<B: MemberApi>(
@@ -146,7 +143,7 @@ async fn exposition<B: MemberApi>(
     loop {
         backlog.room().await;
         share.may_block(EXPOSITION_TIME, |time| context.api.pause(time)).await;
-        // Earlier requests may have filled it meanwhile.
+        // Earlier requests may have filled the backlog meanwhile.
         if !backlog.is_full() {
             break;
         }
@@ -155,8 +152,7 @@ async fn exposition<B: MemberApi>(
     with_type(crate::prometheus::CONTENT_TYPE, backlog.counted(body.into()))
 }
 
-/// Prevents DNS rebinding (CVE-2018-5702); `*` allows all hosts. Over TLS, the browser has rejected
-/// the certificate already.
+/// Prevents DNS rebinding (CVE-2018-5702). Over TLS, the browser checks the certificate.
 fn host_is_allowed<T>(request: &Request<T>, transport: Transport, list: &[String]) -> bool {
     if transport == Transport::Tls || list.is_empty() || list.iter().any(|host| host == "*") {
         return true;
@@ -171,7 +167,6 @@ fn host_is_allowed<T>(request: &Request<T>, transport: Transport, list: &[String
     list.iter().any(|allowed| allowed == host)
 }
 
-/// An IPv6 address keeps its brackets.
 fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,

@@ -1,4 +1,4 @@
-//! Gives `jsonwebtoken` the signature algorithms of RFC 7518 §3 from `ring`, which TLS uses too.
+//! Implements RFC 7518 §3 for `jsonwebtoken` with `ring`.
 
 use jsonwebtoken::Algorithm;
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
@@ -17,7 +17,6 @@ static PROVIDER: CryptoProvider = CryptoProvider {
 };
 
 pub(super) fn install() {
-    // An error means that the process has a provider already.
     let _ = PROVIDER.install_default();
 }
 

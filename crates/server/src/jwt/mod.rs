@@ -1,7 +1,4 @@
-//! JSON Web Tokens (RFC 7519, `--auth-token jwt,...`) with etcd's claims: `username`, `revision`,
-//! `exp`.
-//!
-//! A member accepts tokens that other members or services have signed with the same keys.
+//! JSON Web Tokens (RFC 7519, `--auth-token jwt,...`) with etcd's claims.
 
 mod algorithms;
 
@@ -46,7 +43,6 @@ impl fmt::Display for JwtError {
 
 impl std::error::Error for JwtError {}
 
-/// etcd's claims. Its numbers are floating-point, as in JavaScript.
 #[derive(Serialize, Deserialize)]
 struct Claims {
     username: String,
@@ -64,7 +60,7 @@ struct Options<'a> {
 }
 
 impl Jwt {
-    /// Parses the option's text after `jwt`, and reads the key files that it names.
+    /// Parses the option's text after `jwt`, and reads the key files.
     ///
     /// # Errors
     /// The option is invalid, or a file cannot be used.
@@ -96,7 +92,6 @@ impl Jwt {
         };
         let ttl = options.ttl.unwrap_or(TTL_DEFAULT);
         let jwt = Jwt { inner: Arc::new(Inner { algorithm, ttl, signing, verifying }) };
-        // With keys that are no pair, this member would issue tokens that no member accepts.
         match jwt.issue("probe", 1) {
             None if private.is_some() => Err(problem(
                 "priv-key does not fit the sign-method; RSA keys must have 2048 to 4096 bits",
@@ -108,7 +103,6 @@ impl Jwt {
         }
     }
 
-    /// `None` if this member has no key to sign with.
     pub(crate) fn issue(&self, user: &str, revision: u64) -> Option<String> {
         let Inner { algorithm, ttl, signing, .. } = &*self.inner;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -117,7 +111,6 @@ impl Jwt {
         jsonwebtoken::encode(&Header::new(*algorithm), &claims, signing.as_ref()?).ok()
     }
 
-    /// `None` if the token is invalid or has expired.
     pub(crate) fn read(&self, token: &[u8]) -> Option<AuthInfo> {
         let mut validation = Validation::new(self.inner.algorithm);
         validation.leeway = 0;
@@ -241,7 +234,6 @@ mod tests {
         assert_eq!(verifier.issue("u", 17), None, "it has no key to sign with");
         assert_eq!(verifier.read(b"x.y.z"), None);
 
-        // Rejects a token without a signature, and one with another algorithm.
         let (_, claims) = token.split_once('.').expect("a token has three parts");
         let (claims, _) = claims.split_once('.').expect("a token has three parts");
         let unsigned = format!("eyJhbGciOiJub25lIiwidHlwIjoiSldUIn0.{claims}.");

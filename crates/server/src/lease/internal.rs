@@ -2,33 +2,32 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The most leases in one request: 32 KiB, an eighth of the maximum size of a leader call.
+/// The most leases in one request: 32 KiB.
 pub const LEASES_ASKED_MAX: usize = 4096;
 
 const TAG_RENEW: u8 = 1;
 const TAG_REMAINING: u8 = 2;
 const TAG_TIME: u8 = 3;
 
-/// The leader's response for a lease that does not exist.
+/// Encodes a lease that does not exist.
 const GONE: i64 = -1;
 
 /// A request to the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaseInternalRequest {
-    /// Renews these leases. The response has each lease's full TTL, in seconds.
+    /// Renews these leases, and returns their full TTLs.
     Renew(Vec<i64>),
-    /// Asks for the remaining TTL of these leases, in seconds.
+    /// Asks for the remaining TTL of these leases.
     Remaining(Vec<i64>),
-    /// Asks for the cluster's time. The response has one number: milliseconds since the Unix epoch.
+    /// Asks for the cluster's time, in Unix milliseconds.
     Time,
 }
 
-/// The leader's response: seconds for each requested lease, in the order of the request; `None` for
-/// a lease that does not exist.
+/// Seconds for each requested lease, in order; `None` if it does not exist.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaseInternalResponse(pub Vec<Option<i64>>);
 
-/// The bytes are no valid request, or no valid response to the request.
+/// An invalid request or response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Malformed;
 
@@ -75,7 +74,7 @@ impl LeaseInternalResponse {
         bytes.freeze()
     }
 
-    /// Decodes the response to a request about `asked` leases.
+    /// Decodes the response about `count` leases.
     ///
     /// # Errors
     /// The bytes are malformed.

@@ -1,13 +1,12 @@
-//! Counts down leases while this member leads, as a sans-I/O component. The driver proposes each
-//! returned command only in the term that it names.
+//! Counts down leases while this member leads, as a sans-I/O component.
 //!
 //! A new leader counts from the remaining TTL in the store plus one election timeout, during which
 //! the previous leader may have confirmed renewals.
 //!
 //! Invariants:
-//! 1. The lessor counts only after this member has applied an entry of its own term. Until then,
-//!    its store may lack the previous leader's last checkpoint.
-//! 2. A lease cannot be renewed once its expiry has been proposed: the renewal waits.
+//! 1. The lessor counts only after applying an entry of its own term. Until then, its store may
+//!    lack the last checkpoint.
+//! 2. A renewal waits once the lease's expiry has been proposed.
 //! 3. A renewal writes no log entry if the store has the lease's full TTL and no checkpoint in
 //!    flight would reduce that.
 //! 4. At most one batch of expiries and one batch of checkpoints are in flight.
@@ -17,21 +16,19 @@ use std::time::Duration;
 
 use jangada_kv::{Lease, LeaseChange, LeaseCommand, LeaseUid, ReadHandle};
 
-/// The most leases that one entry revokes. With a key each, this blocks other writes for about a
-/// millisecond. The next batch waits for the commit, so that they can go in between.
+/// The most leases that one entry revokes, which bounds the delay for other writes.
 pub const LEASES_ENDED_MAX: usize = 512;
 
-/// A batch takes no further lease once it has this many keys to delete: a lease may have many keys.
+/// A batch takes no further lease once it deletes this many keys.
 pub const KEYS_ENDED_MAX: usize = 2048;
 
-/// How often the remaining TTL of long leases is checkpointed, as in etcd. A leader change extends
-/// a lease by at most this much.
+/// How often remaining TTLs are checkpointed, as in etcd. A leader change extends a lease by at
+/// most this much.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// The most leases in one checkpoint entry: some 20 KB.
+/// The most leases in one checkpoint entry.
 pub const CHECKPOINTS_MAX: usize = 1024;
 
-/// The delay before a failed proposal is repeated.
 const AGAIN_AFTER_US: u64 = 500_000;
 
 const SECOND_US: u64 = 1_000_000;
@@ -41,7 +38,7 @@ const SECOND_US: u64 = 1_000_000;
 pub struct LeaseProposal {
     /// Identifies the proposal in [`Lessor::done`].
     pub number: u64,
-    /// The term in which to propose it. In any other term it must not enter the log.
+    /// The only term in which it may enter the log.
     pub term: u64,
     /// The command.
     pub command: LeaseCommand,
@@ -50,13 +47,13 @@ pub struct LeaseProposal {
 /// Result of a renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Renewal {
-    /// The lease now has this many seconds left.
+    /// The lease has this many seconds left.
     Renewed(i64),
     /// The lease does not exist.
     Gone,
-    /// A command about the lease is in flight; retry after the next step.
+    /// A command is in flight; retry after the next step.
     Wait,
-    /// This member does not lead, or has not applied an entry of its term yet.
+    /// This member does not lead, or has applied no entry of its term.
     NotLeading,
 }
 
@@ -67,22 +64,19 @@ pub struct Lessor {
     checkpoint_interval_us: u64,
     leading: Option<Leading>,
     last_proposal: u64,
-    /// Leases renewed, and leases expired, since the member started.
     renewed: u64,
     expired: u64,
 }
 
-/// State for one term of leadership.
 #[derive(Debug)]
 struct Leading {
     term: u64,
     checkpoint_interval_us: u64,
     leases: BTreeMap<i64, CountedLease>,
-    /// Deadlines of leases whose expiry is not proposed yet.
+    /// Deadlines whose expiry is not proposed yet.
     due: BTreeSet<(u64, i64)>,
-    /// When each lease's remaining TTL is checkpointed next.
     checkpoints: BTreeSet<(u64, i64)>,
-    /// Leases with a renewal that waits until the store has their full TTL.
+    /// Leases whose renewal waits for a checkpoint of the full TTL.
     short: BTreeSet<i64>,
     expiries_in_flight: InFlight,
     checkpoints_in_flight: InFlight,
@@ -93,13 +87,11 @@ struct CountedLease {
     lease: Lease,
     deadline_us: u64,
     checkpoint_us: Option<u64>,
-    /// Whether its expiry has been proposed.
     ending: bool,
-    /// The proposal of a checkpoint for this lease whose outcome is unknown or in doubt.
+    /// The number of a checkpoint proposal with an unknown outcome.
     checkpoint_in_flight: Option<u64>,
 }
 
-/// The proposal in flight, if any, and the earliest time for the next one.
 #[derive(Debug, Default)]
 struct InFlight {
     proposal: Option<(u64, Vec<i64>)>,
@@ -113,7 +105,7 @@ impl InFlight {
 }
 
 impl Lessor {
-    /// A lessor for a member that does not lead yet.
+    /// Creates an idle lessor.
     #[must_use]
     pub fn new(election_timeout: Duration) -> Lessor {
         Lessor {
@@ -126,28 +118,27 @@ impl Lessor {
         }
     }
 
-    /// Sets the interval of checkpoints; the default is [`CHECKPOINT_INTERVAL`].
+    /// Overrides [`CHECKPOINT_INTERVAL`].
     #[must_use]
     pub fn checkpoint_every(mut self, interval: Duration) -> Lessor {
         self.checkpoint_interval_us = micros(interval);
         self
     }
 
-    /// The number of renewals since the member started.
+    /// Renewals since the member started.
     #[must_use]
     pub fn renewed(&self) -> u64 {
         self.renewed
     }
 
-    /// The number of leases that this member has expired since it started.
+    /// Expiries since the member started.
     #[must_use]
     pub fn expired(&self) -> u64 {
         self.expired
     }
 
-    /// Processes changes of leadership and leases, and appends commands to propose to `proposals`.
-    /// `now_us` comes from a monotonic clock. `leads_in` is the term in which this member leads and
-    /// has applied an entry of its own (invariant 1).
+    /// Appends the commands that are due to `proposals`. `now_us` is monotonic. `leads_in` is this
+    /// member's term as leader, once it has applied an entry of that term.
     pub fn step(
         &mut self,
         now_us: u64,
@@ -161,7 +152,6 @@ impl Lessor {
         let Some(leading) = &mut self.leading else { return };
         match store.lease_changes() {
             Some(changes) => changes.into_iter().for_each(|change| leading.take(now_us, change)),
-            // There were too many changes to list them.
             None => leading.look_again(now_us, store.subscribe_to_leases()),
         }
         if let Some(proposal) = leading.propose_expiries(now_us, self.last_proposal + 1, store) {
@@ -174,8 +164,7 @@ impl Lessor {
         }
     }
 
-    /// Reports that a proposal was applied (`applied`), or that it failed or is in doubt. The
-    /// lessor reads the effect from the store.
+    /// Reports a proposal's outcome. `applied` is false if it failed or is in doubt.
     pub fn done(&mut self, now_us: u64, number: u64, applied: bool) {
         let Some(leading) = &mut self.leading else { return };
         let not_before_us = if applied { now_us } else { now_us + AGAIN_AFTER_US };
@@ -222,8 +211,7 @@ impl Lessor {
         Renewal::Renewed(ttl)
     }
 
-    /// The remaining TTL of a lease in whole seconds; `None` if the lease does not exist or this
-    /// member does not lead.
+    /// The remaining seconds; `None` for an unknown lease, or if this member does not lead.
     #[must_use]
     pub fn remaining(&self, now_us: u64, id: i64) -> Option<i64> {
         let counted = self.leading.as_ref()?.leases.get(&id)?;
@@ -237,7 +225,7 @@ impl Lessor {
         self.leading.as_ref().map(|leading| leading.term)
     }
 
-    /// When [`Lessor::step`] has to be called next if no lease changes.
+    /// When [`Lessor::step`] is due next if no lease changes.
     #[must_use]
     pub fn next_step_us(&self) -> Option<u64> {
         let leading = self.leading.as_ref()?;
@@ -288,7 +276,6 @@ impl Leading {
         self.leases.insert(lease.uid.id, counted);
     }
 
-    /// Sets a lease's deadline to `seconds` and `more_us` from now.
     fn count(&mut self, now_us: u64, id: i64, seconds: i64, more_us: u64) {
         let Some(counted) = self.leases.get_mut(&id) else { return };
         self.due.remove(&(counted.deadline_us, id));
@@ -299,7 +286,6 @@ impl Leading {
         self.plan_checkpoint(now_us, id);
     }
 
-    /// Schedules the next checkpoint, unless the lease expires before.
     fn plan_checkpoint(&mut self, now_us: u64, id: i64) {
         let Some(counted) = self.leases.get_mut(&id) else { return };
         if let Some(at_us) = counted.checkpoint_us.take() {
@@ -345,7 +331,6 @@ impl Leading {
         self.short.remove(&id);
     }
 
-    /// Replaces the known leases with a full list. New ones get their full TTL.
     fn look_again(&mut self, now_us: u64, leases: Vec<Lease>) {
         let there: BTreeSet<LeaseUid> = leases.iter().map(|lease| lease.uid).collect();
         let known = self.leases.values().map(|counted| counted.lease.uid);
@@ -354,7 +339,6 @@ impl Leading {
         leases.into_iter().for_each(|lease| self.take(now_us, LeaseChange::Updated(lease)));
     }
 
-    /// Proposes the expiry of leases past their deadline (invariant 4).
     fn propose_expiries(
         &mut self,
         now_us: u64,
@@ -384,7 +368,7 @@ impl Leading {
         Some(LeaseProposal { number, term, command: LeaseCommand::Expire { term, leases } })
     }
 
-    /// The lease stays non-renewable, because the first proposal may still take effect.
+    /// The lease stays non-renewable: the first proposal may still take effect.
     fn requeue_expiry(&mut self, id: i64) {
         if let Some(counted) = self.leases.get(&id)
             && counted.ending
@@ -393,7 +377,6 @@ impl Leading {
         }
     }
 
-    /// Full TTLs that a renewal waits for come before long leases.
     fn propose_checkpoints(&mut self, now_us: u64, number: u64) -> Option<LeaseProposal> {
         if !self.checkpoints_in_flight.may_propose(now_us) {
             return None;

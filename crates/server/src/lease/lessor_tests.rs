@@ -5,14 +5,12 @@ use super::*;
 
 const ELECTION_US: u64 = SECOND_US;
 
-/// A lessor, its store, and a log that applies its proposals.
 struct World {
     machine: WriteHandle,
     index: u64,
     term: u64,
     lessor: Lessor,
     now_us: u64,
-    /// Proposals that are not applied yet.
     proposals: Vec<LeaseProposal>,
 }
 
@@ -52,7 +50,6 @@ impl World {
         self.step();
     }
 
-    /// Applies proposals until there are none left. Returns their commands.
     fn carry_out(&mut self) -> Vec<LeaseCommand> {
         let mut done = Vec::new();
         while !self.proposals.is_empty() {
@@ -72,7 +69,6 @@ impl World {
         self.lessor.renew(self.now_us, id)
     }
 
-    /// Changes the leader: a new lessor over the same store.
     fn change_leader(&mut self) {
         self.term += 1;
         self.proposals.clear();
@@ -143,7 +139,6 @@ fn a_lease_is_not_renewed_once_its_end_is_proposed() {
     world.after(4);
     assert_eq!(world.proposals.len(), 1);
     assert_eq!(world.renew(7), Renewal::Wait);
-    // The outcome of the proposal is unknown, so it may still be applied.
     let number = world.proposals.pop().expect("it was just seen").number;
     world.lessor.done(world.now_us, number, false);
     assert_eq!(world.renew(7), Renewal::Wait);
@@ -161,7 +156,6 @@ fn a_long_lease_is_noted_and_renewed_through_the_log_first() {
     world.step();
     world.after(300);
     assert_eq!(world.proposals.len(), 2, "the short one expires, the long one gets a checkpoint");
-    // Until the lessor knows the TTL in the store, it confirms no renewal.
     assert_eq!(world.renew(7), Renewal::Wait);
     world.carry_out();
     assert_eq!(world.remaining(7), Some(1000), "a waiting renewal causes a new checkpoint");
@@ -252,8 +246,6 @@ fn a_new_lease_with_a_reused_id_gets_its_full_ttl() {
     assert_eq!(world.leases(), [7]);
 }
 
-/// Under random faults, a lease lives at least as long as its last confirmed renewal promised, and
-/// a lease without renewals expires.
 #[test]
 fn leases_are_never_early_and_end_in_the_end() {
     for seed in 1..=60_u64 {
@@ -288,7 +280,6 @@ fn leases_are_never_early_and_end_in_the_end() {
                     world.carry_out();
                 }
                 8 => {
-                    // The proposal is lost, or it is applied without a confirmation.
                     if let Some(proposal) = world.proposals.pop() {
                         if roll(2) == 0 {
                             world.apply(&Command::Lease(proposal.command));
@@ -297,8 +288,6 @@ fn leases_are_never_early_and_end_in_the_end() {
                     }
                 }
                 _ => {
-                    // The previous leader's proposals may still enter the log under its own term,
-                    // or be lost.
                     if roll(2) == 0 {
                         world.change_leader();
                     }

@@ -1,15 +1,7 @@
-//! Leases: the leader counts them down, and other members ask it.
+//! Lease expiry and renewal.
 //!
-//! The store has all leases, with the remaining TTL from which a new leader continues to count
-//! ([`jangada_kv::Lease`]). The leader counts by its own clock alone ([`Lessor`]). The other
-//! members forward renewals and requests for the remaining TTL to it ([`LeaseInternalRequest`]).
-//!
-//! ```text
-//!   client -> any member: keep alive -> leader call -> leader: confirms its leadership once
-//!     for all waiting requests -> applies all entries committed before -> renews the lease
-//! ```
-//!
-//! A renewal writes no log entry, unless a new leader would count from less than the full TTL.
+//! The store has all leases. The leader counts by its own clock alone ([`Lessor`]), and the other
+//! members forward renewals to it.
 
 mod internal;
 mod lessor;
@@ -22,8 +14,7 @@ pub use lessor::{
     Renewal,
 };
 
-/// The minimum TTL of a lease, in seconds: one and a half election timeouts, as in etcd, so that a
-/// lease survives a change of leader.
+/// The minimum TTL in seconds: 1.5 election timeouts, as in etcd, to survive a leader change.
 #[must_use]
 pub fn ttl_min(heartbeat_interval: Duration, election_timeout: Duration) -> i64 {
     let heartbeat = heartbeat_interval.as_millis().max(1);

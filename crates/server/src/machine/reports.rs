@@ -1,7 +1,6 @@
-//! Logs slow commands, and changes of users, roles and permissions.
+//! Logs slow commands and auth changes.
 //!
-//! Commands that are replayed after a restart are logged again; `proposed-at` shows when a change
-//! was made.
+//! A replay after a restart logs them again.
 
 use std::time::{Duration, Instant};
 
@@ -15,18 +14,15 @@ use crate::errors::ApiError;
 use crate::request_text;
 use crate::slow::SlowRequests;
 
-/// Measures the commands of one batch, which are applied one after the other.
 pub(super) struct Timing<'a> {
     slow: &'a SlowRequests,
     began: Instant,
     begun: usize,
-    /// The slow commands, by their position in the batch.
     found: Vec<(usize, Duration)>,
 }
 
 impl<'a> Timing<'a> {
-    /// Starts the clock before the store's lock is taken, so the wait for it counts towards the
-    /// first command.
+    /// The wait for the store's lock counts towards the first command.
     pub(super) fn begin(slow: &'a SlowRequests) -> Timing<'a> {
         Timing { slow, began: Instant::now(), begun: 0, found: Vec::new() }
     }
@@ -61,7 +57,7 @@ impl<'a> Timing<'a> {
     }
 }
 
-/// The texts are etcd's. `is_enabled` is the state of authentication before these commands.
+/// The texts are etcd's. `is_enabled` is the state before these commands.
 pub(super) fn report_auth_changes(
     commands: &[Entry],
     outcomes: &[ApplyResult],
@@ -100,7 +96,6 @@ fn is_news(change: &AuthCommand, is_enabled: &mut bool) -> bool {
     }
 }
 
-/// A change without its secrets.
 struct LoggedChange<'a> {
     what: &'static str,
     user: Option<&'a str>,

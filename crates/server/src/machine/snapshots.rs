@@ -1,4 +1,4 @@
-//! Snapshots of the store, through the node's interface.
+//! Snapshots of the store.
 
 use bytes::Bytes;
 use jangada::{Chunk, Index, SnapshotError, SnapshotReader, SnapshotStage, StateView, StepResult};
@@ -6,10 +6,8 @@ use jangada_kv::{
     CHUNK_BYTES, EngineError, Restoration, RestoreError, RestoreState, SnapshotStream, WriteHandle,
 };
 
-/// About as long as a few commits take.
 const ENGINE_WAIT_US: u64 = 2_000;
 
-/// Opens a view of the store's persisted state.
 pub(super) fn read(
     machine: &WriteHandle,
     resume: Option<&[u8]>,
@@ -21,8 +19,7 @@ pub(super) fn read(
     Ok(Box::new(Reader { stream, resumes }))
 }
 
-/// A view of a store without a storage engine. It writes length-prefixed chunks. Taking it copies
-/// only references to the rows.
+/// For a store without a storage engine. Writes length-prefixed chunks.
 pub(super) fn view(machine: &WriteHandle) -> StateView {
     let sound = "a store in memory is always readable";
     let stream = machine.snapshot(&[]).expect(sound);
@@ -36,7 +33,6 @@ pub(super) fn view(machine: &WriteHandle) -> StateView {
     })
 }
 
-/// Restores a store from the chunks of a [`view`].
 pub(super) fn load(machine: &mut WriteHandle, state: &[u8]) -> Result<(), SnapshotError> {
     let mut restoration = machine.restore();
     let mut rest = state;
@@ -94,11 +90,8 @@ impl SnapshotReader for Reader {
     }
 }
 
-/// A snapshot being restored. The storage engine's writer does the work, on whichever thread it
-/// runs.
 pub(super) struct Stage {
     restoration: Restoration,
-    /// Why the last chunk was rejected.
     refused: Option<RestoreError>,
     finishing: bool,
 }

@@ -1,9 +1,9 @@
-//! Converts a data directory that `etcdutl snapshot restore` has made, when a member starts on it.
+//! Converts a data directory from `etcdutl snapshot restore` at startup.
 //!
 //! Invariants:
 //! 1. The directory of an etcd that has served is never changed: its members' databases may differ.
 //! 2. etcd's folder is [`IMPORTING`] until store and log are complete. A start that finds it
-//!    converts again, so no member ever runs on a part of the data.
+//!    converts again.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,15 +17,13 @@ use crate::config::{Config, ConfigError, real};
 use crate::etcd_file::file::{Check, SnapshotFile};
 use crate::etcd_file::log::{EtcdLog, files, is_segment};
 
-/// The names of etcd's folder before, during and after the conversion.
 const MEMBER: &str = "member";
 const IMPORTING: &str = "member.importing";
 const IMPORTED: &str = "member.imported";
 
-/// A file in etcd's folder. It names the log directory that the conversion may clear.
+/// This file names the log directory that the conversion may clear.
 const LOG_NOTE: &str = "wal-dir";
 
-/// Converts the data directory, if it is such a one.
 pub(crate) fn adopt(config: &Config) -> Result<(), ConfigError> {
     claim(config).and_then(|()| convert(config)).map_err(|error| ConfigError::Directory {
         name: "data-dir",
@@ -37,7 +35,7 @@ pub(crate) fn adopt(config: &Config) -> Result<(), ConfigError> {
     })
 }
 
-/// Renames etcd's folder if it is freshly restored. [`Config::open_directories`] rejects others.
+/// Claims only a freshly restored folder. [`Config::open_directories`] rejects others.
 fn claim(config: &Config) -> io::Result<()> {
     let member = config.data_dir.join(MEMBER);
     let Ok(database) = File::open(member.join("snap/db")) else { return Ok(()) };
@@ -45,7 +43,7 @@ fn claim(config: &Config) -> io::Result<()> {
         files(&config.wal_dir)?.into_iter().partition(|path| is_segment(path));
     let inner = member.join("wal");
     let log = EtcdLog::read(if segments.is_empty() { &inner } else { &config.wal_dir })?;
-    // A running etcd holds the lock, even while it waits for its first leader.
+    // A running etcd holds the lock, even without a leader.
     if log.has_served || log.members.is_empty() || database.try_lock().is_err() {
         return Ok(());
     }
@@ -60,7 +58,6 @@ fn claim(config: &Config) -> io::Result<()> {
     }
     fs::create_dir_all(&inner)?;
     for segment in segments {
-        // Jangada's log will replace it.
         let copy = inner.join(segment.file_name().expect("a segment has a name"));
         fs::copy(segment, inner.join("copy.tmp"))?;
         sync(&inner.join("copy.tmp"))?;
@@ -85,7 +82,7 @@ fn convert(config: &Config) -> io::Result<()> {
     remains
         .filter(|path| path.exists() && !path.ends_with("lock"))
         .try_for_each(fs::remove_file)?;
-    // As in etcd, the flags of the restore count, and not those of this start.
+    // As in etcd, the restore's flags count, not this start's.
     let EtcdLog { owner, members, .. } = EtcdLog::read(&folder.join("wal"))?;
     let start = Start {
         cluster: owner.cluster,

@@ -1,5 +1,4 @@
-//! Warns of certificates that expire soon, in the files that the flags name. The operating system's
-//! authorities are updated with it, and are not checked.
+//! Warns of configured certificates that expire soon.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,15 +9,12 @@ use jangada_tls::Expiry;
 use crate::Metrics;
 use crate::config::{Config, timestamp};
 
-/// Issuing a new certificate may take weeks.
 const WARN_SECONDS: i64 = 30 * DAY_SECONDS;
 
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 
-/// A renewed certificate ends an alert within this time.
 const READ_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// Repeats the warnings once a day.
 const READS_PER_WARNING: u64 = DAY_SECONDS as u64 / READ_INTERVAL.as_secs();
 
 pub(super) fn files(config: &Config) -> Vec<PathBuf> {
@@ -42,7 +38,6 @@ pub(super) async fn watch(files: Vec<PathBuf>, metrics: Arc<Metrics>) {
     for reads in 0.. {
         let files = files.clone();
         let read = move || {
-            // Each user of a file reports that it cannot be read.
             let of_file = |file: PathBuf| {
                 let found = jangada_tls::expiries(&file).unwrap_or_default();
                 found.into_iter().map(move |expiry| (file.clone(), expiry)).collect::<Vec<_>>()
@@ -83,7 +78,6 @@ fn warn(now: i64, file: &std::path::Path, expiry: &Expiry) {
     }
 }
 
-/// The whole days until expiry, if that is close enough for a warning; negative after it.
 fn days_left(now: i64, not_after: i64) -> Option<i64> {
     let left = not_after.saturating_sub(now);
     (left < WARN_SECONDS).then(|| left.div_euclid(DAY_SECONDS))

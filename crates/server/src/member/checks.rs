@@ -1,4 +1,4 @@
-//! Periodic checks of a running member: the log's size, the store's health, and the quota's alarm.
+//! Periodic checks of the log's size, the store's health and the alarms.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,26 +16,13 @@ use crate::shutdown::ShutdownSignal;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often to request the time from the leader, which decides when tokens expire. The member may
-/// have been suspended, or may apply entries late.
+/// Tokens expire by the leader's time, and a suspended or lagging member drifts from it.
 const TIME_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long to wait before the alarm CORRUPT is proposed again, in case the proposal was lost.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Log size that causes a warning: the log is being kept for a member that is away.
 const LOG_WARNING_BYTES: u64 = 1 << 30;
 
-/// Runs the checks once a second, until the member stops:
-///
-/// - logs compactions, defragmentations and snapshots;
-/// - warns when the log cannot be purged, each time its size has doubled;
-/// - disarms NOSPACE once the store is below its quota again;
-/// - raises CORRUPT if the members' states differ and no majority agrees (a member that differs
-///   from a majority is repaired without it);
-/// - aborts the process if the storage engine could not be read, because its content is then
-///   unknown;
-/// - ends the streams of a member that is quarantined, or has no space to follow the log.
 pub(super) async fn run(
     metrics: Arc<jangada::NodeMetrics>,
     api: LocalMember,
@@ -62,7 +49,6 @@ pub(super) async fn run(
         }
         let compact_revision = store.read().compact_revision();
         if compacted < compact_revision {
-            // The compaction takes effect at once; the space is freed in the background.
             tracing::info!(compact_revision, "finished scheduled compaction");
             compacted = compact_revision;
         }
@@ -83,7 +69,6 @@ pub(super) async fn run(
         }
         if let Some(command) = space.step(begin.elapsed(), &observed(&api)) {
             tracing::info!("the store is below its quota again; ending the alarm NOSPACE");
-            // The checks must not wait for the proposal. If it is lost, it is repeated.
             let api = api.clone();
             tokio::task::spawn_local(async move { api.propose(command).await });
         }

@@ -1,12 +1,10 @@
-//! Records that the store has persisted everything that this member has applied.
+//! Records that the store has persisted everything applied.
 //!
-//! Clients get results before they are persisted. After a crash, the member may lack state that
-//! they have seen, and only a leader can tell (`Startup::Crashed`). After a clean shutdown, it
-//! serves serializable reads without a leader.
+//! Clients get results before they are persisted. After a crash, only a leader can tell whether the
+//! member lacks state that they have seen.
 //!
 //! Invariants:
-//! 1. While the file contains the store's applied index, no entry after that index was ever
-//!    applied.
+//! 1. While the file contains the store's applied index, no later entry was ever applied.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,7 +14,7 @@ use jangada::raft::LogId;
 
 use crate::member_api::Startup;
 
-/// The file in the data directory: the applied index and its term, as text.
+/// Contains the applied index and its term, as text.
 const NAME: &str = "clean-shutdown";
 
 fn text(applied: LogId) -> String {
@@ -33,8 +31,7 @@ impl CleanShutdown {
         CleanShutdown { directory: directory.to_owned() }
     }
 
-    /// What a member with this applied index may lack. Without a log, it has never served a
-    /// request.
+    /// A member without a log has never served a request.
     pub(super) fn startup(&self, applied: LogId, has_log: bool) -> io::Result<Startup> {
         let is_new = applied == LogId::default();
         if !has_log && is_new {
@@ -59,7 +56,7 @@ impl CleanShutdown {
         self.sync()
     }
 
-    /// Removes the record durably, before anything more is applied.
+    /// Must be called before anything more is applied.
     pub(super) fn remove(&self) -> io::Result<()> {
         match std::fs::remove_file(self.path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

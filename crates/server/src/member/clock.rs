@@ -1,23 +1,19 @@
 //! The cluster's time, as a member knows it.
 //!
-//! Between the leader's stamped entries, a member continues by its own clock. An entry may be old
-//! when it arrives, so the member also requests the leader's time, before the first use and
-//! periodically.
+//! Between the leader's stamped entries, a member uses its own clock. Entries may arrive late, so
+//! it also requests the leader's time.
 //!
 //! Invariants:
-//! 1. Members' wall clocks are never compared: only the leader's time counts.
-//! 2. Only an entry that this member has stamped as the leader sets the time back, and never below
-//!    what the entry allows: it was applied after the previous reading.
+//! 1. Only the leader's wall clock counts.
+//! 2. Only an entry that this member stamped as leader sets the time back, and only as far as the
+//!    previous reading allows.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The time of the last applied entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryTime {
-    /// Milliseconds since the Unix epoch.
     pub(super) ms: u64,
-    /// Whether this member has stamped it as the current leader.
     pub(super) is_own: bool,
 }
 
@@ -28,19 +24,17 @@ pub(super) struct ClusterClock {
 
 #[derive(Debug, Default)]
 struct State {
-    /// A cluster time, and the member's own clock at that moment.
+    /// A cluster time, and the local clock at that moment.
     anchor: (u64, Duration),
-    /// The time of the last entry seen.
     entry_ms: u64,
-    /// The member's own clock at the last reading.
     read_at: Duration,
-    /// Whether the time is known better than from an entry of unknown age.
+    /// False while the only source is an entry of unknown age.
     is_known: bool,
 }
 
 impl ClusterClock {
-    /// Returns milliseconds since the Unix epoch. Must be called regularly: until the leader's time
-    /// is known, an entry counts from the first call that sees it.
+    /// Returns Unix milliseconds. Must be called regularly: an entry counts from the first call
+    /// that sees it.
     pub(super) fn time_ms(&self, entry: EntryTime, now: Duration) -> u64 {
         let mut state = self.state();
         let after = |time_ms: u64, then: Duration| {
@@ -57,13 +51,11 @@ impl ClusterClock {
         time_ms
     }
 
-    /// Sets the time that the leader has returned.
     pub(super) fn set(&self, time_ms: u64, now: Duration) {
         let mut state = self.state();
         (state.anchor, state.is_known) = ((time_ms, now), true);
     }
 
-    /// Falls back to the entries' times, because the leader does not return its time.
     pub(super) fn rely_on_entries(&self) {
         self.state().is_known = true;
     }
@@ -95,7 +87,6 @@ mod tests {
         assert_eq!(at(&clock, 1_000_110, true, 110), 1_000_120, "the leader's own stamps count");
     }
 
-    /// A leader stamps an entry, and its process is paused before the clock is read again.
     #[test]
     fn an_entry_read_late_does_not_set_the_time_back() {
         let clock = ClusterClock::default();
@@ -105,7 +96,6 @@ mod tests {
         assert_eq!(at(&clock, 1_000_200, true, 7_600), 1_000_300, "stamped after the last reading");
     }
 
-    /// A member that was disconnected applies entries that were stamped long ago.
     #[test]
     fn an_old_entry_does_not_set_the_time_back() {
         let clock = ClusterClock::default();

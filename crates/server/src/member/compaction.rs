@@ -1,12 +1,10 @@
 //! Automatic compaction, with etcd's two modes and rules.
 //!
-//! *Periodic.* Compacts to the revision of a period ago, once per period or per hour, whichever is
-//! shorter. Revisions are recorded ten times as often, so up to a tenth more history is kept.
-//! *Revision.* Every five minutes, all but the latest revisions are compacted.
+//! The periodic mode compacts to the revision of a period ago, once per period or at least hourly.
+//! The revision mode runs every five minutes.
 //!
 //! Invariants:
-//! 1. Every member records revisions, and only the leader compacts. So a new leader knows the
-//!    revision of a period ago.
+//! 1. Only the leader compacts, but every member records revisions in case it becomes leader.
 //! 2. The same revision is never compacted twice.
 
 use std::collections::VecDeque;
@@ -18,10 +16,8 @@ use super::local_member::LocalMember;
 use crate::config::AutoCompaction;
 use crate::member_api::MemberApi;
 
-/// Longer periods use the intervals of a period of this length.
 const INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// How many revisions are recorded per period.
 const NOTES: u32 = 10;
 
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -30,7 +26,6 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 pub(super) struct Compactor {
     mode: Mode,
     due: Duration,
-    /// The last compacted revision.
     last: i64,
 }
 
@@ -44,11 +39,8 @@ enum Mode {
 #[derive(Debug)]
 struct Periodic {
     period: Duration,
-    /// The revisions recorded within the period, oldest first.
     noted: VecDeque<i64>,
-    /// When the last compaction was; at first, when the member started.
     done: Duration,
-    /// The minimum time between two compactions.
     pause: Duration,
 }
 
@@ -61,9 +53,7 @@ impl Periodic {
         self.interval() / NOTES
     }
 
-    /// One revision at each end of the period, and those in between.
     fn notes_max(&self) -> usize {
-        // Avoids division by zero for the shortest possible period.
         let interval = self.note_interval().max(Duration::from_nanos(1));
         usize::try_from(self.period.as_nanos() / interval.as_nanos()).unwrap_or(usize::MAX) + 1
     }
@@ -77,7 +67,6 @@ impl Periodic {
 }
 
 impl Compactor {
-    /// `now` is the time since any fixed moment.
     pub(super) fn new(settings: AutoCompaction, now: Duration, revision: i64) -> Compactor {
         let (mode, interval) = match settings {
             AutoCompaction::Periodic(period) => {
@@ -95,7 +84,6 @@ impl Compactor {
         self.due
     }
 
-    /// The revision to compact to now, if any.
     pub(super) fn step(&mut self, now: Duration, revision: i64, leads: bool) -> Option<i64> {
         if now < self.due {
             return None;
@@ -104,7 +92,7 @@ impl Compactor {
             Mode::Periodic(periodic) => {
                 let oldest = periodic.noted.front().copied();
                 let rested = periodic.pause <= now.saturating_sub(periodic.done);
-                // As in etcd, the oldest revision is chosen before the current one is recorded.
+                // As in etcd, the oldest revision is chosen before this one is recorded.
                 periodic.note(revision);
                 (oldest.filter(|_| rested), periodic.note_interval())
             }
@@ -115,7 +103,6 @@ impl Compactor {
         to.filter(|to| leads && 0 < *to && *to != self.last)
     }
 
-    /// Records a compaction, whichever client or member requested it.
     pub(super) fn compacted(&mut self, now: Duration, revision: i64) {
         self.last = revision;
         if let Mode::Periodic(periodic) = &mut self.mode {
@@ -153,8 +140,7 @@ pub(super) async fn tick(settings: AutoCompaction, api: LocalMember) {
 mod tests {
     use super::*;
 
-    /// Steps once a second; the store gains one revision a second. Returns the second and revision
-    /// of each compaction.
+    /// Returns each compaction's second and revision.
     fn run(settings: AutoCompaction, seconds: u64, leads: impl Fn(u64) -> bool) -> Vec<(u64, i64)> {
         let at = |second| Duration::from_secs(second);
         let mut compactor = Compactor::new(settings, at(0), 1);

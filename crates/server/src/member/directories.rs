@@ -1,8 +1,7 @@
-//! Notices that the member's files were deleted, moved or replaced while it runs.
+//! Detects that the member's files were deleted, moved or replaced.
 //!
-//! Writes to a deleted file succeed, and are gone after a restart. So the member counts its disk as
-//! full ([`super::disks`]). It stops only if it has to read a deleted file: its open files may hold
-//! the last copy of the data, which a snapshot can still save.
+//! Writes to a deleted file succeed but are lost on restart, so the disk counts as full. The member
+//! keeps running, because its open files may hold the last copy of the data.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,16 +17,16 @@ const INTERVAL: Duration = Duration::from_millis(250);
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Files that reappear may be copies of the open ones, so only a restart ends the condition.
+/// Files that reappear may be copies, so only a restart ends the condition.
 pub(super) async fn watch(data: FileDisk, log: FileDisk, api: LocalMember) {
     let mut was_missing = false;
     let path = loop {
         tokio::time::sleep(INTERVAL).await;
         let (data, log) = (data.clone(), log.clone());
-        // A stalled disk must not hold up the member's thread.
+        // A stalled disk must not block the member's thread.
         let missing = tokio::task::spawn_blocking(move || missing(&data, &log)).await;
         match missing.ok().flatten() {
-            // A single check may miss a file while the member replaces it.
+            // A single check may miss a file that is being replaced.
             Some(path) if was_missing => break path,
             missing => was_missing = missing.is_some(),
         }
@@ -44,7 +43,6 @@ pub(super) async fn watch(data: FileDisk, log: FileDisk, api: LocalMember) {
     }
 }
 
-/// Other errors concern the disk itself, which the next write reveals.
 fn missing(data: &FileDisk, log: &FileDisk) -> Option<PathBuf> {
     let store = data.path().join(STORE_FILE);
     if data.is_displaced() || store.try_exists().is_ok_and(|exists| !exists) {
@@ -54,7 +52,7 @@ fn missing(data: &FileDisk, log: &FileDisk) -> Option<PathBuf> {
     (is_empty || log.is_displaced()).then(|| log.path().to_owned())
 }
 
-/// Keeps a defragmentation from replacing the store of another directory at the member's path.
+/// Keeps a defragmentation from replacing another directory's store at the same path.
 pub(super) struct GuardedReplacement {
     directory: FileDisk,
     file: ReplacementFile,
@@ -66,7 +64,7 @@ impl GuardedReplacement {
         Ok(GuardedReplacement { directory: FileDisk::read_only(directory)?, file })
     }
 
-    /// After this kind of error, the store continues with its open file.
+    /// On `StorageFull`, the store keeps its open file.
     fn check(&self) -> io::Result<()> {
         match self.directory.is_displaced() {
             true => {

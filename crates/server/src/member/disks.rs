@@ -1,21 +1,15 @@
-//! Full disks: tracks the affected members, and limits the effect on the cluster.
+//! Limits the effect of full disks on the cluster, as a sans-I/O component.
 //!
-//! A full disk should affect one member only. That member reports it to the leader for as long as
-//! it lasts. The leader lists the full members for clients and transfers leadership if its own disk
-//! is full. It rejects commands that need space only if no quorum has any. None of this is
-//! replicated: the state machine rejects commands only for the quota's alarm, and a report expires
-//! unless it is repeated.
+//! A leader with a full disk transfers leadership. It rejects commands that need space only if no
+//! quorum has any. Reports are not replicated, and expire unless repeated.
 //!
 //! ```text
 //!   full member -- report, each second --> leader
 //!   full member <- applied index, full members -- leader
 //! ```
 //!
-//! Responsible for the rules, as a sans-I/O component. Its driver measures, sends reports and
-//! carries out [`DiskActions`].
-//!
 //! Invariants:
-//! 1. While no member has a full disk, members send nothing.
+//! 1. While no disk is full, members send nothing.
 //! 2. Only the leader knows the other members' disks.
 
 use std::collections::BTreeMap;
@@ -24,13 +18,11 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada::{Configuration, NodeId, SpaceReport};
 
-/// Reports are sent each second, so a few may be lost.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 
-/// A failed leadership transfer takes an election timeout.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Tag of a disk report among the leader calls (`docs/wire-format.md`). The others have 1 to 4.
+/// See `docs/wire-format.md`. Other leader calls use 1 to 4.
 const TAG_DISK: u8 = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,9 +45,7 @@ impl DiskReport {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct DiskResponse {
-    /// The leader's applied index.
     pub(super) applied: u64,
-    /// The members whose disk is full.
     pub(super) full: Vec<u64>,
 }
 
@@ -81,38 +71,28 @@ impl DiskResponse {
 pub(super) struct DiskObservation<'a> {
     pub(super) own: u64,
     pub(super) leads: bool,
-    /// Whether the disk of the log or of the storage engine is full.
     pub(super) is_full: bool,
     pub(super) is_engine_full: bool,
     pub(super) configuration: &'a Configuration,
-    /// Members that are not connected to this one.
     pub(super) disconnected: &'a [u64],
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct DiskActions {
-    /// Log that this member's disk has become full (`true`) or has space again.
+    /// The disk has become full (`true`) or has space again.
     pub(super) changed: Option<bool>,
-    /// Pass this report to the consensus module.
     pub(super) space: Option<SpaceReport>,
-    /// Send this report to the leader.
     pub(super) report: Option<DiskReport>,
-    /// Transfer leadership to this voter.
     pub(super) transfer_to: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Disks {
     is_full: bool,
-    /// Whether the leader may still consider this member's disk full.
     is_reported: bool,
-    /// On the leader: the full members, and the time of each one's last report.
     full: BTreeMap<u64, Duration>,
-    /// The last report to the consensus module.
     space: SpaceReport,
-    /// The last transfer's target, and when it began.
     transfer: Option<(u64, Duration)>,
-    /// The leader's applied index in its last response.
     leader_applied: Option<u64>,
     is_cut_off: bool,
     are_files_missing: bool,
@@ -123,13 +103,11 @@ impl Disks {
         self.is_full
     }
 
-    /// Whether this member has no space to follow the log. It no longer applies committed entries,
-    /// so requests would only time out.
+    /// Whether this member has no space to follow the log, so that requests would only time out.
     pub(super) fn is_cut_off(&self) -> bool {
         self.is_cut_off
     }
 
-    /// Whether this member leads, and refuses writes because no quorum has space.
     pub(super) fn is_quorum_full(&self) -> bool {
         self.space.quorum_is_full
     }
@@ -142,7 +120,6 @@ impl Disks {
         self.are_files_missing = true;
     }
 
-    /// Whether [`Disks::step`] has nothing to do while this member's disk has space.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_full
             && !self.is_reported
@@ -154,7 +131,6 @@ impl Disks {
         self.full.keys().copied().collect()
     }
 
-    /// Decides what is due; called each second.
     pub(super) fn step(&mut self, now: Duration, observed: &DiskObservation<'_>) -> DiskActions {
         let mut actions = DiskActions::default();
         if std::mem::replace(&mut self.is_full, observed.is_full) != observed.is_full {
@@ -221,8 +197,7 @@ impl Disks {
         if !self.is_full {
             return;
         }
-        // This member has had a second to receive what the leader had applied at the previous
-        // report.
+        // This member has had a second to reach the index of the previous response.
         self.is_cut_off = self.leader_applied.is_some_and(|before| applied < before);
         self.leader_applied = Some(response.applied);
     }

@@ -11,7 +11,6 @@ fn voters(count: u64) -> Configuration {
     Configuration::of_voters((1..=count).map(NodeId))
 }
 
-/// What member 1 observes.
 fn observed(configuration: &Configuration, leads: bool, is_full: bool) -> DiskObservation<'_> {
     let (is_engine_full, disconnected) = (false, &[]);
     DiskObservation { own: 1, leads, is_full, is_engine_full, configuration, disconnected }
@@ -29,11 +28,9 @@ fn a_full_disk_on_one_of_two_followers_rejects_no_write() {
     assert!(!leader.reported(seconds(1), 2, FULL));
     assert_eq!(leader.step(seconds(1), &observed(&three, true, false)), DiskActions::default());
     assert_eq!((leader.full(), refuses(&leader)), (vec![2], false));
-    // Two of three members are full, so no quorum has space.
     leader.reported(seconds(2), 3, FULL);
     let actions = leader.step(seconds(2), &observed(&three, true, false));
     assert_eq!(actions.space, Some(SpaceReport { quorum_is_full: true, ..SpaceReport::default() }));
-    // The condition ends by itself: one member reports space, and the other's report expires.
     leader.reported(seconds(3), 3, HAS_SPACE);
     let actions = leader.step(seconds(3), &observed(&three, true, false));
     assert_eq!(actions.space, Some(SpaceReport::default()));

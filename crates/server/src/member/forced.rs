@@ -1,7 +1,7 @@
 //! Makes `--force-new-cluster` act once.
 //!
-//! Left in the configuration, the flag would give up the members that have joined since, and the
-//! writes that only they hold. So it is ignored until the member has been started without it.
+//! Left in the configuration, the flag would drop members that joined since, and their writes. So
+//! it is ignored until a start without it.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use crate::config::Config;
 
-/// An empty file in the data directory: the last start had the flag.
+/// Exists if the last start had the flag.
 const NAME: &str = "forced";
 
 pub(super) struct Forced {
@@ -23,7 +23,7 @@ impl Forced {
         let (directory, has_flag) = (config.data_dir.clone(), config.force_new_cluster);
         let file = directory.join(NAME);
         if has_flag && !has_log {
-            // Installers pass the flag at every start of a first member, and etcd ignores it, too.
+            // Installers pass the flag at every start, and etcd ignores it too.
             let directory = config.wal_dir.display();
             tracing::warn!(%directory, "--force-new-cluster is ignored: this member has no data");
             config.force_new_cluster = false;
@@ -38,7 +38,7 @@ impl Forced {
         Forced { directory, has_flag }
     }
 
-    /// Records this start durably. Call it once the log is open, before the member serves.
+    /// Call once the log is open, before the member serves.
     pub(super) fn record(self) -> io::Result<()> {
         let file = self.directory.join(NAME);
         match (self.has_flag, file.exists()) {

@@ -1,5 +1,4 @@
-//! Joins an existing cluster: fetches the member list, finds this member in it, and checks
-//! `--initial-cluster` against it as etcd does.
+//! Joins an existing cluster, and checks `--initial-cluster` as etcd does.
 
 use std::time::Duration;
 
@@ -17,33 +16,32 @@ use crate::config::{Config, MemberId, Url};
 /// Why a member cannot join.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum JoinError {
-    /// None of the named members responds, or none knows a member with these URLs.
+    /// No named member responds or knows these URLs.
     Inquiry(MemberListError),
     /// The cluster has fewer members than the flags name.
     Count {
-        /// The number of members in the cluster.
+        /// Members in the cluster.
         cluster: usize,
-        /// The number of members in the flags.
+        /// Members in the flags.
         named: usize,
-        /// The peer URLs in the flags that no member of the cluster has.
+        /// Peer URLs that only the flags have.
         surplus: Vec<String>,
     },
     /// The flags name a member that the cluster does not have.
     Unmatched {
-        /// The peer URLs in the flags that no member of the cluster has.
+        /// Peer URLs that only the flags have.
         named: Vec<String>,
-        /// The peer URLs of members that the flags do not name.
+        /// Peer URLs that only the cluster has.
         unnamed: Vec<String>,
     },
-    /// This founding member has no data, so it may have lost its disk. The voters that could
-    /// recognise the loss do not respond.
+    /// This founding member has no data, and the voters that could recognise a lost disk do not
+    /// respond.
     VotersAbsent {
-        /// The peer URLs of those voters.
+        /// Their peer URLs.
         absent: Vec<String>,
     },
 }
 
-/// The cluster knows this member, but others may have left since `member add` printed the flags.
 const CURRENT: &str = "write the members that 'jangada member list' shows into --initial-cluster";
 
 impl std::fmt::Display for JoinError {
@@ -97,13 +95,12 @@ impl std::error::Error for JoinError {
     }
 }
 
-/// A lagging member learns of this member's addition within this time.
+/// Lets a lagging member learn of the addition.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long a voter may take to respond. A member that is starting already holds its port.
 const PRESENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `earlier` is the owner of an unused log, which an earlier start has left.
+/// `earlier` owns an unused log from an earlier start.
 pub(super) fn join(
     config: &Config,
     security: &dyn Security,
@@ -116,12 +113,11 @@ pub(super) fn join(
     let fetched = fetch_member_list(&others, &texts(own), Some(security), PATIENCE);
     let (member_list, unknown) = match (fetched, earlier) {
         (Ok(member_list), _) => (member_list, None),
-        // The cluster may know this member by its IP address, and the flags by its host name, or
-        // vice versa.
+        // One side may use an IP address, and the other a host name.
         (Err(MemberListError::Unknown { own, member_list }), _) => {
             (member_list.clone(), Some(MemberListError::Unknown { own, member_list }))
         }
-        // The cluster has listed this member before, and will connect to it.
+        // The cluster has listed this member, and will connect to it.
         (Err(_), Some(earlier)) if !is_founder(earlier.member) => {
             return Ok(Start::of_log(config, earlier));
         }
@@ -152,8 +148,8 @@ pub(super) fn join(
 }
 
 /// Keeps a founding member that has lost its disk from electing a leader that lacks acknowledged
-/// writes. Peers reject it only if they have met it, so a member of each of its quorums must be
-/// running. An added member votes only after it has run, so its peers have had time to meet it.
+/// writes. Only peers that have met it reject it, so a member of each of its quorums must be
+/// running.
 fn check_voters(
     member_list: &MemberList,
     own: u64,
@@ -177,8 +173,8 @@ fn check_voters(
     Err(JoinError::VotersAbsent { absent })
 }
 
-/// As in etcd, names are not compared, since members may share one. Unlike in etcd, the flags need
-/// not name all members, because others may have been added since. The URLs come from the flags.
+/// As in etcd, names are not compared. Unlike in etcd, the flags may omit members, which may have
+/// been added since.
 fn matched(config: &Config, member_list: MemberList) -> Result<Start, RunError> {
     let named = &config.initial.members;
     let own_urls = config.own_urls()?;

@@ -1,9 +1,6 @@
-//! Keeps the member list with which a new member has joined, until its store has the members.
+//! Keeps the member list from the join until the store has the members.
 //!
-//! Flags do not contain member IDs. Without this list, a new member that restarts before it has
-//! received the configuration could call no peer, and so could not tell them a new address.
-//!
-//! A failure does not stop the member, since the peers call it as well.
+//! Flags contain no member IDs, so a new member that restarts early could otherwise call no peer.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -14,8 +11,6 @@ use jangada::{InitialClusterState, MemberAddress, NodeId};
 
 use super::start::Start;
 
-/// The file in the data directory, encoded like the response to a member list request. Its checksum
-/// reveals a torn write.
 const NAME: &str = "joined-members";
 
 pub(super) fn save(directory: &Path, member_list: MemberList, own: u64) {
@@ -31,7 +26,6 @@ pub(super) fn save(directory: &Path, member_list: MemberList, own: u64) {
     }
 }
 
-/// Adds the saved peers and their keys, if `start` names no peers.
 pub(super) fn restore(directory: &Path, start: &mut Start) {
     if start.initial_cluster_state != InitialClusterState::Join || 1 < start.members.len() {
         return;
@@ -46,7 +40,7 @@ pub(super) fn restore(directory: &Path, start: &mut Start) {
     start.peer_keys = keys;
 }
 
-/// The list must not outlive its use: a stranger may later listen at a former member's address.
+/// The list must not outlive its use: a stranger may later take a former member's address.
 pub(super) fn remove(directory: &Path) {
     if let Err(error) = std::fs::remove_file(directory.join(NAME))
         && error.kind() != io::ErrorKind::NotFound

@@ -1,8 +1,6 @@
-//! Handles leader calls about leases, time, connectivity, full disks and reports, and drives
-//! [`Lessor`] and [`Disks`](super::disks::Disks).
+//! Handles leader calls, and drives [`Lessor`] and [`Disks`](super::disks::Disks).
 //!
-//! A request about leases is answered only after this member has confirmed its leadership in a
-//! round that began after the request arrived. Waiting requests share a round.
+//! A lease request is answered only after a leadership confirmation that began after it arrived.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -26,19 +24,17 @@ use crate::membership::Connectivity;
 use crate::metrics::Metrics;
 use crate::overview::{self, Exchange, Leading};
 
-/// A fifth of etcd's interval. A step is cheap, because it processes only leases that are due.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Soon enough, because the log still has a reserve when it first reports a full disk.
+/// Often enough: the log still has a reserve when it first reports a full disk.
 const DISK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a request for connectivity checks whether all members have responded.
 const RESPONSE_POLL: Duration = Duration::from_millis(10);
 
-/// A future that runs concurrently with the lessor, on the same thread.
+/// A future on the lessor's thread.
 pub type BackgroundTask = Pin<Box<dyn Future<Output = ()>>>;
 
-/// The lessor of a running member, and its driver.
+/// Drives a member's lessor.
 pub struct LessorDriver<T> {
     member_id: u64,
     handle: Handle<KvMachine>,
@@ -46,14 +42,12 @@ pub struct LessorDriver<T> {
     metrics: Arc<Metrics>,
     timer: T,
     election_timeout: Duration,
-    /// The cluster's time, as this member knows it.
     time_ms: Box<dyn Fn() -> u64>,
     spawn: Box<dyn Fn(BackgroundTask)>,
     lessor: RefCell<Lessor>,
     own: u64,
     node_metrics: Arc<NodeMetrics>,
     disks: Arc<Mutex<Disks>>,
-    /// Notifies waiting renewals that a command was applied or leadership has changed.
     moved: Notify,
 }
 
@@ -64,8 +58,7 @@ impl<T> std::fmt::Debug for LessorDriver<T> {
 }
 
 impl<T: Timer> LessorDriver<T> {
-    /// Creates the driver of a lessor that does not lead yet. `timer` is the member's own clock.
-    /// `spawn` runs a future to completion on the driver's thread.
+    /// `timer` is the member's own clock. `spawn` runs a future on the driver's thread.
     pub fn new<S: Timer>(
         api: &LocalMember<S>,
         metrics: Arc<Metrics>,
@@ -93,7 +86,7 @@ impl<T: Timer> LessorDriver<T> {
         })
     }
 
-    /// Runs the lessor and responds to leader calls until the member stops.
+    /// Runs until the member stops.
     pub async fn run(self: Rc<Self>) {
         let mut calls: LeaderCallStream<KvMachine> = self.handle.leader_calls();
         let mut advanced = self.timer.now();
@@ -109,13 +102,13 @@ impl<T: Timer> LessorDriver<T> {
                 if looked + DISK_INTERVAL <= advanced {
                     looked = advanced;
                     self.look_at_disks();
-                    // The cluster's clock measures from its last reading, and needs regular ones.
+                    // The cluster's clock needs regular readings.
                     (self.time_ms)();
                 }
                 continue;
             }
             let Some(call) = self.timer.within(left, calls.next()).await else { continue };
-            // Bounded by the calls that the other members may have in flight.
+            // Bounded by the peers' calls in flight.
             let Some(LeaderCall { from, bytes, .. }) = call else { return };
             if let Some(report) = DiskReport::decode(&bytes) {
                 let response = self.disk_reported(from, report);
@@ -188,13 +181,11 @@ impl<T: Timer> LessorDriver<T> {
             tracing::warn!(to = %self.names(&[to]), "transferring leadership: the disk is full");
             let transferred = self.handle.transfer_leadership(Some(NodeId(to)));
             (self.spawn)(Box::pin(async move {
-                // A failed transfer is repeated with another target.
                 let _ = transferred.await;
             }));
         }
     }
 
-    /// Lost reports are repeated.
     async fn report_disk(self: Rc<Self>, report: DiskReport) {
         let Ok(response) = self.handle.call_leader(report.encode()).await else { return };
         if let Some(response) = DiskResponse::decode(&response) {
@@ -206,7 +197,6 @@ impl<T: Timer> LessorDriver<T> {
     fn disk_reported(&self, from: LeaderCaller, report: DiskReport) -> DiskResponse {
         let applied = self.handle.with_status(|status| status.applied_state.applied.index.0);
         let mut disks = lock(&self.disks);
-        // This member's own disk is checked locally.
         if let LeaderCaller::Peer { peer, .. } = from
             && disks.reported(self.timer.now(), peer.0, report)
         {
@@ -219,7 +209,6 @@ impl<T: Timer> LessorDriver<T> {
         DiskResponse { applied, full: disks.full() }
     }
 
-    /// `None` if this member no longer leads.
     fn exchange_reports(&self, from: LeaderCaller, exchange: Exchange) -> Option<Bytes> {
         let from = match from {
             LeaderCaller::Own(_) => self.own,
@@ -248,7 +237,6 @@ impl<T: Timer> LessorDriver<T> {
         members.iter().map(name).collect::<Vec<_>>().join(", ")
     }
 
-    /// The term in which this member leads and has applied an entry of its own.
     fn leads_in(&self) -> Option<u64> {
         let (standing, applied) =
             self.handle.with_status(|status| (status.soft_state, status.applied_state.applied));
@@ -256,9 +244,7 @@ impl<T: Timer> LessorDriver<T> {
         leads.then_some(standing.term.0)
     }
 
-    /// Steps the lessor, and proposes its commands.
     fn advance(self: &Rc<Self>) {
-        // A standby counts no lease. Once it is open, it begins as a new leader does.
         let leads_in = self.leads_in().filter(|_| self.store.read().standby_epoch().is_none());
         let mut proposals = Vec::new();
         {
@@ -289,7 +275,6 @@ impl<T: Timer> LessorDriver<T> {
         self.moved.notify_waiters();
     }
 
-    /// `None` if this member does not lead.
     async fn answer(self: &Rc<Self>, bytes: &[u8]) -> Option<Bytes> {
         if bytes == Connectivity::QUESTION {
             return Some(self.connectivity().await?.encode());
@@ -312,8 +297,8 @@ impl<T: Timer> LessorDriver<T> {
         Some(LeaseInternalResponse(seconds).encode())
     }
 
-    /// The members that have responded since the request arrived. A member that has just frozen
-    /// still counts as connected, and a change that relied on it would cost the quorum.
+    /// Counts only members that have responded since the request. A frozen member still looks
+    /// connected, and relying on it could cost the quorum.
     async fn connectivity(&self) -> Option<Connectivity> {
         let asked_us = self.handle.with_status(|status| status.now_us);
         // The caller waits for an election timeout.
@@ -336,7 +321,6 @@ impl<T: Timer> LessorDriver<T> {
         }
     }
 
-    /// Renews leases. Waits for commands in flight where necessary.
     async fn renew(self: &Rc<Self>, ids: &[i64]) -> Option<Vec<Option<i64>>> {
         let mut seconds = vec![None; ids.len()];
         let mut left: Vec<usize> = (0..ids.len()).collect();
@@ -355,8 +339,7 @@ impl<T: Timer> LessorDriver<T> {
         }
     }
 
-    /// Renews the leases at `places` in `ids`. Returns the positions of those that must wait, or
-    /// `None` if this member does not lead.
+    /// Returns the positions that must wait, or `None` if this member does not lead.
     fn renew_some(
         &self,
         ids: &[i64],

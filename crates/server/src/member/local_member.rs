@@ -1,4 +1,4 @@
-//! The member behind the API: implements [`MemberApi`] over the node.
+//! Implements [`MemberApi`] over the node.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,7 +37,7 @@ pub trait Timer: Clone + Send + Sync + 'static {
     where
         F: Future<Output: Send> + Send;
 
-    /// Runs long work, on another thread if the runtime has any.
+    /// Runs long work, on another thread if possible.
     fn offload<R: Send + 'static>(
         &self,
         work: impl FnOnce() -> R + Send + 'static,
@@ -53,7 +53,7 @@ pub trait Timer: Clone + Send + Sync + 'static {
         getrandom::fill(secret).map_err(std::io::Error::other)
     }
 
-    /// Monotonic time since any fixed moment.
+    /// Monotonic time.
     fn now(&self) -> Duration;
 }
 
@@ -80,7 +80,7 @@ impl Timer for TokioTimer {
     }
 }
 
-/// A handle to the member for the API's handlers. Clones share the same state.
+/// The API handlers' shared handle to the member.
 #[derive(Clone)]
 pub struct LocalMember<T = TokioTimer> {
     inner: Arc<Inner<T>>,
@@ -95,27 +95,21 @@ impl<T> std::fmt::Debug for LocalMember<T> {
 struct Inner<T> {
     member: LocalMemberOptions,
     timer: T,
-    /// See [`Status::is_starting`].
     starting_until: Duration,
     counts: Counts,
     disks: Arc<Mutex<Disks>>,
-    /// The peers whose connections are open, and that do not answer.
     silent: Mutex<Vec<NodeId>>,
-    /// Whether this member applies nothing, because the disk of its store hangs.
     is_store_hung: AtomicBool,
     clock: ClusterClock,
-    /// Whether a leader has confirmed that this member has applied everything committed when it
-    /// started.
+    /// Whether everything committed before the start is known to be applied.
     caught_up: AtomicBool,
-    /// Serialises this member's membership changes.
     changing: tokio::sync::Mutex<()>,
-    /// Limits concurrent long work.
     offloaded: Arc<tokio::sync::Semaphore>,
 }
 
 /// A running member and its settings.
 pub struct LocalMemberOptions {
-    /// The node's handle, for proposals and reads.
+    /// The node's handle.
     pub handle: Handle<KvMachine>,
     /// Metrics of the node.
     pub metrics: Arc<NodeMetrics>,
@@ -129,13 +123,12 @@ pub struct LocalMemberOptions {
     pub member_id: u64,
     /// The minimum election timeout.
     pub election_timeout: Duration,
-    /// The request timeout: 5 s plus two election timeouts, as in etcd. It must equal the node's
-    /// `leader_wait_us`, which ends reads and writes.
+    /// The request timeout. Must equal the node's `leader_wait_us`, which ends reads and writes.
     pub request_timeout: Duration,
     /// The storage quota in bytes; 0 for none.
     pub quota_bytes: u64,
-    /// The largest command to retry after a rejection during a leadership transfer, in bytes. Such
-    /// commands are copied until they are applied; 0 disables retries.
+    /// The largest command that is copied for a retry after a leadership transfer; 0 disables
+    /// retries.
     pub retry_bytes_max: usize,
     /// The minimum TTL of a lease, in seconds.
     pub lease_ttl_min: i64,
@@ -161,7 +154,6 @@ struct Counts {
     lease_ids: AtomicU64,
 }
 
-/// Counts a proposal as pending until it is dropped.
 struct Pending<'a>(&'a AtomicU64);
 
 impl Drop for Pending<'_> {
@@ -171,7 +163,7 @@ impl Drop for Pending<'_> {
 }
 
 impl<T: Timer> LocalMember<T> {
-    /// Creates a handle for a running member. `timer` measures timeouts.
+    /// Wraps a running member. `timer` measures timeouts.
     #[must_use]
     pub fn new(member: LocalMemberOptions, timer: T) -> LocalMember<T> {
         let (disks, clock, caught_up, changing) = Default::default();
@@ -260,9 +252,9 @@ impl<T: Timer> LocalMember<T> {
         let again = (buffer.len() <= member.retry_bytes_max).then(|| buffer.clone());
         let began = timer.now();
         let is_late = || began + *request_timeout <= timer.now() + EXPIRY_MARGIN;
-        // The node ends each attempt after the request timeout, so a write needs no timer.
+        // The node times out each attempt, so no timer is needed.
         let answer = match (handle.propose_buffer(buffer, COMMAND_VERSION).await, again) {
-            // Boxed, so that this rare case does not enlarge every put's future.
+            // Boxed to keep every put's future small.
             (Err(ProposeError::NoLeader), Some(copy)) if !is_late() => {
                 Box::pin(self.propose_again(copy, &is_late)).await
             }
@@ -277,13 +269,12 @@ impl<T: Timer> LocalMember<T> {
             ProposeError::NoSpace => RequestError::NoSpace,
             ProposeError::Quarantined => RequestError::Corrupt,
             ProposeError::Stopped => RequestError::Stopped,
-            // Whatever else fails, the command may still be applied.
             _ if is_late() => RequestError::Timeout,
             _ if self.is_disk_full() => RequestError::TimeoutApplied,
             _ => RequestError::InDoubt,
         });
         match answer {
-            // The entry comes after everything that was committed when the member started.
+            // The entry follows everything committed before the start.
             Ok(_) => self.caught_up(),
             Err(_) => {
                 counts.failed.fetch_add(1, Ordering::Relaxed);
@@ -292,8 +283,7 @@ impl<T: Timer> LocalMember<T> {
         answer
     }
 
-    /// A proposal rejected during a leadership transfer never takes effect, so a retry cannot apply
-    /// it twice.
+    /// A proposal rejected during a leadership transfer never takes effect, so a retry is safe.
     async fn propose_again(
         &self,
         buffer: BytesMut,
@@ -311,34 +301,27 @@ impl<T: Timer> LocalMember<T> {
     }
 }
 
-/// The node counts a proposal's time from the start of its iteration. So a write that fails this
-/// much before the request timeout has timed out.
+/// A write may time out this much early, because the node counts from the start of its iteration.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(250);
 
-/// In election timeouts: long enough for members that are started together to elect a leader.
+/// How many election timeouts a member counts as starting.
 const STARTING_TIMEOUTS: u32 = 5;
 
-/// Each scan of the whole store takes a processor and keeps the storage engine from reusing pages.
+/// Each full scan takes a processor and prevents page reuse.
 const OFFLOADED_MAX: usize = 2;
 
-/// The storage engine takes some milliseconds to find that its disk is still full.
 const EXPORT_PAUSE: Duration = Duration::from_millis(5);
 
-/// A leadership transfer takes some milliseconds.
 const LEADER_PAUSE: Duration = Duration::from_millis(5);
 
-/// The most retries: together they last about an election timeout, the longest duration of a
-/// transfer.
+/// The retries last about an election timeout, the longest transfer.
 const AGAIN_MAX: usize = 200;
 
-/// Shorter than an election, and about as long as a leadership transfer.
 const LESSOR_PAUSE: Duration = Duration::from_millis(20);
 
-/// How often to request the leader's time before the member relies on the times of entries.
 const TIME_ASKED_MAX: usize = 5;
 
-/// How many election timeouts a request with a token waits for a leader that knows the time. An
-/// ordinary election takes less than one.
+/// Election timeouts that a request with a token waits for the leader's time.
 const LEADER_TIMEOUTS: u32 = 2;
 
 impl<T: Timer> LocalMember<T> {
@@ -352,7 +335,6 @@ impl<T: Timer> LocalMember<T> {
         Ok(())
     }
 
-    /// Retries until the leader responds; the requests are idempotent.
     async fn ask_lessor(
         &self,
         request: &LeaseInternalRequest,
@@ -380,16 +362,13 @@ impl<T: Timer> LocalMember<T> {
     }
 }
 
-/// How long to wait before a membership change is retried while another is in progress.
 const CHANGE_RETRY: Duration = Duration::from_millis(50);
 
-/// In election timeouts. The learner must complete a round of replication within one, and the
-/// leader checks once in each.
+/// In election timeouts: the learner needs one to catch up, and the leader checks once in each.
 const PROMOTION_TIMEOUTS: u32 = 3;
 
 impl<T: Timer> LocalMember<T> {
-    /// The leader's view. Without a leader, this member's view lets the checks reject a change that
-    /// could not be committed anyway.
+    /// The leader's view, or this member's if there is no leader.
     async fn connectivity(&self) -> Connectivity {
         let Inner { member, timer, .. } = &*self.inner;
         let LocalMemberOptions { handle, member_id, election_timeout, .. } = member;
@@ -410,11 +389,9 @@ impl<T: Timer> LocalMember<T> {
         membership::members_of(membership.configuration(), &published, |id| connectivity.to(id))
     }
 
-    /// Waits for earlier changes, from this member or others.
     async fn change(&self, change: &Change, rules: Rules) -> Result<(), ApiError> {
         let Inner { member, changing, timer, .. } = &*self.inner;
         let _permit = changing.lock().await;
-        // Recomputes the change if another one has changed the configuration.
         loop {
             match self.change_once(change, rules).await {
                 Ok(()) => break,
@@ -427,7 +404,6 @@ impl<T: Timer> LocalMember<T> {
         if let Change::Remove { id } = change
             && *id != member.member_id
         {
-            // Removes the attributes that the member had published. A failure does no harm.
             let _ = self.propose(Command::RemoveMemberAttributes(*id)).await;
         }
         Ok(())
@@ -442,7 +418,6 @@ impl<T: Timer> LocalMember<T> {
         };
         check(&self.connectivity().await)?;
         self.read_barrier().await.map_err(ApiError::from)?;
-        // That may have taken seconds, in which members have changed or failed.
         let connectivity = self.connectivity().await;
         if self.status().leader.is_none() {
             return Err(Step::Again);
@@ -461,8 +436,7 @@ impl<T: Timer> LocalMember<T> {
         Ok(())
     }
 
-    /// Each step is based on the previous one's result. The first is not retried, because its
-    /// checks do not stay valid for long.
+    /// The first step is not retried, because its checks go stale.
     async fn take_steps(
         &self,
         before: &Configuration,
@@ -476,8 +450,7 @@ impl<T: Timer> LocalMember<T> {
             };
             match taken {
                 Ok(configuration) => reached = configuration,
-                // Another change came after the first step and was based on its result. The second
-                // step would only repeat which member is waited for.
+                // Another change has built on the first step, which makes the second redundant.
                 Err(ChangeError::Conflict) if 0 < place => break,
                 Err(error) => return Err(Step::of(error)),
             }
@@ -485,7 +458,6 @@ impl<T: Timer> LocalMember<T> {
         Ok(reached)
     }
 
-    /// Retries while another change is in progress.
     async fn take_step(
         &self,
         before: &Configuration,
@@ -512,7 +484,6 @@ impl<T: Timer> LocalMember<T> {
         self.handle().change_members_if_match(ConfigurationTag::of(before), step).await
     }
 
-    /// A learner that has not caught up stays a learner.
     async fn promote(
         &self,
         before: &Configuration,
@@ -569,9 +540,7 @@ fn log_refusal(error: ApiError, members: &[Member]) {
     }
 }
 
-/// Why a step did not take effect.
 enum Step {
-    /// The configuration is changing: the change must be recomputed.
     Again,
     Failed(ApiError),
 }
@@ -586,10 +555,9 @@ impl Step {
             ChangeError::NoLeader => ApiError::NoLeader,
             ChangeError::InvalidMembership => ApiError::MemberBadUrls,
             ChangeError::RemovedBefore => ApiError::MemberNotFound,
-            // A recovering member counts as little as a member that has not started.
+            // A recovering member counts as not started.
             ChangeError::Recovering => ApiError::MemberNotEnoughStarted,
             ChangeError::Stopped => ApiError::Stopped,
-            // Whatever else fails, the change may still take effect.
             _ => ApiError::TimeoutLeaderFailed,
         })
     }
@@ -620,7 +588,6 @@ impl<T: Timer> MemberApi for LocalMember<T> {
             // etcd's clients retry this error on another endpoint.
             return Err(RequestError::TimeoutApplied);
         }
-        // The node ends it after the request timeout.
         match self.handle().read_barrier().await {
             Ok(()) => {
                 self.caught_up();
@@ -679,7 +646,6 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         if self.are_files_missing() || self.handle().membership().configuration().voters.len() < 2 {
             state.tolerate_corruption();
         }
-        // An empty store has no applied state yet, and is at index 0.
         let applied_state = jangada::AppliedState::decode(state.record()).unwrap_or_default();
         let configuration = applied_state.membership.configuration();
         let unconnected = |_| Connection::None;
@@ -747,7 +713,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
                     }
                 }
             }
-            // A leader of an older version does not respond to this request.
+            // A leader of an older version does not answer this.
             clock.rely_on_entries();
             Ok(())
         };
@@ -768,7 +734,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         let is_full = lock(disks).is_full();
         let response = member.handle.call_leader(DiskReport { is_full }.encode());
         let answered = timer.within(member.election_timeout, response).await;
-        // A leader of an older version does not know the request.
+        // Older versions do not know the request.
         let response = answered.and_then(Result::ok).and_then(|bytes| DiskResponse::decode(&bytes));
         let mut full = response.map_or_else(Vec::new, |response| response.full);
         if is_full && !full.contains(&member.member_id) {
@@ -804,7 +770,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
         self.inner.member.lease_ttl_min
     }
 
-    /// A hash of the member ID, the applied index, which grows after a restart, and a counter.
+    /// The applied index keeps IDs distinct across restarts.
     fn new_lease_id(&self) -> i64 {
         let Inner { member, counts, .. } = &*self.inner;
         let number = counts.lease_ids.fetch_add(1, Ordering::Relaxed);

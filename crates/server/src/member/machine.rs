@@ -1,4 +1,4 @@
-//! Opens the store of a running member: the storage engine's file and its thread.
+//! Opens the store of a running member.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::prometheus::Histogram;
 
 pub(crate) const STORE_FILE: &str = "db";
 
-/// For a member with a log. Its first start created the store before the log.
+/// Only for a member with a log: the store is created first.
 pub(super) fn report_if_lost(directory: &Path) {
     let path = directory.join(STORE_FILE);
     let is_missing = |error: std::io::Error| error.kind() == std::io::ErrorKind::NotFound;
@@ -24,10 +24,8 @@ pub(super) fn report_if_lost(directory: &Path) {
     }
 }
 
-/// Opens the store, and starts the thread that persists it.
-///
-/// A corrupted file is moved aside if `others` reports that other members have the state. The
-/// member then starts empty and receives a snapshot. Its log is intact, so it may vote meanwhile.
+/// Moves a corrupted file aside if `others` have the state, and starts empty. The log is intact, so
+/// the member may vote while it waits for a snapshot.
 pub(super) fn open(
     directory: &Path,
     options: Options,

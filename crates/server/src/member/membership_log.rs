@@ -1,4 +1,4 @@
-//! Logs every applied membership change, with etcd's texts.
+//! Logs membership changes, with etcd's texts.
 
 use jangada::NodeId;
 
@@ -28,8 +28,7 @@ pub(super) async fn follow(api: LocalMember) {
     }
 }
 
-/// Takes over newly published names: a member publishes its name after it was added, and its
-/// attributes are removed soon after the member.
+/// Remembers names, which are published after the addition and deleted soon after the removal.
 fn take_names(members: &mut [Member], api: &LocalMember) {
     for published in api.store().read().members() {
         if let Some(member) = members.iter_mut().find(|member| member.id == published.id) {
@@ -38,8 +37,7 @@ fn take_names(members: &mut [Member], api: &LocalMember) {
     }
 }
 
-/// The API lists a member as a voter while it still catches up, so the list cannot show a
-/// promotion.
+/// The member list cannot show a promotion: it lists voters that still catch up.
 fn changes<'a>(
     before: &'a [Member],
     now: &'a [Member],

@@ -1,12 +1,9 @@
 //! The life cycle of a member.
 //!
 //! Resources open in this order and close in reverse: sockets, the log's lock, the store, the log,
-//! the transport, the API. Sockets come first, so that the most common mistake, a port in use,
-//! changes nothing on disk.
+//! the transport, the API. Sockets come first, so that a port in use changes nothing on disk.
 //!
-//! One thread runs the event loop, peers and clients, since a hand-off costs more than most
-//! requests. The log and the storage engine have one each. Long work runs on threads with a lower
-//! priority (`docs/adr/007-threads.md`).
+//! One thread runs the event loop, peers and clients (`docs/adr/007-threads.md`).
 
 mod adopt;
 mod certificates;
@@ -65,7 +62,7 @@ pub use start::has_data;
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum RunError {
-    /// The configuration is invalid, or a resource that it names cannot be used.
+    /// The configuration is invalid, or names an unusable resource.
     Config(ConfigError),
     /// The log cannot be opened.
     Log(OpenError),
@@ -73,9 +70,9 @@ pub enum RunError {
     Engine(EngineError),
     /// The node failed.
     Node(NodeError),
-    /// The member cannot join the existing cluster.
+    /// The member cannot join the cluster.
     Join(JoinError),
-    /// The operating system refused a runtime, a socket or a signal handler.
+    /// The operating system refused a resource.
     System(std::io::Error),
 }
 
@@ -94,7 +91,6 @@ impl std::fmt::Display for RunError {
     }
 }
 
-/// Most variants print the inner error itself, so their source is the inner error's.
 impl std::error::Error for RunError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         let inner: &dyn std::error::Error = match self {
@@ -145,14 +141,13 @@ impl From<std::io::Error> for RunError {
     }
 }
 
-/// Aborts the process before a violated invariant or a broken disk can do harm.
 fn broken<T>(error: &dyn std::fmt::Display) -> T {
     tracing::error!(target: FATAL_TARGET, "{error}");
     eprintln!("jangada: {error}");
     std::process::abort()
 }
 
-/// Runs a member until it receives SIGTERM or SIGINT, or is removed from its cluster.
+/// Runs a member until SIGTERM, SIGINT or its removal from the cluster.
 ///
 /// # Errors
 /// Why the member could not run. No data is lost.
@@ -241,8 +236,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     };
     let api = LocalMember::new(member, TokioTimer);
     let service = ApiService::new(api.clone(), settings(&config), Arc::clone(&metrics));
-    // One thread accepts some 20,000 connections per second. It keeps the normal priority, or
-    // clients would wait long while the processors are busy.
+    // Keeps the normal priority, or clients would wait while the processors are busy.
     let accepting = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("jangada-accept")
@@ -260,22 +254,21 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         .on_thread_start(let_member_go_first)
         .build()?;
     let local = tokio::task::LocalSet::new();
-    // As a task of its own, it is not polled whenever another task wakes.
+    // As a separate task, it is not polled whenever another wakes.
     let serving =
         local.spawn_local(serve::serve(config, opened, engine, api, service, metrics, outside));
     let ended = local.block_on(&runtime, serving).map_err(std::io::Error::other)?;
-    // Does not wait for blocking work, such as a slow DNS lookup of a peer.
+    // Does not wait for blocking work, such as a DNS lookup.
     drop(local);
     accepting.shutdown_background();
     runtime.shutdown_background();
     ended
 }
 
-/// Gives long work for clients about a tenth of a contended processor.
 #[cfg(target_os = "linux")]
 const CLIENT_THREAD_NICENESS: i32 = 10;
 
-/// Only Linux has priorities per thread; elsewhere this would affect the whole process.
+/// Only Linux has priorities per thread.
 fn let_member_go_first() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::nice(CLIENT_THREAD_NICENESS) {
@@ -362,12 +355,9 @@ fn settings(config: &Config) -> Settings {
     }
 }
 
-/// Copying this much for a retry takes less than a microsecond, and little memory.
 const RETRY_BYTES_MAX: usize = 16 << 10;
 
-/// Requests in flight take milliseconds; only streams last longer. Operators expect an exit within
-/// a second or two, including the last commit.
+/// Only streams last longer, and operators expect a prompt exit.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Longer than any connection lives, and short enough not to overflow when added to a time.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);

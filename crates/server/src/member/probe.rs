@@ -1,5 +1,5 @@
-//! Measures `etcd_network_peer_round_trip_time_seconds`. Each probe has its own connection, so that
-//! the transport's send queue does not count.
+//! Measures peer round trips. Each probe has its own connection, so that the send queue does not
+//! count.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use crate::member_api::MemberApi;
 /// etcd's value.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The metric ignores slower probes.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn probe(api: LocalMember, security: Arc<dyn Security>, metrics: Arc<Metrics>) {
@@ -26,7 +25,6 @@ pub(super) async fn probe(api: LocalMember, security: Arc<dyn Security>, metrics
             known.insert(member.id);
             let Some(url) = member.peer_urls.first().cloned() else { continue };
             let security = Arc::clone(&security);
-            // The probe blocks its thread.
             let probed = tokio::task::spawn_blocking(move || {
                 round_trip(&url, Some(&*security), ANSWER_TIMEOUT)
             });

@@ -1,11 +1,10 @@
-//! Decides when to log a lost quorum, unreachable members, and the end of either.
+//! Decides when to log a lost quorum or unreachable members.
 //!
 //! Invariants:
-//! 1. Every member that cannot reach a quorum reports that, even if it still knows a leader. A
-//!    follower that is connected to its leader counts as having a quorum.
+//! 1. Every member that cannot reach a quorum reports that. A follower connected to its leader
+//!    counts as having a quorum.
 //! 2. Only the leader reports other missing members.
-//! 3. A condition is reported once it has lasted for [`PATIENCE`], then every [`REPEAT`], and
-//!    earlier only if it has changed.
+//! 3. A condition is reported after [`PATIENCE`], then every [`REPEAT`] or when it changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,8 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 const REPEAT: Duration = Duration::from_secs(60);
 
-/// How many election timeouts a reachable quorum may take to elect a leader. One or two are usual,
-/// and split votes add some.
+/// Election timeouts allowed for an election, including split votes.
 const ELECTIONS_MAX: u32 = 5;
 
 #[derive(Clone, Debug)]
@@ -33,31 +31,25 @@ pub(super) struct Reach<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
     QuorumLost,
-    /// A quorum is reachable, but has no leader that this member reaches.
+    /// A quorum is reachable, but no leader.
     NoLeader,
-    /// The leader has a quorum, but other members are unreachable.
     MembersMissing,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Report {
-    /// The condition; `None` when writes are accepted again or all members are back.
+    /// `None` when the condition has ended.
     pub(super) condition: Option<Condition>,
-    /// The reachable voters, including this member if it votes.
     pub(super) reachable: Vec<NodeId>,
-    /// The unreachable members, including learners.
     pub(super) unreachable: Vec<NodeId>,
     pub(super) voters: usize,
-    /// The size of a quorum.
     pub(super) needed: usize,
 }
 
 #[derive(Debug)]
 pub(super) struct QuorumWatch {
     leader_patience: Duration,
-    /// The current condition, and when it began.
     present: Option<(Condition, Duration)>,
-    /// The last log line about a condition that has not ended, and its time.
     said: Option<(Report, Duration)>,
 }
 
@@ -67,7 +59,6 @@ impl QuorumWatch {
         QuorumWatch { leader_patience, present: None, said: None }
     }
 
-    /// The log line that is due at `now`, the time since any fixed moment.
     pub(super) fn step(&mut self, now: Duration, reach: &Reach<'_>) -> Option<Report> {
         let report = reach.report()?;
         if let Some(said) = self.said.take() {
@@ -83,8 +74,7 @@ impl QuorumWatch {
                 self.present = None;
                 return Some(Report { condition: None, ..report });
             }
-            // If this member no longer leads, the new leader reports what is still missing
-            // (invariant 2).
+            // Invariant 2.
             if was_refusing || leads {
                 self.said = Some(said);
             }
@@ -116,7 +106,6 @@ impl QuorumWatch {
 }
 
 impl Reach<'_> {
-    /// The current state; `None` for a member that knows of no voters yet.
     fn report(&self) -> Option<Report> {
         let Configuration { voters, outgoing, learners, .. } = self.configuration;
         let is_reachable = |id: &NodeId| *id == self.own || self.connected.contains(id);
@@ -127,7 +116,7 @@ impl Reach<'_> {
         if voters.is_empty() {
             return None;
         }
-        // In a joint configuration, both voter sets need a quorum. The report is about one without.
+        // In a joint configuration, reports the voter set without a quorum.
         let decisive = if has_quorum(voters) && !has_quorum(outgoing) { outgoing } else { voters };
         let leads = self.leader == Some(self.own);
         // Invariant 1.
@@ -180,7 +169,6 @@ impl Report {
                      have one, check the connections to it"
                 )
             }
-            // Only learners are unreachable.
             Some(Condition::MembersMissing) if count == *voters => {
                 format!(
                     "{counted}: writes are accepted, but {} cannot be reached",
@@ -201,7 +189,6 @@ impl Report {
 mod tests {
     use super::*;
 
-    /// A cluster of members 1 to `voters`, observed once a second by member 1.
     struct Looks {
         watch: QuorumWatch,
         configuration: Configuration,
@@ -217,7 +204,6 @@ mod tests {
             }
         }
 
-        /// The log lines of the next `seconds` seconds, each with its second.
         fn look(&mut self, seconds: u64, leader: u64, connected: &[u64]) -> Vec<(u64, String)> {
             let connected = connected.iter().copied().map(NodeId).collect();
             let mut lines = Vec::new();
@@ -294,7 +280,6 @@ mod tests {
         assert_eq!(looks.look(9, 1, &[2, 3, 4]), [line(4, one)]);
         assert_eq!(looks.look(9, 1, &[2, 3]), [line(10, two)]);
         assert_eq!(looks.look(9, 1, &[2, 3, 4, 5]), [line(19, none)]);
-        // A member that no longer leads does not report members that are still missing.
         assert_eq!(looks.look(4, 1, &[2, 3, 4]), [line(31, one)]);
         assert_eq!(looks.look(100, 2, &[2, 3, 4]), []);
     }

@@ -1,5 +1,4 @@
-//! Measures this member for the web page, exchanges its report with the leader, and takes the
-//! samples (`crate::overview`).
+//! Measures this member for the web page, and exchanges reports with the leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,16 +12,13 @@ use crate::member_api::MemberApi;
 use crate::metrics::{self, Metrics};
 use crate::overview::{self, Load, Report, SAMPLE_INTERVAL_MS};
 
-/// The interval of reports while a page is open.
 const WATCHED_INTERVAL_MS: i64 = 500;
 
-/// A later response would show a state that is over. The next report follows anyway.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Rates and percentiles cover at least this long: a sample's interval, less the timer's jitter.
+/// The least span of rates and percentiles; allows for timer jitter.
 const WINDOW_MS: i64 = SAMPLE_INTERVAL_MS - WATCHED_INTERVAL_MS;
 
-/// Runs until it is aborted.
 pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
     let overview = &metrics.overview;
     let own = api.status().member_id;
@@ -40,7 +36,7 @@ pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
         let request = overview.board().report(overview.now_ms(), own, report);
         if api.status().leader.is_some() {
             let response = api.handle().call_leader(overview::encode(&request));
-            // A leader of an older version does not know the request.
+            // Older versions do not know the request.
             if let Ok(Ok(bytes)) = tokio::time::timeout(EXCHANGE_TIMEOUT, response).await
                 && let Some(table) = overview::decode(&bytes)
             {
@@ -61,19 +57,17 @@ pub(super) async fn run(api: LocalMember, metrics: Arc<Metrics>) {
             if board.is_watched(now_ms) { WATCHED_INTERVAL_MS } else { sample_at_ms - now_ms }
         };
         let pause = Duration::from_millis(pause_ms.unsigned_abs());
-        // Either the pause or the notification ends the wait.
         let _ = tokio::time::timeout(pause, overview.hurry.notified()).await;
     }
 }
 
-/// Long enough for a report to reach all members, also across an election.
+/// Long enough to reach all members across an election.
 const COPY_REPORTED_MS: i64 = 6 * SAMPLE_INTERVAL_MS;
 
-/// Spreads the log line about a cloned or rolled-back member. Such a copy stops at its first
-/// rejection, so most members never meet it.
+/// Spreads the log line about a cloned or rolled-back member, which stops before most members meet
+/// it.
 #[derive(Default)]
 struct Copies {
-    /// The lines of this member, and since when it reports each.
     own: BTreeMap<String, i64>,
     logged: BTreeSet<String>,
 }
@@ -116,7 +110,6 @@ fn report(api: &LocalMember, metrics: &Metrics, load: Load) -> Report {
     }
 }
 
-/// The member's counters at one time.
 struct Reading {
     at_ms: i64,
     writes: u64,
@@ -127,7 +120,7 @@ struct Reading {
     sync_seconds: f64,
 }
 
-/// Each bucket's upper bound in seconds, with the number of observations up to it.
+/// Upper bounds in seconds, with cumulative counts.
 type Buckets = Vec<(f64, u64)>;
 
 impl Reading {
@@ -143,7 +136,6 @@ impl Reading {
         }
     }
 
-    /// The load without the sizes.
     fn since(&self, earlier: &Reading) -> Load {
         let seconds = (self.at_ms - earlier.at_ms).max(WATCHED_INTERVAL_MS) as f32 / 1e3;
         let syncs = self.syncs - earlier.syncs;
@@ -161,8 +153,7 @@ impl Reading {
     }
 }
 
-/// A quantile of the observations between two readings. Interpolates within a bucket, as
-/// Prometheus's `histogram_quantile` does.
+/// Interpolates like Prometheus's `histogram_quantile`.
 fn quantile_ms(earlier: &Buckets, later: &Buckets, quantile: f64) -> Option<f32> {
     let buckets = later.iter().zip(earlier);
     let buckets =

@@ -1,4 +1,4 @@
-//! Writes the log lines that `quorum.rs` and `slow_disk.rs` decide on, and those about stalls.
+//! Logs quorum loss, slow disks and stalls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,22 +21,18 @@ pub(super) fn learn_names(store: &ReadHandle) {
     names::learn(members.iter().map(|member| (member.id, &*member.name)));
 }
 
-/// Much longer than a commit of the store, or the first contact of a leader, takes.
 const STALL_PATIENCE: Duration = Duration::from_secs(10);
 
 const STALL_REPEAT: Duration = Duration::from_secs(60);
 
-/// Decides when to log a wait that makes no progress.
 #[derive(Default)]
 struct Stall {
-    /// The position at which it waits, and when the next line is due.
+    /// The position, and when the next line is due.
     waiting: Option<(u64, Duration)>,
-    /// How many lines were due at that position.
     lines: u32,
 }
 
 impl Stall {
-    /// `position` is `None` while there is nothing to wait for.
     fn is_due(&mut self, now: Duration, position: Option<u64>) -> bool {
         let unchanged = self.waiting.filter(|(before, _)| Some(*before) == position);
         let due = unchanged.map_or(now + STALL_PATIENCE, |(_, due)| due);
@@ -47,14 +43,13 @@ impl Stall {
     }
 }
 
-/// A rolling restart makes a member lose its leader once or twice, and changes the term.
+/// A rolling restart causes one or two losses.
 const LEADER_LOSSES_MAX: u32 = 3;
 
-/// Notices a member that loses its leader again and again, while the others keep it.
 #[derive(Default)]
 struct LeaderLosses {
     has_leader: bool,
-    /// The term, and the start of the minute, in which `count` leaders were lost.
+    /// The term, and the start of the minute.
     period: (u64, Duration),
     count: u32,
 }
@@ -78,7 +73,7 @@ pub(super) struct Reports {
     applying: Stall,
     quorum: QuorumWatch,
     disk: DiskReports,
-    /// The number of messages from each connected peer, and since when it has not changed.
+    /// Each peer's message count, and when it last changed.
     received: BTreeMap<NodeId, (u64, Duration)>,
     silence_max: Duration,
     metrics: Arc<Metrics>,
@@ -100,8 +95,6 @@ impl Reports {
         }
     }
 
-    /// Checks the member's state; called about once a second. `now` is the time since any fixed
-    /// moment.
     pub(super) fn look(&mut self, now: Duration, api: &LocalMember, metrics: &NodeMetrics) {
         learn_names(api.store());
         let Status { member_id: own, leader, .. } = api.status();
@@ -123,7 +116,6 @@ impl Reports {
                  members have the same --heartbeat-interval and --election-timeout"
             );
         }
-        // `QuorumWatch` reports nothing before this member knows the voters.
         let is_unreached = !has_leader && status.configuration.voters.is_empty();
         if self.joining.is_due(now, is_unreached.then_some(0)) {
             tracing::warn!(
@@ -138,7 +130,6 @@ impl Reports {
                  store and the newest log, or else a forced new cluster or a backup"
             );
         }
-        // The store also waits for the log and for space, which have their own lines.
         let is_log_slow = self.silence_max < Duration::from_micros(status.log_stalled_us);
         let is_held_up = is_log_slow || status.log_full || store.is_short_of_space();
         let (lag_bytes, durable_index) = (store.engine_lag_bytes(), store.durable_index());
@@ -159,7 +150,7 @@ impl Reports {
         }
     }
 
-    /// The connected peers without frozen ones, whose systems keep their connections open.
+    /// Excludes frozen peers, whose connections stay open.
     fn responsive(
         &mut self,
         now: Duration,
@@ -183,9 +174,9 @@ impl Reports {
         metrics: &NodeMetrics,
         (own, leader): (NodeId, Option<NodeId>),
     ) {
-        // Elections need a quorum of the configuration in force, even if it is not committed.
+        // Elections use the latest configuration, even if uncommitted.
         let jangada::Status { configuration, applied_state, .. } = &api.node_status();
-        // Followers send one another nothing, but leaders and candidates get responses.
+        // Followers send one another nothing.
         let expects_messages = leader.map_or(configuration.voters.contains(&own), |id| id == own);
         let mut connected = self.responsive(now, metrics, expects_messages);
         // A candidate asks no learner.
@@ -210,7 +201,6 @@ impl Reports {
         if leader.is_none() && api.node_status().is_recovering {
             sentence.push_str("; this member does not vote, since its log was corrupted");
         }
-        // The log adds the names to these IDs.
         let listed =
             |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
         let (reachable, unreachable) = (listed(&report.reachable), listed(&report.unreachable));
@@ -228,7 +218,6 @@ impl Reports {
 mod tests {
     use super::*;
 
-    /// The seconds at which a line is due.
     fn lines(position: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
         let mut stall = Stall::default();
         (0..100).filter(|at| stall.is_due(Duration::from_secs(*at), position(*at))).collect()

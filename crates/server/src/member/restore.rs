@@ -1,13 +1,10 @@
-//! Restores a snapshot file, from Jangada or etcd, for a member of a new cluster.
-//!
-//! All members use the same file and flags, except for their own names and URLs. The state belongs
-//! to the first entry of a new log.
+//! Restores a snapshot file from Jangada or etcd, as the first entry of a new cluster's log.
 //!
 //! Invariants:
 //! 1. Members restored from different files or options, or not at all, have different cluster IDs.
-//!    They reject one another, so no majority replaces the state of a restored member.
+//!    So no majority replaces a restored state.
 //! 2. No other process writes to the directories meanwhile. A marker file prevents a start until
-//!    the restore is complete. The next restore replaces an incomplete one.
+//!    the restore is complete.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -31,7 +28,6 @@ use crate::etcd_file::buckets::{
 use crate::etcd_file::file::{Check, SnapshotFile, SnapshotFileError};
 use crate::etcd_file::log::EtcdLog;
 
-/// The log ID of the restored state.
 const APPLIED: LogId = LogId { index: Index(1), term: Term(1) };
 
 /// Options of a restore.
@@ -39,12 +35,11 @@ const APPLIED: LogId = LogId { index: Index(1), term: Term(1) };
 pub struct Restoration {
     /// The snapshot file.
     pub snapshot: PathBuf,
-    /// Whether to accept a file without a checksum, such as one copied from a data directory.
+    /// Whether to accept a file without a checksum.
     pub skip_hash_check: bool,
-    /// How much to raise the revision. All earlier ones count as compacted, so that clients of the
-    /// old cluster get an error instead of confusing revisions. With 0, revisions and history stay.
+    /// How much to raise the revision. Unless it is 0, all earlier revisions count as compacted.
     pub bump_revision: u64,
-    /// Whether the new cluster is a standby for `jangada migrate`. This needs the revisions kept.
+    /// Makes a standby for `jangada migrate`, which needs the revisions kept.
     pub standby: bool,
 }
 
@@ -59,37 +54,33 @@ pub struct Restored {
     pub revision: i64,
     /// The number of rows.
     pub rows: u64,
-    /// How many leases were recreated, because keys referred to them and the file did not have
-    /// them.
+    /// Leases recreated because keys referred to them.
     pub leases_recreated: usize,
 }
 
 #[derive(Default)]
 struct StoreMetadata {
-    /// The last entry of the old log whose effects the file has.
+    /// The last applied index of the old log.
     consistent_index: u64,
     compacted: Option<i64>,
     leases: Vec<(i64, i64, i64)>,
     auth: Found,
 }
 
-/// Restores a snapshot into the configuration's data directory.
+/// Restores a snapshot into the data directory.
 ///
 /// # Errors
-/// The file is corrupted; the flags do not name this member; the directory is not empty, in use or
-/// not writable.
+/// The file is corrupted, the flags omit this member, or the directory is not empty or not usable.
 pub fn restore(config: &Config, what: &Restoration) -> Result<Restored, SnapshotFileError> {
     let start = Start::first(config).map_err(SnapshotFileError::Config)?;
     check_empty(config)?;
     let check = if what.skip_hash_check { Check::Never } else { Check::Always };
     let file = SnapshotFile::open(&what.snapshot, check)?;
     let directories = config.open_directories().map_err(SnapshotFileError::Config)?;
-    // Another process may have written to it before the lock was taken.
     check_empty(config)?;
     let begun = Begun::begin(config)?;
     let restored = fill(config, what, &start, &file, &directories);
-    // Empties the directories again, so that the user can free space and repeat the command.
-    // The marker stays, or a server would start an empty cluster there.
+    // The marker stays after a failure, or a server would start an empty cluster here.
     match restored {
         Ok(_) => begun.end()?,
         Err(_) => drop(clear(config)),
@@ -97,7 +88,6 @@ pub fn restore(config: &Config, what: &Restoration) -> Result<Restored, Snapshot
     restored
 }
 
-/// Creates the store and the log.
 pub(super) fn fill(
     config: &Config,
     what: &Restoration,
@@ -153,7 +143,6 @@ pub(super) fn fill(
     })
 }
 
-/// Rejects the database in an etcd's data directory if the log next to it has later writes.
 fn check_complete(database: &Path, consistent_index: u64) -> Result<(), SnapshotFileError> {
     let database = real(database);
     if !database.ends_with("snap/db") {
@@ -168,14 +157,12 @@ fn check_complete(database: &Path, consistent_index: u64) -> Result<(), Snapshot
     }
 }
 
-/// The highest restored revision, far below the maximum of its type.
 const REVISION_MAX: i64 = i64::MAX / 2;
 
 fn io_at(path: &Path, error: io::Error) -> SnapshotFileError {
     SnapshotFileError::Io { path: path.to_owned(), error }
 }
 
-/// The content of the directories, except for lock files and for one directory inside the other.
 fn contents(config: &Config) -> Result<Vec<PathBuf>, SnapshotFileError> {
     let mut found = Vec::new();
     let own = [real(&config.data_dir), real(&config.wal_dir)];
@@ -197,7 +184,6 @@ fn contents(config: &Config) -> Result<Vec<PathBuf>, SnapshotFileError> {
     Ok(found)
 }
 
-/// Rejects directories that contain anything but the remains of an interrupted restore.
 fn check_empty(config: &Config) -> Result<(), SnapshotFileError> {
     let left = std::fs::read(config.data_dir.join(RESTORING));
     let left = left.is_ok_and(|log| log == real(&config.wal_dir).as_os_str().as_encoded_bytes());
@@ -215,7 +201,6 @@ fn is_mark(path: &Path) -> bool {
     path.file_name() == Some(RESTORING.as_ref())
 }
 
-/// Removes what a restore has created, except for the marker file.
 fn clear(config: &Config) -> Result<(), SnapshotFileError> {
     let made = contents(config)?.into_iter();
     for path in made.filter(|path| !is_mark(path)) {
@@ -224,24 +209,20 @@ fn clear(config: &Config) -> Result<(), SnapshotFileError> {
     Ok(())
 }
 
-/// A restore in progress (restore invariant 2).
 struct Begun {
     folder: PathBuf,
 }
 
 impl Begun {
-    /// Creates the marker file, and removes the remains of an earlier restore.
     fn begin(config: &Config) -> Result<Begun, SnapshotFileError> {
         let begun = Begun { folder: config.data_dir.clone() };
-        // The marker names the log's directory, because a restore with another one must not clear
-        // it.
+        // The marker names the log directory, so that a later restore clears no other.
         let log = real(&config.wal_dir);
         let marked = File::create(begun.mark()).and_then(|mut mark| {
             mark.write_all(log.as_os_str().as_encoded_bytes())?;
             mark.sync_all()
         });
         if let Err(error) = marked {
-            // Nothing was created yet.
             drop(std::fs::remove_file(begun.mark()));
             return Err(io_at(&begun.folder, error));
         }
@@ -265,7 +246,6 @@ impl Begun {
     }
 }
 
-/// Imports the rows, and returns the content of the other buckets.
 fn read(file: &SnapshotFile, import: &mut Import) -> Result<StoreMetadata, SnapshotFileError> {
     let reader = file.reader()?;
     let mut metadata = StoreMetadata::default();
@@ -293,7 +273,6 @@ fn read(file: &SnapshotFile, import: &mut Import) -> Result<StoreMetadata, Snaps
                 AUTH => metadata.auth.setting(key, value)?,
                 ROLES => metadata.auth.role(value)?,
                 USERS => metadata.auth.user(value)?,
-                // Members, alarms and the like belong to the old cluster.
                 _ => {}
             },
         }
@@ -306,7 +285,7 @@ fn read(file: &SnapshotFile, import: &mut Import) -> Result<StoreMetadata, Snaps
     }
 }
 
-/// A lease: its ID, its TTL and its remaining TTL in seconds.
+/// Returns the ID, the TTL and the remaining TTL.
 fn lease(key: &[u8], value: &[u8]) -> Result<(i64, i64, i64), SnapshotFileError> {
     let bad =
         |problem: &str| SnapshotFileError::Entry { bucket: "lease", problem: problem.to_owned() };

@@ -1,4 +1,4 @@
-//! TLS for a running member's listeners and transport.
+//! TLS for listeners and transport.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -12,17 +12,14 @@ use jangada_tls::{
 
 use crate::config::{Config, ConfigError, Scheme, TlsSide, Url};
 
-/// The folder of self-signed certificates in the data directory, as in etcd.
+/// As in etcd.
 const FIXTURES: &str = "fixtures";
 
-/// Application protocols for clients over TLS (ALPN).
 const CLIENT_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// Per address: enough for the reconnecting clients of a proxy, and processed within a quarter of a
-/// second.
+/// Per address; enough for a proxy's clients.
 const CLIENT_HANDSHAKES_MAX: usize = 256;
 
-/// A quarter of the processors, so that requests continue while all clients reconnect.
 fn client_threads() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).div_ceil(4)
 }
@@ -70,7 +67,7 @@ impl<'a> Files<'a> {
     ) -> Result<Option<Arc<Handshakes>>, TlsError> {
         let Some(own) = self.own.clone() else { return Ok(None) };
         let side = self.side;
-        // As in etcd, a port with a self-signed certificate asks for none. A warning says so.
+        // As in etcd, a self-signed port asks for no certificate.
         let is_self_signed = side.own.is_none();
         let settings = AcceptorSettings {
             own,
@@ -96,8 +93,8 @@ impl<'a> Files<'a> {
             Some(path) => Trust::File(path.clone()),
             None => Trust::System,
         };
-        // As in etcd: members found through DNS discovery must have certificates for the discovery
-        // domain, unless the flags name trusted authorities.
+        // As in etcd, DNS discovery needs certificates for its domain, unless the flags name
+        // authorities.
         let discovery = self.config.discovery.as_ref().filter(|_| side.trusted.is_none());
         Dialer::open(DialerSettings {
             server_name: discovery.map(|discovery| discovery.domain.clone()),
@@ -109,7 +106,6 @@ impl<'a> Files<'a> {
     }
 }
 
-/// `None` if no URL uses TLS.
 pub(super) fn of_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, ConfigError> {
     let urls = [
         &*config.listen_client_urls,
@@ -123,7 +119,6 @@ pub(super) fn of_clients(config: &Config) -> Result<Option<Arc<Handshakes>>, Con
     files.and_then(acceptor).map_err(ConfigError::Tls)
 }
 
-/// Warns if clients' certificates are also valid on the peer port.
 pub(super) fn warn_of_shared_authority(config: &Config) {
     let (clients, peers) = (&config.tls.client, &config.tls.peer);
     let is_secured = config.listen_peer_urls.iter().any(|url| url.scheme() == Scheme::Https);
@@ -141,7 +136,6 @@ pub(super) fn warn_of_shared_authority(config: &Config) {
     }
 }
 
-/// The certificates in a PEM file, without the text between them and without line breaks.
 fn certificates(pem: &str) -> BTreeSet<String> {
     let begun = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
     let bodies = begun.filter_map(|rest| rest.split_once("-----END CERTIFICATE-----"));
@@ -162,7 +156,6 @@ pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError
     open().map(|peers| Arc::new(peers) as Arc<dyn Security>).map_err(ConfigError::Tls)
 }
 
-/// A self-signed certificate does not count, because it has no allowed name.
 fn has_one_certificate(side: &TlsSide) -> bool {
     side.own.is_some() && (side.dialling.is_none() || side.dialling == side.own)
 }

@@ -1,8 +1,7 @@
 //! Serves clients until graceful shutdown.
 //!
-//! A leader first transfers leadership, while it still serves. Then the member drains its requests,
-//! stops its event loop, and finally the storage engine. A second termination signal exits at once,
-//! which log and storage engine always tolerate.
+//! A leader first transfers leadership. Then the member drains its requests, and stops its event
+//! loop and storage engine. A second signal exits at once.
 
 use std::ffi::OsStr;
 use std::io;
@@ -33,20 +32,16 @@ use crate::lease::Lessor;
 use crate::member_api::{MemberApi, Startup};
 use crate::{ApiService, Metrics};
 
-/// Exit status after a second termination signal: requests in flight were not completed.
 const STOPPED_AT_ONCE: i32 = 1;
 
 pub(super) struct Outside {
     pub(super) listeners: Listeners,
-    /// Accepts TLS connections, on listeners whose URLs use `https`.
     pub(super) acceptor: Option<Arc<Handshakes>>,
     pub(super) security: Arc<dyn PeerSecurity>,
-    /// The runtime that accepts client connections.
     pub(super) accepting: Runtime,
     pub(super) clean_shutdown: CleanShutdown,
 }
 
-/// Serves clients until a termination signal arrives or the member stops by itself.
 pub(super) async fn serve(
     config: Config,
     opened: jangada::Opened<KvMachine>,
@@ -137,12 +132,11 @@ pub(super) async fn serve(
             }
         };
         let ended = ended.map_err(std::io::Error::other)?;
-        // A slow disk may delay this, and the current thread must still receive signals.
+        // This thread must still receive signals while a slow disk delays the stop.
         let stopped = tokio::task::spawn_blocking(|| engine.stop()).await;
         stopped.map_err(std::io::Error::other)??;
         let applied = handle.status().applied_state.applied;
-        // After a crash, a member that no leader has confirmed may still lack state that clients
-        // have seen.
+        // After a crash, the member may still lack state that clients have seen.
         let holds_all = match served.status().startup {
             Startup::CaughtUp | Startup::Complete => true,
             Startup::Joining | Startup::Crashed => false,
@@ -164,7 +158,7 @@ pub(super) async fn serve(
     }
 }
 
-/// Logs the result in etcd's words, which start scripts wait for.
+/// Start scripts wait for etcd's log lines.
 fn security_of(listener: &Listener, acceptor: Option<Arc<Handshakes>>) -> io::Result<Security> {
     let Listener { url, socket, also } = listener;
     let address = socket.local_addr()?.as_socket().map_or(url.authority(), |tcp| tcp.to_string());
@@ -190,8 +184,7 @@ struct Signals {
 
 impl Signals {
     fn open() -> std::io::Result<Signals> {
-        // The parent process may have set SIGPIPE to terminate this one when a peer closes its
-        // socket. With a handler, the write returns an error instead.
+        // The parent may have left SIGPIPE fatal. With a handler, the write returns an error.
         let _ = signal(SignalKind::pipe())?;
         let terminate = signal(SignalKind::terminate())?;
         Ok(Signals { terminate, interrupt: signal(SignalKind::interrupt())? })
@@ -205,7 +198,6 @@ impl Signals {
     }
 }
 
-/// Transfers leadership to spare clients an election. Waits for at most an election timeout.
 async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Duration) {
     let standing = handle.status().soft_state;
     if standing.role != jangada::raft::RoleKind::Leader {
@@ -219,7 +211,6 @@ async fn transfer_leadership(handle: &Handle<KvMachine>, election_timeout: Durat
     }
 }
 
-/// A removed member has stopped as intended.
 fn run_result(ended: Result<(), NodeError>) -> Result<(), RunError> {
     match ended {
         Ok(()) => {
@@ -236,15 +227,13 @@ fn run_result(ended: Result<(), NodeError>) -> Result<(), RunError> {
 }
 
 async fn stopped(mut stopping: tokio::sync::watch::Receiver<bool>) {
-    // An error means that the sender is gone, which also requires a stop.
     let _ = stopping.wait_for(|stop| *stop).await;
 }
 
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 
-/// Publishes this member's name and client URLs, as etcd does, then notifies the service manager.
-/// Without a leader it notifies after a timeout, because the manager may start the other members
-/// only after this one.
+/// Without a leader, notifies the service manager after a timeout, because it may start the other
+/// members only afterwards.
 async fn publish(api: LocalMember, config: Config) {
     let (ready_timeout, supervisor) =
         (config.limits.ready_timeout, std::env::var_os("NOTIFY_SOCKET"));
@@ -275,7 +264,7 @@ async fn publish_until_known(api: LocalMember, config: Config) {
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
     tokio::spawn(async move {
-        // Until the store has persisted the members, a corrupt log would take them with it.
+        // Until the store persists the members, a corrupt log would lose them.
         let applied = api.status().applied_index;
         while api.store().durable_index() < applied {
             tokio::time::sleep(PUBLISH_RETRY).await;
@@ -290,8 +279,7 @@ async fn publish_until_known(api: LocalMember, config: Config) {
     tracing::info!("ready to serve client requests");
 }
 
-/// Uses `sd_notify(3)`, as etcd does. A leading `@` means an abstract socket address, which only
-/// Linux supports.
+/// `sd_notify(3)`. A leading `@` means an abstract socket.
 fn tell_ready(supervisor: &OsStr) -> io::Result<()> {
     let address = match supervisor.as_bytes().strip_prefix(b"@") {
         #[cfg(target_os = "linux")]

@@ -1,69 +1,52 @@
 //! Decides when to log slow syncs of the log.
 //!
-//! Responsible for the rule alone, as a sans-I/O component: which sync is worth a log line, when,
-//! and whether leadership moved meanwhile. Not responsible for reacting to a slow disk: the node
-//! transfers leadership.
-//!
 //! Invariants:
-//! 1. A sync that took a second or longer is reported once it has ended, with at most one line per
-//!    [`INTERVAL`]. A line covers all slow syncs since the previous one.
-//! 2. A sync that does not end is reported while it lasts, at the same rate.
+//! 1. A sync of a second or longer is reported once it has ended, with at most one line per
+//!    [`INTERVAL`].
+//! 2. An unfinished sync is reported at the same rate.
 
 use std::time::Duration;
 
-/// Keeps a disk that is slow for hours from flooding the log.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// The duration from which a sync is reported before it has ended. Most slow ones end earlier.
 const STALLED: Duration = Duration::from_secs(5);
 
-/// While no sync takes longer than this, the current leader counts as the one before a slow sync.
 const STEADY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SlowDiskObservation {
     pub(super) own: u64,
     pub(super) leader: Option<u64>,
-    /// How long the current write to the log has lasted; zero if there is none.
     pub(super) writing: Duration,
-    /// The number of slow syncs that have ended since the last check.
     pub(super) slow: u64,
     pub(super) slowest: Duration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SlowDisk {
-    /// The duration of the slowest sync, or of the current one so far.
     pub(super) took: Duration,
-    /// The number of slow syncs that ended; 0 if the line is about a sync that still lasts.
+    /// 0 if the line is about an unfinished sync.
     pub(super) syncs: u64,
     pub(super) leadership: Leadership,
 }
 
-/// How this member's leadership has changed meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Leadership {
-    /// This member still leads, or did not lead before.
     Unchanged,
     MovedTo(u64),
-    /// This member no longer leads, and knows of no other leader.
     Lost,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct DiskReports {
-    /// Whether this member led before the disk became slow.
     led: bool,
     slow: u64,
     slowest: Duration,
-    /// When the last line about ended syncs was due.
     ended_at: Option<Duration>,
-    /// When the last line about an unfinished sync was due.
     lasting_at: Option<Duration>,
 }
 
 impl DiskReports {
-    /// The log line that is due at `now`, the time since any fixed moment.
     pub(super) fn step(
         &mut self,
         now: Duration,
@@ -117,7 +100,6 @@ impl SlowDisk {
 mod tests {
     use super::*;
 
-    /// Steps once a second from second 1 on. Returns the log lines with their seconds.
     fn lines(sights: &[(u64, u64, f64, f64)]) -> Vec<(u64, String)> {
         let mut reports = DiskReports::default();
         let mut lines = Vec::new();

@@ -1,7 +1,7 @@
-//! Decides when the quota's NOSPACE alarm ends. Full disks are handled in [`super::disks`].
+//! Decides when the quota's NOSPACE alarm ends.
 //!
 //! Invariants:
-//! 1. A member disarms its own alarm. The leader disarms those of members that are disconnected.
+//! 1. A member disarms its own alarm. The leader disarms those of disconnected members.
 //! 2. An alarm ends by itself only after its cause has been gone for [`CALM`].
 
 use std::time::Duration;
@@ -11,10 +11,9 @@ use jangada_kv::{AlarmAction, AlarmKind, Command};
 /// Keeps the alarm from flapping.
 const CALM: Duration = Duration::from_secs(60);
 
-/// There is enough space while less than this percentage of the quota is in use.
 const ENOUGH_PERCENT: u64 = 90;
 
-/// Minimum time between two proposals: repeats a lost one, and gives time to one in flight.
+/// The delay before a proposal is repeated.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The driver's observations.
@@ -26,11 +25,11 @@ pub struct SpaceObservation {
     pub leads: bool,
     /// Bytes that count towards the quota.
     pub in_use: u64,
-    /// The quota; `None` for none.
+    /// The quota, if any.
     pub quota: Option<u64>,
-    /// The members for which NOSPACE is raised.
+    /// The members with NOSPACE raised.
     pub raised: Vec<u64>,
-    /// The members that this one is connected to.
+    /// The connected members.
     pub connected: Vec<u64>,
 }
 
@@ -49,8 +48,7 @@ impl Default for Space {
 }
 
 impl Space {
-    /// `calm` is how long the cause must have been gone before the alarm ends. The default is a
-    /// minute.
+    /// `calm` is how long the cause must have been gone.
     #[must_use]
     pub fn new(calm: Duration) -> Space {
         Space { calm, enough_since: None, proposed_at: None }
@@ -60,7 +58,7 @@ impl Space {
     pub fn step(&mut self, now: Duration, observed: &SpaceObservation) -> Option<Command> {
         let used_percent = |quota: u64| observed.in_use.saturating_mul(100) / quota.max(1);
         let fits = observed.quota.is_none_or(|quota| used_percent(quota) < ENOUGH_PERCENT);
-        // An alarm that a client raises lasts for a minute, too.
+        // An alarm that a client raises also lasts for `calm`.
         if fits && !observed.raised.is_empty() {
             self.enough_since.get_or_insert(now);
         } else {

@@ -1,5 +1,4 @@
-//! The identity with which a member starts. As in etcd, the data directory takes precedence, and
-//! flags that contradict it only cause a warning.
+//! A member's identity at startup. As in etcd, the data directory takes precedence over the flags.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,26 +12,19 @@ use jangada_kv::ReadHandle;
 use super::{RunError, texts};
 use crate::config::{ClusterId, ClusterState, Config, ConfigError, Member, MemberId};
 
-/// A member's identity, and the members it knows at the start.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Start {
     pub(crate) cluster: u64,
     pub(crate) member: u64,
-    /// The members that the flags or the cluster name, with their peer URLs.
     pub(crate) members: Vec<MemberAddress>,
-    /// Peer URLs from the flags, under which some member of the cluster can be found.
     pub(crate) seeds: Vec<String>,
-    /// This member's peer URLs; empty if the flags do not set them.
     pub(crate) advertised: Vec<String>,
     pub(crate) initial_cluster_state: InitialClusterState,
-    /// The other members' public keys, as far as the cluster has sent them.
     pub(crate) peer_keys: BTreeMap<NodeId, PublicKey>,
 }
 
-/// Creates and locks nothing.
-///
-/// A rejected or interrupted first start can leave an unused log. Flags that name a cluster then
-/// take effect again, since they may have been corrected.
+/// An unused log from a failed first start does not count if the flags name a cluster: they may
+/// have been corrected.
 fn has_log(config: &Config) -> Result<bool, RunError> {
     if !config.wal_dir.exists() {
         return Ok(false);
@@ -46,29 +38,25 @@ fn has_log(config: &Config) -> Result<bool, RunError> {
     Ok(Wal::exists(&disk)? && !(config.names_cluster && jangada::wal::is_unused(&disk)?))
 }
 
-/// The log's newest configuration decides, since the flags may be older. False without a log, since
-/// more may be lost.
+/// The log's configuration decides, since the flags may be older.
 pub(super) fn others_hold_the_state(disk: &FileDisk, own: u64) -> bool {
     if !Wal::exists(disk).is_ok_and(|exists| exists) {
         return false;
     }
-    // Opens the log as the member will do later, with an empty store.
     let empty = LastApplied { applied: LogId::default(), configuration: Configuration::default() };
     let opened = Wal::open_with_progress(disk.clone(), Options::default(), &empty);
     opened.is_ok_and(|(_, found)| {
-        // A new member that has received no entries yet knows no configuration.
         let configuration = found.configuration;
         configuration.voters.is_empty() || configuration.voters.iter().any(|id| id.0 != own)
     })
 }
 
-/// Checks the flags of a member without data, with etcd's errors, before anything is created.
 pub(super) fn check_flags(config: &Config, has_log: bool) -> Result<(), ConfigError> {
     if has_log { Ok(()) } else { config.own_urls().map(|_| ()) }
 }
 
-/// Rejects the copy of a single member's data directory on a server that is meant to join it. No
-/// third member exists that could recognise the clone, so both would accept writes.
+/// Rejects a copy of a single member's directory on a server meant to join it. No third member
+/// could recognise the clone, so both would accept writes.
 pub(super) fn check_owner(config: &Config, id: u64, store: &ReadHandle) -> Result<(), ConfigError> {
     let published = store.read().members();
     let [owner] = &*published else { return Ok(()) };
@@ -99,13 +87,12 @@ pub(super) fn check_owner(config: &Config, id: u64, store: &ReadHandle) -> Resul
     })
 }
 
-/// Rejects flags that do not fit those of a restore, before the member changes anything.
 pub(super) fn check_restore(
     config: &Config,
     start: &Start,
     store: &ReadHandle,
 ) -> Result<(), ConfigError> {
-    // A restored store has applied one entry. Any other has no keys at that point.
+    // Only a restored store has keys after one entry.
     if store.durable_index() != 1 || store.read().revision() <= 1 {
         return Ok(());
     }
@@ -133,7 +120,7 @@ pub(super) fn check_restore(
     Err(ConfigError::Directory { name: "data-dir", path, problem })
 }
 
-/// Whether the member has data and needs no initial members. Converts the data of `etcdutl` first.
+/// Whether the member has data. Converts the data of `etcdutl` first.
 ///
 /// # Errors
 /// The data cannot be read or converted.
@@ -143,7 +130,6 @@ pub fn has_data(config: &Config) -> Result<bool, RunError> {
 }
 
 impl Start {
-    /// A member that bootstraps a new cluster with the members in its flags.
     pub(crate) fn first(config: &Config) -> Result<Start, ConfigError> {
         let own = config.own()?;
         Ok(Start {
@@ -173,16 +159,15 @@ impl Start {
             );
         }
         let (cluster, member) = (found.cluster, found.member);
-        // The URLs in `--initial-cluster`, from which the first member list was made.
         let own = config.own().map_or(&config.advertise_peer_urls, |own| &own.peer_urls);
         let advertised = if config.advertise_peer_urls_set { texts(own) } else { Vec::new() };
-        // The member would take its own port, which does not answer yet, for that of another.
+        // Its own port does not answer yet, and would pass for a peer's.
         let is_own = |member: &&Member| config.force_new_cluster && member.name == config.name;
         let named = config.initial.members.iter().filter(|member| !is_own(member));
         let seeds = named.flat_map(|member| texts(&member.peer_urls)).collect();
         let (members, initial_cluster_state) = match differ {
             false => (addresses(&config.initial.members), InitialClusterState::Bootstrap),
-            // The log has the other members; IDs derived from the flags would differ.
+            // IDs derived from the flags would differ from the log's.
             true => {
                 let own = MemberAddress { id: NodeId(member), addresses: advertised.clone() };
                 (vec![own], InitialClusterState::Join)

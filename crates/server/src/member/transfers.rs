@@ -6,7 +6,6 @@ use jangada::{NodeId, PeerSnapshots};
 
 use crate::prometheus::{Exposition, Kind};
 
-/// Writes etcd's snapshot metrics, each sample labelled with the peer's ID.
 pub(super) fn write(peers: &BTreeMap<NodeId, PeerSnapshots>, exposition: &mut Exposition) {
     type Value = fn(&PeerSnapshots) -> u64;
     let families: [(&str, Kind, &str, &str, Value); 6] = [

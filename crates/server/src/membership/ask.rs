@@ -1,5 +1,4 @@
-//! Translates between clients' membership changes and lists, and the consensus module's
-//! configurations.
+//! Translates between clients' membership changes and Raft configurations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,11 +8,10 @@ use super::{Change, NewRole};
 use crate::errors::ApiError;
 use crate::membership::{Connection, Member};
 
-/// The target of a configuration. Voters that still have to catch up count as voters.
+/// A configuration's target, including voters that still catch up.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Wanted {
     voters: BTreeSet<NodeId>,
-    /// The voters that have caught up with the log, and vote.
     present: BTreeSet<NodeId>,
     learners: BTreeSet<NodeId>,
     addresses: BTreeMap<NodeId, Vec<String>>,
@@ -43,7 +41,7 @@ impl Wanted {
         }
     }
 
-    /// The same target without waiting: voters that have not caught up become learners.
+    /// Makes learners of voters that have not caught up.
     fn at_once(&self) -> MemberChange {
         let (voters, waiting): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             self.voters.iter().partition(|id| self.present.contains(id));
@@ -57,14 +55,12 @@ impl Wanted {
     }
 }
 
-/// The steps by which the consensus module makes a change, in order.
+/// The steps of a change, in order.
 ///
-/// A removal is a step of its own. Combined with a new voter that has yet to catch up, it would
-/// wait for that voter, which may never arrive.
+/// A removal is a step of its own, or it would wait for a new voter that may never catch up.
 ///
 /// # Errors
-/// etcd's errors, if the configuration has changed since the checks and the change is no longer
-/// valid.
+/// etcd's errors, if the change is no longer valid.
 pub fn steps(
     configuration: &Configuration,
     change: &Change,
@@ -130,8 +126,7 @@ pub fn steps(
     }
 }
 
-/// Withdraws a promotion: the change that keeps a member without a vote as a learner. `None` if the
-/// member is no such voter.
+/// The change that withdraws a pending promotion, if any.
 #[must_use]
 pub fn without_promotion(configuration: &Configuration, id: u64) -> Option<MemberChange> {
     let (mut wanted, id) = (Wanted::of(configuration), NodeId(id));
@@ -150,8 +145,7 @@ pub fn is_learner(configuration: &Configuration, id: u64) -> bool {
     learners.contains(&NodeId(id)) && !wanted.contains(&NodeId(id))
 }
 
-/// The members of a configuration, ordered by ID, with their `published` attributes. In a joint
-/// configuration, outgoing voters are still members.
+/// The members, ordered by ID.
 #[must_use]
 pub fn members_of(
     configuration: &Configuration,
@@ -183,8 +177,6 @@ mod tests {
         list.iter().copied().map(NodeId).collect()
     }
 
-    /// A configuration whose members have the URLs `http://h<id>:1`. `target` includes voters that
-    /// still have to catch up.
     fn configuration(voters: &[u64], learners: &[u64], pending_voters: &[u64]) -> Configuration {
         let all = voters.iter().chain(learners);
         Configuration {
@@ -201,7 +193,7 @@ mod tests {
         Change::Add { id, peer_urls: vec![format!("http://h{id}:1")], role }
     }
 
-    /// Compares the steps, as (voters, learners, whether new voters vote at once).
+    /// A step is (voters, learners, whether new voters vote at once).
     fn check(configuration: &Configuration, change: &Change, expect: &[(&[u64], &[u64], bool)]) {
         let found = steps(configuration, change).expect("the change makes sense");
         let found: Vec<_> = found
@@ -232,7 +224,6 @@ mod tests {
         let waits = configuration(&[1, 2, 3], &[4], &[1, 2, 3, 4]);
         check(&waits, &add(5, NewRole::Voter), &[(&[1, 2, 3, 4, 5], &[], false)]);
         check(&waits, &add(5, NewRole::Learner), &[(&[1, 2, 3, 4], &[5], false)]);
-        // The removal does not wait for the new voter.
         let two = [(&[2, 3][..], &[4][..], false), (&[2, 3, 4][..], &[][..], false)];
         check(&waits, &Change::Remove { id: 1 }, &two);
         check(&waits, &Change::Remove { id: 4 }, &[(&[1, 2, 3], &[], false)]);
@@ -265,7 +256,6 @@ mod tests {
         refused(&three, Change::Promote { id: 1 }, ApiError::MemberNotLearner);
         let one = configuration(&[1], &[2], &[]);
         refused(&one, Change::Remove { id: 1 }, ApiError::MemberNotEnoughStarted);
-        // The voter that has yet to catch up does not vote.
         let two = configuration(&[1], &[2], &[1, 2]);
         refused(&two, Change::Remove { id: 1 }, ApiError::MemberNotEnoughStarted);
     }

@@ -1,4 +1,4 @@
-//! Checks of membership changes: etcd's `--strict-reconfig-check`, and those that always apply.
+//! Checks of membership changes.
 
 use jangada::raft::{CatchUp, Configuration, MemberChange, NodeId};
 
@@ -10,13 +10,13 @@ use crate::membership::{Connection, Member};
 /// Settings for the checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Rules {
-    /// `--strict-reconfig-check`: reject changes that leave too few running members.
+    /// `--strict-reconfig-check`.
     pub strict: bool,
     /// `--max-learners`.
     pub learners_max: usize,
 }
 
-/// Checks whether member `own` may propose the change, in etcd's order of checks.
+/// Checks whether member `own` may propose the change, in etcd's order.
 ///
 /// # Errors
 /// etcd's errors.
@@ -41,7 +41,7 @@ pub fn check(change: &Change, own: u64, members: &[Member], rules: Rules) -> Res
     }
 }
 
-/// etcd does not validate the URLs of an update, and crashes if it cannot use them.
+/// etcd skips this check for an update, and can then crash.
 fn check_urls(peer_urls: &[String]) -> Result<(), ApiError> {
     let usable = |url: &String| url.parse::<Url>().is_ok_and(|url| !url.host().is_empty());
     if peer_urls.is_empty() || !peer_urls.iter().all(usable) {
@@ -54,7 +54,6 @@ fn voters(members: &[Member]) -> impl Iterator<Item = &Member> {
     members.iter().filter(|member| !member.is_learner)
 }
 
-/// A member counts as started once it has published its name.
 fn is_started(member: &&Member) -> bool {
     !member.name.is_empty()
 }
@@ -63,8 +62,7 @@ fn quorum_of(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The started voters must be a quorum of the larger cluster. Growing from one to two is the
-/// unavoidable exception.
+/// Growing from one voter to two is always allowed.
 fn check_started_to_add(members: &[Member]) -> Result<(), ApiError> {
     let started = voters(members).filter(is_started).count();
     let grown = voters(members).count() + 1;
@@ -80,7 +78,6 @@ fn check_healthy_to_add(role: NewRole, members: &[Member]) -> Result<(), ApiErro
     }
     let connected = voters(members).filter(|m| m.connection == Connection::Lasting).count();
     let count = voters(members).count();
-    // The only voter, or a quorum of the larger cluster.
     if count <= 1 || quorum_of(count + 1) <= connected {
         return Ok(());
     }
@@ -138,7 +135,7 @@ fn check_remove(id: u64, own: u64, members: &[Member], rules: Rules) -> Result<(
     Ok(())
 }
 
-/// A voter that is down may always be removed. A running one may be removed if enough others run.
+/// A voter that is down may always be removed.
 fn check_healthy_to_remove(
     leaving: Option<&Member>,
     own: u64,
@@ -156,15 +153,8 @@ fn check_healthy_to_remove(
     Ok(())
 }
 
-/// Whether the connected voters are a quorum after each step (membership invariant 4).
-///
-/// etcd's checks count the members that clients see. Of these, a voter that is yet to catch up does
-/// not vote:
-///
-/// ```text
-///   voters a b c, and c is down; d and e wait for the log
-///   remove a: three of b c d e are connected, and yet b and c are the voters
-/// ```
+/// Whether the connected voters are a quorum after each step (membership invariant 4). etcd's
+/// checks also count voters that still catch up.
 #[must_use]
 pub fn keeps_quorum(
     before: &Configuration,
@@ -179,7 +169,7 @@ pub fn keeps_quorum(
     let is_connected = |id: &&NodeId| connectivity.to(id.0) != Connection::None;
     let has_quorum =
         |voters: &[NodeId]| quorum_of(voters.len()) <= voters.iter().filter(is_connected).count();
-    // A step that does not change the voters cannot cost the quorum.
+    // Only a change of voters can cost the quorum.
     let mut changed = steps.iter().map(votes_at_once).filter(|voters| *voters != before.voters);
     before.voters.len() <= 1 || changed.all(|voters| has_quorum(&voters))
 }
@@ -191,7 +181,6 @@ fn check_promote(id: u64, members: &[Member], rules: Rules) -> Result<(), ApiErr
         return Err(ApiError::MemberNotLearner);
     }
     if rules.strict {
-        // The learner has caught up, or will have, so it counts as started.
         let started = voters(members).filter(is_started).count() + 1;
         if started < quorum_of(voters(members).count() + 1) {
             return Err(ApiError::MemberNotEnoughStarted);
@@ -204,9 +193,8 @@ fn check_promote(id: u64, members: &[Member], rules: Rules) -> Result<(), ApiErr
 mod tests {
     use super::*;
 
-    /// Members by ID: `s` is a started voter, `-` a voter that has not started, `l` a started
-    /// learner. Capital letters and `=` have been connected for long; `f` is a started voter that
-    /// has connected recently.
+    /// `s` is a started voter, `-` an unstarted one, `l` a learner. Capitals and `=` have long been
+    /// connected, `f` only recently.
     fn members(text: &str) -> Vec<Member> {
         let member = |(position, letter): (usize, char)| {
             let id = position as u64 + 1;
@@ -233,7 +221,6 @@ mod tests {
         Change::Add { id: 9, peer_urls: vec!["http://h9:1".to_owned()], role }
     }
 
-    /// The result of a check on member 1.
     fn judged(text: &str, change: &Change, rules: Rules) -> Result<(), ApiError> {
         check(change, 1, &members(text), rules)
     }
@@ -306,7 +293,6 @@ mod tests {
             ("SSS", 2, Ok(())),
             ("SSS", 1, Ok(())),
             ("SSS", 9, Err(MemberNotFound)),
-            // One member is down: only that one may be removed.
             ("SSs", 2, Err(Unhealthy)),
             ("SSs", 3, Ok(())),
             ("SSf", 2, Err(Unhealthy)),

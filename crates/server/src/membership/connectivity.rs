@@ -1,7 +1,6 @@
-//! The leader call for the connections between members (`docs/wire-format.md`).
+//! The leader call for connectivity (`docs/wire-format.md`).
 //!
-//! Membership checks use the leader's view: followers exchange no messages with each other, and the
-//! member that receives the change may have just started.
+//! Membership checks use the leader's view, because followers exchange no messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,12 +10,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::HEALTHY_AFTER;
 use crate::membership::Connection;
 
-/// How long each member has been connected to one of them. That one counts as connected to itself.
+/// How long each member has been connected to a given one, which counts as connected to itself.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Connectivity(BTreeMap<u64, Duration>);
 
 impl Connectivity {
-    /// The leader call for this information. Other leader calls begin with other tags.
+    /// The request.
     pub const QUESTION: &[u8] = &[4];
 
     /// The connections of member `own`.
@@ -55,7 +54,7 @@ impl Connectivity {
         bytes.freeze()
     }
 
-    /// Decodes the leader's response; `None` if it is malformed.
+    /// `None` if the response is malformed.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Connectivity> {
         let (pairs, rest) = bytes.as_chunks::<16>();

@@ -1,13 +1,11 @@
 //! Membership changes by clients, with etcd's checks and errors.
 //!
-//! Joint consensus (§6) guarantees safety. These checks only prevent changes that would leave the
-//! cluster without a quorum.
+//! Joint consensus (§6) guarantees safety. These checks only prevent the loss of a quorum.
 //!
 //! Invariants:
 //! 1. An accepted change names members that exist, or IDs and URLs that do not exist yet.
 //! 2. The last voter is never removed, whatever the settings.
-//! 3. Clients see a new voter that is still catching up (thesis §4.2.1) as a voter, because they
-//!    asked for one.
+//! 3. Clients see a new voter that is still catching up (thesis §4.2.1) as a voter.
 //! 4. After an accepted change, the connected voters are a quorum, except when a single voter gets
 //!    its second, or with `--strict-reconfig-check=false`.
 
@@ -19,8 +17,7 @@ pub use ask::{is_learner, members_of, steps, without_promotion};
 pub use checks::{Rules, check, keeps_quorum};
 pub use connectivity::Connectivity;
 
-/// How long a member must have been connected to count as healthy; etcd's value. A quorum must not
-/// depend on a member with an unstable connection.
+/// How long a member must have been connected to count as healthy; etcd's value.
 pub const HEALTHY_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// A change of the membership.
@@ -28,7 +25,7 @@ pub const HEALTHY_AFTER: std::time::Duration = std::time::Duration::from_secs(5)
 pub enum Change {
     /// Add a member.
     Add {
-        /// The new member's ID, which was never used before.
+        /// A never-used ID.
         id: u64,
         /// Its peer URLs.
         peer_urls: Vec<String>,
@@ -70,15 +67,15 @@ pub enum NewRole {
 pub struct Member {
     /// The member's ID.
     pub id: u64,
-    /// Its name; empty until the member has published it.
+    /// Its name; empty until published.
     pub name: String,
     /// Its peer URLs.
     pub peer_urls: Vec<String>,
-    /// Its client URLs; empty until the member has published them.
+    /// Its client URLs; empty until published.
     pub client_urls: Vec<String>,
     /// Whether it is a learner.
     pub is_learner: bool,
-    /// The connection from the queried member to it.
+    /// The queried member's connection to it.
     pub connection: Connection,
 }
 
@@ -90,6 +87,6 @@ pub enum Connection {
     None,
     /// Connected for less than [`HEALTHY_AFTER`].
     Fresh,
-    /// Connected for longer. A member's connection to itself always counts as such.
+    /// Connected for longer, or the member itself.
     Lasting,
 }

@@ -1,5 +1,4 @@
-//! Metrics of gRPC calls, named as by etcd's Go interceptors. All methods are listed from the
-//! start, so that unused ones have a rate of zero instead of none.
+//! gRPC metrics, named as in etcd. Unused methods are listed too, so that their rate is zero.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +7,8 @@ use tonic::Code;
 use crate::methods::{METHODS, Method};
 use crate::prometheus::{Counter, Exposition, Histogram, Kind};
 
-/// The number of gRPC codes, including `OK`.
 const CODES: usize = 17;
 
-/// The codes' names in Go, by number.
 const CODE_NAMES: [&str; CODES] = [
     "OK",
     "Canceled",
@@ -44,11 +41,9 @@ pub struct CallCounts {
     /// Messages sent to clients.
     pub sent: Counter,
     handled: [Counter; CODES],
-    /// The duration of calls, if it is measured.
     handling: Option<Histogram>,
 }
 
-/// The bucket bounds of Go's library.
 const HANDLING_MILLIS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
 
 /// The metrics of all methods.
@@ -69,7 +64,7 @@ impl CallCounts {
         self.handling.is_some().then(Instant::now)
     }
 
-    /// Records the duration of a call that began at `begin`.
+    /// Records a call's duration.
     pub fn took(&self, begin: Option<Instant>) {
         if let (Some(handling), Some(begin)) = (&self.handling, begin) {
             handling.observe(begin.elapsed());

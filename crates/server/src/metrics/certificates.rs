@@ -1,4 +1,4 @@
-//! Expiry of this member's certificates and of its trusted authorities.
+//! Expiry of certificates.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
@@ -7,20 +7,19 @@ use jangada_tls::Expiry;
 
 use super::{Exposition, Kind};
 
-/// The certificates in the member's files, as of the last check.
+/// The certificates, as of the last check.
 #[derive(Debug, Default)]
 pub struct Certificates(Mutex<Vec<(PathBuf, Expiry)>>);
 
 impl Certificates {
-    /// Sets the files' current certificates.
+    /// Replaces the certificates.
     ///
     /// # Panics
-    /// If another thread has panicked while it wrote metrics.
+    /// If the lock is poisoned.
     pub fn set(&self, certificates: Vec<(PathBuf, Expiry)>) {
         *self.locked() = certificates;
     }
 
-    /// When the first certificate expires, in seconds since the Unix epoch.
     pub(crate) fn first_expiry(&self) -> Option<i64> {
         self.locked().iter().map(|(_, expiry)| expiry.not_after).min()
     }

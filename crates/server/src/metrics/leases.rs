@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{Counter, Exposition, Histogram};
 
-/// Metrics of leases. The member that received the request counts grants and revocations, and the
-/// leader counts renewals and expiries.
+/// Lease metrics. The receiving member counts grants and revocations, and the leader counts
+/// renewals and expiries.
 #[derive(Debug)]
 pub struct Leases {
     /// Granted leases.
@@ -27,7 +27,6 @@ impl Default for Leases {
             revoked: Counter::default(),
             renewed: Counter::default(),
             expired: Counter::default(),
-            // etcd's buckets.
             ttl: Histogram::doubling(Duration::from_secs(1), 24),
         }
     }

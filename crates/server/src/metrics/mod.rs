@@ -1,5 +1,4 @@
-//! Metrics with etcd's names. The member's components add theirs through handles, or through
-//! [`MemberApi::expose`].
+//! Metrics with etcd's names.
 
 mod calls;
 mod certificates;
@@ -26,7 +25,6 @@ use leases::Leases;
 pub(crate) use process::{resident_bytes, variables};
 use round_trips::RoundTrips;
 
-/// The checks of `/livez` and `/readyz`, as the endpoint's and the check's name.
 pub(crate) const HEALTH_CHECKS: [(&str, &str); 5] = [
     ("livez", "serializable_read"),
     ("readyz", "data_corruption"),
@@ -35,7 +33,7 @@ pub(crate) const HEALTH_CHECKS: [(&str, &str); 5] = [
     ("readyz", "serializable_read"),
 ];
 
-/// The last result of a health check, and the number of results.
+/// The results of a health check.
 #[derive(Debug, Default)]
 pub struct CheckCounts {
     /// 1 after a success, 0 after a failure.
@@ -46,18 +44,18 @@ pub struct CheckCounts {
     pub error: Counter,
 }
 
-/// The metrics that are counted here or reported by other components.
+/// A member's metrics.
 #[derive(Debug)]
 pub struct Metrics {
-    /// The duration of the log's syncs, reported by the log's owner.
+    /// The duration of log syncs.
     pub wal_fsync: Arc<Histogram>,
-    /// The duration of the storage engine's commits, reported by its owner.
+    /// The duration of the storage engine's commits.
     pub backend_commit: Arc<Histogram>,
     /// The duration of `Defragment` calls.
     pub defragment: Histogram,
-    /// Bytes written to the log, reported by the log's owner.
+    /// Bytes written to the log.
     pub wal_written_bytes: Arc<Counter>,
-    /// Slow syncs of the log, reported by the log's owner.
+    /// Slow log syncs.
     pub slow_syncs: Arc<SlowSyncs>,
     /// Slow requests.
     pub slow: SlowRequests,
@@ -65,9 +63,9 @@ pub struct Metrics {
     pub certificates: Certificates,
     /// Round-trip times to the other members.
     pub round_trips: RoundTrips,
-    /// Bytes of messages received from clients.
+    /// Bytes received from clients.
     pub received_bytes: Counter,
-    /// Bytes of messages sent to clients.
+    /// Bytes sent to clients.
     pub sent_bytes: Counter,
     /// Completed range requests.
     pub ranges: Counter,
@@ -87,7 +85,7 @@ pub struct Metrics {
     pub health_success: Counter,
     /// Failed `/health` checks.
     pub health_failures: Counter,
-    /// The results of the health checks, in the order of `HEALTH_CHECKS`.
+    /// In the order of `HEALTH_CHECKS`.
     pub checks: [CheckCounts; HEALTH_CHECKS.len()],
     /// Promotions of learners.
     pub promotions: Promotions,
@@ -95,11 +93,11 @@ pub struct Metrics {
     pub leases: Leases,
     /// Metrics of gRPC calls.
     pub calls: Calls,
-    /// What the web page shows of the cluster.
+    /// The web page's data.
     pub overview: Overview,
 }
 
-/// Results of the promotions that this member received.
+/// Results of promotions.
 #[derive(Debug, Default)]
 pub struct Promotions {
     successes: Counter,
@@ -107,10 +105,10 @@ pub struct Promotions {
 }
 
 impl Promotions {
-    /// Counts a successful promotion, or the reason for a failed one.
+    /// Counts a promotion.
     ///
     /// # Panics
-    /// If another thread has panicked while it counted.
+    /// If the lock is poisoned.
     pub fn count(&self, failure: Option<ApiError>) {
         match failure {
             None => self.successes.increment(),
@@ -145,7 +143,6 @@ impl Default for Metrics {
         Metrics {
             wal_fsync: Arc::new(Histogram::of_disk()),
             backend_commit: Arc::new(Histogram::of_disk()),
-            // etcd's buckets.
             defragment: Histogram::doubling(Duration::from_millis(100), 13),
             wal_written_bytes: Arc::default(),
             slow_syncs: Arc::default(),
@@ -184,7 +181,7 @@ impl Metrics {
     pub fn render(&self, api: &impl MemberApi, settings: &Settings) -> String {
         let mut exposition = Exposition::default();
         expose_member(&mut exposition, api, settings);
-        // After a kill, the member's state may be older than what it has reported before.
+        // After a crash, the state may be older than already reported.
         if api.status().startup != Startup::Crashed {
             expose_store(&mut exposition, api);
         }

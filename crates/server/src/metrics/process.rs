@@ -1,4 +1,4 @@
-//! Process metrics, read from `/proc` on each scrape and omitted on systems without it.
+//! Process metrics from `/proc`, where it exists.
 
 use crate::rlimit::open_files_limit;
 use std::sync::OnceLock;
@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 
 use crate::prometheus::{Exposition, Kind};
 
-/// Cached, because finding out takes a while.
 static STARTED: OnceLock<Option<f64>> = OnceLock::new();
 
 pub(super) fn expose(exposition: &mut Exposition) {
@@ -46,8 +45,6 @@ pub(super) fn expose(exposition: &mut Exposition) {
         .sample(&[], processor_seconds());
 }
 
-/// The process in the format of Go's `expvar`: its command line, and the memory statistics that are
-/// not specific to Go.
 pub(crate) fn variables() -> Value {
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
     let command_line = crate::config::table::without_secrets(words);
@@ -63,13 +60,12 @@ pub(crate) fn variables() -> Value {
     })
 }
 
-/// 0 on systems without `/proc`.
 pub(crate) fn resident_bytes() -> u64 {
     memory().unwrap_or_default().1 as u64
 }
 
 fn open_files() -> Option<f64> {
-    // Since Linux 6.2 the folder's size is their number. A listing takes a microsecond for each.
+    // Since Linux 6.2, the folder's size is the count.
     if let size @ 1.. = std::fs::metadata("/proc/self/fd").ok()?.len() {
         return Some(size as f64);
     }
@@ -89,8 +85,7 @@ fn memory() -> Option<(f64, f64)> {
 /// In seconds since the Unix epoch.
 fn start_time() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The second field is the program's name in parentheses, which may contain anything. The start
-    // time in ticks since boot is the twentieth field after it.
+    // The program's name may contain anything. The start time is the twentieth field after it.
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks: f64 = fields.split_ascii_whitespace().nth(19)?.parse().ok()?;
     let system = std::fs::read_to_string("/proc/stat").ok()?;

@@ -1,4 +1,4 @@
-//! Round-trip times to the other members, with etcd's metric name.
+//! Round-trip times to peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -16,17 +16,16 @@ impl RoundTrips {
     /// Records a member's round-trip time.
     ///
     /// # Panics
-    /// If another thread has panicked while it counted.
+    /// If the lock is poisoned.
     pub fn observe(&self, peer: u64, took: Duration) {
-        // etcd's buckets: 0.1 ms, doubled 15 times.
         let histogram = || Histogram::doubling(Duration::from_micros(100), 16);
         self.peers().entry(peer).or_insert_with(histogram).observe(took);
     }
 
-    /// Removes the metrics of members that no longer exist.
+    /// Drops all other members' metrics.
     ///
     /// # Panics
-    /// If another thread has panicked while it counted.
+    /// If the lock is poisoned.
     pub fn retain(&self, members: &BTreeSet<u64>) {
         self.peers().retain(|peer, _| members.contains(peer));
     }

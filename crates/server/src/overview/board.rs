@@ -1,5 +1,5 @@
-//! The reports, terms and samples that a member keeps, as a sans-I/O component. Times are
-//! milliseconds since the member started; a report can be older than that.
+//! A member's reports, terms and samples. Times are milliseconds since its start, and may be
+//! negative.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -9,28 +9,24 @@ use super::report::{Exchange, Load, Report, Row, Table};
 
 pub(crate) const SAMPLE_INTERVAL_MS: i64 = 10_000;
 
-/// One hour.
 const SAMPLES_MAX: usize = 360;
 
-/// More changes of leader than a time line can show.
 const TERMS_MAX: usize = 256;
 
 const _: () = assert!(SAMPLES_MAX * size_of::<Sample>() + TERMS_MAX * size_of::<Term>() < 40 << 10);
 
-/// How long after its last request a page counts as open. It sends several a second.
+/// How long a page counts as open after a request.
 const VIEW_MS: i64 = 3_000;
 
-/// A report or a table counts as current until its sender has missed an interval.
+/// Allows for one missed report.
 const CURRENT_MS: i64 = 2 * SAMPLE_INTERVAL_MS;
 
-/// The load of the cluster at one time.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub(crate) struct Sample {
     at_ms: i64,
     load: Load,
 }
 
-/// From when on this member knew a term and its leader, or knew no leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Term {
     pub(crate) at_ms: i64,
@@ -38,7 +34,6 @@ pub(crate) struct Term {
     pub(crate) leader: Option<u64>,
 }
 
-/// The state of the leader when a report arrives.
 #[derive(Clone, Debug)]
 pub(crate) struct Leading {
     pub(crate) term: u64,
@@ -56,42 +51,36 @@ struct Kept {
 #[derive(Debug, Default)]
 pub(crate) struct Board {
     reports: BTreeMap<u64, Kept>,
-    /// The time, the term and the connections of the last table.
+    /// The last table's time, term and connections.
     leader_view: Option<(i64, u64, Vec<u64>)>,
-    /// Until when this member's page counts as open.
     viewed_until_ms: i64,
-    /// On the leader: until when any member's page counts as open.
+    /// On the leader: until when any page counts as open.
     asked_until_ms: i64,
     /// Until when the leader wants frequent reports.
     watched_until_ms: i64,
     terms: VecDeque<Term>,
     samples: VecDeque<Sample>,
-    /// The members that vote now. The member list also names those that are still catching up.
+    /// Excludes voters that are still catching up.
     pub(crate) voters: Vec<u64>,
-    /// Peers whose connections are open and that send no responses, such as frozen processes.
+    /// Connected peers that do not respond.
     pub(crate) silent: Vec<u64>,
 }
 
 impl Board {
-    /// This member's page has asked for the state of the cluster.
     pub(crate) fn view(&mut self, now_ms: i64) {
         self.viewed_until_ms = now_ms + VIEW_MS;
     }
 
-    /// Whether a page is open, here or on another member.
     pub(crate) fn is_watched(&self, now_ms: i64) -> bool {
         now_ms < self.viewed_until_ms.max(self.asked_until_ms).max(self.watched_until_ms)
     }
 
-    /// Keeps this member's own report, and returns the request for the leader.
     pub(crate) fn report(&mut self, now_ms: i64, own: u64, report: Report) -> Exchange {
-        // Only the leader can tell how far behind this member is.
         let behind = self.reports.get(&own).map_or(0, |kept| kept.behind);
         self.reports.insert(own, Kept { at_ms: now_ms, behind, report: report.clone() });
         Exchange { is_viewed: now_ms < self.viewed_until_ms, report }
     }
 
-    /// On the leader: keeps a member's report, and returns the response.
     pub(crate) fn respond(
         &mut self,
         now_ms: i64,
@@ -108,9 +97,9 @@ impl Board {
         Table { term, is_watched: now_ms < self.asked_until_ms, connected, rows }
     }
 
-    /// Takes the leader's response. A new leader may have older reports than this member.
+    /// A new leader may have older reports than this member.
     pub(crate) fn merge(&mut self, now_ms: i64, table: Table) {
-        // A new leader may not know of an open page yet, so its response shortens nothing.
+        // A new leader may not know of an open page yet.
         if table.is_watched {
             self.watched_until_ms = now_ms + VIEW_MS;
         }
@@ -123,7 +112,6 @@ impl Board {
         }
     }
 
-    /// Forgets the reports of removed members.
     pub(crate) fn retain(&mut self, is_member: impl Fn(u64) -> bool) {
         self.reports.retain(|member, _| is_member(*member));
     }
@@ -139,13 +127,12 @@ impl Board {
         others.flat_map(|(_, kept)| kept.report.copies_seen.clone()).collect()
     }
 
-    /// The members that the leader of `term` reaches, if it has said so recently.
+    /// `None` without a recent table of `term`.
     pub(crate) fn reached_by_leader(&self, now_ms: i64, term: u64) -> Option<&[u64]> {
         let (at_ms, of_term, connected) = self.leader_view.as_ref()?;
         (*of_term == term && now_ms < at_ms + CURRENT_MS).then_some(connected)
     }
 
-    /// The load of the members that still report.
     pub(crate) fn load(&self, now_ms: i64) -> Load {
         let is_current = |(member, kept): &(&u64, &Kept)| {
             let was_lost = |(at_ms, _, connected): &(i64, u64, Vec<u64>)| {
@@ -192,7 +179,6 @@ fn push_within<T>(queue: &mut VecDeque<T>, item: T, most: usize) {
 mod tests {
     use super::*;
 
-    /// Three members, of which the first leads and has committed 100 entries.
     #[derive(Default)]
     struct Three([Board; 3]);
 

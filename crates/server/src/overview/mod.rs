@@ -1,16 +1,13 @@
-//! What a member knows about the whole cluster for its web page: the latest report of each member,
-//! the terms, and an hour of samples (`docs/adr/015-web-page.md`).
+//! A member's view of the cluster for its web page (`docs/adr/015-web-page.md`).
 //!
 //! ```text
 //!   member -- its report; whether its page is open ----------------> leader
 //!   member <- all reports; connections; whether any page is open -- leader
 //! ```
 //!
-//! Not responsible for measuring or sending (`member/reporter.rs`), nor for HTTP (`ui`).
-//!
 //! Invariants:
 //! 1. Nothing here affects consensus or the store.
-//! 2. A request of a page causes no message by itself. It only shortens the interval of reports.
+//! 2. A page's request causes no message, and only shortens the interval of reports.
 //! 3. Members exchange ages, never times, so their clocks need not agree.
 
 mod board;
@@ -26,12 +23,11 @@ use crate::prometheus::Histogram;
 pub(crate) use board::{Board, Leading, SAMPLE_INTERVAL_MS};
 pub(crate) use report::{Exchange, Load, Report, decode, encode};
 
-/// A member's view of the cluster, and the latency of its own calls.
+/// A member's view of the cluster.
 #[derive(Debug)]
 pub struct Overview {
     began: Instant,
     board: Mutex<Board>,
-    /// Notified when the next report is due earlier than planned.
     pub(crate) hurry: Notify,
     pub(crate) write_latency: Histogram,
     pub(crate) read_latency: Histogram,
@@ -39,7 +35,6 @@ pub struct Overview {
 
 impl Default for Overview {
     fn default() -> Overview {
-        // From 8 µs to 17 s, which is above the request timeout.
         let latency = || Histogram::doubling(Duration::from_micros(8), 22);
         Overview {
             began: Instant::now(),
@@ -52,7 +47,6 @@ impl Default for Overview {
 }
 
 impl Overview {
-    /// Milliseconds since this member started: the clock of the board.
     pub(crate) fn now_ms(&self) -> i64 {
         i64::try_from(self.began.elapsed().as_millis()).unwrap_or(i64::MAX)
     }
@@ -61,7 +55,6 @@ impl Overview {
         self.board.lock().expect("the board does not panic")
     }
 
-    /// Changes the board, and advances the next report if a page has just been opened.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Board, i64) -> T) -> T {
         let (mut board, now_ms) = (self.board(), self.now_ms());
         let was_watched = board.is_watched(now_ms);
@@ -72,14 +65,12 @@ impl Overview {
         result
     }
 
-    /// Records an election. A new leader receives a report at once.
     pub(crate) fn note_leader(&self, term: u64, leader: Option<u64>) {
         if self.board().note_leader(self.now_ms(), term, leader) {
             self.hurry.notify_one();
         }
     }
 
-    /// Records the duration of a successful call. Every transaction counts as a write.
     pub(crate) fn note_call(&self, method: Method, took: Duration) {
         match method {
             Method::Put | Method::DeleteRange | Method::Txn => self.write_latency.observe(took),

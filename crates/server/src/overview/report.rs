@@ -1,16 +1,14 @@
 //! The leader call for reports (`docs/wire-format.md`).
 //!
-//! Its messages are JSON, in which unknown fields are ignored and missing ones are zero. So members
-//! of different versions understand each other, and the page reads the same fields.
+//! Messages are JSON, so that versions may differ: unknown fields are ignored, and missing ones are
+//! zero.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The first byte of both messages, which tells them from other leader calls.
 const TAG_REPORT: u8 = 6;
 
-/// What a member reports about itself. Each value is also in its status or its metrics.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
@@ -20,7 +18,6 @@ pub(crate) struct Report {
     pub(crate) is_quarantined: bool,
     pub(crate) needs_snapshot: bool,
     pub(crate) is_disk_full: bool,
-    /// How long the current write to the log has lasted.
     pub(crate) log_stalled_ms: u64,
     pub(crate) log_bytes: u64,
     pub(crate) store_file_bytes: u64,
@@ -28,16 +25,15 @@ pub(crate) struct Report {
     pub(crate) quota_bytes: u64,
     pub(crate) watchers: u64,
     pub(crate) slow_watchers: u64,
-    /// Seconds until the first of its certificates expires; negative if it has expired.
+    /// Until the first expiry; negative after it.
     pub(crate) certificate_left_s: Option<i64>,
     pub(crate) load: Load,
-    /// The clones and older images of other members that it has recognised, as it has logged them.
+    /// Log lines about cloned or rolled-back peers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) copies_seen: Vec<String>,
 }
 
-/// The work of a member or a cluster in the last ten seconds, and its present size. A duration is
-/// `None` if there was nothing to measure.
+/// Covers the last ten seconds. A duration is `None` without observations.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Load {
@@ -48,13 +44,11 @@ pub(crate) struct Load {
     pub(crate) read_p50_ms: Option<f32>,
     pub(crate) read_p99_ms: Option<f32>,
     pub(crate) sync_mean_ms: Option<f32>,
-    /// The part of the store that counts towards the quota.
     pub(crate) store_bytes: u64,
     pub(crate) memory_bytes: u64,
 }
 
 impl Load {
-    /// The load of two members together: rates add up, and otherwise the higher value counts.
     pub(super) fn and(self, other: Load) -> Load {
         let higher = |own: Option<f32>, other| [own, other].into_iter().flatten().reduce(f32::max);
         Load {
@@ -75,7 +69,6 @@ impl Load {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Exchange {
-    /// Whether the sender's own page is open.
     pub(crate) is_viewed: bool,
     pub(crate) report: Report,
 }
@@ -85,20 +78,17 @@ pub(crate) struct Exchange {
 #[serde(default)]
 pub(crate) struct Table {
     pub(super) term: u64,
-    /// Whether the page of any member is open.
     pub(super) is_watched: bool,
-    /// The leader, and the members that answer its heartbeats.
     pub(super) connected: Vec<u64>,
     pub(super) rows: Vec<Row>,
 }
 
-/// The latest report of one member.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Row {
     pub(super) member: u64,
     pub(crate) age_ms: u32,
-    /// The entries that the leader had committed and the member had not applied at that time.
+    /// Committed entries that the member had not applied.
     pub(crate) behind: u64,
     pub(crate) report: Report,
 }
@@ -109,7 +99,6 @@ pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     bytes.into()
 }
 
-/// `None` for another leader call, or a malformed message.
 pub(crate) fn decode<M: DeserializeOwned>(bytes: &[u8]) -> Option<M> {
     serde_json::from_slice(bytes.strip_prefix(&[TAG_REPORT])?).ok()
 }

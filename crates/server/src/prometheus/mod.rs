@@ -1,7 +1,7 @@
 //! The Prometheus text format, version 0.0.4.
 //!
-//! It is written by hand because libraries add or require the suffix `_total`, which etcd's names
-//! use inconsistently.
+//! Written by hand, because libraries add or require the suffix `_total`, which etcd's names use
+//! inconsistently.
 
 mod value;
 
@@ -23,10 +23,10 @@ pub enum Kind {
     Histogram,
 }
 
-/// The labels of a sample: names and values.
+/// A sample's label names and values.
 pub type Labels<'a> = &'a [(&'a str, &'a str)];
 
-/// The response of `/metrics` while it is written.
+/// The response of `/metrics`.
 #[derive(Debug, Default)]
 pub struct Exposition {
     text: String,

@@ -1,4 +1,4 @@
-//! Counters, gauges and histograms. A write takes one or two relaxed atomic additions.
+//! Atomic counters, gauges and histograms.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,11 +14,9 @@ pub struct Gauge(AtomicI64);
 /// A histogram of durations.
 #[derive(Debug)]
 pub struct Histogram {
-    /// The upper bound of each bucket, in nanoseconds.
     bounds: Box<[u64]>,
-    /// The observations per bucket, with one more bucket than bounds.
     counts: Box<[AtomicU64]>,
-    /// The sum of all observations, in nanoseconds.
+    /// In nanoseconds.
     sum: AtomicU64,
 }
 
@@ -46,7 +44,7 @@ impl Gauge {
         self.0.store(number, Ordering::Relaxed);
     }
 
-    /// Adds `amount`, which may be negative.
+    /// Adds `amount`.
     pub fn add(&self, amount: i64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
@@ -59,8 +57,7 @@ impl Gauge {
 }
 
 impl Histogram {
-    /// A histogram with `buckets` buckets. The first ends at `start`, and each bound is twice the
-    /// previous one.
+    /// A histogram whose bounds double from `start`.
     #[must_use]
     pub fn doubling(start: Duration, buckets: usize) -> Histogram {
         let start = nanoseconds(start);
@@ -82,7 +79,7 @@ impl Histogram {
         Histogram { bounds, counts, sum: AtomicU64::new(0) }
     }
 
-    /// The buckets that etcd uses for syncs and commits: 1 ms, doubled 13 times.
+    /// etcd's buckets for syncs and commits.
     #[must_use]
     pub fn of_disk() -> Histogram {
         Histogram::doubling(Duration::from_millis(1), 14)
@@ -108,7 +105,7 @@ impl Histogram {
         seconds(self.sum.load(Ordering::Relaxed))
     }
 
-    /// Each bucket's upper bound in seconds, with the number of observations up to it.
+    /// Each upper bound in seconds, with its cumulative count.
     pub fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
         let mut total = 0;
         self.bounds.iter().zip(&self.counts).map(move |(bound, count)| {
@@ -118,7 +115,6 @@ impl Histogram {
     }
 }
 
-/// Saturates after about five centuries.
 fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }

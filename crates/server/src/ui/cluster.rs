@@ -1,5 +1,4 @@
-//! The state of the cluster and its history. Both come from this member's memory, so they are
-//! available without a leader.
+//! The cluster's state and history, available without a leader.
 
 use std::time::Duration;
 
@@ -17,16 +16,14 @@ use crate::overview::Board;
 use crate::settings::UiMode;
 use crate::{grpc, names};
 
-/// About how long the event thread takes to write an hour of samples.
 const HISTORY_TIME: Duration = Duration::from_millis(1);
 
-/// Checks the user as `Status` and `MemberList` do.
 async fn authorize<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
 ) -> Result<(), ApiError> {
-    // A new member may not know yet that authentication is enabled. Until it has heard from a
-    // leader, it knows only its own flags.
+    // A new member may not know yet that authentication is enabled. Before it hears from a leader,
+    // it knows only its flags.
     let status = context.api.status();
     if status.startup == Startup::Joining && (0 < status.applied_index || status.leader.is_some()) {
         grpc::barrier(context).await?;
@@ -59,7 +56,7 @@ pub(super) async fn state<B: MemberApi>(
         let Some(leader) = status.leader else {
             return is_connected && !board.silent.contains(&member.id);
         };
-        // Followers send one another nothing, so only the leader notices a frozen one.
+        // Only the leader notices a frozen follower.
         let is_own_link = [member.id, leader].contains(&status.member_id) || member.id == leader;
         let reached = board.reached_by_leader(now_ms, status.term).filter(|_| !is_own_link);
         reached.map_or(is_connected, |reached| reached.contains(&member.id))

@@ -1,7 +1,7 @@
-//! Leases with their keys, and locks and elections with their queues.
+//! Leases, locks and elections for the web page.
 //!
-//! The store does not know locks. A key `NAME/LEASE` that is attached to that lease shows that
-//! `NAME` is one (`docs/locks-and-elections.md`). Keys and values are base64, as in the gateway.
+//! A key `NAME/LEASE` attached to that lease marks `NAME` as a lock
+//! (`docs/locks-and-elections.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,25 +21,18 @@ use crate::grpc::{self, lease_id_text};
 use crate::member_api::MemberApi;
 use crate::methods::Method;
 
-/// The most leases or locks in a response. A search finds the others.
 const LISTED_MAX: usize = 100;
 
-/// The most keys shown of one lease or one queue.
 const KEYS_MAX: usize = 8;
 
-/// Only this much of a key or a value is shown and searched.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// The leases and keys that are examined before other requests run: some hundred microseconds.
 const SLICE_ITEMS: usize = 1024;
 
-/// A response lacks the remaining times if the leader takes longer.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The leases whose ID or one of whose keys contains `filter`.
-///
-/// A user that may not list all leases sees those whose keys it may read. Reading the keys would
-/// show their IDs, too. It must not see a lease without keys, which every user may revoke.
+/// A user that may not list leases sees those whose keys it may read. It must not see a lease
+/// without keys, which every user may revoke.
 pub(super) async fn leases<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -84,8 +77,7 @@ pub(super) async fn leases<B: MemberApi>(
     Ok(json!({"count": count, "leases": leases.collect::<Value>()}).to_string())
 }
 
-/// The locks and elections whose name contains `filter`, and whose whole queue the user may read.
-/// As a serializable read, it needs no leader.
+/// Lists only queues that the user may read in full. Needs no leader.
 pub(super) async fn locks<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -142,7 +134,7 @@ pub(super) async fn locks<B: MemberApi>(
     Ok(json!({"more": LISTED_MAX < names.len(), "locks": locks.collect::<Value>()}).to_string())
 }
 
-/// The first keys of a queue. Every key with the prefix counts, as it does for the lock's clients.
+/// Every key with the prefix counts, as for the lock's clients.
 fn queue_of(name: &[u8]) -> RangeRequest {
     RangeRequest {
         key: [name, b"/"].concat().into(),
@@ -154,7 +146,7 @@ fn queue_of(name: &[u8]) -> RangeRequest {
     }
 }
 
-/// A lock's key does not name its client. Other keys of the same lease often do.
+/// A lock's key does not name its client, but other keys of its lease often do.
 fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
     let suffix = format!("/{}", lease_id_text(kv.lease));
     let is_shown = |key: &&Bytes| {
@@ -172,7 +164,6 @@ fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
     })
 }
 
-/// The user of a request that passes the checks of `method`; anonymous without authentication.
 async fn user<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -193,8 +184,7 @@ fn may(store: &ReadGuard<'_>, user: &AuthInfo, access: Access<'_>) -> Result<boo
     }
 }
 
-/// Visits all leases, within the client's share of the event thread. It copies them, so the caller
-/// holds its client's permit to build a response.
+/// Copies the leases, so the caller must hold its client's permit.
 async fn scan<B: MemberApi>(
     context: &Context<B>,
     mut visit: impl FnMut(&ReadGuard<'_>, Lease) -> Result<(), KvError>,
@@ -224,8 +214,6 @@ async fn scan<B: MemberApi>(
     Ok(())
 }
 
-/// The remaining seconds of leases, as the leader counts them. A learner refuses `LeaseTimeToLive`,
-/// and so does a standby.
 async fn remaining<B: MemberApi>(
     context: &Context<B>,
     ids: impl Iterator<Item = i64>,

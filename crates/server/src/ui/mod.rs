@@ -1,4 +1,4 @@
-//! The web page of a member (`docs/ui.md`): its files, and the requests of its script.
+//! A member's web page (`docs/ui.md`).
 //!
 //! | path | response |
 //! |-|-|
@@ -30,7 +30,6 @@ use crate::member_api::MemberApi;
 use crate::methods::Method;
 use crate::settings::UiMode;
 
-/// Each file's path, content type and content.
 const FILES: [(&str, &str, &str); 5] = [
     ("/", "text/html; charset=utf-8", include_str!("page.html")),
     ("/ui/base.css", "text/css; charset=utf-8", include_str!("base.css")),
@@ -39,21 +38,17 @@ const FILES: [(&str, &str, &str); 5] = [
     ("/ui/icon.svg", "image/svg+xml", include_str!("icon.svg")),
 ];
 
-/// No inline script or style, no other host, no frame around the page. Trusted Types make the
-/// browser refuse to turn any text into markup.
+/// Trusted Types keep the browser from turning any text into markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'; \
                       trusted-types 'none'";
 
-/// The script sends this header. Another origin would need permission for it in a preflight
-/// response, which never names it (invariant 3).
+/// No preflight response allows this header, so other origins cannot send it (invariant 3).
 const PAGE_HEADER: &str = "jangada-page";
 
-/// About how long the event thread takes to send the largest file. Any client may ask for it.
 const FILE_TIME: Duration = Duration::from_micros(100);
 
-/// The longest search text, in bytes.
 const FILTER_BYTES_MAX: usize = 256;
 
 pub(crate) async fn answer<B: MemberApi>(
@@ -117,7 +112,6 @@ async fn route<B: MemberApi>(context: &Context<B>, mut request: Request<Body>) -
     }
 }
 
-/// Whether the page may call a method at all (invariant 2). The gateway checks the user.
 fn permit(mode: UiMode, method: Method) -> Result<(), Status> {
     use Method as M;
     match method {
@@ -131,7 +125,7 @@ fn permit(mode: UiMode, method: Method) -> Result<(), Status> {
     }
 }
 
-/// The search text, which is the whole query in base64, since keys are bytes.
+/// The whole query is the search text, in base64.
 fn filter(query: Option<&str>) -> Result<Finder<'static>, Status> {
     let query = query.unwrap_or_default();
     let query = Some(query).filter(|query| query.len() <= FILTER_BYTES_MAX.div_ceil(3) * 4);

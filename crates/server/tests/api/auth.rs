@@ -24,7 +24,6 @@ use tonic::{Code, Request, Response, Status};
 use crate::support::{Server, assert_refused, bytes};
 use crate::watch_support::{Watching, on};
 
-/// Cheap password hashes.
 pub(crate) fn settings() -> Settings {
     let auth = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
     Settings { auth, ..Settings::default() }
@@ -58,7 +57,6 @@ impl Client {
         AuthClient::new(self.channel.clone()).authenticate(request).await
     }
 
-    /// The same client as this user, whose password equals its name.
     pub(crate) async fn log_in(&self, name: &str) -> Client {
         let answer = self.login(name, name).await.expect("the password is right");
         self.with(answer.into_inner().token)
@@ -180,8 +178,7 @@ pub(crate) const USERS: &[&str] = &[
     "user-add-bare bare",
 ];
 
-/// A server with authentication enabled, and clients: without a token, as root, and as the user u,
-/// who has all permissions for [a, c).
+/// Returns clients without a token, as root, and as u, who may use [a, c).
 pub(crate) async fn enabled() -> (Server, Client, Client, Client) {
     let server = Server::with(settings()).await;
     let anonymous = Client::of(&server).await;
@@ -234,7 +231,6 @@ async fn lease_keep_alive_and_time_to_live_need_permissions_for_its_keys() {
         };
         assert_refused(listed, refused);
         match refused {
-            // For other users, the lease seems not to exist.
             E::PermissionDenied => {
                 let answer = answer.expect("the stream goes on").expect("it is answered");
                 assert_eq!((answer.id, answer.ttl), (7, 0));
@@ -242,7 +238,6 @@ async fn lease_keep_alive_and_time_to_live_need_permissions_for_its_keys() {
             _ => assert_refused(answer.map(Response::new), refused),
         }
     }
-    // Clients renew all their leases on one stream, so an error for one must not end the others.
     let grant = pb::LeaseGrantRequest { id: 8, ttl: 60 };
     leases.lease_grant(user.request(grant)).await.expect("every user may");
     let renewals = [7, 8, 7].map(|id| pb::LeaseKeepAliveRequest { id });
@@ -312,7 +307,6 @@ async fn a_request_is_judged_by_its_token() {
     gateway.put("a").await.expect("the gateway's header does as well");
     gateway.with(format!("Bearer {token}")).put("a").await.expect("and with the scheme");
 
-    // A changed role takes effect at once.
     root.run_all(&["role-add more", "grant more c"]).await;
     refused(user.put("c").await);
     root.run("grant-role u more").await.expect("root may");
@@ -401,7 +395,6 @@ async fn every_service_requires_authentication() {
             for_root.map(E::text)
         );
     }
-    // A member's own commands need no permission.
     let (action, kind) = (AlarmAction::Activate, AlarmKind::NoSpace);
     let reply = server.fake.apply(&Command::Alarm { action, member: 1, kind });
     assert!(reply.result.is_ok());

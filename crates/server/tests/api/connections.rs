@@ -1,4 +1,4 @@
-//! Connections: both protocols on one port, many concurrent streams, and graceful shutdown.
+//! Connections and graceful shutdown.
 
 use jangada_server::Settings;
 use jangada_server::proto::etcdserverpb as pb;
@@ -34,7 +34,6 @@ async fn a_connection_carries_a_thousand_concurrent_calls() {
         let mut kv = kv.clone();
         calls.spawn(async move { kv.put(put(&call.to_string())).await });
     }
-    // Each call waits until all have arrived, so none may wait for a free stream.
     server.fake.proposals_wait(1000).await;
     server.fake.open(true);
     while let Some(call) = calls.join_next().await {
@@ -115,7 +114,6 @@ async fn shutdown_completes_calls_in_flight_and_accepts_no_more() {
     let call = tokio::spawn(async move { kv.put(put("a")).await });
     server.fake.proposals_wait(1).await;
     server.stop();
-    // The listener is closed before the call has its response.
     while TcpStream::connect(server.address).await.is_ok() {
         tokio::task::yield_now().await;
     }
@@ -147,7 +145,6 @@ async fn connections_beyond_the_limit_wait_for_a_place() {
     assert_eq!(&answer, b"HTTP/1.1 200 OK");
     let mut second = TcpStream::connect(server.address).await.expect("the kernel accepts");
     second.write_all(request).await.expect("the kernel takes it");
-    // The first connection is served while the second waits.
     first.write_all(request).await.expect("the server reads");
     first.read_exact(&mut answer).await.expect("the first is served");
     assert!(second.try_read(&mut answer).is_err(), "the second has no place");
@@ -164,7 +161,6 @@ async fn requests_in_one_piece_leave_others_their_turn() {
     let request = b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n";
     let all = request.repeat(REQUESTS as usize);
     stream.write_all(&all).await.expect("the server reads");
-    // Each request has a read index.
     let (mut before, mut most) = (0, 0);
     while before < REQUESTS {
         tokio::task::yield_now().await;

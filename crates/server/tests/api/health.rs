@@ -30,7 +30,6 @@ async fn a_watch_begins_with_the_state_and_stays_open() {
         let mut stream = health.watch(request(service)).await.expect("it is served").into_inner();
         let first = stream.message().await.expect("the stream is whole");
         assert_eq!(first.as_ref().map(HealthCheckResponse::status), Some(expected));
-        // Other calls continue in parallel.
         health.check(request("")).await.expect("it is served");
         drop(stream);
     }

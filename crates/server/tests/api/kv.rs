@@ -99,7 +99,6 @@ async fn put_then_get_with_headers_and_numbers() {
     let expected =
         pb::RangeResponse { header: header(3), kvs: vec![second], more: false, count: 1 };
     assert_eq!(answer, expected);
-    // With an older revision, the header still has the latest one.
     let request = pb::RangeRequest { revision: 2, ..get("a") };
     let answer = kv.range(request).await.expect("it is served").into_inner();
     let expected = pb::RangeResponse { header: header(3), kvs: vec![first], more: false, count: 1 };
@@ -153,7 +152,6 @@ async fn range_passes_every_option_on() {
     assert_eq!((answer.kvs[0].value.len(), answer.kvs[0].mod_revision), (0, 3));
 }
 
-/// More keys than a slice.
 #[tokio::test]
 async fn a_long_range_is_complete_and_does_not_block_other_calls() {
     let server = Server::start().await;
@@ -354,12 +352,10 @@ async fn a_request_too_large_is_refused_by_its_size_and_changes_nothing() {
     assert_refused(kv.txn(success(ops)).await, ApiError::RequestTooLarge);
     let request = pb::DeleteRangeRequest { key: bytes(&"k".repeat(limit)), ..delete("", "") };
     assert_refused(kv.delete_range(request).await, ApiError::RequestTooLarge);
-    // Above the allowance for messages, the transport itself rejects the request.
     let status = kv.put(put("a", &"v".repeat(2 * limit))).await.expect_err("it is refused");
     assert_eq!(status.code(), Code::ResourceExhausted);
     assert!(status.message().starts_with("grpc: received message larger than max ("), "{status}");
     assert_eq!(kv.range(all()).await.expect("it is served").into_inner().count, 0);
-    // Just below the limit, the value is written and read back completely.
     let value = "v".repeat(limit - 64);
     kv.put(put("a", &value)).await.expect("it is served");
     let answer = kv.range(get("a")).await.expect("it is served").into_inner();
@@ -476,7 +472,6 @@ async fn a_learner_serves_stale_reads_alone() {
     kv.range(read).await.expect("a read that may be stale is served");
 }
 
-/// Its ranges may overlap, so a small request could ask for any amount.
 #[tokio::test]
 async fn a_transaction_returns_no_more_than_its_limit() {
     let server = Server::start().await;

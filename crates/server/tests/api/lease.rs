@@ -144,7 +144,6 @@ async fn keep_alives_are_answered_in_order_and_with_zero_for_what_is_gone() {
     let requests = tokio_stream(requests);
     let answers = client.lease_keep_alive(requests).await.expect("the stream opens");
     let mut answers: LeaseKeepAlives = answers.into_inner();
-    // One by one, and then all at once.
     for id in [3, 999, 7] {
         sender.send(LeaseKeepAliveRequest { id }).await.expect("the server reads");
         let answer = answers.message().await.expect("it is answered").expect("one by one");
@@ -290,7 +289,6 @@ async fn a_request_that_is_none_ends_the_stream() {
     let mut grpc = tonic::client::Grpc::new(server.channel().await);
     grpc.ready().await.expect("the server accepts");
     let path = http::uri::PathAndQuery::from_static("/etcdserverpb.Lease/LeaseKeepAlive");
-    // A message of another type, whose first field is no number.
     let other = PutRequest { key: bytes("key"), ..PutRequest::default() };
     let codec: tonic_prost::ProstCodec<PutRequest, LeaseGrantResponse> = Default::default();
     let request = tonic::IntoStreamingRequest::into_streaming_request(tokio_stream_of(vec![other]));

@@ -33,7 +33,6 @@ async fn a_connection_has_no_more_streams_than_the_settings_allow() {
     }
     let refused = raw.until(|frame| frame.kind == RST_STREAM).await.expect("it goes on");
     assert_eq!((refused.stream, &refused.payload[..]), (5, &REFUSED_STREAM.to_be_bytes()[..]));
-    // Other connections have streams of their own.
     Watching::open(&server).await.create(on("a")).await;
 }
 
@@ -55,7 +54,6 @@ async fn headers_beyond_the_limit_are_not_gathered() {
     let answered = raw.until(|frame| frame.kind == HEADERS && frame.stream == 1).await;
     assert!(answered.is_some(), "a long token is let through");
 
-    // Endless headers: the server closes the stream or the connection, however much is sent.
     let endless = vec![b'x'; FRAME_BYTES_MAX];
     raw.send(&frame(HEADERS, 0, 3, &head(STATUS, &[]))).await;
     let mut sent = 0;
@@ -107,7 +105,6 @@ async fn a_client_that_does_not_answer_pings_is_given_up() {
     let ended = raw.until(|frame| frame.kind == GOAWAY).await;
     assert!(ended.is_none_or(|frame| frame.kind == GOAWAY));
     assert!(raw.until(|_| false).await.is_none(), "the connection is closed");
-    // A client that answers pings stays connected. The long timeout allows for a busy host.
     let keepalive_timeout = Duration::from_secs(60);
     let keepalive_interval = Duration::from_millis(20);
     let server =

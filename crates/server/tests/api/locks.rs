@@ -42,7 +42,6 @@ async fn get(server: &Server, key: &str) -> Option<KeyValue> {
     answer.into_inner().kvs.into_iter().next()
 }
 
-/// Resolves once `count` keys wait under a prefix.
 async fn waiting(server: &Server, prefix: &str, count: i64) {
     let (key, range_end) = (bytes(&format!("{prefix}/")), bytes(&format!("{prefix}0")));
     let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
@@ -97,7 +96,6 @@ async fn locks_are_held_in_the_order_in_which_they_were_asked_for() {
     let tokens = [get(&server, "name/3").await, get(&server, "name/2").await];
     let [next_at, last_at] = tokens.map(|kv| kv.expect("it is there").create_revision);
     assert!(next_at < last_at, "the fencing token rises");
-    // The end of a lease releases its lock, too.
     server.fake.apply(&Command::Lease(LeaseCommand::Revoke { id: 3 }));
     let key = last.await.expect("it does not panic").expect("its turn has come");
     assert_eq!(key, "name/2");
@@ -175,7 +173,6 @@ async fn the_next_candidate_is_elected_when_the_leader_resigns() {
     let second = next.await.expect("it is elected");
     assert_eq!(&second.key[..], b"e/b");
     assert!(first.rev < second.rev);
-    // A former leader can resign without an effect, but cannot proclaim a value.
     client.resign(ResignRequest { leader: Some(first.clone()) }).await.expect("it is answered");
     let late = ProclaimRequest { leader: Some(first), value: bytes("c") };
     let status = client.proclaim(late).await.expect_err("it does not lead");

@@ -25,7 +25,6 @@ fn update(id: u64, peer_urls: &[&str]) -> pb::MemberUpdateRequest {
     pb::MemberUpdateRequest { id, peer_ur_ls: urls(peer_urls) }
 }
 
-/// A server with one voter and one learner, and a client of its Cluster service.
 async fn started() -> (Server, ClusterClient<Channel>) {
     let server = Server::start().await;
     let cluster = ClusterClient::new(server.channel().await);

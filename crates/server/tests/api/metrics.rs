@@ -155,7 +155,6 @@ async fn operations_within_transactions_are_counted() {
     ];
     let txn = pb::TxnRequest {
         success: success.into_iter().map(operation).collect(),
-        // Operations of the branch that is not taken do not count.
         failure: vec![operation(Request::RequestPut(put("d")))],
         ..Default::default()
     };

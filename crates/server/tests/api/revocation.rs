@@ -32,7 +32,6 @@ async fn watching(server: &Server, client: &Client) -> Watching {
     stream.await.expect("the stream opens")
 }
 
-/// With this code, etcd's clients log in again and resume.
 #[track_caller]
 fn assert_ended<T: std::fmt::Debug>(answer: Result<T, Status>, error: E) {
     let status = answer.expect_err("it ends");
@@ -55,7 +54,6 @@ async fn a_watcher_ends_with_its_permission_and_the_others_go_on() {
     assert_eq!((ended.watch_id, ended.canceled, ended.created), (taken.watch_id, true, false));
     assert_eq!(ended.cancel_reason, status_text(E::PermissionDenied));
     assert!(ended.events.is_empty());
-    // Changes that do not affect the user are not visible.
     root.run_all(&["role-add other", "user-add other"]).await;
     root.put("a").await.expect("root may");
     let told = stream.next().await;
@@ -86,7 +84,6 @@ async fn watches_end_with_their_user_its_password_and_its_time_without_a_name() 
     unnamed.create(on("a")).await;
     anonymous.run("enable").await.expect("root is there");
     assert_ended(unnamed.try_next().await, E::UserEmpty);
-    // A stream without watchers reports nothing, and stays open.
     let refused = idle.create(on("a")).await;
     assert_eq!(refused.cancel_reason, status_text(E::UserEmpty));
 }
@@ -104,7 +101,6 @@ async fn a_watch_outlives_the_time_of_its_token() {
     assert_eq!(stream.next().await.events.len(), 1);
 }
 
-/// Reads a stream to its end, which must be an error.
 async fn end_of<T>(mut stream: Streaming<T>) -> Status {
     loop {
         match stream.message().await {
@@ -115,7 +111,6 @@ async fn end_of<T>(mut stream: Streaming<T>) -> Status {
     }
 }
 
-/// Enough keys that the response overflows a connection's buffers.
 async fn fill(root: &Client) {
     let mut kv = KvClient::new(root.channel.clone());
     for number in 0..400 {
@@ -169,8 +164,6 @@ async fn waiting_lock_requests_and_observers_are_authorised_again() {
     assert_refused(leaders.message().await.map(Response::new), E::PermissionDenied);
 }
 
-/// Calls everything that needs a user without a permission, and everything that needs the role
-/// root.
 async fn refusals(client: &Client) -> Vec<(&'static str, Option<Status>)> {
     let (mut kv, mut lease) =
         (KvClient::new(client.channel.clone()), LeaseClient::new(client.channel.clone()));

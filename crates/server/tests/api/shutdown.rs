@@ -1,4 +1,4 @@
-//! Streams and waiting calls end with a status that makes their clients try another member.
+//! Streams end with a status that makes clients try another member.
 
 use jangada_server::errors::{ApiError, RequestError};
 use jangada_server::member_api::Startup;
@@ -20,11 +20,9 @@ use tonic::{Response, Status, Streaming};
 use crate::support::{Server, assert_refused, bytes};
 use crate::watch_support::{Watching, on};
 
-/// One of each kind of call that stays open.
 struct Open {
     watching: Watching,
     keeping_alive: Streaming<pb::LeaseKeepAliveResponse>,
-    /// Kept, so that the client's side stays open.
     _lease_ids: mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>,
     observing: Streaming<LeaderResponse>,
     waiting: JoinHandle<Result<(), Status>>,
@@ -101,7 +99,6 @@ async fn a_stop_ends_what_stays_open_with_a_status() {
     server.task.await.expect("nothing holds the server up");
 }
 
-/// A quarantined member's state may be wrong, so no client may read it.
 #[tokio::test]
 async fn a_member_that_is_set_aside_ends_its_streams_and_opens_none() {
     let server = Server::start().await;
@@ -127,7 +124,6 @@ async fn a_member_that_is_set_aside_ends_its_streams_and_opens_none() {
     Watching::open(&server).await.create(on("a")).await;
 }
 
-/// The outcome of a write would be unknown.
 #[tokio::test]
 async fn a_removed_member_accepts_no_request() {
     let server = Server::start().await;
@@ -145,8 +141,6 @@ fn reads_of(key: &str) -> pb::TxnRequest {
     pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() }
 }
 
-/// The member may have served a later state than it has, and no client may see an older revision
-/// than before.
 #[tokio::test]
 async fn a_killed_member_tells_nothing_of_its_state_before_a_leader_confirms_it() {
     let server = Server::start().await;
@@ -183,7 +177,6 @@ async fn a_killed_member_tells_nothing_of_its_state_before_a_leader_confirms_it(
     assert!(server.get("/metrics").await.body.contains(revision));
 }
 
-/// The member has everything that it has served, so it needs no leader's confirmation.
 #[tokio::test]
 async fn a_member_that_was_stopped_cleanly_answers_without_a_leader() {
     let server = Server::start().await;

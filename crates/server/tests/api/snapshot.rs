@@ -24,7 +24,6 @@ fn put(fake: &Fake, key: &str, value: &str, lease: i64) {
     fake.apply(&Command::Put(put)).result.expect("it is put");
 }
 
-/// Puts, overwrites, deletes and compacts keys, up to revision 208.
 fn fill(fake: &Fake) {
     fake.apply(&Command::Lease(LeaseCommand::Grant { id: 77, ttl: 60 })).result.expect("granted");
     put(fake, "leased", "1", 77);
@@ -48,7 +47,6 @@ fn fill(fake: &Fake) {
     fake.apply(&Command::Auth(user)).result.expect("it is added");
 }
 
-/// Reads the whole stream, and checks each response.
 async fn take(server: &Server) -> Vec<u8> {
     let mut maintenance = MaintenanceClient::new(server.channel().await);
     let answer = maintenance.snapshot(pb::SnapshotRequest {}).await.expect("it is served");
@@ -223,7 +221,6 @@ async fn a_client_gets_one_snapshot_after_the_other() {
     let soon = tokio::time::timeout(Duration::from_millis(100), &mut second).await;
     assert!(soon.is_err(), "it waits");
     drop(first);
-    // The snapshot whose client no longer reads ends by itself.
     let _second = second.await.expect("it is served");
 }
 
@@ -233,7 +230,6 @@ async fn everything_is_hashed_but_what_differs_among_members() {
     for server in [&one, &two] {
         fill(&server.fake);
     }
-    // An entry without an effect on the snapshot.
     one.fake.apply(&Command::Member(Default::default()));
     two.fake.apply(&Command::Member(Default::default()));
     two.fake.apply(&Command::Member(Default::default()));

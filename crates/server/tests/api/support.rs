@@ -22,7 +22,6 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-/// The IDs of etcd's own default member, as a known result.
 pub(crate) const MEMBER_ID: u64 = 0x8e9e_05c5_2164_694d;
 
 pub(crate) const CLUSTER_ID: u64 = 0xcdf8_1819_4e3a_8c32;
@@ -43,15 +42,12 @@ struct Inner {
     changes: Mutex<Vec<Change>>,
     /// Proposals wait while this is false.
     open: watch::Sender<bool>,
-    /// How many proposals have started to wait.
     waiting: watch::Sender<usize>,
-    /// A permit for each password that may be hashed.
     hashes: Semaphore,
     /// Applied during the next leader call about full disks.
     meanwhile: Mutex<Option<Command>>,
 }
 
-/// The member's behaviour, controlled by the test.
 #[derive(Clone, Copy)]
 pub(crate) struct Script {
     pub(crate) leader: Option<u64>,
@@ -67,13 +63,9 @@ pub(crate) struct Script {
     pub(crate) is_disk_full: bool,
     pub(crate) quota: Option<u64>,
     pub(crate) time_ms: u64,
-    /// What the leader returns, if it differs.
     pub(crate) leader_time_ms: Option<u64>,
-    /// The error of a request for the leader's time.
     pub(crate) time_known: Option<RequestError>,
-    /// The error of leader calls about leases.
     pub(crate) lessor: Option<RequestError>,
-    /// How many lease IDs were drawn.
     pub(crate) lease_ids: i64,
 }
 
@@ -121,7 +113,6 @@ impl Fake {
         *self.inner.script.lock().expect("no test thread panics while it scripts")
     }
 
-    /// Changes the members as if another member had proposed it.
     pub(crate) fn set_members(&self, change: impl FnOnce(&mut Vec<Member>)) {
         change(&mut self.inner.members.lock().expect("no test thread panics while it changes"));
     }
@@ -138,7 +129,6 @@ impl Fake {
         self.inner.hashes.forget_permits(Semaphore::MAX_PERMITS);
     }
 
-    /// Allows `count` passwords to be hashed.
     pub(crate) fn hash(&self, count: usize) {
         self.inner.hashes.add_permits(count);
     }
@@ -154,7 +144,6 @@ impl Fake {
         enough.expect("the member outlives its proposals");
     }
 
-    /// Applies a command as if another member had proposed it.
     pub(crate) fn apply(&self, command: &Command) -> Reply {
         let mut buffer = EntryBuilder::buffer(0);
         command.encode_into(&mut buffer);
@@ -181,7 +170,6 @@ impl Fake {
     }
 }
 
-/// A started member. All but the one that serves the test are learners.
 pub(crate) fn member(id: u64, name: &str, port: u16) -> Member {
     Member {
         id,
@@ -368,7 +356,6 @@ impl Server {
         Server::of(settings, |service| service).await
     }
 
-    /// A server with a service derived from the API.
     pub(crate) async fn of(
         settings: Settings,
         make: impl FnOnce(ApiService<Fake>) -> ApiService<Fake>,
@@ -380,7 +367,6 @@ impl Server {
         let shutdown = service.shutdown().clone();
         let (stop, stopped) = oneshot::channel();
         let task = tokio::spawn(serve(service, listener, async {
-            // The server also stops if the test ends, which drops the sender.
             let _ = stopped.await;
         }));
         Server { fake, address, shutdown, stop: Some(stop), task }
@@ -443,7 +429,6 @@ impl HttpAnswer {
     }
 }
 
-/// Asserts that a call failed with this error, by text and code.
 #[track_caller]
 pub(crate) fn assert_refused<T: std::fmt::Debug>(
     result: Result<tonic::Response<T>, tonic::Status>,

@@ -53,7 +53,6 @@ async fn a_watcher_is_made_sees_what_happens_and_is_ended() {
     assert!(canceled.canceled && canceled.cancel_reason.is_empty());
     assert_eq!((canceled.watch_id, canceled.compact_revision), (0, 0));
     put(&server.fake, "a", "3");
-    // There is no response about an unknown watcher.
     watching.cancel(0);
     assert_eq!(watching.create(on("b")).await.watch_id, 1);
     put(&server.fake, "b", "2");
@@ -124,7 +123,6 @@ async fn a_watch_from_a_compacted_revision_is_created_then_cancelled() {
     let ended = watching.next().await;
     assert!(ended.canceled && !ended.created && ended.cancel_reason.is_empty());
     assert_eq!((ended.watch_id, ended.compact_revision), (0, 5));
-    // A deletion at the compacted revision itself is still visible.
     watching.create(pb::WatchCreateRequest { start_revision: 5, ..on("a") }).await;
     assert_eq!(in_short(&watching.next().await.events), ["a gone@5"]);
 }
@@ -159,7 +157,6 @@ async fn an_invalid_watch_request_is_rejected_and_the_stream_continues() {
 async fn progress_is_sent_only_on_request() {
     let server = Server::start().await;
     let mut watching = Watching::open(&server).await;
-    // There is no watcher to report progress for.
     watching.ask_progress();
     watching.create(on("a")).await;
     put(&server.fake, "a", "1");
@@ -169,7 +166,6 @@ async fn progress_is_sent_only_on_request() {
     let progress = watching.next().await;
     assert_eq!((progress.watch_id, progress.header.expect("a header").revision), (-1, 3));
     assert!(progress.events.is_empty() && !progress.created && !progress.canceled);
-    // A watcher that starts in the future reports no progress.
     watching.create(pb::WatchCreateRequest { start_revision: 5, ..on("a") }).await;
     watching.ask_progress();
     watching.create(on("c")).await;

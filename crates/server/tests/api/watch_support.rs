@@ -36,7 +36,6 @@ impl Watching {
         Watching::with(server, |_| {}).await.expect("the stream opens")
     }
 
-    /// Opens a stream with additional metadata.
     pub(crate) async fn with(
         server: &Server,
         change: impl FnOnce(&mut Request<()>),
@@ -57,7 +56,6 @@ impl Watching {
         requests.send(request).expect("the stream is open");
     }
 
-    /// Closes the client's side.
     pub(crate) fn close(&mut self) {
         self.requests = None;
     }

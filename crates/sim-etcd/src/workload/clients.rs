@@ -1,8 +1,7 @@
-//! Decides when a client sends which request to which member. [`super::oracle`] checks the
-//! responses.
+//! Decides when a client sends which request to which member.
 //!
-//! Like etcd's client, clients retry a request at another member if it was not accepted or changes
-//! nothing. If a write may have taken effect, most move on and some repeat it as a new request.
+//! Like etcd's client, clients retry at another member if that is safe. Some also repeat a write in
+//! doubt.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,35 +28,26 @@ use crate::store::StoreApplication;
 
 const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
-/// How long an impatient client waits for a response.
 const PATIENCE_US: (u64, u64) = (500, 3_000_000);
 
-/// One call in this many is impatient.
 const IMPATIENT: u64 = 20;
 
-/// One call in this many goes to another member than the client's last one.
 const WANDERING: u64 = 4;
 
-/// One call in this many requires that the member knows a leader.
 const DEMANDING: u64 = 40;
 
-/// The interval between draws of a burst, in microseconds, its probability, and its duration.
 const BURST_PERIOD_US: u64 = 1_000_000;
 const BURST_ONE_IN: u64 = 10;
 const BURST_US: (u64, u64) = (50_000, 300_000);
 
-/// The longest delay between requests during a burst.
 const BURST_THINK_US: u64 = 10_000;
 
 const ATTEMPTS_MAX: u32 = 4;
 
-/// How long a fault counts as present after it happened.
 const ABOUT_US: u64 = 2_000_000;
 
-/// After this many applied commands the oracle drops the state that no pending request can see.
 const FORGET_COMMANDS: u64 = 512;
 
-/// Timers other than those of the clients' slots.
 const BURST_TOKEN: u64 = u64::MAX;
 const CLOCK_TOKEN: u64 = u64::MAX - 1;
 const SPACE_TOKEN: u64 = u64::MAX - 2;
@@ -65,13 +55,11 @@ const PATIENCE_TOKENS: u64 = 1 << 40;
 const WATCH_TOKENS: u64 = 1 << 50;
 const KEEP_TOKENS: u64 = 1 << 60;
 
-/// How often servers check their free disk space.
 const SPACE_PERIOD_US: u64 = 1_000_000;
 
-/// The slot of requests that servers send themselves.
 const NO_CLIENT: u64 = u64::MAX;
 
-/// Each kind of random decision has a label, so that faults do not change it.
+/// Separate random streams, so that faults do not change the decisions.
 const LABEL: u64 = 0x636c_6965_6e74;
 
 const LEASE_LABEL: u64 = 0x6c65_6173_6573;
@@ -83,11 +71,8 @@ const LESSOR_LABEL: u64 = 0x6c65_7373_6f72;
 
 const USER_LABEL: u64 = 0x0075_7365_7273;
 
-/// Authentication is enabled in one run of this many.
 const USERS_ONE_IN: u64 = 4;
 
-/// The number of clients that change users, and the longest delays between their requests, in
-/// microseconds. They start fast.
 const ADMINISTRATORS: u64 = 2;
 const ADMINISTERS_US_MAX: u64 = 1_500_000;
 const HURRIES_US_MAX: u64 = 60_000;
@@ -95,11 +80,11 @@ const HURRIES_US_MAX: u64 = 60_000;
 /// The clients' behaviour.
 #[derive(Clone, Debug)]
 pub struct WorkloadOptions {
-    /// The number of clients, each with one request in flight at a time.
+    /// The number of clients.
     pub clients: u64,
-    /// The number of keys that they share, in addition to a dozen unusual ones.
+    /// The number of ordinary keys.
     pub keys: u64,
-    /// The longest delay between a response and the client's next request, in microseconds.
+    /// The longest pause between requests.
     pub think_us_max: u64,
     /// The mixture of requests.
     pub mixture: Mixture,
@@ -108,7 +93,6 @@ pub struct WorkloadOptions {
 }
 
 impl Default for WorkloadOptions {
-    /// About 200 requests per second without faults, and more than 100 with them.
     fn default() -> WorkloadOptions {
         WorkloadOptions {
             clients: 50,
@@ -122,15 +106,11 @@ impl Default for WorkloadOptions {
 
 #[derive(Clone, Debug, Default)]
 struct Client {
-    /// The member that it used last, as a position among the members.
     member: usize,
-    /// Its user, once authentication is enabled.
     name: Option<&'static str>,
-    /// Whether it uses a password instead of a certificate.
     logs_in: bool,
-    /// Whether a member has asked it to authenticate.
     turned_away: bool,
-    /// The request to repeat, and how often it was sent.
+    /// The request, and its attempts so far.
     again: Option<(Arc<Request>, u32)>,
 }
 
@@ -145,7 +125,6 @@ struct Pending {
     credential: Credential,
 }
 
-/// The recent faults.
 #[derive(Clone, Debug)]
 struct Weather {
     counts: FaultCounts,
@@ -188,28 +167,22 @@ pub struct Workload {
     oracle: Oracle,
     coverage: Coverage,
     weather: Weather,
-    /// The index up to which each member's storage engine is known to be durable. A restart never
-    /// goes back further.
+    /// Each member's durable index. A restart never goes back further.
     durable: BTreeMap<NodeId, Index>,
     commands: u64,
     answered: u64,
     alarms_raised: u64,
     burst_until_us: u64,
-    /// When the world is scheduled to wake the service.
     wakes_at_us: u64,
     finished: bool,
     became: Vec<(CallId, Became)>,
     told: Vec<(CallId, StreamUpdate)>,
     watchers: Watchers,
     lease_clients: LeaseClients,
-    /// The first requests of the administrators.
     first: VecDeque<Change>,
-    /// Makes the decisions about their later requests.
     administers: Choices,
-    /// The clients' tokens, and the users that are logging in.
     purse: Purse,
     logging_in: BTreeSet<&'static str>,
-    /// During the calm phase, the expected members.
     standing: Vec<NodeId>,
 }
 
@@ -259,7 +232,7 @@ impl Workload {
         &self.coverage
     }
 
-    /// How many alarms servers have raised for lack of space.
+    /// Alarms raised for lack of space.
     #[must_use]
     pub fn alarms_raised(&self) -> u64 {
         self.alarms_raised
@@ -335,7 +308,6 @@ impl Workload {
         self.call(world, place, member, request, attempts, credential);
     }
 
-    /// Requests a token for a client, usually with the right password.
     fn log_in(
         &mut self,
         world: &mut World<StoreApplication>,
@@ -393,7 +365,6 @@ impl Workload {
         self.pending.insert(id, pending);
     }
 
-    /// Repeats the request at another member, unless the client has tried often enough.
     fn ask_again(
         &mut self,
         world: &mut World<StoreApplication>,
@@ -417,7 +388,6 @@ impl Workload {
         self.pause(world, place, BACK_OFF_US);
     }
 
-    /// Handles a call that failed or whose outcome is in doubt.
     fn failed(&mut self, world: &mut World<StoreApplication>, pending: Pending, outcome: Outcome) {
         let Pending { place, request, kind, features, attempts, .. } = pending;
         self.coverage.ended(kind, features, outcome);
@@ -427,7 +397,6 @@ impl Workload {
                 ApiError::NoLeader | ApiError::NotProposed | ApiError::TooManyRequests
             )
         );
-        // After a write in doubt most clients move on, and some repeat it.
         if !kind.is_logged() || promised_nothing || self.choices.below(3) == 0 {
             return self.ask_again(world, place, request, attempts);
         }
@@ -497,7 +466,6 @@ impl Workload {
         Ok(())
     }
 
-    /// Applies new commands of the log to the oracle.
     fn follow(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         while let Some(command) = world.new_command() {
             let leased = self.oracle.applied(&command)?;
@@ -556,7 +524,6 @@ impl Workload {
         world.set_timer(self.watchers.pause(), WATCH_TOKENS + place);
     }
 
-    /// Enables authentication: clients get users, and some of them change permissions.
     fn begin_users(&mut self, world: &mut World<StoreApplication>, choices: Choices) {
         self.administers = choices;
         self.first = Change::first().into();
@@ -565,7 +532,6 @@ impl Workload {
         for place in 0..self.options.clients {
             let client = &mut self.clients[place as usize];
             client.name = users::at_place(place);
-            // Of each ten clients with the same user, every other one logs in.
             client.logs_in = client.name.is_some() && place / 10 % 2 == 1;
         }
         for place in self.options.clients..self.options.clients + ADMINISTRATORS {
@@ -575,7 +541,6 @@ impl Workload {
         }
     }
 
-    /// Lets every server check the free space on its disk, and raise or clear the alarm.
     fn look_at_space(&mut self, world: &mut World<StoreApplication>) {
         world.set_timer(SPACE_PERIOD_US, SPACE_TOKEN);
         for member in world.standing_members() {
@@ -600,8 +565,7 @@ impl Workload {
         }
     }
 
-    /// A server proposes its alarm internally, even as a learner. The API rejects requests at a
-    /// learner, so its leader is used instead.
+    /// The API rejects requests at a learner, so its leader stands in.
     fn asked_for_space(world: &World<StoreApplication>, member: NodeId) -> NodeId {
         let Some(status) = world.status(member) else { return member };
         let Configuration { voters, outgoing, .. } = &*status.configuration;
@@ -723,7 +687,6 @@ impl Clients<StoreApplication> for Workload {
         self.lease_clients.finish(&mut self.service);
     }
 
-    /// Whether no request is in flight, no alarm is raised, and watchers have received all events.
     fn is_idle(&self) -> bool {
         self.service.is_idle()
             && !self.oracle.model().is_alarmed()
@@ -742,12 +705,10 @@ impl Clients<StoreApplication> for Workload {
         waits.collect::<Vec<_>>().join(" and ")
     }
 
-    /// Includes requests that the API rejected.
     fn requests(&self) -> u64 {
         self.answered
     }
 
-    /// Checks that all members equal the model, now and at past revisions.
     fn judge(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         self.follow(world)?;
         self.coverage.saw(self.watchers.counts());

@@ -1,4 +1,4 @@
-//! Checks at the end of a run that all members equal the model, now and at past revisions.
+//! Checks at the end of a run that all members equal the model.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +30,7 @@ pub(super) fn compare_members(
     for member in world.standing_members() {
         let machine = world.machine(member).expect("all have settled, so all live");
         let reader = machine.reader().clone();
-        // A member with a corrupted storage engine reports an unreadable row as an error. It must
-        // not invent its contents.
+        // A corrupted member may report an error, but must not invent contents.
         let corrupted = world.ledger().is_marked(member);
         let hash = reader.hash_kv(0);
         let unreadable = corrupted && hash == Err(KvError::Corrupt);
@@ -82,8 +81,6 @@ fn held(lease: &Lease) -> (i64, HeldLease) {
     (uid.id, HeldLease { granted: Index(uid.granted), ttl, remaining })
 }
 
-/// The users without the data that members do not reveal: passwords, and how often authentication
-/// was enabled.
 fn without_secrets(users: &Users) -> Users {
     let mut users = Users { uses: 0, ..users.clone() };
     users.users.values_mut().for_each(|user| user.password = user.password.map(|_| ""));
@@ -113,7 +110,6 @@ fn users_of(auth: &Auth) -> Users {
     }
 }
 
-/// A member's contents at a revision; 0 for the newest.
 fn contents(reader: &ReadHandle, revision: i64) -> Result<(i64, Vec<KeyValue>), KvError> {
     let all = RangeRequest {
         key: Bytes::from_static(b"\0"),

@@ -1,5 +1,4 @@
-//! Counts requests by member role, fault and result. Combinations that never occurred reveal a
-//! workload that is too simple.
+//! Counts requests by member role, fault and result, to reveal gaps in the workload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +13,7 @@ use pb::request_op::Request as Op;
 use super::request::{KINDS, Kind, Request};
 use super::users::Change;
 
-/// The role of the member that receives the request.
+/// The receiving member's role.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(usize)]
 pub enum Role {
@@ -22,9 +21,9 @@ pub enum Role {
     Leader,
     /// A follower that knows its leader.
     Follower,
-    /// A member that knows no leader, and may be a candidate.
+    /// A member that knows no leader.
     NoLeader,
-    /// A member whose process does not run.
+    /// A stopped member.
     Down,
 }
 
@@ -47,7 +46,7 @@ impl Role {
 /// The result of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// A response without an error.
+    /// Success.
     Ok,
     /// One of the API's errors.
     Refused(ApiError),
@@ -63,7 +62,6 @@ pub enum Outcome {
     Unreachable,
 }
 
-/// The outcomes other than the API's errors. Their positions follow those of the errors.
 const OTHERS: [(Outcome, &str); 6] = [
     (Outcome::Ok, "ok"),
     (Outcome::Unimplemented, "unimplemented"),
@@ -422,7 +420,6 @@ impl Features {
 
 const OUTCOMES: usize = ERRORS + OTHERS.len();
 
-/// The conditions during a request: each fault, and none.
 const WEATHERS: usize = FAULTS.len() + 1;
 
 /// Counts of calls.
@@ -449,7 +446,7 @@ impl Default for Coverage {
 }
 
 impl Coverage {
-    /// Counts a call and the faults that are present.
+    /// Counts a call during these faults.
     pub fn asked(&mut self, kind: Kind, role: Role, faults: impl IntoIterator<Item = Fault>) {
         let places = &mut self.places[kind as usize];
         let mut quiet = true;
@@ -469,7 +466,7 @@ impl Coverage {
         }
     }
 
-    /// Other counts, by name, such as those of streams.
+    /// Other counts, by name.
     #[must_use]
     pub fn seen(&self) -> &BTreeMap<&'static str, u64> {
         &self.seen
@@ -499,7 +496,6 @@ impl Coverage {
         }
     }
 
-    /// Visits every count except those in `seen`, with the names of its table, row and column.
     fn each(&mut self, mut visit: impl FnMut([&'static str; 3], &mut u64)) {
         for outcome in Outcome::all() {
             let (column, place) = (outcome.name(), outcome.place());
@@ -521,7 +517,7 @@ impl Coverage {
         }
     }
 
-    /// The counts by name, so that sweeps can add them. [`Coverage::from`] converts them back.
+    /// The counts by name, for sweeps to add up.
     #[must_use]
     pub fn counts(&self) -> Counts {
         let mut counts: Counts =
@@ -540,33 +536,32 @@ impl Coverage {
         self.kinds.iter().flatten().sum()
     }
 
-    /// How many calls of this type had this outcome.
+    /// Calls of this kind and outcome.
     #[must_use]
     pub fn of_kind(&self, kind: Kind, outcome: Outcome) -> u64 {
         self.kinds[kind as usize][outcome.place()]
     }
 
-    /// How many calls with this feature had this outcome.
+    /// Calls with this feature and outcome.
     #[must_use]
     pub fn of_feature(&self, feature: Feature, outcome: Outcome) -> u64 {
         self.features[feature as usize][outcome.place()]
     }
 
-    /// How many calls had this outcome.
+    /// Calls with this outcome.
     #[must_use]
     pub fn of_outcome(&self, outcome: Outcome) -> u64 {
         self.kinds.iter().map(|counts| counts[outcome.place()]).sum()
     }
 
-    /// How many calls of this type a member in this role received during this fault; `None` for no
-    /// fault.
+    /// Calls of this kind to this role during this fault, or during none.
     #[must_use]
     pub fn of_place(&self, kind: Kind, fault: Option<Fault>, role: Role) -> u64 {
         let weather = fault.map_or(FAULTS.len(), |fault| fault as usize);
         self.places[kind as usize][weather][role as usize]
     }
 
-    /// The outcomes that occurred, by name, for each type of request and then for each feature.
+    /// The outcomes of each request kind and feature, by name.
     pub fn by_name(&self) -> impl Iterator<Item = (&'static str, Vec<(&'static str, u64)>)> + '_ {
         let happened = |counts: &[u64; OUTCOMES]| -> Vec<(&'static str, u64)> {
             let all = Outcome::all().map(|outcome| (outcome.name(), counts[outcome.place()]));
@@ -579,8 +574,7 @@ impl Coverage {
         calls.chain(self.seen.iter().map(|(name, count)| (*name, vec![("seen", *count)])))
     }
 
-    /// Lists features that never succeeded (or were never rejected, if they cannot succeed), and
-    /// request types that a role never received during a fault that happened.
+    /// Lists the features, and the combinations of request, role and fault, that were not covered.
     #[must_use]
     pub fn blind_spots(&self) -> Vec<String> {
         let mut spots = Vec::new();
@@ -624,7 +618,6 @@ impl From<&Counts> for Coverage {
     }
 }
 
-/// The counts of one fault over all types and roles.
 trait OfFault<'a> {
     fn flatten_place(self, fault: Fault) -> impl Iterator<Item = u64> + 'a;
 }

@@ -1,7 +1,6 @@
-//! The events of each revision, as watchers should receive them.
+//! The events that watchers should receive.
 //!
-//! The model keeps all events of a run, because a watch may start at any revision that some member
-//! still has.
+//! All are kept, because a watch may start at any revision that some member still has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +25,7 @@ pub struct Events {
     compacted: BTreeSet<i64>,
 }
 
-/// A position among the events: a revision, and the number of its events before the position.
+/// A revision, and an offset into its events.
 pub type EventPosition = (i64, usize);
 
 impl Events {
@@ -35,7 +34,7 @@ impl Events {
         self.by_revision.entry(revision).or_default().push(event);
     }
 
-    /// Records a compaction up to a revision.
+    /// Records a compaction.
     pub fn compact(&mut self, revision: i64) {
         self.compacted.insert(revision);
     }
@@ -46,7 +45,7 @@ impl Events {
         self.compacted.contains(&revision)
     }
 
-    /// The events from a position on, up to a revision, in order and with their positions.
+    /// The events from a position through a revision, in order.
     pub fn between(
         &self,
         from: EventPosition,

@@ -1,7 +1,6 @@
-//! Generates valid and invalid requests of the whole API.
+//! Generates valid and invalid requests.
 //!
-//! Options are drawn independently, so that all combinations occur. Most requests are valid,
-//! because rejections prove little. The caller passes on the revisions of the last responses.
+//! Options are drawn independently, so that all combinations occur.
 
 use bytes::Bytes;
 use jangada_server::methods::Method;
@@ -32,14 +31,13 @@ const ODD_KEYS: [&[u8]; 12] = [
 
 const DEPTH_MAX: u64 = 3;
 
-/// Streaming methods, which do not support unary calls.
 const UNSERVED: [Method; 5] =
     [Method::Watch, Method::LeaseKeepAlive, Method::Observe, Method::Snapshot, Method::HealthWatch];
 
 const GARBLED: [Method; 5] =
     [Method::Range, Method::Put, Method::DeleteRange, Method::Txn, Method::Compact];
 
-/// The frequency of each request, in parts per thousand. The rest are transactions.
+/// Request frequencies, in parts per thousand. The rest are transactions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mixture {
     /// Writes of one key.
@@ -50,13 +48,13 @@ pub struct Mixture {
     pub deletes: u64,
     /// Compactions.
     pub compactions: u64,
-    /// Requests that grant, revoke and list leases, if clients use any.
+    /// Lease requests.
     pub leases: u64,
-    /// Reads of users and roles, if authentication is enabled.
+    /// Reads of users and roles.
     pub looks: u64,
-    /// Maintenance requests, unsupported methods and malformed messages.
+    /// Maintenance, unsupported and malformed requests.
     pub others: u64,
-    /// Requests of several megabytes, in parts per hundred thousand.
+    /// Huge requests, in parts per hundred thousand.
     pub oversized: u64,
 }
 
@@ -80,7 +78,7 @@ impl Default for Mixture {
 pub struct Grammar {
     mixture: Mixture,
     plain_keys: u64,
-    /// The store's revision in the last response.
+    /// The last response's revision.
     pub revision: i64,
     /// The last compacted revision.
     pub compacted: i64,
@@ -91,11 +89,10 @@ pub struct Grammar {
     pub has_users: bool,
 }
 
-/// There are few IDs, so that leases are created and removed often.
 pub(super) const LEASES: [i64; 5] = [1, 2, 3, -1, 0x1234_5678];
 
 impl Grammar {
-    /// Generates requests for this many ordinary keys and a dozen unusual ones.
+    /// Uses `plain_keys` ordinary keys and a dozen unusual ones.
     #[must_use]
     pub fn new(mixture: Mixture, plain_keys: u64) -> Grammar {
         let (uses_leases, has_users) = (false, false);
@@ -152,8 +149,6 @@ impl Grammar {
             1 => self.revision,
             2 => self.compacted,
             3 => self.revision + 1 + choices.below(1000) as i64,
-            // Keeps some distance from the newest revision, so that reads of past revisions
-            // succeed.
             _ => self.compacted + (self.revision - self.compacted) / 4,
         };
         Request::Compact(pb::CompactionRequest { revision, physical: choices.below(2) == 0 })
@@ -183,8 +178,6 @@ impl Grammar {
             }
             3..6 => {
                 let member_id = choices.below(3);
-                // A request without an alarm type has no effect. The simulated servers raise the
-                // real alarms.
                 let (action, kind) = (choices.below(10) / 8, choices.below(3));
                 let alarm = if action == 0 { kind as i32 } else { 0 };
                 let action = action as i32;
@@ -312,7 +305,7 @@ impl Grammar {
 
     fn delete_range(&mut self, choices: &mut Choices) -> pb::DeleteRangeRequest {
         let key = self.key(choices);
-        // Usually deletes one key. Otherwise the store would be almost empty all the time.
+        // Wide deletions would keep the store almost empty.
         let wide = one_in(choices, 5);
         let range_end = if wide { self.range_end(choices, &key) } else { Bytes::new() };
         pb::DeleteRangeRequest { range_end, key, prev_kv: choices.below(2) == 0 }
@@ -354,8 +347,6 @@ impl Grammar {
         pb::RequestOp { request }
     }
 
-    /// Usually reads the newest revision, because one invalid revision makes the whole transaction
-    /// fail.
     fn range_within(&mut self, choices: &mut Choices) -> pb::RangeRequest {
         let range = self.range(choices);
         if one_in(choices, 6) { range } else { pb::RangeRequest { revision: 0, ..range } }
@@ -374,7 +365,6 @@ impl Grammar {
         pb::TxnRequest { compare, success, failure }
     }
 
-    /// A read-only transaction, which needs no log entry. Half of them are serializable.
     fn reading_txn(&mut self, choices: &mut Choices, compare: Vec<pb::Compare>) -> pb::TxnRequest {
         let serializable = choices.below(2) == 0;
         let mut branch = |choices: &mut Choices| -> Vec<pb::RequestOp> {
@@ -438,9 +428,8 @@ fn prefix_end(key: &Bytes) -> Bytes {
     Bytes::from_static(b"\0")
 }
 
-/// Removes `ignore_value` and `ignore_lease` from transactions that would crash etcd. Such a put's
-/// key is checked before the transaction begins. A deletion without an end can still remove it
-/// first, because the rule against writing a key twice does not cover those.
+/// Avoids transactions that crash etcd: a deletion without an end can remove a key that a put with
+/// `ignore_value` or `ignore_lease` needs.
 fn sparing(mut txn: pb::TxnRequest) -> pb::TxnRequest {
     fn deletes_without_end(txn: &pb::TxnRequest) -> bool {
         txn.success.iter().chain(&txn.failure).any(|op| match &op.request {

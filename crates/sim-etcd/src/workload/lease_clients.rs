@@ -1,5 +1,4 @@
-//! Clients that keep leases alive and query remaining times. [`super::lease_checker`] checks the
-//! responses.
+//! Clients that keep leases alive and query remaining times.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,11 +23,9 @@ use crate::store::StoreApplication;
 
 const LEASE_CLIENTS_MAX: u64 = 4;
 
-/// Each client has one of these delays. The first keeps its lease alive, and the last usually loses
-/// it.
+/// The first delay keeps a lease alive, and the last usually loses it.
 const ACT_US_MAX: [u64; 3] = [400_000, 1_200_000, 4_000_000];
 
-/// In seconds. Waiting for longer leases at the end of a run would take too long.
 const AWAITED_TTL_MAX: i64 = 3;
 
 const LOOK_US: u64 = 100_000;
@@ -37,16 +34,13 @@ const LOOK_US: u64 = 100_000;
 struct LeaseClient {
     act_us_max: u64,
     favourite: i64,
-    /// A position among the members.
     member: usize,
     call: Option<(CallId, NodeId)>,
-    /// Its pending keep-alive requests with their times, in order.
     asked: VecDeque<(i64, u64)>,
     stalls: bool,
 }
 
 impl LeaseClient {
-    /// Does nothing without an open stream.
     fn renew(&mut self, service: &mut Service, lease: i64, now_us: u64) {
         let Some((id, _)) = self.call else { return };
         self.asked.push_back((lease, now_us));
@@ -63,7 +57,6 @@ struct SentRequest {
     asked_us: u64,
     promised_us: u64,
     acknowledged: Index,
-    /// The last entry whose effects the process had shown.
     shown: Index,
 }
 
@@ -78,10 +71,7 @@ pub struct LeaseClients {
     counts: BTreeMap<&'static str, u64>,
     finished_us: Option<u64>,
     looked_us: u64,
-    /// The leader with its term, and since when it is known.
     leads: (Option<(NodeId, u64)>, u64),
-    /// The leader's applied index at the last check. Also when a check last found it unchanged
-    /// although the leader's log holds more.
     applied: Index,
     stuck_us: u64,
 }
@@ -105,9 +95,7 @@ impl Default for LeaseClients {
 }
 
 impl SentRequest {
-    /// Whether the member may have judged the client's permission in this way. It may have used any
-    /// state since what the process had shown, or since everything known at the time, up to its
-    /// last applied entry.
+    /// Whether any state from `since` to `last` justifies the verdict.
     fn could_be(
         &self,
         oracle: &Oracle,
@@ -124,7 +112,6 @@ impl SentRequest {
             }
             revisions.insert(model.users_at(moment).revision);
         }
-        // Permissions changed during the request.
         judged == Err(ApiError::AuthOldRevision) && 1 < revisions.len()
     }
 }
@@ -185,7 +172,7 @@ impl LeaseClients {
         self.have_names = true;
     }
 
-    /// The delay until a client's next action, in microseconds.
+    /// Microseconds until a client's next action.
     pub fn pause(&mut self, at: usize) -> u64 {
         self.choices.below(self.lease_clients[at].act_us_max)
     }
@@ -201,7 +188,7 @@ impl LeaseClients {
         }
     }
 
-    /// Records the effect of an entry on leases.
+    /// Records an entry's effect on leases.
     ///
     /// # Errors
     /// If it breaks a promise.
@@ -277,8 +264,7 @@ impl LeaseClients {
         }
     }
 
-    /// Lets a client renew a lease just as a lessor proposes its expiry. Clients would rarely hit
-    /// these milliseconds by chance.
+    /// Renews a lease just as its expiry is proposed, which chance would rarely do.
     pub fn ordered(&mut self, service: &mut Service, command: &LeaseCommand, now_us: u64) {
         let LeaseCommand::Expire { leases, .. } = command else { return };
         if !self.is_empty() && self.choices.below(2) == 0 {
@@ -359,7 +345,7 @@ impl LeaseClients {
         self.count("keep-alive streams lost", 1);
     }
 
-    /// Records that a call or a stream has ended with its process.
+    /// Records the loss of a call or stream.
     pub fn lost(&mut self, id: CallId) {
         if let Some(at) = self.place_of(id) {
             self.loses(at);
@@ -392,8 +378,7 @@ impl LeaseClients {
         }
         if let Some(ending) = &told.ended {
             if let Ending::Refused(refusal) = ending {
-                // These streams are anonymous. While authentication is enabled, anonymous clients
-                // cannot renew leases.
+                // These streams are anonymous, which authentication forbids.
                 let is_anonymous = ApiError::of_text(&refusal.text) == Some(ApiError::UserEmpty);
                 if !is_anonymous || !self.have_names {
                     self.may_refuse(refusal, told.is_faulty, told.is_removed)?;
@@ -405,7 +390,7 @@ impl LeaseClients {
         Ok(())
     }
 
-    /// Checks the response to a call, if one of these clients made it.
+    /// Checks a response. Returns whether the call was one of these clients'.
     ///
     /// # Errors
     /// If it is wrong.
@@ -454,7 +439,6 @@ impl LeaseClients {
                 format!("{told:?} is shown to {asked:?}, who may not see it"),
             ));
         }
-        // The keys are those at some moment since everything known at the time of the request.
         let (_, last) = answered.applied;
         if 0 <= ttl
             && let Some(moments) = oracle.model().moments(asked.acknowledged, last)
@@ -498,7 +482,7 @@ impl LeaseClients {
         }
     }
 
-    /// Checks during the calm phase that leases without keep-alives expire.
+    /// Checks that leases expire in the calm phase.
     ///
     /// # Errors
     /// If a lease does not.
@@ -525,7 +509,7 @@ impl LeaseClients {
                 && status.quarantine.is_none();
             leads.then_some((member, soft_state.term.0, applied.index, status.last))
         });
-        // A leader whose majority first needs a snapshot commits nothing meanwhile.
+        // A leader commits nothing while its majority needs a snapshot.
         if let Some((.., applied, last)) = leader
             && self.applied == applied
             && applied < last
@@ -545,7 +529,7 @@ impl LeaseClients {
         self.checker.calm(since_us, now_us)
     }
 
-    /// Whether no query is pending, and all leases with short TTLs are gone.
+    /// Whether no query or short lease is left.
     #[must_use]
     pub fn are_done(&self) -> bool {
         self.asked.is_empty() && self.checker.are_gone(AWAITED_TTL_MAX)

@@ -1,8 +1,6 @@
-//! The expected responses of the store: a second, much simpler implementation.
+//! A second, much simpler store that gives the expected responses.
 //!
-//! It follows etcd's documentation and shares no code with `jangada_kv`. Each key has one list of
-//! versions. [`super::rules`] rejects requests that are invalid for any store, and
-//! [`super::oracle`] decides which moments a response may show.
+//! It follows etcd's documentation and shares no code with `jangada_kv`.
 //!
 //! 1. The moments have ascending indexes and revisions.
 //! 2. The lists contain all data that a stored moment needs.
@@ -35,24 +33,24 @@ struct Version {
     kept: Option<KeyValue>,
 }
 
-/// The store's counters after an entry of the log.
+/// The store's counters after an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Moment {
-    /// The entry. The moment lasts until the next one's entry.
+    /// The entry that begins the moment.
     pub index: Index,
     /// The store's revision.
     pub revision: i64,
     /// The last compacted revision; -1 if none.
     pub compacted: i64,
-    /// How often the set of alarms had changed.
+    /// Index into `Model::alarms`.
     alarms: usize,
-    /// How often the set of leases had changed.
+    /// Index into `Model::leases`.
     leases: usize,
-    /// How often the users had changed.
+    /// Index into `Model::users`.
     users: usize,
 }
 
-/// The API's response to a request. Its header contains only the revision.
+/// A response whose header has only the revision.
 #[derive(Clone, PartialEq, Debug)]
 #[allow(missing_docs, reason = "each is the answer to the request of its name")]
 pub enum ApiResponse {
@@ -109,12 +107,9 @@ pub type Expected = Result<ApiResponse, ApiError>;
 pub struct Model {
     keys: BTreeMap<Bytes, Vec<Version>>,
     moments: VecDeque<Moment>,
-    /// The active alarms, after each change.
     alarms: Vec<Alarms>,
-    /// The IDs of the existing leases, after each change.
     leases: Vec<BTreeSet<i64>>,
     held: BTreeMap<i64, HeldLease>,
-    /// The users, after each change.
     users: Vec<Users>,
     events: Events,
 }
@@ -130,16 +125,16 @@ pub struct HeldLease {
     pub remaining: i64,
 }
 
-/// The effects of an entry that a lessor has proposed.
+/// The effects of a lessor's entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Carried {
     /// The leases that expired.
     pub ended: Vec<(i64, HeldLease)>,
-    /// The number of leases whose remaining time it stored.
+    /// The number of leases checkpointed.
     pub noted: u64,
 }
 
-/// The minimum TTL of the simulated servers, in seconds.
+/// The minimum TTL, in seconds.
 pub const LEASE_TTL_MIN: i64 = 2;
 
 /// In the API's order: by type, then by member.
@@ -199,29 +194,27 @@ impl Model {
         *self.moments.back().expect("there is always a moment")
     }
 
-    /// The events that watchers should receive.
+    /// The expected events.
     #[must_use]
     pub fn events(&self) -> &Events {
         &self.events
     }
 
-    /// The store's revision after an entry; `None` if it is no longer stored.
+    /// The revision after an entry, if still stored.
     #[must_use]
     pub fn revision_at(&self, index: Index) -> Option<i64> {
         self.moments(index, index)?.next().map(|moment| moment.revision)
     }
 
-    /// The entry that created a revision; `None` if it is no longer stored.
+    /// The entry that created a revision, if still stored.
     #[must_use]
     pub fn index_of(&self, revision: i64) -> Option<Index> {
         let at = self.moments.partition_point(|moment| moment.revision < revision);
         let moment = self.moments.get(at)?;
-        // An entry that ends several leases creates several revisions.
         (moment.revision == revision || 0 < at).then_some(moment.index)
     }
 
-    /// The moments that a reader may see whose applied index is somewhere in `first..=last`; `None`
-    /// if they are no longer stored.
+    /// The moments visible at applied indexes `first..=last`, if still stored.
     pub fn moments(&self, first: Index, last: Index) -> Option<impl Iterator<Item = Moment>> {
         let from = self.moments.partition_point(|moment| moment.index <= first).checked_sub(1)?;
         Some(self.moments.range(from..).take_while(move |moment| moment.index <= last).copied())
@@ -248,7 +241,7 @@ impl Model {
         }
     }
 
-    /// All keys of a past revision, as a range request at a moment returns them.
+    /// All keys of a revision, read at a moment.
     ///
     /// # Errors
     /// As the store's.
@@ -258,7 +251,7 @@ impl Model {
         self.view(moment).range(&range).map(|response| response.kvs)
     }
 
-    /// The response at a moment to a request that needs no log entry.
+    /// The response to a request that needs no log entry.
     ///
     /// # Panics
     /// If the request needs one.
@@ -291,7 +284,6 @@ impl Model {
                 }))
             }
             Request::Alarm(alarm) => {
-                // Requests without effect need the same permissions as those that change something.
                 let needs = if alarm.action == 0 { Needs::Known } else { Needs::Root };
                 users.admit(&caller, needs)?;
                 let wanted = |(kind, member): &&(i32, u64)| {
@@ -317,7 +309,7 @@ impl Model {
         }
     }
 
-    /// Whether a client may watch a range at a moment.
+    /// Whether a client may watch a range.
     ///
     /// # Errors
     /// As the API's.
@@ -332,7 +324,7 @@ impl Model {
         users.check_range(&users.identify(credential)?, false, key, range_end)
     }
 
-    /// Whether an existing watcher may continue at a moment.
+    /// Whether an existing watcher may continue.
     ///
     /// # Errors
     /// As the API's.
@@ -347,7 +339,7 @@ impl Model {
         users.check_range(&users.recognise(credential)?, false, key, range_end)
     }
 
-    /// Whether a client may query a lease's remaining time at a moment, and its keys if requested.
+    /// Whether a client may query a lease, and its keys if requested.
     ///
     /// # Errors
     /// As the API's.
@@ -364,7 +356,6 @@ impl Model {
         if keys { judge.keys_of(&caller, id, false) } else { Ok(()) }
     }
 
-    /// Whether a client has the permission for a logged request at a moment.
     pub(super) fn may_write(
         &self,
         moment: Moment,
@@ -395,8 +386,7 @@ impl Model {
         Ok(ApiResponse::Auth(pb::AuthEnableResponse { header: header(after.revision) }))
     }
 
-    /// Applies the request in the next entry of the log and returns its response. `caller` is the
-    /// user that sent it; `None` for a member's own proposals.
+    /// Applies the next entry. `caller` is `None` for a member's own proposals.
     ///
     /// # Panics
     /// If the request needs no log entry.
@@ -473,14 +463,14 @@ impl Model {
         &self.held
     }
 
-    /// The keys of a lease at a moment, in order; `None` if the lease did not exist.
+    /// A lease's keys in order; `None` if it did not exist.
     #[must_use]
     pub fn lease_keys(&self, moment: Moment, id: i64) -> Option<Vec<Bytes>> {
         let view = self.view(moment);
         view.leases.contains(&id).then(|| view.keys_with(id))
     }
 
-    /// Applies a lessor's proposal as the next entry of the log.
+    /// Applies a lessor's entry.
     ///
     /// # Panics
     /// If clients can request it.
@@ -543,7 +533,6 @@ impl Model {
         }))
     }
 
-    /// Also deletes the keys whose last put named the lease.
     fn revoke_lease(&mut self, after: &mut Moment, id: i64) -> Option<HeldLease> {
         let before = *after;
         let mut leases = self.leases[after.leases].clone();
@@ -596,7 +585,7 @@ impl Model {
         Ok(ApiResponse::Txn(pb::TxnResponse { header: header(after.revision), ..response }))
     }
 
-    /// All conditions, including nested ones, use the state `before` the whole transaction.
+    /// Even nested conditions use the state `before` the transaction.
     fn run(&mut self, before: Moment, txn: &pb::TxnRequest, changed: &mut bool) -> pb::TxnResponse {
         let succeeded = self.view(before).all_hold(txn);
         let branch = if succeeded { &txn.success } else { &txn.failure };
@@ -677,7 +666,7 @@ impl Model {
         pb::DeleteRangeResponse { header: None, deleted, prev_kvs }
     }
 
-    /// Drops the state before an entry, which no pending request can see any more.
+    /// Drops the state before an entry.
     pub fn forget(&mut self, before: Index) {
         let keep = self.moments.partition_point(|moment| moment.index <= before).max(1) - 1;
         self.moments.drain(..keep);

@@ -1,6 +1,4 @@
-//! Clients with a simple load while an operator changes the membership through the API.
-//!
-//! The work on servers is in `world/staff.rs`, and the rule of service in `world/service.rs`.
+//! A simple load while an operator changes the membership.
 //!
 //! 1. A member never shows a lower revision than before, even after a restart.
 //! 2. At the end of the run the store contains every acknowledged write.
@@ -35,7 +33,6 @@ use crate::store::StoreApplication;
 use backups::Backup;
 use tokens::Tokens;
 
-/// Each has one request in flight at a time.
 const WRITERS: u64 = 8;
 
 const THINK_US: u64 = 400_000;
@@ -44,19 +41,14 @@ const BACK_OFF_US: (u64, u64) = (1_000, 200_000);
 
 const STATUS_US: u64 = 200_000;
 
-/// The delay before a server publishes its name again.
 const PUBLISH_US: u64 = 500_000;
 
-/// The interval of free space checks.
 const SPACE_US: u64 = 1_000_000;
 
-/// A pending move of a server happens in one of this many fault periods: after some seconds.
 const MOVE_ONE_IN: u64 = 30;
 
-/// A backup is taken in one of this many fault periods: every ten seconds.
 const BACKUP_ONE_IN: u64 = 100;
 
-/// Timers other than those of the writers' slots.
 const STATUS_TOKEN: u64 = 1 << 40;
 const CLOCK_TOKEN: u64 = STATUS_TOKEN + 1;
 const SPACE_TOKEN: u64 = STATUS_TOKEN + 2;
@@ -70,27 +62,16 @@ const LABEL: u64 = 0x6f70_6572_6174;
 
 #[derive(Clone, Debug)]
 enum SentRequest {
-    Put {
-        place: u64,
-        key: Bytes,
-        number: u64,
-    },
+    Put { place: u64, key: Bytes, number: u64 },
     Status,
     Read,
     Publish,
     Alarm,
     Change(Change),
-    /// A put of a bulk load.
-    Load {
-        sent_us: u64,
-    },
-    /// A step towards enabling authentication.
+    Load { sent_us: u64 },
     Step(Method),
     Token,
-    /// A request with a token that was issued a moment ago.
-    WithToken {
-        given_us: u64,
-    },
+    WithToken { given_us: u64 },
 }
 
 #[derive(Clone, Debug)]
@@ -99,17 +80,14 @@ enum Change {
         member: NodeId,
         address: String,
     },
-    /// An addition, a removal or a promotion. The server of a new member starts once the cluster
-    /// lists it, even if the response is lost.
+    /// A new member's server starts once it is listed, even if the response is lost.
     Other,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Writer {
-    /// A position among all members.
     member: usize,
-    /// How many of its writes are in doubt. After each it writes under another key, because that
-    /// write may still take effect later.
+    /// After each write in doubt it changes the key, because that write may still take effect.
     doubts: u64,
     written: u64,
 }
@@ -119,14 +97,14 @@ pub struct Operations {
     choices: Choices,
     service: Service,
     calls: u64,
-    /// Each call's member, its request, and the highest revision that the member had shown.
+    /// The last element is the highest revision that the member had shown.
     pending: BTreeMap<CallId, (NodeId, SentRequest, i64)>,
     writers: Vec<Writer>,
     proposed: BTreeMap<CallId, ProposalId>,
-    /// The acknowledged numbers of each key, by the entries that hold them.
+    /// The acknowledged numbers, by key and entry.
     acknowledged: BTreeMap<Bytes, BTreeMap<Index, u64>>,
     remains: Option<Remains>,
-    /// Members whose new address is already listed, while their server has not restarted there.
+    /// Listed addresses that the servers have not moved to yet.
     moves: Vec<(NodeId, String)>,
     backup: Option<Backup>,
     restored: u64,
@@ -137,10 +115,8 @@ pub struct Operations {
     wakes_at_us: u64,
     finished: bool,
     tokens: Tokens,
-    /// A watch that a member without a leader has not answered yet.
     watch: Option<(CallId, NodeId)>,
     frozen_until_us: u64,
-    /// Whether a member had the alarm CORRUPT at the last check.
     is_frozen: bool,
     became: Vec<(CallId, Became)>,
 }
@@ -250,7 +226,6 @@ impl Operations {
         }
         let members = world.members();
         let writer = &mut self.writers[place as usize];
-        // Every member receives writes all the time, because each of them must serve.
         if self.choices.below(2) == 0 {
             writer.member = self.choices.below(members.len() as u64) as usize;
         }
@@ -289,12 +264,10 @@ impl Operations {
         self.watch(world, member);
     }
 
-    /// Publishes a server's name after a start, until the cluster knows it.
     fn publish(&mut self, world: &mut World<StoreApplication>, member: NodeId) {
         let Some(boot_id) = world.process(member).filter(|it| !self.published.contains(it)) else {
             return;
         };
-        // A disconnected member cannot succeed.
         if self.finished && !world.standing_members().contains(&member) {
             return;
         }
@@ -320,8 +293,7 @@ impl Operations {
         }
     }
 
-    /// Drops the expectations that only the lost members of a forced cluster could meet. The
-    /// revision may decrease.
+    /// Drops expectations that only a forced cluster's lost members could meet.
     fn forget_lost(&mut self, remains: Remains) {
         for numbers in self.acknowledged.values_mut() {
             numbers.retain(|index, _| *index <= remains.last);
@@ -348,7 +320,6 @@ impl Operations {
             world.restore_backup(backup.restore(self.restored));
             self.remains = world.remains();
             self.forget_lost(Remains { number: 0, last });
-            // The new cluster has a new log, and the data of the backup precedes its first entry.
             for numbers in self.acknowledged.values_mut() {
                 let newest = numbers.last_key_value().map(|(_, number)| (Index(0), *number));
                 *numbers = newest.into_iter().collect();
@@ -370,7 +341,6 @@ impl Operations {
         }
         self.migrate(world);
         if world.should_inject(Fault::MembershipRequested) {
-            // Sometimes two operators act independently.
             for _ in 0..=u64::from(self.choices.below(4) == 0) {
                 self.change(world);
             }
@@ -383,8 +353,7 @@ impl Operations {
 
     fn change(&mut self, world: &mut World<StoreApplication>) {
         let members = world.members();
-        // The operator repairs corrupted members first, because a corrupted majority cannot be
-        // repaired.
+        // A corrupted majority cannot be repaired, so repairs come first.
         if members.iter().any(|member| world.ledger().is_struck(*member)) {
             return;
         }
@@ -468,8 +437,6 @@ impl Operations {
             SentRequest::Token => self.shows_token(world, answer)?,
             SentRequest::Alarm | SentRequest::Load { .. } | SentRequest::WithToken { .. } => {}
             SentRequest::Change(Change::Move { member, address }) => match self.choices.below(3) {
-                // The member first restarts with its old flags. It must not list its old address
-                // again.
                 0 => {
                     world.restart(member);
                     self.moves.push((member, address));

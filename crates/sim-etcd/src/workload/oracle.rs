@@ -1,18 +1,16 @@
-//! Checks every response on arrival against a model that applies the log's commands.
+//! Checks every response against a model that applies the log.
 //!
 //! 1. The response to a write equals the model's result for its entry. The entry occurs once, was
 //!    requested, and follows everything acknowledged before the request.
 //! 2. The response to a read equals the model's at an index that the member had applied. A
 //!    linearizable read shows everything acknowledged before the request. A serializable one shows
 //!    everything that this member has shown or acknowledged, even before a crash.
-//! 3. A request never takes effect if it was rejected before it was proposed, or with an error that
+//! 3. A request never takes effect if it was rejected before its proposal, or with an error that
 //!    guarantees this.
 //! 4. A request that is invalid for any store is rejected and has no effect.
-//! 5. A logged request runs with its client's permissions. The entry names the user according to
-//!    some state that the member may have had. A credential that is invalid at the time of the
-//!    request has no effect.
-//! 6. The work per response does not grow with the history. State that no pending request can see
-//!    is dropped.
+//! 5. A logged request runs with its client's permissions, in some state that the member may have
+//!    had. A credential that is invalid when sent has no effect.
+//! 6. The work per response does not grow with the history.
 
 mod answers;
 
@@ -41,17 +39,15 @@ struct Open {
     member: NodeId,
     request: Arc<Request>,
     demands_leader: bool,
-    /// The error if the request is invalid for any store.
     rule: Result<(), ApiError>,
-    /// The last acknowledged entry at the time of the request.
+    /// The last entry acknowledged before the request.
     acknowledged: Index,
-    /// An entry that every member had passed at that time.
+    /// An entry that every member had passed then.
     passed: Index,
     /// `None` for a member's own proposals.
     credential: Option<Credential>,
     /// The last entry that the process had shown.
     shown: Index,
-    /// The entry of its command and the expected result, once it is applied.
     applied: Option<(Index, Expected)>,
     proposal_id: Option<ProposalId>,
 }
@@ -70,9 +66,9 @@ struct Proposal {
 pub struct Learned {
     /// The outcome of the call.
     pub outcome: Outcome,
-    /// The features that the response shows and the request does not.
+    /// Features that only the response shows.
     pub shown: Features,
-    /// The store's revision, if the response contains it.
+    /// The store's revision, if shown.
     pub revision: Option<i64>,
     /// The issued token.
     pub token: Option<Token>,
@@ -100,23 +96,20 @@ pub enum Leased {
 /// Knows the correct response to every request.
 #[derive(Default)]
 pub struct Oracle {
-    /// Requests rejected for lack of space while a single disk was full, and not that of the
-    /// member.
+    /// Requests rejected for lack of space while only one other member's disk was full.
     pub refused_for_one_disk: u64,
     model: Model,
     open: BTreeMap<CallId, Open>,
     proposals: BTreeMap<(u64, u64), Proposal>,
     refused: BTreeSet<(u64, u64)>,
-    /// Proposals of lessors that no member has applied yet.
     ordered: BTreeMap<(u64, u64), Ordered>,
-    /// The highest entry whose effects a linearizable response has shown.
+    /// The highest entry that a linearizable response has shown.
     acknowledged: Index,
     /// An entry that every member has passed.
     passed: Index,
-    /// The highest entry whose effects each member has shown or acknowledged, in any of its
-    /// processes.
+    /// The highest entry that each member has shown.
     shown: BTreeMap<u64, Index>,
-    /// The same for each process. A new process checks users against its own state.
+    /// The same per process, which checks users against its own state.
     shown_by_process: BTreeMap<u64, Index>,
     happened_unknown: u64,
 }
@@ -148,7 +141,7 @@ impl Oracle {
         &self.model
     }
 
-    /// How many commands took effect although their client received no response.
+    /// Commands that took effect without a response.
     #[must_use]
     pub fn happened_unknown(&self) -> u64 {
         self.happened_unknown
@@ -186,7 +179,7 @@ impl Oracle {
         self.open.insert(id, open);
     }
 
-    /// Records the client's credential, and the process that receives the call.
+    /// Records a call's credential and receiving process.
     pub fn shows(&mut self, id: CallId, credential: Credential, boot_id: Option<u64>) {
         let shown = boot_id.and_then(|boot_id| self.shown_by_process.get(&boot_id));
         let shown = shown.copied().unwrap_or_default();
@@ -195,7 +188,7 @@ impl Oracle {
         }
     }
 
-    /// The last entry that the member of a process has shown or acknowledged.
+    /// The last entry that a process's member has shown.
     #[must_use]
     pub fn shown_by(&self, boot_id: u64) -> Index {
         self.shown.get(&member_of(boot_id)).copied().unwrap_or_default()
@@ -204,7 +197,7 @@ impl Oracle {
     /// Checks the user in a proposal.
     ///
     /// # Errors
-    /// If no state that the member may have had assigns it to the credential (invariant 5).
+    /// Invariant 5.
     pub fn enclosed(&mut self, proposal_id: ProposalId, caller: Caller) -> Result<(), Violation> {
         let proposal = self.proposals.get_mut(&(proposal_id.boot_id, proposal_id.sequence));
         let Some(proposal) = proposal else { return Ok(()) };
@@ -213,11 +206,9 @@ impl Oracle {
         let right = match self.model.moments(proposal.shown, now.index) {
             Some(mut moments) => moments.any(|moment| {
                 let users = self.model.users_at(moment);
-                // While authentication is disabled, every request is anonymous.
                 users.identify(&credential).as_ref() == Ok(&caller)
             }),
-            // The state that the member may have used is no longer stored. Authentication may have
-            // been disabled in it.
+            // The member may have used a dropped state, with authentication disabled.
             None => caller.name.is_empty() || caller.name == credential.name(),
         };
         require(right, || {
@@ -253,10 +244,10 @@ impl Oracle {
         self.ordered.insert((incarnation, sequence), ordered);
     }
 
-    /// Applies the next command of the log. Returns its effect on leases.
+    /// Applies the log's next command.
     ///
     /// # Errors
-    /// If no request matches it, or if it must not be at this index.
+    /// If it matches no request, or is out of order.
     pub fn applied(&mut self, command: &AppliedCommand) -> Result<Leased, Violation> {
         let index = command.log_id.index;
         let origin = (command.proposal_id.boot_id, command.proposal_id.sequence);
@@ -264,7 +255,6 @@ impl Oracle {
             format!("entry {index} is a command of {origin:?}, which was rejected")
         })?;
         if let Some(ordered) = self.ordered.remove(&origin) {
-            // The proposal is valid only in the lessor's own term.
             require(ordered.term == command.log_id.term, || {
                 format!("{:?} of term {} stands at {index}", ordered.command, ordered.term)
             })?;
@@ -306,28 +296,28 @@ impl Oracle {
         })
     }
 
-    /// The highest entry that every new linearizable read must see.
+    /// The entry that new linearizable reads must see.
     #[must_use]
     pub fn acknowledged(&self) -> Index {
         self.acknowledged
     }
 
-    /// Records a call that ended without a response. Its outcome is in doubt.
+    /// Records a call in doubt.
     pub fn gave_up(&mut self, id: CallId) {
         if let Some(open) = self.open.remove(&id) {
             self.happened_unknown += u64::from(open.applied.is_some());
         }
     }
 
-    /// Drops the state before this entry, which no member has any more. A pending read may have
-    /// taken an older state before it waited for the disk, so that state stays.
+    /// Drops the state before an entry that all members have passed, unless a pending read may have
+    /// taken it.
     pub fn forget(&mut self, before: Index) {
         self.passed = before;
         let reads = self.open.values().filter(|open| !open.request.kind().is_logged());
         self.model.forget(reads.map(|open| open.passed).fold(before, Index::min));
     }
 
-    /// Records that a process has shown events up to a revision. Later reads must see them.
+    /// Records events shown up to a revision, which later reads must see.
     pub fn saw(&mut self, boot_id: u64, revision: i64) {
         if let Some(index) = self.model.index_of(revision) {
             self.acknowledged = self.acknowledged.max(index);
@@ -335,7 +325,7 @@ impl Oracle {
         }
     }
 
-    /// The revision that a process has shown or acknowledged; 0 if it is unknown.
+    /// The revision that a process has shown; 0 if unknown.
     #[must_use]
     pub fn shown_revision(&self, boot_id: u64) -> i64 {
         self.model.revision_at(self.shown_by(boot_id)).unwrap_or_default()
@@ -366,8 +356,6 @@ impl Oracle {
         learned.map_err(told)
     }
 
-    // ---- errors ----
-
     fn refused(
         &mut self,
         open: &Open,
@@ -392,8 +380,7 @@ impl Oracle {
         require(error.code() as i32 == refusal.code, || "an error with another's code".to_owned())?;
         let kind = open.request.kind();
         match error {
-            // The request had no effect. A restarted member also needs the leader, for the time,
-            // before it issues or checks a token.
+            // A restarted member needs the leader's time for tokens.
             ApiError::NoLeader => {
                 let reads_clock = matches!(&*open.request, Request::Login(..))
                     || matches!(open.credential, Some(Credential::Token(_)));
@@ -405,29 +392,22 @@ impl Oracle {
                 require(kind.is_logged(), || "the call proposes nothing".to_owned())?;
                 self.never_happened(open)?;
             }
-            // A member that has crashed rejects reads that it would serve from its local state.
             ApiError::Crashed => {
                 require(!kind.is_logged() && !kind.is_linearizable_read(), || {
                     "a leader would have confirmed it".to_owned()
                 })?;
             }
-            // The member rejected it at once. It may have become a voter since.
             ApiError::NotSupportedForLearner => self.never_happened(open)?,
             ApiError::Stopped if answered.removed => self.never_happened(open)?,
-            // A quarantined member serves no requests until its state was checked, even if that is
-            // already correct.
+            // A quarantined member serves nothing, even if its state is correct.
             ApiError::Corrupt if answered.quarantined => self.never_happened(open)?,
-            // The requested version exists only in the corrupted storage engine. A read changes
-            // nothing.
             ApiError::Corrupt if answered.corrupted => {
                 require(!kind.is_logged(), || "a write is answered as a read".to_owned())?;
             }
-            // An active alarm has made the command fail.
             ApiError::NoSpace if open.applied.is_some() => {
                 self.refused_for_a_reason(open, error, answered)?;
             }
-            // Too few members have space for a quorum, a leader with a full disk finds no
-            // successor, or this member's own disk is full.
+            // No quorum has space, a full leader finds no successor, or this disk is full.
             ApiError::NoSpace | ApiError::DiskFull => {
                 require(kind.is_logged(), || "a read is refused for want of space".to_owned())?;
                 require(!answered.full.is_empty(), || "every disk has space".to_owned())?;
@@ -439,14 +419,13 @@ impl Oracle {
                 require(kind.is_logged(), || "a read is refused as too much".to_owned())?;
                 self.never_happened(open)?;
             }
-            // The member rejected the request early, according to the users that it knew.
+            // Rejected early, according to the users that the member knew.
             ApiError::UserEmpty | ApiError::UserNotFound | ApiError::PermissionDenied
                 if open.proposal_id.is_none() && open.request.needs().is_some() =>
             {
                 require(self.could_be(open, answered, Err(error)), || "he may".to_owned())?;
                 self.never_happened(open)?;
             }
-            // A write without credentials does not reach the log.
             ApiError::UserEmpty if open.proposal_id.is_none() && kind.is_logged() => {
                 let credential = open.credential.clone().unwrap_or_default();
                 let is_stranger = |moment| {
@@ -457,7 +436,7 @@ impl Oracle {
                 let right = self.was(open.acknowledged, answered, is_stranger);
                 require(right, || "it has credentials, or needs none".to_owned())?;
             }
-            // Transactions and deletions are authorised before keys are examined for them.
+            // Transactions and deletions are authorised before keys are examined.
             ApiError::PermissionDenied | ApiError::UserNotFound | ApiError::AuthOldRevision
                 if open.proposal_id.is_none() && kind.is_logged() =>
             {
@@ -467,7 +446,6 @@ impl Oracle {
                 let right = self.was(open.acknowledged, answered, is_denied);
                 require(right, || "the user has the permission".to_owned())?;
             }
-            // The member must first know everything that was acknowledged.
             ApiError::InvalidAuthToken => {
                 let credential = open.credential.clone().unwrap_or_default();
                 let is_void = |moment| self.model.users_at(moment).identify(&credential).is_err();
@@ -476,7 +454,7 @@ impl Oracle {
                 require(right, || "the token is good".to_owned())?;
                 self.never_happened(open)?;
             }
-            // The member reads the user before and after it hashes the password.
+            // The user is read before and after the hash.
             ApiError::AuthFailed | ApiError::AuthNotEnabled => {
                 let Request::Login(name, password) = &*open.request else {
                     return require(false, || "it is no login".to_owned()).map(|()| unreachable!());
@@ -486,7 +464,6 @@ impl Oracle {
                 let right = self.was(open.acknowledged, answered, fails);
                 require(right, || "name and password are right".to_owned())?;
             }
-            // The permissions changed during the read.
             ApiError::AuthOldRevision if !kind.is_logged() => {
                 let (first, last) = (earliest(open, answered), answered.applied.1);
                 let moments = self.model.moments(first, last).into_iter().flatten();
@@ -496,9 +473,7 @@ impl Oracle {
                 let changed = versions.collect::<BTreeSet<_>>().len() != 1;
                 require(changed, || "permissions did not change".to_owned())?;
             }
-            // The outcome is in doubt. A read has no effect either way.
             ApiError::Timeout => {}
-            // The member knows that it cannot follow for lack of space.
             ApiError::TimeoutWaitingApplied => {
                 require(answered.full.contains(&open.member), || "it has space".to_owned())?;
             }
@@ -514,7 +489,6 @@ impl Oracle {
         Ok(Learned::of(Outcome::Refused(error)))
     }
 
-    /// Whether a condition held at some moment since an entry, up to the member's last applied one.
     fn was(&self, since: Index, answered: &Answered, so: impl Fn(Moment) -> bool) -> bool {
         let (_, last) = answered.applied;
         self.model.moments(since, last).is_none_or(|mut moments| moments.any(so))
@@ -530,7 +504,6 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks an error that the request or the store causes, and not the state of the cluster.
     fn refused_for_a_reason(
         &mut self,
         open: &Open,
@@ -553,8 +526,6 @@ impl Oracle {
         self.read(open, answered, &Err(error)).map(drop)
     }
 
-    // ---- answers ----
-
     fn succeeded(
         &mut self,
         open: &Open,
@@ -565,14 +536,13 @@ impl Oracle {
         require(open.rule.is_ok(), || "it is refused by rule".to_owned())?;
         require(self.could_be(open, answered, Ok(())), || "he may not".to_owned())?;
         let Some(mut answer) = decode(request, bytes)? else {
-            // The status of the member itself, which the model does not have.
             return Ok(Learned::of(Outcome::Ok));
         };
         let header = answer.header().take().ok_or_else(|| Violation {
             invariant: NAME,
             seen: "an answer without a header".to_owned(),
         })?;
-        // A large response gets its header before another thread encodes it.
+        // A large response gets its header before it is offloaded.
         let term_min = answered.offloaded_since.map_or(answered.term, |(_, term)| term);
         let term = header.raft_term.max(term_min).min(answered.term);
         let wanted = (CLUSTER_ID, open.member.0, term);
@@ -582,8 +552,6 @@ impl Oracle {
         let shown = shown(&answer);
         let revision = header.revision;
         if request.kind() == Kind::MemberList || request.kind() == Kind::LinearizableMemberList {
-            // A server that has just joined does not know the members yet. It may return an empty
-            // list to a serializable read.
             let unknown = request.kind() == Kind::MemberList && names_no_member(&answer);
             let right = (unknown || members_are_right(&answer)) && revision == 0;
             require(right, || "another list of members".to_owned())?;
@@ -596,7 +564,6 @@ impl Oracle {
             without_full_disks(answer, &answered.full)?;
         }
         let token = self.given(open, &mut answer, answered)?;
-        // The model's header contains only the revision.
         *answer.header() = Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() });
         if request.kind().is_logged() {
             let Some((index, expected)) = &open.applied else {
@@ -611,7 +578,6 @@ impl Oracle {
         Ok(Learned { shown, revision: Some(revision), token, ..Learned::of(Outcome::Ok) })
     }
 
-    /// The token in the response to a login. It is valid for the member's applied state.
     fn given(
         &self,
         open: &Open,
@@ -633,8 +599,6 @@ impl Oracle {
         Ok(Some(Token { text, name, since, uses, made_ms }))
     }
 
-    /// Whether any state between the request and the response lets the member judge the client in
-    /// this way.
     fn could_be(&self, open: &Open, answered: &Answered, judged: Result<(), ApiError>) -> bool {
         let (Some(needs), Some(credential)) = (open.request.needs(), &open.credential) else {
             return true;
@@ -645,7 +609,6 @@ impl Oracle {
         })
     }
 
-    /// Every later linearizable read must see the write, and the responding member has applied it.
     fn acknowledge(
         &mut self,
         open: &Open,
@@ -669,7 +632,7 @@ impl Oracle {
         }
     }
 
-    /// The order part of invariant 2, for a response that shows the entry `first`.
+    /// The order part of invariant 2.
     fn is_not_stale(
         &mut self,
         open: &Open,
@@ -695,16 +658,14 @@ impl Oracle {
         let (first, last) = (self.entry_shown(open, answered, seen), answered.applied.1);
         self.is_not_stale(open, answered, first)?;
         let Some(moments) = self.model.moments(first, last) else {
-            // A server that has just joined may return, to a serializable read, a state that the
-            // model has already dropped.
+            // A new server may return a state that the model has dropped.
             if !open.request.kind().is_linearizable_read() {
                 return Ok(());
             }
             return require(false, || format!("entry {first} lies before what may be shown"));
         };
         let moments: Vec<Moment> = moments.collect();
-        // A response that is built in several slices shows the state of the first one. A compaction
-        // during that time ends it with an error.
+        // A sliced response shows the first slice's state, unless a compaction ends it.
         let begun = moments[0];
         let credential = open.credential.clone().unwrap_or_default();
         let expected = self.model.read(&open.request, begun, &credential);
@@ -715,15 +676,15 @@ impl Oracle {
         })
     }
 
-    /// The entry whose state a read must show. For a read that has waited for the disk, it is the
-    /// oldest one that the read may show and that explains its response.
+    /// The entry that a read must show. After a wait for the disk, it is the oldest permitted one
+    /// that explains the response.
     fn entry_shown(&self, open: &Open, answered: &Answered, seen: &Expected) -> Index {
         let (resumed, last) = answered.applied;
         let mut oldest = earliest(open, answered);
         if open.request.kind().is_linearizable_read() {
             oldest = oldest.max(open.acknowledged);
         }
-        // The read may have arrived at a new member before its first snapshot.
+        // The read may precede a new member's first snapshot.
         oldest = oldest.max(self.model.oldest());
         if resumed <= oldest {
             return resumed;
@@ -739,7 +700,6 @@ impl Oracle {
     }
 }
 
-/// The applied index at the earliest moment at which the response may have begun.
 fn earliest(open: &Open, answered: &Answered) -> Index {
     let reads_keys = matches!(*open.request, Request::Range(_) | Request::Txn(_))
         && !open.request.kind().is_logged();

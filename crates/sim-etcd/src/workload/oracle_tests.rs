@@ -1,4 +1,4 @@
-//! Tests that the oracle accepts correct responses and detects wrong ones.
+//! Tests of the oracle.
 
 use jangada_raft::{LogId, Term};
 use jangada_server::methods::Method;
@@ -189,7 +189,6 @@ fn a_stale_read_is_caught() {
     let early = bench.ask(get("a", false));
     bench.put("b", "two");
     let late = bench.ask(get("b", false));
-    // The request preceded the acknowledgement of the second put, so both values are correct.
     let answer = get_answer(2, vec![kv("a", "one", 2)]);
     let result = bench.oracle.answered(
         early,
@@ -309,7 +308,7 @@ fn a_refusal_without_a_reason_is_caught() {
     caught(bench.answer(id, put_answer(4, None)), "it is refused by rule");
 }
 
-/// The member checks for a leader before it checks the method (seed 1091 of the scenario `store`).
+/// The leader is checked before the method (seed 1091 of `store`).
 #[test]
 fn a_method_that_is_not_served_may_miss_the_leader_it_demands() {
     let mut bench = Bench::new();
@@ -367,7 +366,6 @@ fn unreachable_revisions_are_forgotten() {
     let answer = pb::CompactionResponse { header: header(51) };
     bench.answer(id, answer.encode_to_vec()).expect("the answer is right");
     assert_eq!(bench.oracle.model().kept(), (50, 52));
-    // A member that has not applied the compaction may still show all revisions.
     bench.oracle.forget(Index(50));
     assert_eq!(bench.oracle.model().kept(), (50, 2));
     bench.oracle.forget(Index(51));

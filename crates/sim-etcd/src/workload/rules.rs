@@ -1,5 +1,4 @@
-//! Checks whether a request is invalid for any store. The errors and their order follow etcd, and
-//! no code is shared with the server.
+//! etcd's checks of requests, in its order. No code is shared with the server.
 
 use bytes::Bytes;
 use jangada_server::errors::ApiError;
@@ -14,13 +13,13 @@ pub const TXN_OPS_MAX: usize = 128;
 /// etcd's default of `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX: usize = 3 << 19;
 
-/// The longest TTL of a lease in seconds, as in etcd.
+/// etcd's longest TTL, in seconds.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
 /// Checks a request without the store's state.
 ///
 /// # Errors
-/// The API's error if the request is invalid.
+/// As the API's.
 pub fn check(request: &Request) -> Result<(), ApiError> {
     match request {
         Request::Range(range) => check_range(range),
@@ -70,8 +69,7 @@ fn check_put(put: &pb::PutRequest) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// etcd measures the log entry that it would create. Its header consists of a two-byte tag, a
-/// one-byte length and a ten-byte ID. The request follows with its own tag and length.
+/// etcd measures the log entry: a 13-byte header, then the request with its tag and length.
 fn check_size(request: &Request) -> Result<(), ApiError> {
     let bytes = request.encoded_bytes();
     let length_bytes = (1..).find(|count| bytes >> (7 * count) == 0).unwrap_or(10);
@@ -79,8 +77,7 @@ fn check_size(request: &Request) -> Result<(), ApiError> {
     if REQUEST_BYTES_MAX < logged { Err(ApiError::RequestTooLarge) } else { Ok(()) }
 }
 
-/// `budget` is the number of operations that this level may have. Nested levels share the remaining
-/// ones.
+/// Nested levels share what remains of `budget`.
 fn check_operations(txn: &pb::TxnRequest, budget: usize) -> Result<(), ApiError> {
     let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     if budget < count {
@@ -96,19 +93,16 @@ fn check_operations(txn: &pb::TxnRequest, budget: usize) -> Result<(), ApiError>
     })
 }
 
-/// As in etcd, an interval is empty unless its end is above its start. This includes the marker for
-/// no end.
+/// As in etcd, the marker for no end gives an empty interval.
 fn deletes(interval: &(Bytes, Bytes), key: &Bytes) -> bool {
     let (start, end) = interval;
     if end.is_empty() { key == start } else { start <= key && key < end }
 }
 
-/// The keys that a branch may put, and the intervals that it may delete.
 type Written = (Vec<Bytes>, Vec<(Bytes, Bytes)>);
 
-/// Checks that a branch writes no key twice. Its own deletions count first, then each nested
-/// transaction, then its own puts. The two branches of a nested transaction exclude each other, so
-/// both may put the same keys. Its deletions apply to everything after it.
+/// Checks that a branch writes no key twice, in etcd's order. The two branches of a nested
+/// transaction may put the same keys.
 fn written_by(branch: &[pb::RequestOp]) -> Result<Written, ApiError> {
     fn put(written: &mut Written, key: &Bytes) -> Result<(), ApiError> {
         if written.0.contains(key) || written.1.iter().any(|interval| deletes(interval, key)) {

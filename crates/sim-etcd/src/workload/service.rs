@@ -1,8 +1,7 @@
-//! The server side of every simulated process: the API and the lessor on top of the production
-//! handle, with manually polled futures.
+//! The API and lessor of every simulated process, with manually polled futures.
 //!
 //! 1. A process that is paused, or whose disk has failed, does not respond.
-//! 2. If a client cancels a request, its future is dropped, but its proposal stays valid.
+//! 2. A cancelled request's proposal stays valid.
 
 mod lessors;
 mod streams;
@@ -53,40 +52,33 @@ pub const CLUSTER_ID: u64 = 0x6a61_6e67_6164_6121;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a disk may still be reported as full after it has space again. Reports last five
-/// seconds, members check every second, and clocks differ.
+/// How long a disk may still be reported as full after it has space.
 pub(super) const REPORTED_US: u64 = 8_000_000;
 
 /// Alarms of an older build may name a removed member.
 pub(super) const GONE: u64 = 0x60_6e65;
 
-/// The member that raises this alarm while its disk is full.
 const FIRST: NodeId = NodeId(1);
 
-/// How long a disk must have space before the alarm ends. The default of a minute is too long for a
-/// run.
 const SPACE_CALM: Duration = Duration::from_secs(2);
 
-/// The default is ten minutes.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Far below the default of a megabyte, so that runs contain many responses and fragments.
 const WATCH_RESPONSE_LIMITS: WatchResponseLimits =
     WatchResponseLimits { response_bytes: 600, fragment_bytes: Some(300) };
 
-/// Password hashes cost as much as in production, so that other events happen meanwhile.
+/// Hashes take simulated time, so that other events happen meanwhile.
 const HASHES_AT_ONCE: usize = 2;
 const HASH_US_MAX: u64 = 80_000;
 
-/// One in this many iterations delays a ready request, so that events can happen between its
-/// wake-up and its next step.
+/// One iteration in this many delays a ready request.
 const LATE_TURNS: u64 = 8;
 
 /// Identifies a client's call.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CallId(pub u64);
 
-/// An error's code and text as the client receives them.
+/// An error as the client receives it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Refusal {
     /// The gRPC code.
@@ -106,31 +98,31 @@ pub enum Became {
     Lost,
 }
 
-/// A response, with the state of the member at that time.
+/// A response, with the member's state.
 #[derive(Debug)]
 pub struct Answered {
     /// The encoded response.
     pub result: Result<Bytes, Refusal>,
     /// The process that responded.
     pub boot_id: u64,
-    /// The member's term when it began the response.
+    /// The term when the response began.
     pub term: u64,
-    /// The last applied entry when the member began the response, and when it finished it.
+    /// The applied index when the response began and ended.
     pub applied: (Index, Index),
-    /// If the call has waited for another thread: the last applied entry and the term when it
-    /// arrived. A read of keys may take its state before that wait, or after it.
+    /// The applied index and term at the arrival of an offloaded call. A read may take its state
+    /// before or after the wait.
     pub offloaded_since: Option<(Index, u64)>,
-    /// Whether building the response took more than one iteration.
+    /// Whether it took several iterations.
     pub slices: bool,
-    /// Whether the disk of the responding member is corrupted.
+    /// Whether the member's disk is corrupted.
     pub corrupted: bool,
-    /// Whether the responding member is quarantined.
+    /// Whether the member is quarantined.
     pub quarantined: bool,
-    /// Whether the responding member has applied its own removal.
+    /// Whether the member has applied its removal.
     pub removed: bool,
-    /// The members whose disk is full, or was a moment ago.
+    /// Members whose disk is or just was full.
     pub full: Vec<NodeId>,
-    /// The cluster time of the last applied entry, in milliseconds.
+    /// The time of the last applied entry.
     pub time_ms: u64,
 }
 
@@ -141,12 +133,10 @@ struct Call {
     boot_id: u64,
     future: Answering,
     waker: Waker,
-    /// The applied index and the term when the call last continued after waiting.
+    /// The applied index and term when the call last resumed.
     begun: Option<(Index, u64)>,
-    /// The same when it was first polled.
     arrived: Option<(Index, u64)>,
     is_offloaded: bool,
-    /// Whether it yielded while it built its response.
     slices: bool,
 }
 
@@ -155,14 +145,12 @@ struct Process {
     pending: PendingRequests<KvMachine>,
     service: ApiService<LocalMember<SimTimer>>,
     api: LocalMember<SimTimer>,
-    /// Whether there are results that the waiting requests have not received yet.
     untold: bool,
     space: Space,
     lessor: LessorOf,
 }
 
 impl Process {
-    /// Whether it may record a clean shutdown.
     fn has_persisted_all(&self) -> bool {
         let store = self.api.store();
         let has_served_more = self.api.status().startup == Startup::Crashed;
@@ -195,7 +183,6 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The pending timers, and the number of all timers so far.
 #[derive(Debug, Default)]
 struct Sleepers {
     queue: BTreeMap<(u64, u64), Waker>,
@@ -205,21 +192,17 @@ struct Sleepers {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SimTimer {
     now_us: Arc<AtomicU64>,
-    /// The wakers in the order of time, then of creation.
     sleepers: Arc<Mutex<Sleepers>>,
     drawn: Arc<AtomicU64>,
-    /// Whether work was offloaded since this was last cleared.
     has_offloaded: Arc<AtomicBool>,
     polls_stream: Arc<AtomicBool>,
 }
 
 impl SimTimer {
-    /// No behaviour depends on this unique number, so it does not use the seed.
     fn draw(&self) -> u64 {
         mix(self.drawn.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Wakes the expired timers. Returns the time of the next one.
     fn advance(&self, now_us: u64) -> Option<u64> {
         self.now_us.store(now_us, Ordering::Relaxed);
         let mut sleepers = lock(&self.sleepers);
@@ -237,7 +220,7 @@ impl SimTimer {
 impl Timer for SimTimer {
     async fn offload<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
         self.has_offloaded.store(true, Ordering::Relaxed);
-        // A stream that waits counts as idle, so its own work must take no time.
+        // A waiting stream counts as idle, so its work must take no time.
         if !self.polls_stream.load(Ordering::Relaxed) {
             let lasts = Duration::from_micros(self.draw() % HASH_US_MAX);
             self.within(lasts, std::future::pending::<()>()).await;
@@ -287,22 +270,17 @@ impl Timer for SimTimer {
 /// The server side of all processes.
 pub struct Service {
     processes: BTreeMap<NodeId, Process>,
-    /// How the present or next process of each member starts. Absent for a new member.
+    /// Absent for a new member.
     startups: BTreeMap<NodeId, Startup>,
-    /// Whether a process whose store has persisted everything counts as stopped cleanly.
     stops_cleanly: bool,
     calls: BTreeMap<CallId, Call>,
     streams: BTreeMap<CallId, Stream>,
     ready: Arc<Ready>,
-    /// Woken calls that wait for the next iteration.
     late: Vec<CallId>,
     timer: SimTimer,
-    /// The same for lessors, by process.
     late_lessors: Vec<u64>,
     lessor_choices: Choices,
-    /// Proposals of lessors that the oracle has not received yet.
     ordered: Vec<Ordered>,
-    /// Users in proposals that the oracle has not received yet.
     enclosed: Vec<(ProposalId, Caller)>,
     counselled_us: u64,
     metrics: Arc<Metrics>,
@@ -360,7 +338,7 @@ impl Service {
         }
     }
 
-    /// As [`Service::new`], with this lifetime of unused tokens, and with clean shutdowns.
+    /// A service with this token lifetime and clean shutdowns.
     #[must_use]
     pub fn of_operator(ttl: Duration) -> Service {
         let mut service = Service { stops_cleanly: true, ..Service::new() };
@@ -368,7 +346,7 @@ impl Service {
         service
     }
 
-    /// What the member's process may have lacked when it started.
+    /// How the member's process started.
     #[must_use]
     pub fn startup_of(&self, member: NodeId) -> Option<Startup> {
         self.startups.get(&member).copied()
@@ -380,7 +358,7 @@ impl Service {
         self.calls.is_empty()
     }
 
-    /// Sends a request to a member. Returns false if its process does not run.
+    /// Sends a request. Returns false if the member is down.
     pub fn call(
         &mut self,
         world: &World<StoreApplication>,
@@ -394,8 +372,7 @@ impl Service {
         self.call_method(world, id, member, message, demands_leader, credential)
     }
 
-    /// Lets a member propose a command internally. The result arrives like that of a client's call.
-    /// Returns false if its process does not run.
+    /// Proposes a member's own command as a call. Returns false if the member is down.
     pub fn propose(
         &mut self,
         world: &World<StoreApplication>,
@@ -456,8 +433,7 @@ impl Service {
         lock(&self.ready.calls).push(id);
     }
 
-    /// Calls a method of a member with an encoded message. Returns false if its process does not
-    /// run.
+    /// Sends an encoded message. Returns false if the member is down.
     pub fn call_method(
         &mut self,
         world: &World<StoreApplication>,
@@ -486,8 +462,8 @@ impl Service {
         true
     }
 
-    /// The change of the NOSPACE alarm that a member requests, if its process runs. Simulated
-    /// stores have no quota, so the alarm stands for an older build's alarm for a full disk.
+    /// The NOSPACE change that a member requests. Without a quota, it stands for an older build's
+    /// full-disk alarm.
     pub fn looks_at_space(
         &mut self,
         world: &World<StoreApplication>,
@@ -501,7 +477,6 @@ impl Service {
         let alarms = world.machine(member)?.reader().read().alarms();
         let raised = alarms.into_iter().filter(|alarm| alarm.kind == AlarmKind::NoSpace);
         let raised: Vec<u64> = raised.map(|alarm| alarm.member).collect();
-        // Only members count: a removed server that does not know of its removal may still connect.
         let others = status.configuration.members();
         let connected = others.filter(|other| world.are_connected(member, *other));
         let observed = SpaceObservation {
@@ -532,7 +507,7 @@ impl Service {
         Some((request, command))
     }
 
-    /// The users in proposals since the last call.
+    /// Takes the users of new proposals.
     pub fn take_enclosed(&mut self) -> Vec<(ProposalId, Caller)> {
         std::mem::take(&mut self.enclosed)
     }
@@ -542,7 +517,6 @@ impl Service {
         self.calls.remove(&id);
     }
 
-    /// Creates the process at its first call.
     fn process(&mut self, world: &World<StoreApplication>, member: NodeId) -> Option<&mut Process> {
         let number = world.process(member)?;
         let known = self.processes.get(&member).is_some_and(|process| process.number == number);
@@ -560,7 +534,7 @@ impl Service {
                 election_timeout: ELECTION_TIMEOUT,
                 request_timeout: REQUEST_TIMEOUT,
                 quota_bytes: 0,
-                // A call must make at most one proposal, because the history relies on it.
+                // The history allows one proposal per call.
                 retry_bytes_max: 0,
                 lease_ttl_min: LEASE_TTL_MIN,
             };
@@ -584,8 +558,8 @@ impl Service {
         self.processes.get_mut(&member)
     }
 
-    /// Processes an event of the world. Collects the calls that ended with their process, and
-    /// returns the caller's timer if the event is one.
+    /// Processes an event, and collects lost calls. Returns the caller's timer, if the event is
+    /// one.
     pub fn happened(
         &mut self,
         happened: Happened<jangada_kv::Reply>,
@@ -642,8 +616,7 @@ impl Service {
         self.processes.get(&member).map_or(0, |process| process.number)
     }
 
-    /// Polls every call that is ready, and stores their events in `became`. Returns when to poll
-    /// again at the latest; `None` if no call waits for a timer.
+    /// Polls the ready calls. Returns when the next timer is due.
     pub fn turn(
         &mut self,
         world: &mut World<StoreApplication>,
@@ -689,7 +662,6 @@ impl Service {
                     Event::ProposeInTerm { builder, term } => {
                         self.ordered.push(Ordered::of(builder, *term));
                     }
-                    // Most proposals name no user.
                     Event::Propose(builder) if RequestHeader::is_first_of(builder.payload()) => {
                         let bytes = Bytes::copy_from_slice(builder.payload());
                         if let Ok(Command::Authenticated(caller, _)) =
@@ -725,7 +697,7 @@ impl Service {
         let call = self.calls.get_mut(&id).expect("the call is in progress");
         let process = self.processes.get_mut(&call.member).expect("calls end with their process");
         let status = world.status(call.member).expect("calls end with their process");
-        // Readers can see a new snapshot before the member has reported it.
+        // Readers can see a snapshot before it is reported.
         let applied = status.applied_state.applied.index.max(status.machine_durable);
         let proposed_before = process.pending.proposed_last();
         self.timer.has_offloaded.store(false, Ordering::Relaxed);
@@ -749,7 +721,7 @@ impl Service {
         let (member, number, slices) = (call.member, process.number, call.slices);
         self.calls.remove(&id);
         let disk = world.disk(member);
-        // Responses of a diverged state machine do not count either.
+        // A diverged member's responses do not count either.
         if disk.is_dead() || disk.failure().is_some() || world.has_diverged(member) {
             became.push((id, Became::Lost)); // invariant 1
             return;

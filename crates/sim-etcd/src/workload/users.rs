@@ -1,7 +1,6 @@
 //! The model of users, roles and permissions.
 //!
-//! It follows etcd's rules and shares no code with `jangada_kv::auth`. [`super::model`] decides
-//! which parts of a request to check.
+//! It follows etcd's rules and shares no code with `jangada_kv::auth`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,15 +15,13 @@ use prost::Message;
 use super::credentials::{Credential, Token};
 use super::model::contains;
 
-/// The user that must exist before authentication can be enabled, and the role with all
-/// permissions.
+/// The administrator's user and role name.
 pub const ROOT: &str = "root";
 
-/// There are few users and roles, so that they are created and removed often.
 const NAMES: [&str; 2] = ["ann", "bob"];
 const ROLES: [&str; 2] = ["readers", "writers"];
 
-/// The passwords. One of them is empty.
+/// The passwords.
 pub const PASSWORDS: [&str; 3] = ["one", "two", ""];
 
 const RANGES: [(&[u8], &[u8]); 6] = [
@@ -42,7 +39,7 @@ const RANGES: [(&[u8], &[u8]); 6] = [
 pub enum Change {
     Enable,
     Disable,
-    /// The password is `None` for a user that authenticates only with certificates.
+    /// `None` for a user without a password.
     UserAdd(String, Option<&'static str>),
     UserDelete(String),
     UserChangePassword(String, &'static str),
@@ -59,25 +56,25 @@ pub enum Change {
 pub struct Grant {
     /// The first key.
     pub key: Bytes,
-    /// The end of the range in the API's form.
+    /// The range end, as in the API.
     pub range_end: Bytes,
     /// 0 for reading, 1 for writing, 2 for both.
     pub kind: i32,
 }
 
-/// The user of a request, with the auth revision at which its permissions are checked.
+/// The user of a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Caller {
-    /// The name; empty for an anonymous request.
+    /// The name; empty if anonymous.
     pub name: String,
-    /// The auth revision; 0 for an anonymous request.
+    /// The auth revision; 0 if anonymous.
     pub revision: u64,
 }
 
 /// A read of users or roles.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Look {
-    /// Whether authentication is enabled, and the auth revision.
+    /// The auth status.
     Status,
     /// All users.
     Users,
@@ -94,14 +91,13 @@ pub enum Look {
 pub struct User {
     /// The roles.
     pub roles: BTreeSet<String>,
-    /// The password, if there is one.
+    /// The password, if any.
     pub password: Option<&'static str>,
-    /// The auth revision at which the user was created or last got a password. Earlier tokens are
-    /// invalid.
+    /// The auth revision of its creation or last password.
     pub since: u64,
 }
 
-/// What a request needs before it is processed.
+/// A request's precondition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Needs {
     /// An authenticated user.
@@ -110,7 +106,7 @@ pub enum Needs {
     Root,
 }
 
-/// The users, their roles, and whether authentication is enabled.
+/// The auth state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Users {
     /// Whether authentication is enabled.
@@ -139,7 +135,7 @@ impl Caller {
 }
 
 impl Users {
-    /// The user of a credential, according to a member with this state.
+    /// The user of a credential.
     ///
     /// # Errors
     /// If the token is invalid.
@@ -162,8 +158,7 @@ impl Users {
         self.enabled && self.uses == token.uses && same
     }
 
-    /// Whether a token no longer identifies its user: the password was changed, the user was
-    /// deleted, or the token was never issued.
+    /// Whether a token was never issued, or its user was changed or deleted.
     #[must_use]
     pub fn disown(&self, credential: &Credential) -> bool {
         let Credential::Token(token) = credential else { return false };
@@ -215,8 +210,7 @@ impl Users {
         }
     }
 
-    /// As [`Users::check`], for the check before a request is proposed or answered. It also
-    /// requires that the user exists.
+    /// As [`Users::check`], but the user must also exist.
     ///
     /// # Errors
     /// As the API's.
@@ -226,8 +220,7 @@ impl Users {
         if is_user { Ok(()) } else { Err(ApiError::UserNotFound) }
     }
 
-    /// The user of an existing stream. The token may have expired, as long as the user has the same
-    /// password.
+    /// The user of an existing stream, even if the token has expired.
     ///
     /// # Errors
     /// If the user was changed or deleted.
@@ -242,7 +235,7 @@ impl Users {
         }
     }
 
-    /// Checks whether a user may read a range, or write it.
+    /// Checks access to a range.
     ///
     /// # Errors
     /// As the API's.
@@ -273,7 +266,7 @@ impl Users {
     /// Applies a change, without a permission check.
     ///
     /// # Errors
-    /// As the API's; nothing has changed.
+    /// As the API's.
     pub fn change(&mut self, change: &Change) -> Result<(), ApiError> {
         let known = |there: bool, error| if there { Ok(()) } else { Err(error) };
         let next = self.revision + 1;
@@ -282,7 +275,6 @@ impl Users {
             Change::Enable => {
                 let root = self.users.get(ROOT).ok_or(ApiError::RootUserNotExist)?;
                 known(root.roles.contains(ROOT), ApiError::RootRoleNotExist)?;
-                // The auth revision does not change.
                 self.enabled = true;
                 self.uses += 1;
                 false
@@ -296,7 +288,6 @@ impl Users {
             }
             Change::UserChangePassword(name, password) => {
                 let user = self.users.get_mut(name).ok_or(ApiError::UserNotFound)?;
-                // A user without a password stays without one.
                 user.password = user.password.map(|_| *password);
                 user.since = next;
                 true
@@ -408,7 +399,7 @@ impl Change {
         }
     }
 
-    /// Whether the request needs a password hash. The server computes one only for the user `root`.
+    /// Whether the request needs a password hash.
     #[must_use]
     pub fn has_password(&self) -> bool {
         matches!(self, Change::UserAdd(_, Some(_)) | Change::UserChangePassword(..))
@@ -552,7 +543,7 @@ fn grant((key, end): (&'static [u8], &'static [u8]), kind: i32) -> Grant {
     Grant { key, range_end, kind }
 }
 
-/// The user of the client in this slot: usually `root`.
+/// A slot's user: usually `root`.
 #[must_use]
 pub fn at_place(place: u64) -> Option<&'static str> {
     match place % 10 {

@@ -1,16 +1,15 @@
-//! Checks every message of every watch stream against the model's events.
+//! Checks watch streams against the model's events.
 //!
 //! 1. A watcher receives each matching event from its start on: once, in revision order, and with
 //!    the correct values.
 //! 2. All events of a revision are in one response, unless the client has requested fragments.
 //! 3. Progress notifications and header revisions cover only events that the watcher has received.
-//!    They say nothing about watchers that start later.
 //! 4. A watcher is cancelled for a compaction only if that removed events that it still needs.
 //! 5. An idle stream has delivered all events that its member has applied, and has responded to all
 //!    requests.
-//! 6. A watcher is created only if the client may read its keys in some state that the member may
-//!    have had since the request. It is cancelled when the client loses this permission, and not
-//!    before. If the client's user was changed, the stream ends.
+//! 6. A watcher is created only if some state since the request lets the client read its keys. It
+//!    is cancelled when it loses this permission, and not before. A change of the user ends the
+//!    stream.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -29,10 +28,9 @@ use super::service::{CLUSTER_ID, CallId};
 
 const NAME: &str = "watchers receive every event once and in order";
 
-/// The watcher ID that means no watcher, or all watchers of a stream.
 const NO_WATCHER: i64 = -1;
 
-/// The client's slot for a watcher; `None` for a request that is expected to fail.
+/// A watcher's slot; `None` for a request that should fail.
 pub type Slot = Option<usize>;
 
 /// The information in a message.
@@ -51,7 +49,7 @@ pub enum News {
     Refused {
         /// Its slot.
         slot: Slot,
-        /// Whether the reason is a missing or invalid token.
+        /// Whether a token is missing or invalid.
         unknown: bool,
     },
     /// Events.
@@ -62,23 +60,22 @@ pub enum News {
         count: usize,
         /// Whether more fragments follow.
         fragment: bool,
-        /// Where the client can resume: after the last event, or after the revision that the
-        /// response covers.
+        /// Two resume points: after the last event, and after the covered revision.
         next: (i64, i64),
     },
-    /// These watchers have received all events up to a revision.
+    /// These watchers are complete up to a revision.
     Progress {
         /// Their slots.
         slots: Vec<usize>,
         /// The revision.
         revision: i64,
     },
-    /// A watcher was cancelled because its client may no longer read its keys.
+    /// A watcher lost its permission.
     Revoked {
         /// Its slot.
         slot: Slot,
     },
-    /// A watcher was cancelled, by the client or for a compaction.
+    /// A watcher was cancelled or compacted.
     Ended {
         /// Its slot.
         slot: Slot,
@@ -98,18 +95,17 @@ struct Watcher {
 struct Creating {
     slot: Slot,
     wanted: pb::WatchCreateRequest,
-    /// The revision and the last entry that the process had shown at the time of the request.
     shown: (i64, Index),
 }
 
-/// The state that a member may have when it sends a message.
+/// The state that a sending member may have.
 #[derive(Clone, Copy, Debug)]
 pub struct Sight<'a> {
     /// The model of the store.
     pub model: &'a Model,
-    /// The last entry whose effects the member may have shown.
+    /// The last entry that it may have shown.
     pub last: Index,
-    /// The cluster time of the last applied entry, in milliseconds.
+    /// The time of its last applied entry.
     pub time_ms: u64,
 }
 
@@ -117,16 +113,14 @@ pub struct Sight<'a> {
 struct Stream {
     member: NodeId,
     credential: Credential,
-    /// The last entry that the process had shown when the stream was opened.
     opened: Index,
     creating: VecDeque<Creating>,
-    /// Watchers cancelled since the stream was last idle. An ID repeats if its watcher was created
-    /// again.
+    /// Watchers cancelled since the stream was last idle. IDs may repeat.
     cancelling: Vec<i64>,
-    /// Those of them that existed. They must have ended when the stream is next idle.
+    /// Those that existed. They must end before the stream is next idle.
     ending: BTreeSet<i64>,
     watchers: BTreeMap<i64, Watcher>,
-    /// The client has requested progress, and no event since then permits the server to ignore it.
+    /// Whether the server owes a requested progress response.
     progress_due: bool,
 }
 
@@ -173,7 +167,6 @@ pub(super) fn first_key(wanted: &pb::WatchCreateRequest) -> bytes::Bytes {
     if wanted.key.is_empty() { bytes::Bytes::from_static(b"\0") } else { wanted.key.clone() }
 }
 
-/// The error if a watch request is invalid for any store. Does not check for duplicate IDs.
 fn rule(wanted: &pb::WatchCreateRequest) -> Result<(), &'static str> {
     if wanted.start_revision < 0 {
         return Err(ApiError::Compacted.text());
@@ -254,7 +247,7 @@ impl Stream {
             let reason = response.cancel_reason.as_str();
             let refused = judged.iter().filter_map(|judged| judged.err());
             let denied = refused.clone().find(|error| status_text(*error) == reason);
-            // The server checks the permission first, except for a negative start revision.
+            // Only a negative start revision is checked before the permission.
             let by_rule = rule == Err(reason) && judged.contains(&Ok(()));
             require(denied.is_some() || by_rule, || {
                 format!("{wanted:?} is refused, by rule {rule:?}, judged {judged:?}")
@@ -292,7 +285,6 @@ impl Stream {
         since: Index,
         sight: Sight<'_>,
     ) -> Vec<Result<(), ApiError>> {
-        // The server rejects these requests before any other check.
         if wanted.start_revision < 0 {
             return vec![Ok(())];
         }
@@ -355,8 +347,6 @@ impl Stream {
         model.may_go_on(at, &self.credential, &first_key(wanted), &wanted.range_end)
     }
 
-    /// Whether a condition held in some state that the member may have had since the stream was
-    /// opened.
     fn was(&self, sight: Sight<'_>, so: impl Fn(Moment) -> bool) -> bool {
         sight.model.moments(self.opened, sight.last).is_none_or(|mut moments| moments.any(so))
     }
@@ -403,7 +393,6 @@ fn watcher_events(
                 .map(|()| unreachable!("just refused"));
         };
         let expected = event.as_message(place.0, with_replaced);
-        // The previous value may already be compacted.
         let is_whole = *told == expected;
         let right = is_whole
             || place.0 <= now.compacted
@@ -434,7 +423,7 @@ impl WatchChecker {
         self.streams.insert(id, stream);
     }
 
-    /// Whether a stream may end because the client's user was changed (invariant 6).
+    /// Whether invariant 6 lets a stream end.
     #[must_use]
     pub fn may_end(&self, id: CallId, sight: Sight<'_>) -> bool {
         let Some(stream) = self.streams.get(&id) else { return false };
@@ -450,8 +439,7 @@ impl WatchChecker {
         })
     }
 
-    /// Records a request for a watcher. `shown` contains the revision and the last entry that the
-    /// member's process has shown.
+    /// Records a request for a watcher, with the revision and entry that the process has shown.
     pub fn create(
         &mut self,
         id: CallId,
@@ -465,7 +453,7 @@ impl WatchChecker {
         }
     }
 
-    /// Records that a client cancels a watcher.
+    /// Records a cancellation.
     pub fn cancel(&mut self, id: CallId, watcher: i64) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.progress_due = false;
@@ -476,7 +464,7 @@ impl WatchChecker {
         }
     }
 
-    /// Records a request for progress. `shown` is the revision that the process has shown.
+    /// Records a progress request, with the revision that the process has shown.
     pub fn ask_progress(&mut self, id: CallId, shown: i64) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let begun = |watcher: &Watcher| watcher.wanted.start_revision <= shown;
@@ -514,8 +502,7 @@ impl WatchChecker {
         })
     }
 
-    /// Checks an idle stream. Its member has applied everything up to an entry, and so up to a
-    /// revision (invariants 5 and 6).
+    /// Checks an idle stream (invariants 5 and 6).
     ///
     /// # Errors
     /// If a message is missing.
@@ -550,7 +537,7 @@ impl WatchChecker {
         Ok(())
     }
 
-    /// Whether every watcher of a stream has received all events.
+    /// Whether a stream's watchers have all events.
     #[must_use]
     pub fn has_all_events(&self, id: CallId, events: &Events) -> bool {
         let Some(stream) = self.streams.get(&id) else { return false };

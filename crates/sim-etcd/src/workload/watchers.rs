@@ -1,10 +1,4 @@
-//! Clients that watch. [`super::watch_checker`] checks the responses.
-//!
-//! They also request progress, cancel watchers, send invalid requests, read late and disconnect.
-//! They retry after a rejected token or a missing permission.
-//!
-//! A client that has lost a watcher resumes after the last event, as etcd's client does, or after
-//! the revision that a response covers.
+//! Clients that watch, and resume lost watchers.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +24,6 @@ use super::users::{self, Caller};
 use super::watch_checker::{News, Sight, Slot, WatchChecker, first_key};
 use crate::store::StoreApplication;
 
-/// One seed in this many has no watching clients.
 const ANONYMOUS_ONE_IN: u64 = 4;
 
 const STREAMS_MAX: u64 = 6;
@@ -46,7 +39,6 @@ struct StreamClient {
     name: Option<&'static str>,
     credential: Credential,
     turned_away: bool,
-    /// A position among the members.
     member: usize,
     call: Option<(CallId, NodeId)>,
     slots: Vec<Want>,
@@ -87,7 +79,7 @@ pub struct Watchers {
     finished: bool,
 }
 
-/// The modules that the watching clients use.
+/// What the watching clients use.
 pub struct Around<'a> {
     /// The simulated world.
     pub world: &'a mut World<StoreApplication>,
@@ -95,7 +87,7 @@ pub struct Around<'a> {
     pub service: &'a mut Service,
     /// The checker of all other responses.
     pub oracle: &'a mut Oracle,
-    /// Generates keys, and knows the store's revisions.
+    /// The source of keys and revisions.
     pub grammar: &'a mut Grammar,
     /// The number of calls so far.
     pub calls: &'a mut u64,
@@ -122,7 +114,7 @@ impl Default for Watchers {
 }
 
 impl Watchers {
-    /// Draws the clients of a run; some runs have none.
+    /// Draws a run's clients, if any.
     #[must_use]
     pub fn draw(mut choices: Choices) -> Watchers {
         if choices.below(ANONYMOUS_ONE_IN) == 0 {
@@ -164,8 +156,7 @@ impl Watchers {
         }
     }
 
-    /// The user that needs a new token, with the rejected credential; `None` if the client can
-    /// continue.
+    /// The user that needs a new token, with the rejected credential.
     #[must_use]
     pub fn needs_token(&self, at: usize) -> Option<(&'static str, &Credential)> {
         let StreamClient { name, credential, turned_away, .. } = &self.places[at];
@@ -180,7 +171,7 @@ impl Watchers {
         }
     }
 
-    /// The delay until a client's next action, in microseconds.
+    /// Microseconds until a client's next action.
     pub fn pause(&mut self) -> u64 {
         self.choices.below(if self.finished { CALM_ACT_US } else { ACT_US_MAX })
     }
@@ -190,13 +181,13 @@ impl Watchers {
         self.finished = true;
     }
 
-    /// Whether a stream belongs to one of these clients.
+    /// Whether a stream belongs to these clients.
     #[must_use]
     pub fn owns(&self, id: CallId) -> bool {
         self.place_of(id).is_some()
     }
 
-    /// Whether every watcher is active on an expected member and has received all events.
+    /// Whether every watcher is on an expected member and has all events.
     #[must_use]
     pub fn have_all_events(&self, standing: &[NodeId], oracle: &Oracle) -> bool {
         let events = oracle.model().events();
@@ -306,7 +297,6 @@ impl Watchers {
         send(around.service, id, RequestUnion::CreateRequest(request));
     }
 
-    /// The revision and the last entry that the process of a stream has shown.
     fn shown(&self, around: &Around<'_>, id: CallId) -> (i64, Index) {
         let Some(boot_id) = around.service.process_of(id) else { return Default::default() };
         (around.oracle.shown_revision(boot_id), around.oracle.shown_by(boot_id))
@@ -348,7 +338,6 @@ impl Watchers {
             State::Lives(id) => Some(id),
             _ => None,
         });
-        // Sometimes cancels an unknown watcher.
         let mut known: Vec<i64> = live.collect();
         known.push(77);
         let watch_id = *self.choices.pick(&known);
@@ -367,7 +356,7 @@ impl Watchers {
         self.count("watch streams lost", 1);
     }
 
-    /// Records that a stream has ended with its process.
+    /// Records the loss of a stream.
     pub fn lost(&mut self, id: CallId) {
         if let Some(at) = self.place_of(id) {
             self.leaves(at);
@@ -407,7 +396,6 @@ impl Watchers {
                     Some(ApiError::Unhealthy | ApiError::Timeout) => true,
                     Some(ApiError::Stopped) => told.is_removed,
                     Some(ApiError::Corrupt) => told.is_faulty,
-                    // A restarted member cannot catch up for lack of space.
                     Some(ApiError::TimeoutWaitingApplied) => told.is_full,
                     _ => false,
                 };
@@ -431,7 +419,7 @@ impl Watchers {
         Ok(())
     }
 
-    /// Returns the revision that the message shows; 0 if none.
+    /// Returns the revision shown, or 0.
     fn learn(&mut self, at: usize, news: News, grammar: &mut Grammar) -> i64 {
         let mut choices = self.choices.clone();
         let StreamClient { slots, turned_away, .. } = &mut self.places[at];
@@ -447,7 +435,6 @@ impl Watchers {
                 *turned_away |= unknown;
                 slot.into_iter().for_each(|slot| slots[slot].state = State::Lost);
                 if let Some(slot) = slot {
-                    // Another watcher has this ID.
                     slots[slot].request.watch_id = 0;
                 }
                 ("watchers refused", 1, 0)
@@ -498,7 +485,7 @@ fn send(service: &mut Service, id: CallId, request: RequestUnion) {
     service.send(id, &request.encode_to_vec());
 }
 
-/// A negative start revision means that the start depends on the store's state.
+/// A negative start revision stands for one to be drawn later.
 fn wanted(choices: &mut Choices, grammar: &mut Grammar) -> pb::WatchCreateRequest {
     let (key, range_end) = match choices.below(4) {
         0 => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
@@ -535,7 +522,6 @@ fn start(choices: &mut Choices, newest: i64, compacted: i64) -> i64 {
     }
 }
 
-/// A watch request that is, or once was, invalid.
 fn refused(choices: &mut Choices, grammar: &mut Grammar, slots: &[Want]) -> pb::WatchCreateRequest {
     let mut request = wanted(choices, grammar);
     request.start_revision = 0;

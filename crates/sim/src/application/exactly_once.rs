@@ -1,5 +1,4 @@
-//! Simulates [`Sessions`] around an in-memory list of commands, which the node saves. After a
-//! restart the sessions and the list must match.
+//! Simulates [`Sessions`] around an in-memory list of commands.
 
 use std::io;
 
@@ -14,7 +13,7 @@ use jangada_raft::NodeId;
 use crate::application::Application;
 use crate::disk::DiskHandle;
 
-/// Few sessions with a short timeout, so that runs of a few seconds cover every way a session ends.
+/// Small limits, so that short runs cover every way a session ends.
 pub const LIMITS: SessionLimits = SessionLimits {
     sessions_max: 5,
     replies_max: 4,
@@ -23,7 +22,7 @@ pub const LIMITS: SessionLimits = SessionLimits {
     timeout_ms: 2_000,
 };
 
-/// Members save their state and purge their logs often enough for runs of a few seconds.
+/// Options for frequent saves and purges.
 #[must_use]
 pub fn member_options() -> Options {
     Options { save_after_bytes: 8 << 10, trailing_bytes_max: 4 << 10, ..Options::default() }
@@ -33,7 +32,7 @@ pub fn member_options() -> Options {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExactlyOnce;
 
-/// Lists the numbers in its commands, in log order.
+/// The numbers in the commands, in log order.
 #[derive(Debug, Default)]
 pub struct List {
     numbers: Vec<u64>,
@@ -47,7 +46,7 @@ impl List {
     }
 }
 
-/// The number in a command of the list.
+/// Decodes a command.
 #[must_use]
 pub fn number_of(command: &[u8]) -> u64 {
     command.try_into().map_or(0, u64::from_le_bytes)

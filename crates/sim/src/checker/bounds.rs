@@ -1,4 +1,4 @@
-//! The bounds of the search, which hold along each path.
+//! The bounds of the search.
 
 use std::fmt::{Display, Formatter, Result};
 
@@ -6,98 +6,94 @@ use jangada_raft::{CatchUp, Configuration, Limits, MemberChange, NodeId};
 
 use super::member::ENTRY_BYTES;
 
-/// Limits the members: the number of renamings is the factorial of theirs.
+/// Low, because the number of renamings grows factorially.
 pub const MEMBERS_MAX: usize = 5;
 
-/// Limits each count: it has four bits, and the highest one detects an overrun.
+/// A count has four bits, and the highest detects an overrun.
 pub const COUNT_MAX: u64 = 7;
 
 /// The first state of the search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Opening {
-    /// All members have just started with empty disks.
+    /// All members have empty disks.
     Fresh,
-    /// The first member leads. All members hold its no-op entry and know that it is committed.
+    /// The first member leads, and all know that its no-op is committed.
     Led,
 }
 
-/// Bounds one path. Each counted event may happen at most [`COUNT_MAX`] times.
+/// Bounds one path. No event count may exceed [`COUNT_MAX`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bounds {
     /// The initial configuration.
     pub configuration: Configuration,
-    /// Further members that start without a configuration and may be added.
+    /// Members that start without a configuration.
     pub joiners: Vec<NodeId>,
-    /// The membership changes that may be requested.
+    /// The membership changes to try.
     pub changes: Vec<MemberChange>,
-    /// The first state of the search.
+    /// The first state.
     pub opening: Opening,
-    /// No election timer fires at a member in this term or above, unless a member lies about terms.
+    /// No election timer fires from this term on, unless a member lies.
     pub terms_max: u64,
-    /// A leader whose log is this long receives no command. No-op entries may make the log longer.
+    /// The log length at which proposals stop. No-ops may exceed it.
     pub entries_max: u64,
-    /// The most entries in one append request.
+    /// Entries per append request.
     pub append_entries_max: u64,
-    /// The most append requests in flight to one peer.
+    /// Append requests in flight per peer.
     pub window_max: usize,
-    /// The most messages in flight. Steps that would exceed it are not explored.
+    /// Messages in flight.
     pub in_flight_max: usize,
-    /// How many election timers fire.
+    /// Election timeouts.
     pub elections_max: u64,
-    /// How many fast election timers fire, after a peer seemed down.
+    /// Fast election timeouts, after a peer seemed down.
     pub elections_soon_max: u64,
-    /// How many minimum election timeouts expire.
+    /// Minimum election timeouts.
     pub quiets_max: u64,
-    /// How many heartbeat timers fire.
+    /// Heartbeat timeouts.
     pub heartbeats_max: u64,
-    /// How many quorum checks run.
+    /// Quorum checks.
     pub quorum_checks_max: u64,
-    /// How many commands are proposed.
+    /// Proposed commands.
     pub proposals_max: u64,
-    /// How many reads start.
+    /// Reads.
     pub reads_max: u64,
-    /// How many membership changes are requested. The steps that follow from a change are free.
+    /// Requested membership changes.
     pub changes_max: u64,
-    /// How many leadership transfers are requested, each to any member.
+    /// Leadership transfers.
     pub transfers_max: u64,
-    /// How many timers end a transfer.
+    /// Transfer timeouts.
     pub transfer_timers_max: u64,
-    /// How often the driver makes a member forget its leader, or makes a leader step down.
+    /// Driver requests to forget the leader or step down.
     pub give_ups_max: u64,
-    /// How many turns end without a flush, so that the next input joins theirs.
+    /// Iterations that end without a flush.
     pub held_max: u64,
-    /// How often a member learns that a peer seems down.
+    /// Reports that a peer seems down.
     pub peer_downs_max: u64,
-    /// How often a member learns that a peer has connected again.
+    /// Reports that a peer has reconnected.
     pub peer_ups_max: u64,
-    /// How many connections break and lose their messages.
+    /// Broken connections.
     pub disconnects_max: u64,
-    /// How many messages are lost.
+    /// Lost messages.
     pub losses_max: u64,
-    /// How many messages arrive and stay in flight.
+    /// Duplicated messages.
     pub duplicates_max: u64,
-    /// How many times a member purges its log up to its applied index.
+    /// Log purges.
     pub purges_max: u64,
-    /// How many snapshot transfers are reported as failed to the leader, whether or not they
-    /// succeed.
+    /// Snapshot transfers reported as failed, truly or not.
     pub snapshot_failures_max: u64,
-    /// How many logs lose their last entries to corruption.
+    /// Logs that lose their last entries.
     pub corruptions_max: u64,
-    /// How many disks without entries are restored from an image that predates their vote. A clone
-    /// made at that time has the same effect if it votes while the original is silent. Raft does
-    /// not survive either.
+    /// Disks without entries that are rolled back to before their vote. Raft does not survive this.
     pub rollbacks_max: u64,
-    /// How many processes crash. Each may restart.
+    /// Process crashes.
     pub crashes_max: u64,
-    /// The most faults in total: crashes, losses, corruptions, rollbacks, duplicates, broken
-    /// connections and peers that seem down.
+    /// The total of crashes, losses, corruptions, rollbacks, duplicates, disconnects and peer-down
+    /// reports.
     pub faults_max: u64,
-    /// How many messages the last member sends with a false term. The others must elect a leader
-    /// and finish all work without it.
+    /// Messages with a false term from the last member. The others must progress without it.
     pub lies_max: u64,
 }
 
-/// The counted events. The order gives their positions in a [`Spent`].
+/// The order gives the positions in a [`Spent`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cost {
     Election,
@@ -126,7 +122,7 @@ pub(crate) enum Cost {
     Lie,
 }
 
-/// Counts the events along a path, with four bits each.
+/// Event counts, four bits each.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Spent(pub(crate) u128);
 
@@ -151,7 +147,6 @@ impl Cost {
 }
 
 impl Spent {
-    /// `None` if the sum exceeds the limits.
     pub(crate) fn add(self, cost: Spent, limits: Spent) -> Option<Spent> {
         let sum = self.0 + cost.0;
         // No count is above 7, so no sum is above 8 and no bit carries into the next count.
@@ -165,7 +160,7 @@ impl Spent {
 }
 
 impl Bounds {
-    /// Bounds for this many voters that allow no events.
+    /// Minimal bounds for `count` voters.
     #[must_use]
     pub fn of_voters(count: u64) -> Bounds {
         Bounds {
@@ -205,7 +200,7 @@ impl Bounds {
         }
     }
 
-    /// All members, in order of their IDs.
+    /// All members, sorted.
     #[must_use]
     pub fn members(&self) -> Vec<NodeId> {
         let joiners = self.joiners.iter().copied();
@@ -215,13 +210,13 @@ impl Bounds {
         members
     }
 
-    /// The member that lies about its term, if any.
+    /// The member that lies about its term.
     #[must_use]
     pub fn liar(&self) -> Option<NodeId> {
         self.members().pop().filter(|_| 0 < self.lies_max)
     }
 
-    /// Each bound with its name, for reports.
+    /// Named bounds, for reports.
     #[must_use]
     pub fn rows(&self) -> Vec<(&'static str, String)> {
         let list = |ids: &[NodeId]| {
@@ -298,10 +293,6 @@ impl Bounds {
         }
     }
 
-    /// The events that a path may spend.
-    ///
-    /// # Panics
-    /// If a bound is above [`COUNT_MAX`], or there are more than [`MEMBERS_MAX`] members.
     pub(crate) fn spendable(&self) -> Spent {
         assert!(self.members().len() <= MEMBERS_MAX, "there are at most {MEMBERS_MAX} members");
         let limits = [

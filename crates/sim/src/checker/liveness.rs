@@ -1,9 +1,7 @@
-//! Checks liveness: once faults stop, the members elect a leader and finish all pending work.
+//! Checks liveness once faults stop.
 //!
-//! It applies one fair schedule to each sampled state. All processes restart, messages arrive in
-//! order and writes complete. Election timeouts expire at one member at a time, as randomised
-//! timeouts eventually do (§9.3). A member that has lied stays isolated. Within ten rounds per
-//! member the cluster must reach this state:
+//! Each sampled state runs one fair schedule, with one election timeout at a time (§9.3). A liar
+//! stays isolated. The cluster must reach this state:
 //!
 //! 1. All members follow one leader, and the configuration is stable.
 //! 2. Their logs are equal, durable and fully committed.
@@ -20,10 +18,8 @@ use super::stage::{Stage, Transition, guarded};
 use super::tables::Tables;
 use super::violation::Violation;
 
-/// Election timeouts per member. An up-to-date member wins at its own timeout.
 const ROUNDS_MAX: usize = 10;
 
-/// Transitions between two timers; far more than a few members need.
 const TRANSITIONS_MAX: usize = 10_000;
 
 pub(crate) fn check(
@@ -89,7 +85,6 @@ impl Calm {
         Err(self.unfinished("a leader is elected and all work is done"))
     }
 
-    /// Checks that a new command and a new read succeed.
     fn works(&mut self, leader: NodeId) -> Result<(), Violation> {
         self.turn(leader, Act::Propose)?;
         self.reads_served = 0;
@@ -103,7 +98,7 @@ impl Calm {
         }
     }
 
-    /// Fails pending snapshot transfers, because no message is in flight here.
+    /// No message is in flight here, so pending snapshots are lost.
     fn fail_what_is_lost(&mut self, ids: &[NodeId]) -> Result<(), Violation> {
         for (leader, peer) in ids.iter().flat_map(|id| ids.iter().map(move |peer| (*id, *peer))) {
             let raft = self.stage.members[&leader].raft.as_ref();
@@ -151,7 +146,6 @@ impl Calm {
         Some((leader, leader.configuration()))
     }
 
-    /// The leader that all members of its configuration follow.
     fn leader(&self) -> Option<NodeId> {
         let (leader, configuration) = self.newest()?;
         let follows = |raft: &Raft| {

@@ -1,10 +1,7 @@
-//! The model checker: explores all interleavings of the production consensus module within small
-//! bounds.
+//! The model checker: explores all interleavings of the consensus module within small bounds.
 //!
-//! It visits every reachable state of a small cluster, checks each one, and prints the path to a
-//! violation. The code under test is [`jangada_raft::Raft`] itself, not a model of it. A minimal
-//! driver follows the module's contract (`member.rs`). The simulated network may lose, delay,
-//! reorder and duplicate messages, but does not alter them.
+//! The code under test is [`jangada_raft::Raft`] itself, not a model. The network may lose, delay,
+//! reorder and duplicate messages, but not alter them.
 //!
 //! # What can happen
 //!
@@ -26,40 +23,19 @@
 //! | an input arrives together with the next one, without a flush between them | `held_max` |
 //! | the last member claims to be in another term, plausible or absurd | `lies_max` |
 //!
-//! The contract requires writes to complete in order. Messages that depend on a write leave when it
-//! completes. A crash may happen at any point, while earlier messages are still in flight.
-//!
-//! That matters for messages that may leave before the term is durable (`election.rs` of the
-//! module): conflicts, heartbeat responses and rejections. Suppose a follower learns of a new
-//! leader from an append or a heartbeat, and responds at once. It may then crash before its term is
-//! durable, restart in the old term, and vote or follow there. Its response may arrive at any time
-//! before or after that. Two scopes cover these interleavings. In "a new leader and a crash" the
-//! new leader holds an entry that others lack, which causes conflicts. In "reads and a crash" the
-//! responses confirm a read round.
-//!
-//! # What is checked
-//!
-//! - Each step is checked for one member alone (`member.rs`).
-//! - Each path is checked against the cluster's history (`history.rs`).
-//! - Each state is checked across all members (`judge.rs`).
-//! - From a sample of the states the checker stops all faults. The members must then elect a leader
-//!   and finish all work (`liveness.rs`).
-//!
-//! A failed assertion of the module counts as a violation.
+//! Conflicts, heartbeat responses and rejections may leave before the term is durable, so their
+//! sender may restart in the old term. The scopes "a new leader and a crash" and "reads and a
+//! crash" cover this.
 //!
 //! # How
 //!
-//! - **Interning.** Member states, messages and histories have numbers, and a cluster state is a
-//!   short list of these. The checker steps the module once for each pair of member state and
-//!   event, and caches the result (`tables.rs`).
-//! - **Symmetry reduction.** A state's fingerprint is the minimum over all renamings that preserve
-//!   the configuration (`expand.rs`).
-//! - **Writes are numbered from the newest durable one.** Two members that differ only in their
-//!   past are then equal (`Raft::renumber_writes`).
-//! - **Breadth-first search**, layer by layer, on several threads (`search.rs`). The first
-//!   violation found has a shortest path. The checker prints it as a scenario script (`script.rs`).
-//!
-//! The tests compare this search with a naive one, state for state.
+//! - **Interning.** The module is stepped once per pair of member state and event (`tables.rs`).
+//! - **Symmetry reduction.** States that differ only by a renaming of the members count as one
+//!   (`expand.rs`).
+//! - **Write renumbering.** Members that differ only in their past are equal
+//!   (`Raft::renumber_writes`).
+//! - **Breadth-first search.** A violation has a shortest path, which is printed as a scenario
+//!   script.
 
 mod bounds;
 mod presets;
@@ -104,23 +80,21 @@ use tables::Tables;
 /// What to check, and how thoroughly.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How many events of each type may happen.
+    /// The limits on events.
     pub bounds: Bounds,
-    /// Whether states that differ only by a renaming of the members count as one.
+    /// Whether to reduce by symmetry.
     pub symmetry: Symmetry,
-    /// Whether to compare each step with the specification.
+    /// Whether to check against the specification.
     pub refinement: Refinement,
-    /// The number of search threads, up to 8. With one thread every run finds the same
-    /// counterexample.
+    /// Up to 8 threads. Only a single thread gives a reproducible counterexample.
     pub threads: usize,
-    /// Stops the search after this many states. Each takes 30 to 50 bytes, and more while it is in
-    /// the newest two layers.
+    /// The most states to visit. Each takes about 30 to 50 bytes.
     pub states_max: u64,
     /// The most states to check for liveness.
     pub liveness_max: u64,
-    /// Checks one state in this many for liveness, chosen by fingerprint.
+    /// Checks one state in this many for liveness.
     pub liveness_one_in: u64,
-    /// Cluster invariants to check in addition to the module's own.
+    /// Additional cluster invariants.
     pub also: &'static [ClusterInvariant],
 }
 
@@ -129,7 +103,7 @@ pub struct Options {
 pub enum Symmetry {
     /// They count as one.
     Reduced,
-    /// They count as different. Tests compare this with the reduced search.
+    /// They count as different.
     Ignored,
 }
 
@@ -144,7 +118,7 @@ pub struct Report {
     pub coverage: Coverage,
 }
 
-/// Whether a search has visited every state within its bounds.
+/// Whether a search visited every state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Coverage {
     /// It has.
@@ -158,16 +132,16 @@ pub enum Coverage {
 pub struct Counterexample {
     /// The violated invariant.
     pub violation: Violation,
-    /// The path as a scenario script; see `crates/raft/tests/scripts.rs`.
+    /// The path, as a script for `crates/raft/tests/scripts.rs`.
     pub script: String,
     /// The length of the path, without the opening.
     pub events: u64,
-    /// The progress when the violation was found.
+    /// The progress so far.
     pub progress: Progress,
 }
 
 impl Options {
-    /// An exhaustive search within these bounds, on one thread.
+    /// An exhaustive search on one thread.
     #[must_use]
     pub fn new(bounds: Bounds) -> Options {
         Options {
@@ -194,15 +168,13 @@ impl std::fmt::Display for Counterexample {
 
 impl std::error::Error for Counterexample {}
 
-/// Explores every event sequence within the bounds, and returns the first violation.
-///
-/// Calls `progress` every few milliseconds, which decides whether to go on.
+/// Explores every event sequence within the bounds. `progress` may stop the search.
 ///
 /// # Errors
-/// The first violation found, with a script that reproduces it.
+/// The first violation found.
 ///
 /// # Panics
-/// If a bound is out of range; see [`COUNT_MAX`] and [`MEMBERS_MAX`].
+/// If a bound exceeds [`COUNT_MAX`] or [`MEMBERS_MAX`].
 pub fn check(
     options: &Options,
     progress: impl FnMut(&Progress) -> Next,

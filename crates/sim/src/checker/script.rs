@@ -1,5 +1,4 @@
-//! Prints a path of transitions as a script that replays verbatim in `crates/raft/tests/scripts`.
-//! `crates/raft/tests/scripts.rs` describes the language.
+//! Prints a path as a script for `crates/raft/tests/scripts.rs`.
 
 use std::fmt::Write as _;
 
@@ -44,7 +43,6 @@ struct Script {
 }
 
 impl Script {
-    /// Returns whether the cluster continues.
     fn perform(&mut self, transition: &Transition) -> bool {
         let (command, id) = self.command(transition);
         if let Transition::Deliver { from, to, message, original: Original::Stays, .. } = transition
@@ -80,7 +78,6 @@ impl Script {
                 ending,
                 ..
             } => {
-                // A receiver installs nothing while its disk does not hold the term.
                 let raft = self.stage.members[to].raft.as_ref();
                 match raft.is_some_and(|raft| Member::installs(raft, *term)) {
                     true => (format!("install {to} {}{}", covered.last(), held(*ending)), *to),
@@ -115,7 +112,6 @@ impl Script {
 
     fn turn(&self, id: NodeId, act: &Act) -> String {
         match act {
-            // All other messages are delivered from their link.
             Act::Receive { from, message } => format!("lie {from}->{id} {message}"),
             Act::Timer(timer) => format!("timer {id} {timer}"),
             Act::PeerDown(peer) => format!("down {id} {peer}"),
@@ -148,13 +144,11 @@ impl Script {
         }
     }
 
-    /// The position of the message on its link, unless it is the first.
     fn which(&self, from: NodeId, to: NodeId, message: &InFlightMessage) -> String {
         let place = self.place(from, to, message);
         if place == 0 { String::new() } else { format!(" {}", place + 1) }
     }
 
-    /// The position of the message among those on its link. Snapshots travel separately.
     fn place(&self, from: NodeId, to: NodeId, message: &InFlightMessage) -> usize {
         let link = &self.stage.links[&(from, to)];
         let place = link.iter().position(|other| other == message);

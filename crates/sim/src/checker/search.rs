@@ -1,9 +1,7 @@
-//! Breadth-first search of the state space, so the first violation found has one of the shortest
-//! paths.
+//! Breadth-first search of the state space.
 //!
-//! Workers take the chunks of a layer one by one. Each visited state leaves a fingerprint and eight
-//! bytes: its parent, and its position among the parent's successors. The path to a violation is
-//! replayed from these.
+//! Each visited state leaves only a fingerprint, its parent and its position among the parent's
+//! successors. Paths are replayed from these.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -24,15 +22,13 @@ use super::violation::Violation;
 /// A state's number has three bits for its worker.
 pub(crate) const THREADS_MAX: usize = 8;
 
-/// The lower bits of a state's number are its position in its worker's list.
+/// The lower bits are the position in the worker's list.
 const WORKER_SHIFT: u32 = 29;
 
 const NUMBERED_MAX: usize = 1 << WORKER_SHIFT;
 
-/// Chunks are small, so that workers finish a layer together.
 const CHUNK_WORDS: usize = 1 << 15;
 
-/// Separately locked tables of visited states.
 const SHARDS: usize = 256;
 
 #[derive(Clone, Debug)]
@@ -49,13 +45,13 @@ pub(crate) struct Reach {
 pub struct Progress {
     /// Distinct states found.
     pub states: u64,
-    /// Transitions taken, to new and to known states.
+    /// Transitions taken.
     pub transitions: u64,
-    /// Transitions dropped because too many messages would be in flight.
+    /// Transitions dropped for too many messages in flight.
     pub pruned: u64,
-    /// The layer: the number of transitions from the opening.
+    /// Transitions from the opening.
     pub depth: u64,
-    /// States that were checked for liveness.
+    /// States checked for liveness.
     pub liveness_checks: u64,
 }
 
@@ -75,7 +71,6 @@ pub(crate) enum Ended {
     Broken { progress: Progress, transitions: Vec<Transition>, violation: Violation },
 }
 
-/// A violation after `choice` in the numbered state, or in that state itself if there is no choice.
 struct Found {
     number: u32,
     choice: Choice,
@@ -99,7 +94,7 @@ struct Worker<'t> {
     index: u32,
     expander: Expander<'t>,
     successors: Successors,
-    /// The parent and the position among its successors, for each state that this worker found.
+    /// Each state's parent, and its position among the successors.
     trace: Vec<(u32, u32)>,
     next: Vec<Vec<u32>>,
     judged: Table<()>,
@@ -139,7 +134,6 @@ pub(crate) fn search(
     Ended::Exhausted(progress)
 }
 
-/// The first worker runs on this thread and reports the progress.
 fn run_layer(shared: &Shared<'_>, workers: &mut [Worker<'_>], tell: &mut dyn FnMut() -> Next) {
     let (first, others) = workers.split_first_mut().expect("there is a worker");
     std::thread::scope(|scope| {
@@ -212,7 +206,6 @@ impl<'t> Shared<'t> {
         }
     }
 
-    /// Returns whether the state is new.
     fn see(&self, print: u128) -> bool {
         let shard = (print >> 64) as usize % SHARDS;
         let mut table = self.shards[shard].lock().expect("no worker panics with the seen states");
@@ -246,7 +239,6 @@ impl<'t> Worker<'t> {
         write(&mut self.next, root, 0);
     }
 
-    /// Returns whether there was a chunk and the search continues.
     fn take_chunk(&mut self, shared: &Shared<'_>) -> bool {
         if shared.stop.load(Ordering::Relaxed) {
             return false;
@@ -337,7 +329,6 @@ fn write(chunks: &mut Vec<Vec<u32>>, state: &State, number: u32) {
     chunk.extend_from_slice(&state.packets);
 }
 
-/// Removes the first state from a chunk. Returns its number.
 fn read(rest: &mut &[u32], members: usize, state: &mut State) -> u32 {
     let (head, tail) = rest.split_at(members + 7);
     state.members.clear();

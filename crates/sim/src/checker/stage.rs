@@ -1,5 +1,4 @@
-//! A whole cluster without any reduction, for openings, scripts, the liveness check and tests. It
-//! applies transitions and does not choose them.
+//! A whole cluster without any reduction. It applies transitions and does not choose them.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +18,6 @@ pub(crate) enum Transition {
         act: Act,
         ending: Ending,
     },
-    /// A message arrives. It may stay in flight and arrive again.
     Deliver {
         from: NodeId,
         to: NodeId,
@@ -32,7 +30,6 @@ pub(crate) enum Transition {
         to: NodeId,
         message: InFlightMessage,
     },
-    /// A connection breaks: its messages are lost, and the sender learns of it.
     Disconnect {
         member: NodeId,
         peer: NodeId,
@@ -40,7 +37,6 @@ pub(crate) enum Transition {
     },
 }
 
-/// Whether an arriving message stays in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Original {
     Stays,
@@ -50,7 +46,7 @@ pub(crate) enum Original {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Stage {
     pub(crate) members: BTreeMap<NodeId, Member>,
-    /// The messages in flight on each link, in sending order. No link is empty.
+    /// In sending order. No link is empty.
     pub(crate) links: BTreeMap<(NodeId, NodeId), Vec<InFlightMessage>>,
     pub(crate) history: History,
 }
@@ -82,7 +78,6 @@ impl Stage {
         self.links.get(&(from, to))?.iter().position(|other| other == message)
     }
 
-    /// Returns the member's actions.
     pub(crate) fn perform(&mut self, transition: &Transition, ground: &Ground) -> Turn {
         match transition {
             Transition::Take { member, act, ending } => self.take(*member, act, *ending, ground),
@@ -104,7 +99,6 @@ impl Stage {
         }
     }
 
-    /// Applies and returns the transitions of the opening.
     pub(crate) fn open(&mut self, opening: Opening, ground: &Ground) -> Vec<Transition> {
         let mut transitions = Vec::new();
         if opening == Opening::Led {
@@ -121,7 +115,6 @@ impl Stage {
         transitions
     }
 
-    /// The next transition without faults or timers; `None` if nothing is left to do.
     pub(crate) fn quiet_deed(&self) -> Option<Transition> {
         let is_up = |id: &NodeId| self.members[id].raft.is_some();
         let link = self.links.iter().find(|((_, to), _)| is_up(to));
@@ -161,7 +154,6 @@ impl Stage {
     }
 }
 
-/// Converts a panic of the module to a violation.
 pub(crate) fn guarded<T>(run: impl FnOnce() -> T) -> Result<T, Violation> {
     caught(run).map_err(|panic| {
         Violation::new("an assertion of the module", format!("{} ({})", panic.said, panic.place))

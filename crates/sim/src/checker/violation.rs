@@ -1,8 +1,8 @@
-//! Violations that the model checker reports.
+//! The model checker's violations.
 
 use std::fmt::{Display, Formatter, Result};
 
-/// An invariant that a state, or the transition to it, violates.
+/// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
     /// The invariant.

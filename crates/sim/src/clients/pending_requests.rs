@@ -1,4 +1,4 @@
-//! Matches a world's responses with the requests of its clients.
+//! Matches responses with requests.
 
 use std::collections::BTreeMap;
 
@@ -8,27 +8,27 @@ use jangada_raft::NodeId;
 
 use crate::world::Happened;
 
-/// The requests in flight, each with a token of the caller.
+/// Requests in flight, with the caller's tokens.
 #[derive(Clone, Debug)]
 pub struct PendingRequests<T> {
     proposals: BTreeMap<(u64, u64), T>,
     reads: BTreeMap<(NodeId, ReadBatch), T>,
 }
 
-/// A response, with the token of its request.
+/// A response, with its request's token.
 #[derive(Debug)]
 pub enum Response<T, R> {
-    /// The member that received the proposal has applied it.
+    /// The proposal was applied.
     Replied(T, R),
-    /// The proposal did not take effect and never will.
+    /// The proposal will never take effect.
     Refused(T),
-    /// The outcome of the proposal is in doubt.
+    /// The proposal's outcome is unknown.
     Doubtful(T),
     /// The read may run on this member now.
     ReadReady(T, NodeId),
     /// The read failed.
     ReadFailed(T),
-    /// A timer that the caller has set.
+    /// The caller's timer fired.
     Timer(u64),
 }
 
@@ -61,8 +61,7 @@ impl<T> PendingRequests<T> {
         self.reads.insert((member, batch), token);
     }
 
-    /// The responses that an event brings. Ignores events for requests that are no longer
-    /// registered.
+    /// The responses that an event brings to registered requests.
     pub fn sort<R>(&mut self, happened: Happened<R>) -> Vec<Response<T, R>> {
         match happened {
             Happened::Replied { proposal_id, reply } => {

@@ -1,8 +1,7 @@
-//! Corrupts a member's log at rest, and reports whether the member can do without the affected
-//! data.
+//! Corrupts a member's log at rest.
 //!
-//! 1. The last batch loses at most one bit. Recovery could not distinguish a larger loss from a
-//!    power failure (`docs/log-format.md`, "What is not protected").
+//! 1. The last batch loses at most one bit. Recovery could not distinguish more from a power
+//!    failure (`docs/log-format.md`).
 
 use jangada_entry::EntryType;
 use jangada_raft::Index;
@@ -14,7 +13,6 @@ use crate::disk::sectors::SECTOR_BYTES;
 use crate::disk::{CorruptedRange, SimDisk};
 use crate::faults::Fault;
 
-/// One page.
 const MISDIRECTED_SECTORS_MAX: u64 = 8;
 
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +47,6 @@ impl Batch {
     }
 }
 
-/// The batches of a log, oldest first. The state machine is durable up to `applied`.
 fn batches(disk: &SimDisk, applied: Index) -> Vec<Batch> {
     let mut batches: Vec<Batch> = Vec::new();
     let looked = inspect(&disk.observer(), &mut |finding| match finding {
@@ -81,7 +78,6 @@ impl Aim {
         Aim { side, batch: choices.bits(), bit: choices.bits() }
     }
 
-    /// Returns `None` if no batch is on the chosen side of `applied`.
     pub(crate) fn flip(self, disk: &SimDisk, applied: Index) -> Option<Corruption> {
         let mut batches = batches(disk, applied);
         batches.retain(|batch| batch.side == self.side);
@@ -93,8 +89,6 @@ impl Aim {
     }
 }
 
-/// Makes a sector of the log unreadable. Returns `None` if no batch is eligible (corruption
-/// invariant 1).
 pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Option<Corruption> {
     let mut batches = batches(disk, applied);
     batches.pop()?;
@@ -105,7 +99,6 @@ pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Op
     Some(batch.corrupted(Fault::SectorSpoiled, offset, SECTOR_BYTES as u64))
 }
 
-/// Zeroes every batch of the log except the last one (corruption invariant 1).
 pub(crate) fn zero_batches(disk: &SimDisk) -> std::io::Result<()> {
     let mut batches = batches(disk, Index(0));
     batches.pop();
@@ -114,8 +107,6 @@ pub(crate) fn zero_batches(disk: &SimDisk) -> std::io::Result<()> {
         .try_for_each(|it| disk.overwrite(&it.file, it.offset, &vec![0; it.bytes as usize]))
 }
 
-/// Zeroes a place in the log and writes its bytes elsewhere, in the log or in the storage engine's
-/// file. Returns nothing if no batch is eligible (corruption invariant 1).
 pub(crate) fn misdirect(
     disk: &SimDisk,
     engine: Option<&str>,

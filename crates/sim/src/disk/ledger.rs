@@ -1,13 +1,10 @@
-//! Decides where corruption may happen and which failures it excuses. Every other failure is a bug.
+//! Decides where corruption may happen and which failures it excuses.
 //!
-//! 1. Corruption and state machine errors affect, possibly repeatedly, at most a minority of the
-//!    voters in each configuration that has been or may come into force. Every entry that a
-//!    majority has persisted therefore keeps an intact copy. No acknowledged entry may be lost, and
-//!    the other members continue.
-//! 2. If a member stops or does not start, only corruption of the data that its error names excuses
-//!    it. Corruption that it can repair or ignore excuses nothing.
-//! 3. Nothing excuses wrong data: a member that continues after corruption holds the same data as
-//!    before.
+//! 1. Corruption and state machine errors affect at most a minority of the voters in each past or
+//!    possible configuration. No acknowledged entry may therefore be lost.
+//! 2. A member may stop only for corruption that its error names and that it cannot repair or
+//!    ignore.
+//! 3. Nothing excuses wrong data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,30 +17,30 @@ use crate::exit_reason::ExitReason;
 use crate::faults::Fault;
 use crate::invariants::Violation;
 
-/// The part of a member to which a corrupted file belongs.
+/// The owner of a corrupted file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Part {
-    /// The log: a segment or a preallocated one.
+    /// The log.
     Log,
-    /// The state machine's storage engine.
+    /// The storage engine.
     Engine,
 }
 
-/// Where corruption is in the log, relative to the index up to which the state machine is durable.
+/// A log position relative to the state machine's durable index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Side {
-    /// In a batch whose entries the state machine has persisted. The member can do without it.
+    /// In a batch that the state machine has persisted.
     Below,
     /// In a batch with entries that the state machine lacks.
     Above,
 }
 
-/// One corrupted place on a disk.
+/// A corrupted byte range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Corruption {
-    /// The fault that caused it.
+    /// The cause.
     pub fault: Fault,
-    /// The part of the member that it affects.
+    /// The affected part.
     pub part: Part,
     /// The file.
     pub file: String,
@@ -53,28 +50,28 @@ pub struct Corruption {
     pub bytes: u64,
     /// Its position in the log, if known.
     pub side: Option<Side>,
-    /// Whether the batch contains a configuration, which stays in force after its index.
+    /// Whether the batch holds a configuration, which is needed even once applied.
     pub configuration: bool,
 }
 
-/// Counts corruptions and how members reacted to them.
+/// Counts corruptions and their outcomes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CorruptionCounts {
-    /// In log entries that the member's state machine had persisted.
+    /// In entries that the state machine had persisted.
     pub below: u64,
-    /// In other log entries, or elsewhere in the log.
+    /// Elsewhere in the log.
     pub above: u64,
-    /// In the storage engine's file.
+    /// In the storage engine.
     pub engine: u64,
-    /// The log was read from the second copy of the corrupted data.
+    /// The log used its second copy.
     pub repaired: u64,
-    /// The log was purged up to a later entry, when it was next opened.
+    /// The log was purged past the corruption.
     pub purged: u64,
-    /// The member rejected its data and stayed down.
+    /// The member refused to start.
     pub refused: u64,
-    /// The member stopped when it found the corruption, and started again.
+    /// The member stopped and restarted.
     pub stopped: u64,
-    /// The log was opened, and the corruption had no effect.
+    /// The corruption had no effect.
     pub harmless: u64,
 }
 
@@ -111,8 +108,8 @@ impl Corruption {
         Corruption { fault, part, file, offset, bytes, side: None, configuration: false }
     }
 
-    /// Whether the member may need the lost data. If both copies of a batch header may be lost, the
-    /// disk no longer shows that the state machine holds the batch.
+    /// A misdirected write may destroy both copies of the header that shows whether a batch was
+    /// applied.
     pub(crate) fn is_needed(&self) -> bool {
         self.part == Part::Engine
             || self.side != Some(Side::Below)
@@ -134,19 +131,15 @@ impl fmt::Display for Corruption {
     }
 }
 
-/// All corruption of a run, with its consequences.
+/// All corruption of a run.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    /// The voters of each configuration that has been or may come into force.
     electorates: BTreeSet<Vec<NodeId>>,
-    /// Members whose disk is corrupted, or will be.
     marked: BTreeSet<NodeId>,
     about_to_err: BTreeSet<NodeId>,
-    /// Members whose state may differ after a state machine error.
     diverged: BTreeSet<NodeId>,
     erred: BTreeSet<NodeId>,
     corruptions: BTreeMap<NodeId, Vec<Corruption>>,
-    /// Members whose log was corrupted since it was last opened.
     unread: BTreeSet<NodeId>,
     counts: CorruptionCounts,
 }
@@ -167,7 +160,7 @@ impl Ledger {
         }
     }
 
-    /// Whether a member may suffer corruption (ledger invariant 1).
+    /// Whether ledger invariant 1 allows corrupting this member.
     #[must_use]
     pub fn may_strike(&self, member: NodeId) -> bool {
         let bears = |voters: &Vec<NodeId>| {
@@ -177,8 +170,6 @@ impl Ledger {
         self.is_struck(member) || self.electorates.iter().all(bears)
     }
 
-    /// Whether these may become voters: at most a minority of them is affected, and every affected
-    /// one is in `before`.
     #[must_use]
     pub(crate) fn may_decide(&self, voters: &[NodeId], before: &[NodeId]) -> bool {
         let struck: Vec<_> = voters.iter().filter(|id| self.is_struck(**id)).collect();
@@ -206,7 +197,7 @@ impl Ledger {
         self.electorates.extend(smaller);
     }
 
-    /// Whether a fault has affected, or will affect, the data of a member.
+    /// Whether a fault has affected or will affect a member's data.
     #[must_use]
     pub fn is_struck(&self, member: NodeId) -> bool {
         [&self.marked, &self.about_to_err, &self.diverged].iter().any(|set| set.contains(&member))
@@ -217,7 +208,6 @@ impl Ledger {
         self.about_to_err.insert(member);
     }
 
-    /// The process ended before its state machine made the error.
     pub(crate) fn never_erred(&mut self, member: NodeId) {
         self.about_to_err.remove(&member);
     }
@@ -229,7 +219,6 @@ impl Ledger {
         self.erred.insert(member);
     }
 
-    /// The clone of a diverged member has diverged, too.
     pub(crate) fn is_cloned(&mut self, member: NodeId, clone: NodeId) {
         for set in [&mut self.diverged, &mut self.erred] {
             if set.contains(&member) {
@@ -242,20 +231,19 @@ impl Ledger {
         self.diverged.remove(&member);
     }
 
-    /// Whether a member's state machine has made an error, and its state may differ from that of
-    /// the others.
+    /// Whether a member's state may differ after a state machine error.
     #[must_use]
     pub fn has_diverged(&self, member: NodeId) -> bool {
         self.diverged.contains(&member)
     }
 
-    /// Whether a member's state machine has ever made an error.
+    /// Whether a member's state machine has ever erred.
     #[must_use]
     pub fn has_erred(&self, member: NodeId) -> bool {
         self.erred.contains(&member)
     }
 
-    /// Whether a member's disk is corrupted, or may be at any moment.
+    /// Whether a member's disk is or may become corrupted.
     #[must_use]
     pub fn is_marked(&self, member: NodeId) -> bool {
         self.marked.contains(&member)
@@ -266,7 +254,6 @@ impl Ledger {
         self.marked.insert(member);
     }
 
-    /// Records a corruption of a member's disk.
     pub(crate) fn enter(&mut self, member: NodeId, corruption: Corruption) {
         self.mark(member);
         match (corruption.part, corruption.side) {
@@ -280,13 +267,13 @@ impl Ledger {
         self.corruptions.entry(member).or_default().push(corruption);
     }
 
-    /// The corruptions of a member's disk, oldest first.
+    /// A member's corruptions, oldest first.
     #[must_use]
     pub fn corruptions(&self, member: NodeId) -> &[Corruption] {
         self.corruptions.get(&member).map_or(&[], Vec::as_slice)
     }
 
-    /// The counts of corruptions and reactions.
+    /// The counts so far.
     #[must_use]
     pub fn counts(&self) -> CorruptionCounts {
         self.counts
@@ -307,14 +294,12 @@ impl Ledger {
         }
     }
 
-    /// Checks that corruption excuses a member that does not start although its disk works.
     pub(crate) fn refuses(&mut self, member: NodeId, upset: &ExitReason) -> Result<(), Violation> {
         self.excuses(member, upset, "a member starts on what its disk holds")?;
         self.counts.refused += 1;
         Ok(())
     }
 
-    /// Checks that corruption excuses a process that has stopped.
     pub(crate) fn stops(&mut self, member: NodeId, upset: &ExitReason) -> Result<(), Violation> {
         self.excuses(member, upset, "a process stops only when its disk fails")?;
         self.counts.stopped += 1;
@@ -333,8 +318,7 @@ impl Ledger {
             ExitReason::Open(OpenError::Corruption { .. } | OpenError::Io(_)) => {
                 of(Part::Log) && (1 < corruptions.len() || corruptions[0].is_needed())
             }
-            // A storage engine that has lost its newest commits may need entries that the log has
-            // purged.
+            // An engine that lost its newest commits may need purged entries.
             ExitReason::Open(OpenError::Missing { .. }) => of(Part::Log) || of(Part::Engine),
             ExitReason::Open(_) => false,
             ExitReason::Wal(WalError::Corruption { .. } | WalError::Io(_)) => of(Part::Log),

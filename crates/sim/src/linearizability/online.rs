@@ -1,11 +1,9 @@
-//! The first method, online: checks each response on arrival against a model that applies the log.
+//! Checks each response on arrival against a model that applies the log.
 //!
-//! The work per operation is constant except for key lookups. Memory holds the open operations and
-//! the last [`WINDOW`] revisions. Unlike [`search`](super::search), it trusts the log and the
-//! revisions.
+//! Unlike [`search`](super::search), it trusts the log and the revisions.
 //!
 //! The caller reports events in order:
-//! 1. An operation is invoked before its command is applied, and returns after that.
+//! 1. A command is applied between its operation's invocation and return.
 //! 2. Commands are applied in log order, each once.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,29 +13,26 @@ use bytes::Bytes;
 
 use crate::history::{Action, Consistency, Contents, Found, Outcome};
 
-/// For how many revisions versions are kept. A serializable read on a paused member may be
-/// thousands of revisions old. Reads before the window are counted and not checked.
+/// How many revisions are kept. Older reads are not checked.
 pub const WINDOW: i64 = 10_000;
 
-/// A position in the order: (revision, 0) for the write that created it, (revision, 1) for any
-/// operation after that.
+/// `(revision, 0)` for the write that created the revision, `(revision, 1)` for any operation after
+/// it.
 type Position = (i64, u8);
 
-/// An operation that has not returned, or one in doubt that may still take effect.
 #[derive(Clone, Debug)]
 struct Open {
     action: Action,
-    /// The highest position of all operations that had returned when this one was invoked.
+    /// The highest position returned before the invocation.
     floor: Position,
-    /// The expected response and the position, once the command is applied.
     done: Option<(Outcome, Position)>,
     given_up: bool,
 }
 
-/// A revision and the key's state; `None` after a deletion.
+/// `None` after a deletion.
 type Version = (i64, Option<Found>);
 
-/// Counts of the checked operations.
+/// Operation counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OnlineSummary {
     /// Correct responses.
@@ -46,23 +41,22 @@ pub struct OnlineSummary {
     pub unknown_happened: u64,
     /// Reads older than the window.
     pub too_old: u64,
-    /// The most operations that were open at the same time.
+    /// The peak of open operations.
     pub open_max: usize,
-    /// The most versions that were kept at the same time.
+    /// The peak of kept versions.
     pub versions_max: usize,
 }
 
-/// Why a history is not linearizable. Operations have the numbers under which they were invoked.
+/// Why a history is not linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Violation {
-    /// A command was applied that matches no open operation: it was applied before, or rejected, or
-    /// never requested.
+    /// An applied command matches no open operation.
     Unexpected {
         /// The operation.
         operation: u64,
     },
-    /// A write was acknowledged without having been applied.
+    /// An acknowledged write was not applied.
     NotApplied {
         /// The operation.
         operation: u64,
@@ -72,24 +66,24 @@ pub enum Violation {
         /// The operation.
         operation: u64,
     },
-    /// A response does not match the type of its request.
+    /// A response has the wrong type.
     Unusable {
         /// The operation.
         operation: u64,
     },
-    /// A response names a revision that the store has not reached, or one before its first.
+    /// A response names a revision that never existed.
     OutOfRange {
         /// The operation.
         operation: u64,
     },
-    /// An operation precedes an operation that had returned before it was invoked.
+    /// The order contradicts real time.
     OutOfOrder {
         /// The operation.
         operation: u64,
-        /// The revision that the other operation returned.
+        /// The revision returned earlier.
         seen: i64,
     },
-    /// A response differs from the expected one.
+    /// A response is wrong.
     WrongAnswer {
         /// The operation.
         operation: u64,
@@ -98,7 +92,7 @@ pub enum Violation {
         /// The actual response.
         found: Box<Outcome>,
     },
-    /// The final contents differ from the expected ones.
+    /// The final contents are wrong.
     WrongEnd {
         /// The expected contents.
         expected: Box<Contents>,
@@ -153,7 +147,6 @@ pub struct Online {
     first_revision: i64,
     revision: i64,
     versions: BTreeMap<Bytes, VecDeque<Version>>,
-    /// The keys that changed at each revision within the window.
     changed: VecDeque<(i64, Bytes)>,
     open: BTreeMap<u64, Open>,
     answered: Position,
@@ -181,7 +174,7 @@ impl Online {
         self.summary
     }
 
-    /// Records that a client sends a request.
+    /// Records a request.
     ///
     /// # Panics
     /// If an operation with this number is open.
@@ -191,7 +184,7 @@ impl Online {
         self.summary.open_max = self.summary.open_max.max(self.open.len());
     }
 
-    /// Records that the next command in the log belongs to this write.
+    /// Records this write as the next command in the log.
     ///
     /// # Errors
     /// If no open write has this number.
@@ -229,7 +222,7 @@ impl Online {
         Ok(())
     }
 
-    /// Records that a client has received its response, or has given up.
+    /// Records a response, or that the client gave up.
     ///
     /// # Errors
     /// If the response is wrong.
@@ -274,10 +267,10 @@ impl Online {
         Ok(())
     }
 
-    /// Checks the store's contents at the end of the run.
+    /// Checks the final contents.
     ///
     /// # Errors
-    /// If they differ from the expected ones.
+    /// If they are wrong.
     pub fn ends(&self, contents: &Contents) -> Result<(), Violation> {
         let keys =
             self.versions.keys().filter_map(|key| Some((key.clone(), self.newest(key)?.clone())));
@@ -327,7 +320,6 @@ impl Online {
         self.summary.versions_max = self.summary.versions_max.max(self.changed.len());
     }
 
-    /// Drops versions that were replaced before the window.
     fn forget(&mut self) {
         let begins = self.revision - WINDOW;
         while self.changed.front().is_some_and(|(revision, _)| *revision <= begins) {

@@ -1,5 +1,4 @@
-//! Explains a failing seed: repeats the run with a timeline, shrinks it, and writes the file that
-//! replays it.
+//! Explains and shrinks a failing seed.
 
 use std::fmt::{self, Write};
 
@@ -11,41 +10,40 @@ use crate::run::scenario::Scenario;
 use crate::run::shrink::{Attempts, shrink};
 use crate::run::sweep::{FailedSeed, Next, Progress, SweepOptions, sweep};
 
-/// How many raw events of a failed run to keep.
+/// Raw events kept for a failure.
 pub const EVENTS_MAX: usize = 10_000;
 
-/// How many lines of a timeline to show: two screens.
+/// Timeline lines shown.
 pub const TIMELINE_LINES_MAX: usize = 80;
 
-/// How many runs the shrinker may try.
+/// The shrinker's run limit.
 pub const SHRINK_RUNS_MAX: u32 = 400;
 
 /// A failing run with all details.
 #[derive(Clone, Debug)]
 pub struct FailureReport {
-    /// The name of the scenario.
+    /// The scenario's name.
     pub world: String,
     /// The run.
     pub plan: Plan,
-    /// The rates at which the world injected its faults.
+    /// The fault rates.
     pub rates: FaultRates,
-    /// The failure, with its timeline and its last events.
+    /// The failure and its timeline.
     pub failure: Box<Failure>,
 }
 
-/// A failing seed, and the smallest run found that fails in the same way.
+/// A failing seed and its shrunk run.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// The original run.
     pub first: FailureReport,
-    /// The smallest run that was found.
+    /// The smallest run found.
     pub smallest: FailureReport,
-    /// How many runs the shrinker has tried.
+    /// Runs that the shrinker tried.
     pub runs: u32,
 }
 
-/// Repeats a failing run with its timeline. If it does not fail in the same way, the report says
-/// that it depends on something other than its seed.
+/// Repeats a failing run with its timeline. Reports non-determinism if the result differs.
 #[must_use]
 pub fn tell(world: &dyn Scenario, plan: &Plan, failure: &Failure) -> FailureReport {
     let short_plan = Plan { lines_max: EVENTS_MAX, ..plan.clone() };
@@ -108,12 +106,11 @@ impl FailureReport {
         Regression::new(name, &self.world, &self.plan, &self.rates, &self.failure.invariant)
     }
 
-    /// The newest lines of the timeline, and the violation.
+    /// The timeline's end and the violation.
     #[must_use]
     pub fn story(&self) -> String {
         let failure = &self.failure;
         let mut text = String::new();
-        // The core world has no timeline, and its raw events are few.
         let lines: Vec<String> = match failure.timeline.is_empty() {
             false => failure.timeline.iter().map(ToString::to_string).collect(),
             true => failure.lines.clone(),

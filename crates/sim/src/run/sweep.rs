@@ -1,9 +1,8 @@
-//! Runs many seeds on several threads. The result does not depend on the number of threads:
+//! Runs seeds in parallel. The result does not depend on the number of threads:
 //!
-//! 1. Results are merged in the order of the seeds.
-//! 2. Seeds start in order. After a failure the sweep finishes the earlier seeds and reports the
-//!    first failing seed.
-//! 3. A stopped sweep returns the results so far. It still reports a seed in progress that fails.
+//! 1. Results are merged in seed order.
+//! 2. The lowest failing seed is reported.
+//! 3. A stopped sweep still reports a seed in progress that fails.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,13 +22,13 @@ use crate::world::operator::OperatorActions;
 /// The options of a sweep.
 #[derive(Clone)]
 pub struct SweepOptions<'a> {
-    /// The first run. The following ones increment its seed.
+    /// The first run. Later ones increment its seed.
     pub plan: Plan,
     /// The most seeds to run.
     pub seeds_max: u64,
-    /// The scenarios that each seed runs, one after the other.
+    /// The scenarios that each seed runs.
     pub worlds: Vec<&'a dyn Scenario>,
-    /// The number of threads, at least one.
+    /// The number of threads.
     pub threads: usize,
 }
 
@@ -59,25 +58,25 @@ impl Default for SweepOptions<'_> {
 pub struct Progress {
     /// Seeds without a violation.
     pub seeds: u64,
-    /// Simulated time, in microseconds.
+    /// Simulated time.
     pub simulated_us: u64,
     /// The number of events and effects.
     pub events: u64,
-    /// Requests that received a response.
+    /// Answered requests.
     pub requests: u64,
-    /// How many times each fault happened.
+    /// The faults that happened.
     pub faults: FaultCounts,
-    /// The corruptions of members' files, and their consequences.
+    /// Corruptions and their outcomes.
     pub corruption: CorruptionCounts,
     /// The scenarios' own counts.
     pub counts: Counts,
-    /// The highest size of each queue, window and buffer.
+    /// The peak size of each queue.
     pub bounds: Bounds,
     /// How the slowest run settled.
     pub rest: Rest,
-    /// Counts the operators' actions, and the members' reactions to disk faults.
+    /// Operator actions and reactions to disk faults.
     pub deeds: OperatorActions,
-    /// The hash over the events of all runs, in the order of the seeds.
+    /// The hash of all events.
     pub trace_hash: u64,
 }
 
@@ -86,20 +85,20 @@ pub struct Progress {
 pub enum Next {
     /// Run the next seed.
     Seed,
-    /// Finish the seeds in progress and start no new ones.
+    /// Finish only the seeds in progress.
     Stop,
 }
 
 /// A seed with a violation.
 #[derive(Clone, Debug)]
 pub struct FailedSeed {
-    /// The name of the scenario that failed.
+    /// The scenario's name.
     pub world: String,
-    /// The run that failed.
+    /// The run.
     pub plan: Plan,
     /// The violation.
     pub failure: Box<Failure>,
-    /// The results of the seeds before it.
+    /// The earlier seeds' results.
     pub before: Progress,
 }
 
@@ -112,8 +111,7 @@ impl std::fmt::Display for FailedSeed {
 
 impl std::error::Error for FailedSeed {}
 
-/// The faults that every member survives. The others corrupt data and can stop a member until its
-/// peers repair it.
+/// The faults that corrupt no data.
 #[must_use]
 pub fn survivable() -> Vec<Fault> {
     FAULTS.into_iter().filter(|fault| !fault.corrupts()).collect()
@@ -137,14 +135,12 @@ impl Progress {
     }
 }
 
-/// The scenarios that succeeded, and the scenario that failed.
 type Outcome<'a> = (Vec<Held>, Option<(&'a dyn Scenario, Box<Failure>)>);
 
-/// Runs consecutive seeds. Calls `progress` after each seed, in order and on the caller's thread,
-/// which decides whether to continue.
+/// Runs consecutive seeds. Calls `progress` after each, in order and on the caller's thread.
 ///
 /// # Errors
-/// The first seed with a violation.
+/// The first failing seed.
 pub fn sweep(
     options: &SweepOptions<'_>,
     mut progress: impl FnMut(&Progress) -> Next,
@@ -201,8 +197,7 @@ fn plan_of(options: &SweepOptions<'_>, place: u64) -> Option<Plan> {
     if options.seeds_max <= place {
         return None;
     }
-    // Formatting the trace costs more than the simulation, so only failed runs are repeated with
-    // text.
+    // Formatting the trace costs more than the simulation.
     let seed = options.plan.seed.after(place)?;
     Some(Plan { seed, lines_max: 0, ..options.plan.clone() })
 }
@@ -223,7 +218,6 @@ mod tests {
     use super::*;
     use crate::Seed;
 
-    /// Succeeds or fails by the seed alone, and takes longer for lower seeds.
     struct Scripted {
         fails: Vec<u64>,
     }

@@ -1,62 +1,55 @@
-//! The faults and requests of a script.
+//! A script's faults and requests.
 
 use jangada_raft::NodeId;
 
-/// What a person can do to the cluster. Members are numbered from 1 to
-/// [`MEMBERS_MAX`](super::MEMBERS_MAX).
+/// An action on the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Ends the process. A sync in progress completes. Its peers notice, because its port refuses
-    /// connections.
+    /// Ends the process. Its peers notice, and a sync in progress completes.
     Kill(NodeId),
-    /// Cuts the host's power. It loses unsynced writes, and its peers notice nothing.
+    /// Cuts the power. Unsynced writes are lost, and peers notice nothing.
     PowerOff(NodeId),
-    /// Cuts the host's power, zeroes the batches of its log and deletes its state machine. The
-    /// log's last record, with term and vote, remains.
+    /// Cuts the power and destroys the log and state machine. Term and vote remain.
     LoseLog(NodeId),
-    /// Starts the process from what its disk holds.
+    /// Restarts from the disk.
     Restart(NodeId),
-    /// Stops the process until it is resumed. Messages wait for it.
+    /// Pauses the process. Messages wait.
     Pause(NodeId),
     /// Continues a paused process.
     Resume(NodeId),
-    /// Makes the syncs that start from now on slow.
+    /// Slows later syncs.
     SlowDisk(NodeId),
     /// Ends [`Action::SlowDisk`].
     FastDisk(NodeId),
-    /// Fires the member's election timer now.
+    /// Fires the election timer.
     Timeout(NodeId),
-    /// Cuts the link from the first member to the second. A message on it is lost, and breaks its
-    /// connection.
+    /// Cuts the link from the first member to the second.
     Cut(NodeId, NodeId),
     /// Ends [`Action::Cut`].
     Connect(NodeId, NodeId),
-    /// Cuts all links between these members and the others.
+    /// Cuts these members off from the others.
     Isolate(Vec<NodeId>),
     /// Restores all links.
     Heal,
-    /// Loses the message in flight from the first member to the second that has this many older
-    /// ones before it. That breaks its connection, whose other messages are lost as well.
+    /// Loses the message at this position on the link, counted from 0, and breaks its connection.
     Lose(NodeId, NodeId, usize),
-    /// Proposes a command to this member, or to the newest leader.
+    /// Proposes a command to this member or the newest leader.
     Propose(Option<NodeId>),
-    /// Requests a linearizable read from this member, or from the newest leader.
+    /// Requests a linearizable read from this member or the newest leader.
     Read(Option<NodeId>),
-    /// Asks the newest leader to transfer leadership to this member.
+    /// Transfers leadership to this member.
     Transfer(NodeId),
-    /// Asks the newest leader for these voters, and starts those that are new.
+    /// Changes the voters, and starts new ones.
     Voters(Vec<NodeId>),
-    /// From now on, election timers fire only by [`Action::Timeout`].
+    /// Election timers then fire only by [`Action::Timeout`].
     ManualTimers,
     /// Ends [`Action::ManualTimers`].
     RandomTimers,
-    /// Limits the number of entries in one append request, to at least 1. A process reads this
-    /// limit when it starts, so the running members restart.
+    /// Limits the entries per append request. Restarts the running members.
     Batch(u64),
 }
 
 impl Action {
-    /// The members that must exist before the action.
     pub(super) fn members(&self) -> Vec<NodeId> {
         match *self {
             Action::Kill(id)

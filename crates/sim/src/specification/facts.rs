@@ -1,5 +1,5 @@
-//! The refinement mapping: translates one step of one member into facts for the specification.
-//! Equal steps give equal facts, so a checker can cache them.
+//! The refinement mapping from a member's step to facts. Equal steps give equal facts, so they can
+//! be cached.
 
 use jangada_raft::{
     AppendOutcome, HardState, Index, InitialState, Input, Message, NodeId, Output, Raft, ReadRound,
@@ -9,48 +9,47 @@ use jangada_raft::{
 use super::membership::Halves;
 use super::names::{Name, Splice};
 
-/// An action of a member, which the specification allows or rejects.
+/// A member's action.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Fact {
-    /// Its disk holds every write up to this one.
+    /// All writes up to this one are durable.
     Persists {
         /// The write.
         write: WriteNumber,
-        /// The last entry of the log after that write.
+        /// The last entry after it.
         last: Name,
     },
-    /// It adopts a higher term and becomes a follower.
+    /// It adopts a higher term as a follower.
     RaisesTerm(Term),
-    /// It becomes a candidate of this term.
+    /// It becomes a candidate.
     Stands(Term),
-    /// It votes for a candidate.
+    /// It votes.
     Votes {
         /// The candidate.
         candidate: NodeId,
-        /// The candidate's last entry, as in its request. `None` if the member received no request.
+        /// The last entry in the candidate's request, if there was one.
         last: Option<Name>,
     },
-    /// It becomes the leader of this term.
+    /// It becomes leader.
     Leads(Term),
-    /// It stops leading or campaigning, within the same term.
+    /// It becomes a follower in the same term.
     StepsDown,
-    /// It requests a write of its term, its vote and a change of the log. A leader appends entries,
-    /// and a follower accepts them.
+    /// It requests a write.
     Writes {
         /// The write.
         number: WriteNumber,
-        /// The term that it writes.
+        /// The term.
         term: Term,
-        /// The vote that it writes.
+        /// The vote.
         vote: Option<NodeId>,
-        /// The change of the log.
+        /// The log change.
         splice: Option<Splice>,
     },
     /// It sends vote requests.
     AsksForVotes {
         /// The term.
         term: Term,
-        /// The last entry in the request.
+        /// Its last entry.
         last: Name,
     },
     /// It sends a granted vote.
@@ -60,7 +59,7 @@ pub enum Fact {
         /// The candidate.
         to: NodeId,
     },
-    /// It sends entries and its commit index in an append request.
+    /// It sends an append request.
     Offers {
         /// The term.
         term: Term,
@@ -75,7 +74,7 @@ pub enum Fact {
         term: Term,
         /// The receiver.
         to: NodeId,
-        /// Up to this index its durable log equals the leader's.
+        /// The match index.
         index: Index,
     },
     /// It sends a heartbeat.
@@ -86,7 +85,7 @@ pub enum Fact {
         to: NodeId,
         /// The newest read round.
         round: ReadRound,
-        /// Up to which index the receiver may commit.
+        /// The index up to which the receiver may commit.
         commit: Index,
     },
     /// It confirms a read round.
@@ -98,21 +97,21 @@ pub enum Fact {
         /// The round.
         round: ReadRound,
     },
-    /// It creates a configuration, which its next write appends.
+    /// It creates a configuration for its next write.
     Configures {
         /// The entry.
         name: Name,
-        /// The voters from this entry on.
+        /// The new voters.
         halves: Halves,
     },
-    /// It uses the configuration in this entry.
+    /// It uses this configuration.
     GoesBy {
-        /// The entry's index. `None` if the entry was purged or does not exist.
+        /// The entry's index; `None` if purged or absent.
         at: Option<Index>,
-        /// The index up to which the log is purged.
+        /// The last purged index.
         start: Index,
     },
-    /// It sends a TimeoutNow request (leadership transfer).
+    /// It sends TimeoutNow.
     Summons {
         /// The term.
         term: Term,
@@ -121,16 +120,16 @@ pub enum Fact {
     },
     /// It commits up to this index.
     Commits(Index),
-    /// A read arrived and waits for this round.
+    /// A read waits for this round.
     QueuesRead(ReadRound),
-    /// Reads that wait for this round, or for an earlier one, may run at this index.
+    /// Reads up to this round may run.
     ServesReads {
         /// The round.
         round: ReadRound,
         /// The read index.
         index: Index,
     },
-    /// Its state at the end of the step.
+    /// Its state after the step.
     Is {
         /// `currentTerm`.
         term: Term,
@@ -143,15 +142,15 @@ pub enum Fact {
         /// `commitIndex`.
         commit: Index,
     },
-    /// It resets its log to a snapshot, and requests that write.
+    /// It resets its log to a snapshot.
     Begins {
         /// The write.
         number: WriteNumber,
-        /// The term that it writes.
+        /// The term.
         term: Term,
-        /// The vote that it writes.
+        /// The vote.
         vote: Option<NodeId>,
-        /// The last entry that the snapshot covers.
+        /// The snapshot's last entry.
         last: Name,
     },
     /// It learns the commit index from a snapshot.
@@ -164,27 +163,26 @@ pub enum Fact {
         vote: Option<NodeId>,
         /// The remaining log.
         log: Splice,
-        /// The index up to which it knows entries as committed.
+        /// The commit index.
         commit: Index,
     },
     /// Its log is complete again.
     Regains,
-    /// It restarts with the state of its disk.
+    /// It restarts from its disk.
     Recovers {
         /// The term.
         term: Term,
         /// The vote.
         vote: Option<NodeId>,
-        /// The log after the purged entries. Those are unchanged.
+        /// The unpurged log.
         log: Splice,
-        /// The index up to which it knows entries as committed.
+        /// The commit index.
         commit: Index,
     },
 }
 
-/// The facts of a step. `released` are the messages that waited for the write which this input
-/// completes. Appends sent with a send credit are optional there, because the credits themselves
-/// are checked.
+/// The facts of a step. `released` are the messages that waited for a write which this input
+/// completes.
 #[must_use]
 pub fn facts(
     before: &Raft,
@@ -198,7 +196,7 @@ pub fn facts(
     facts
 }
 
-/// The fact with which a restarted member begins.
+/// The fact of a restart.
 #[must_use]
 pub fn recovery(start: &InitialState) -> Fact {
     let HardState { term, vote } = start.hard_state;
@@ -209,7 +207,7 @@ pub fn recovery(start: &InitialState) -> Fact {
     }
 }
 
-/// The state of a member before a step. It is much cheaper to copy than the member.
+/// A cheap copy of a member's state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Glimpse {
     term: Term,
@@ -221,7 +219,7 @@ pub struct Glimpse {
 }
 
 impl Glimpse {
-    /// Reads the state of a member.
+    /// Reads a member's state.
     #[must_use]
     pub fn of(raft: &Raft) -> Glimpse {
         Glimpse {
@@ -287,9 +285,6 @@ pub fn observe(
             Output::ReadsReady { round, index } => {
                 facts.push(Fact::ServesReads { round: *round, index: *index });
             }
-            // A held message becomes a fact when it leaves. The entries of `LogIdsAssigned` and
-            // `NoOp` are in the write that follows, and the member's state shows a change of its
-            // role.
             Output::SendAfter { .. }
             | Output::LogIdsAssigned { .. }
             | Output::NoOp { .. }
@@ -298,7 +293,6 @@ pub fn observe(
             | Output::TransferAborted(_)
             | Output::SendSnapshot { .. } => {}
             Output::SoftStateChanged(_) | Output::ResetTimer(_) => {}
-            // These outputs change nothing.
             Output::ProposalRejected(_) | Output::ReadRejected(_) => {}
         }
     }
@@ -373,7 +367,6 @@ fn says(to: NodeId, message: &Message, facts: &mut Vec<Fact>) {
         | Message::PreVoteResponse(_) => return,
         Message::TimeoutNow(summons) => Fact::Summons { term: summons.term, to },
     };
-    // Vote requests to several voters are one fact.
     if facts.last() != Some(&fact) {
         facts.push(fact);
     }

@@ -1,31 +1,28 @@
-//! Logs as the specification sees them: the term of each index. They share no code with the
-//! module's log, so as not to repeat its errors.
+//! The specification's logs. They share no code with the module, so as not to repeat its errors.
 
 use jangada_raft::{Index, LogId, LogIdRange, Term};
 
-/// Identifies an entry. The order is that of §5.4.1: the later term is more up to date, and within
-/// a term the higher index.
+/// A log ID, ordered as in §5.4.1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Name {
-    /// The entry's term.
+    /// The term.
     pub term: Term,
-    /// The entry's index.
+    /// The index.
     pub index: Index,
 }
 
-/// A range of entries and the entry before it, as in a write or an append request.
+/// A range of entries.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Splice {
     /// The entry before the first one.
     pub prev: Name,
-    /// The last entry's index; `prev.index` if the range is empty.
+    /// The last index; `prev.index` if empty.
     pub last: Index,
     first_term: Term,
-    /// Where later terms start.
     more: Vec<(Term, Index)>,
 }
 
-/// A log that is never purged, as the term and last index of each run.
+/// A whole log, as each term's last index.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub(crate) struct Names {
     runs: Vec<(Term, Index)>,
@@ -68,13 +65,11 @@ impl Splice {
 }
 
 impl Names {
-    /// Index 0 if the log is empty.
     pub(crate) fn last(&self) -> Name {
         let last = self.runs.last().copied().unwrap_or_default();
         Name { term: last.0, index: last.1 }
     }
 
-    /// Each run after `start`: its term, first index and last index.
     pub(crate) fn runs_after(
         &self,
         start: Index,
@@ -99,16 +94,14 @@ impl Names {
         self.term_at(name.index) == Some(name.term)
     }
 
-    /// Whether the log holds all these entries and the one before them.
     pub(crate) fn holds_all(&self, splice: &Splice) -> bool {
-        // Terms never decrease along a log, so checking both ends of a run suffices.
+        // Terms never decrease, so both ends of a run suffice.
         let held = |(term, first, last)| {
             self.holds(Name { term, index: first }) && self.holds(Name { term, index: last })
         };
         self.holds(splice.prev) && splice.runs().all(held)
     }
 
-    /// Whether both logs reach `index` and are equal up to it.
     pub(crate) fn agrees(&self, other: &Names, index: Index) -> bool {
         let run = self.run_of(index);
         index == Index(0)
@@ -118,7 +111,6 @@ impl Names {
                 && self.runs[..run] == other.runs[..run])
     }
 
-    /// Truncates the log after `splice.prev`, then appends the entries.
     pub(crate) fn splice(&mut self, splice: &Splice) {
         self.truncate(splice.prev.index);
         for (term, _, last) in splice.runs() {

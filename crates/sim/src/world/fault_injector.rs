@@ -1,9 +1,6 @@
-//! Draws whether a fault happens, and suppresses single occurrences for the shrinker.
+//! Draws faults, so that suppressing one occurrence changes a run as little as possible.
 //!
-//! A suppression must change the rest of the run as little as possible:
-//!
-//! 1. Each fault has its own sequence of decisions, independent of other faults and of the number
-//!    of other messages.
+//! 1. Each fault has its own sequence of decisions.
 //! 2. A suppressed occurrence is still drawn, so later ones keep their numbers.
 //! 3. While the seed has bytes left, these decide instead.
 
@@ -12,7 +9,7 @@ use std::collections::BTreeSet;
 use crate::choices::{Choices, MILLION, mix};
 use crate::faults::{FAULTS, Fault, FaultCounts, FaultRates};
 
-/// Suppressed occurrences of a run: the fault and its number, from 1.
+/// Each suppressed fault and its occurrence, from 1.
 pub type Suppressed = BTreeSet<(Fault, u64)>;
 
 /// Draws faults.
@@ -25,7 +22,7 @@ pub struct FaultInjector {
 }
 
 impl FaultInjector {
-    /// An injector for one run. `choices` seeds its sequences.
+    /// `choices` seeds the injector's sequences.
     #[must_use]
     pub fn new(rates: FaultRates, suppressed: Suppressed, choices: &Choices) -> FaultInjector {
         FaultInjector {
@@ -53,7 +50,7 @@ impl FaultInjector {
         !self.suppressed.contains(&(fault, self.struck.of(fault)))
     }
 
-    /// How many occurrences were drawn so far, including suppressed ones.
+    /// The faults drawn, including suppressed ones.
     #[must_use]
     pub fn struck(&self) -> &FaultCounts {
         &self.struck
@@ -71,7 +68,7 @@ impl FaultInjector {
     }
 }
 
-/// Derived from the name, so that a new fault changes no other sequence.
+/// By name, so that a new fault changes no other sequence.
 fn label(fault: Fault) -> u64 {
     fault.name().bytes().fold(0, |label, byte| mix(label ^ u64::from(byte)))
 }

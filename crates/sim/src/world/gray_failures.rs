@@ -1,13 +1,11 @@
-//! Injects gray failures, which are stalled disks and state machine errors, and checks how members
-//! react:
+//! Injects stalled disks and state machine errors, and checks the reactions:
 //!
-//! 1. A process aborts because of its disk if and only if the world has stalled that disk for long
-//!    enough. A leader steps down long before that.
-//! 2. A member is quarantined only if its state machine has made an error. When a leader reports
-//!    different hashes, at least one comes from such a member.
-//! 3. Responses of a diverged state machine do not count until its hash equals that of the others.
-//!    A quarantined member sends no snapshots, and no member may keep a part that it sent before.
-//! 4. At the end of a run no expected member has a diverged state.
+//! 1. A process aborts if and only if its disk has stalled for long enough. A leader steps down
+//!    long before that.
+//! 2. Only a state machine error leads to quarantine or to different hashes.
+//! 3. A diverged member's responses do not count. A quarantined member sends no snapshots, and no
+//!    member keeps a part that it sent before.
+//! 4. At the end no expected member has diverged.
 
 use std::collections::BTreeMap;
 
@@ -24,27 +22,23 @@ use crate::world::panics::Panic;
 use crate::world::timeline::Who;
 use crate::world::{Death, ScheduledEvent, World};
 
-/// The store's panic message.
+/// Must match the store's panic message.
 const UNREADABLE: &str = "the engine cannot be read while a command is applied";
 
-/// Most of an election timeout.
 const STALL_US_MIN: u64 = 500_000;
 
-/// How far a stall may exceed the stall timeout.
 const STALL_BEYOND_US: u64 = 4_000_000;
 
-/// How much the member and the world may disagree about a stall's duration: twice the longest time
-/// that a member counts between two steps, plus a step.
+/// The tolerance for a stall's duration: twice the longest time that a member counts between steps,
+/// plus a step.
 const ACCOUNT_US: u64 = 2_200_000;
 
-/// The delay until the operator restarts a quarantined member that has no snapshots and must replay
-/// its log.
+/// The delay until a quarantined member without snapshots is restarted.
 const RESTART_US: (u64, u64) = (10_000, 4_000_000);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stall {
     pub(crate) fault: Fault,
-    /// Whether it has delayed a write.
     pub(crate) felt: bool,
     pub(crate) since_us: u64,
     pub(crate) until_us: u64,
@@ -53,7 +47,6 @@ pub(crate) struct Stall {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PendingWrite {
     pub(crate) since_us: u64,
-    /// The same according to the member's clock.
     pub(crate) shown_us: u64,
     pub(crate) led: bool,
 }
@@ -80,7 +73,6 @@ impl<A: Application> World<A> {
             let patience_us = self.options.member.stall_abort_us;
             let longest_us = patience_us.saturating_add(STALL_BEYOND_US);
             let lasts_us = self.choices.between(STALL_US_MIN, longest_us);
-            // A stall affects a leader most.
             let leader = self.leader().filter(|_| self.choices.below(2) == 0);
             self.stall(leader.unwrap_or(member), Fault::DiskStalled, lasts_us);
         }
@@ -113,7 +105,6 @@ impl<A: Application> World<A> {
         let what = format_args!("has a disk that hangs until {seconds:.3} s");
         self.tell(Who::Member(member), what);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        // A stall that begins during another one extends it.
         let before = node.stall.filter(|stall| since_us < stall.until_us);
         let since_us = before.map_or(since_us, |stall| stall.since_us);
         node.stall = Some(Stall { fault, felt: false, since_us, until_us });
@@ -127,7 +118,7 @@ impl<A: Application> World<A> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let (Some(running), Some(write)) = (&node.running, &mut node.write) else { return Ok(()) };
         let status = running.member.status();
-        // A paused process cannot react, and a lack of space is no stall.
+        // A paused process cannot react, and a full disk is no stall.
         let since_us = write.since_us.max(node.paused_until_us);
         if status.log_full {
             write.since_us = now_us;
@@ -140,8 +131,7 @@ impl<A: Application> World<A> {
             self.operator.deeds.stalled_leaders += 1;
         }
         let seen = |what: &str| format!("member {member} {what} after {lasts_us} us in one write");
-        // The leader may wait four times as long unless other voters are faster, and forever if it
-        // is the only voter.
+        // The leader waits longer unless other voters are faster, and forever if it is alone.
         let is_alone = status.configuration.voters == [member];
         if leads && !is_alone && 8 * timeout_us + ACCOUNT_US < lasts_us {
             return Err(Violation {
@@ -164,7 +154,7 @@ impl<A: Application> World<A> {
         let node = &self.nodes[&member];
         let shown_us = node.clocks.now(now_us).monotonic_us;
         let stalls = node.stall.filter(|stall| {
-            // A paused process notices the end of a stall only when it continues.
+            // A paused process notices the end of a stall late.
             let unseen = node.paused_since_us <= stall.until_us;
             let seen_us = stall.until_us.max(if unseen { node.paused_until_us } else { 0 });
             now_us <= seen_us + ACCOUNT_US
@@ -196,12 +186,12 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// The storage engine has lost data that a command needs, so a restart would fail again.
+    /// The storage engine has lost data, so a restart would fail again.
     pub(crate) fn stops_for_good(&mut self, member: NodeId, panic: Panic) -> Result<(), Violation> {
         if !panic.said.starts_with(UNREADABLE) {
             panic.goes_on();
         }
-        // An injected disk error, now or earlier, loses no data. The member restarts.
+        // An injected disk error loses no data.
         if self.nodes[&member].disk.recall_failure().is_some() {
             return self.upset(member, ExitReason::Start(panic.said));
         }
@@ -220,15 +210,12 @@ impl<A: Application> World<A> {
         self.ledger.diverges(member);
     }
 
-    /// Whether a member's state differs, or may differ, from what the log says (gray failure
-    /// invariant 3).
+    /// Whether a member's state may differ from what the log says.
     #[must_use]
     pub fn has_diverged(&self, member: NodeId) -> bool {
         self.ledger.has_diverged(member)
     }
 
-    /// Records that a member has the correct hash again and has noticed it. A quarantined member
-    /// still does not vote.
     pub(crate) fn comes_back(&mut self, member: NodeId) {
         self.tell(Who::Member(member), format_args!("has the same state as the others again"));
         self.note(format_args!("{member} has not diverged any more"));
@@ -279,9 +266,8 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// A diverged member may send a part of its state undetected. The receiver must notice that
-    /// when a correct member sends the rest. The sender's process ends before the last chunk.
-    /// Otherwise a majority might hold wrong data, and detection is guaranteed only for a minority.
+    /// Kills a diverged sender before its last chunk. Otherwise a majority might hold wrong data,
+    /// and detection is guaranteed only for a minority.
     pub(crate) fn says_of_snapshot(
         &mut self,
         member: NodeId,
@@ -290,7 +276,6 @@ impl<A: Application> World<A> {
     ) {
         let astray = self.has_diverged(member);
         match message {
-            // The most dangerous moment: the snapshot will contain the error.
             SnapshotMessage::Offer { .. } => self.may_err(member),
             SnapshotMessage::Chunk(chunk) if astray && chunk.is_last => {
                 self.tell(Who::Member(member), format_args!("would send {to} a wrong snapshot"));

@@ -1,10 +1,8 @@
-//! Handshakes, which the production [`check_hello`] and [`check_welcome`] decide.
+//! Handshakes, decided by the production [`check_hello`] and [`check_welcome`].
 //!
-//! 1. For each connection class a member has one connection to a peer and one from it. A new
-//!    connection replaces that of another host.
-//! 2. A member on an older image of its disk is rejected by every peer that has met a later start
-//!    of it. The exception is a peer that had accepted this process just before: it takes the later
-//!    start for the clone.
+//! 1. A member has one connection per peer, class and direction. A new one replaces another host's.
+//! 2. A peer that has met a later start rejects a rolled-back member, unless it accepted this
+//!    process just before that start.
 //! 3. If two copies reach the same peer, one of them ends within [`COPIES_TIMEOUTS_MAX`] election
 //!    timeouts.
 
@@ -23,26 +21,21 @@ use crate::invariants::{Violation, require};
 use crate::world::World;
 use crate::world::node::CLUSTER;
 
-/// In election timeouts. Both copies have to dial the peer, and the original again after the clone
-/// has replaced its connection.
+/// Both copies must dial the peer, and the original twice.
 const COPIES_TIMEOUTS_MAX: u64 = 10;
 
-/// The last process of a peer that has dialled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MetStart {
     at_us: u64,
-    /// Whether the process has sent the number of its start.
     counted: bool,
-    /// The start of the process that had dialled before it.
+    /// When the previous dialler started.
     former_us: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Shaken {
     Connected,
-    /// One of the two has rejected the other.
     Refused,
-    /// The member already has such a connection to another host of the peer.
     Busy,
 }
 
@@ -98,15 +91,13 @@ impl<A: Application> World<A> {
             Ok(()) => Ok(Shaken::Connected),
             Err(refusal) => {
                 self.note(format_args!("{from} does not take {to}'s welcome: {refusal}"));
-                // The acceptor has seen the hello. It now knows the dialler's address and will
-                // learn the reason there.
+                // The acceptor now knows the dialler's address, and will learn the reason there.
                 self.shows_address(from, to);
                 Ok(Shaken::Refused)
             }
         }
     }
 
-    /// Whether a member already has such a connection to another host of the peer.
     fn is_taken(&self, (from, to, class): (NodeId, NodeId, ConnectionClass)) -> bool {
         let mut others = self.machines_of(self.plays(to)).filter(|machine| *machine != to);
         others.any(|other| self.network.is_connected(from, other, class))
@@ -136,7 +127,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Records an accepted connection (handshakes invariant 1).
     fn welcomes(
         &mut self,
         (from, to, class): (NodeId, NodeId, ConnectionClass),
@@ -222,7 +212,6 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Whether two hosts run without a pause and nothing delays their messages.
     pub(crate) fn is_met(&self, one: NodeId, other: NodeId) -> bool {
         let now_us = self.now_us();
         let works = |machine: NodeId| {

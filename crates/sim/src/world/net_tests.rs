@@ -1,4 +1,4 @@
-//! Tests each rule of the simulated network.
+//! Tests the simulated network.
 
 use super::*;
 use crate::faults::FaultRates;

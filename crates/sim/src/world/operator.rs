@@ -1,9 +1,8 @@
-//! The operator: requests membership changes and leadership transfers, and starts and removes
-//! servers. It asks any running member, and leaves it to members to reject invalid requests.
+//! The operator: requests membership changes and transfers from any running member, valid or not.
 //!
 //! 1. A new server has an unused ID and an empty disk.
-//! 2. A new server starts when it is requested, or later. The operator removes a server only once
-//!    its cluster has told it to stop, or long after its removal.
+//! 2. A new server starts when requested, or later. It is deleted only once its cluster has told it
+//!    to stop, or long after its removal.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,13 +20,10 @@ use crate::world::{Death, ScheduledEvent, World};
 
 const OPERATOR_TICKETS: u64 = 1 << 32;
 
-/// Limits the servers of a run, so that it ends.
 const SERVERS_MAX: usize = 12;
 
-/// One more than the usual maximum of five.
 const VOTERS_MAX: usize = 6;
 
-/// The delay until a requested server starts.
 const START_US: (u64, u64) = (1_000, 1_500_000);
 
 #[derive(Debug, Default)]
@@ -36,7 +32,7 @@ pub(crate) struct Operator {
     pub(crate) deeds: OperatorActions,
 }
 
-/// Counts the results of the operator's requests, and the members' reactions to faults.
+/// Counts operator actions and reactions to faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct OperatorActions {
     /// Completed membership changes.
@@ -47,29 +43,29 @@ pub struct OperatorActions {
     pub removed: u64,
     /// Installed snapshots.
     pub snapshots: u64,
-    /// Members that have recovered everything that their disks had lost.
+    /// Members that recovered their lost data.
     pub recovered: u64,
-    /// Processes that aborted because their disk had stalled.
+    /// Aborts because of a stalled disk.
     pub aborted: u64,
-    /// Leaders that stepped down while their disk was stalled.
+    /// Step-downs during a disk stall.
     pub stalled_leaders: u64,
     /// Members that entered quarantine.
     pub quarantined: u64,
-    /// Diverged members whose state became correct again.
+    /// Diverged members that became correct again.
     pub brought_back: u64,
-    /// Members that received a part of a diverged state and rejected it.
+    /// Diverged snapshots that were rejected.
     pub found_out: u64,
-    /// Processes with a newer program version than the member's previous one.
+    /// Restarts with a newer version.
     pub upgrades: u64,
-    /// Processes with an older program version than the member's previous one.
+    /// Restarts with an older version.
     pub downgrades: u64,
-    /// Processes that were too old for their cluster.
+    /// Processes too old for their cluster.
     pub too_old: u64,
-    /// For how long the rule of service applied, in microseconds.
+    /// How long the rule of service applied.
     pub service_due_us: u64,
-    /// Processes that ended because a peer had recognised their disk as a copy.
+    /// Processes that ended as recognised copies.
     pub copies_ended: u64,
-    /// Runs that ended early because a copy that peers could not recognise broke an invariant.
+    /// Runs that an unrecognisable copy ended early.
     pub copies_unrecognised: u64,
 }
 
@@ -117,7 +113,7 @@ impl fmt::Display for OperatorActions {
 }
 
 impl<A: Application> World<A> {
-    /// The results of the operator's requests, and the members' reactions to faults.
+    /// Operator actions and reactions to faults.
     #[must_use]
     pub fn deeds(&self) -> OperatorActions {
         self.operator.deeds
@@ -141,7 +137,6 @@ impl<A: Application> World<A> {
         let asked = *self.choices.pick(&living);
         let running = self.nodes[&asked].running.as_ref()?;
         let configuration = running.member.raft().configuration().clone();
-        // A server that has joined and has no configuration yet cannot answer.
         (!configuration.voters.is_empty()).then_some((asked, configuration))
     }
 
@@ -160,19 +155,16 @@ impl<A: Application> World<A> {
             2 if new => {
                 learners.insert(self.new_server());
             }
-            // Promotes a learner.
             3 if !learners.is_empty() => {
                 let listed: Vec<NodeId> = learners.iter().copied().collect();
                 let promoted = *self.choices.pick(&listed);
                 learners.remove(&promoted);
                 voters.insert(promoted);
             }
-            // Replaces all voters.
             4 if self.nodes.len() + voters.len() <= SERVERS_MAX => {
                 voters = voters.iter().map(|_| self.new_server()).collect();
                 learners.clear();
             }
-            // Replaces one voter.
             5 if new => {
                 self.lets_go(&mut voters);
                 voters.insert(self.new_server());
@@ -208,7 +200,6 @@ impl<A: Application> World<A> {
         let what = format_args!("is asked for the voters [{voters}] and the learners [{learners}]");
         self.tell(Who::Member(asked), what);
         let request_id = self.request_id();
-        // One request in four accepts any current configuration.
         let tag = match self.choices.below(4) {
             0 => ConfigurationTag::ANY,
             _ => ConfigurationTag::of(&known),
@@ -236,11 +227,10 @@ impl<A: Application> World<A> {
 
     pub(crate) fn request_id(&mut self) -> RequestId {
         self.operator.asked += 1;
-        // The operator's request IDs do not collide with those of servers, which start from one.
+        // Servers' request IDs start from one.
         RequestId(OPERATOR_TICKETS + self.operator.asked)
     }
 
-    /// Its flags contain the current addresses, as if it had fetched the member list.
     fn new_server(&mut self) -> NodeId {
         let last = self.nodes.keys().next_back().expect("there are members");
         let id = NodeId(last.0 + 1);
@@ -277,7 +267,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Checks that a server which finds itself removed at its start is no member.
     pub(crate) fn stays_away(&mut self, member: NodeId) -> Result<(), Violation> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.disk.kill_process();
@@ -292,7 +281,6 @@ impl<A: Application> World<A> {
         })
     }
 
-    /// Removes a stopped server, which must no longer be a member.
     pub(crate) fn goes(
         &mut self,
         member: NodeId,

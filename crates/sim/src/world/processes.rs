@@ -1,4 +1,4 @@
-//! Starts and ends the processes of members, and handles what happened to their disks.
+//! Starts and ends the members' processes.
 
 use jangada::{Placement, StateMachine};
 use jangada_raft::{LogId, NodeId};
@@ -62,7 +62,7 @@ impl<A: Application> World<A> {
         let mut running = match started {
             Ok(running) => running,
             Err(upset) => {
-                // The process may have crashed after it had made its member the only voter.
+                // It may have made itself the only voter before crashing.
                 if let Some(Opened { hard_state, log, decides }) = opened {
                     if self.ledger.is_marked(member) {
                         self.invariants.corrupted(member);
@@ -110,8 +110,7 @@ impl<A: Application> World<A> {
         Ok(())
     }
 
-    /// Draws a bit flip. At most a minority may be affected, because a member may reject its log
-    /// permanently.
+    /// Spares a majority, because a member may reject its log permanently.
     fn aim_at_log(&mut self, member: NodeId) {
         self.nodes.get_mut(&member).expect("there is such a member").aim = None;
         let may = !self.ledger.is_unread(member) && self.may_strike(member);
@@ -121,8 +120,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// A process starts again after a crash during recovery, but not after it rejected a corrupted
-    /// log.
     fn failed_to_start(&mut self, member: NodeId, upset: ExitReason) -> Result<(), Violation> {
         let now_us = self.queue.now_us();
         self.trace.note(format_args!("{now_us} {member} cannot start: {upset}"));
@@ -188,7 +185,7 @@ impl<A: Application> World<A> {
         self.note(format_args!("{member} ends: {death:?}"));
         self.tell_end(member, death, &running);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
-        // Disables the disk first, so that destructors of the process cannot change it.
+        // Disables the disk first, so that destructors cannot change it.
         let ending = match death {
             Death::Killed => {
                 node.disk.kill_process();
@@ -259,7 +256,7 @@ impl<A: Application> World<A> {
         for fault in struck {
             self.counts.count(fault);
             if fault == Fault::WriteShort {
-                // The member assumes that its disk is full until it checks again.
+                // The member assumes a full disk until it checks again.
                 let now_us = self.now_us();
                 let node = self.nodes.get_mut(&member).expect("there is such a member");
                 node.full_until_us = node.full_until_us.max(Some(now_us));
@@ -270,7 +267,6 @@ impl<A: Application> World<A> {
         }
     }
 
-    /// Records a corruption of a member's disk.
     pub(crate) fn corrupted(&mut self, member: NodeId, corruption: Corruption) {
         self.note(format_args!("{member}'s disk is damaged, {corruption}"));
         self.tell(Who::Member(member), format_args!("has a damaged disk: {corruption}"));

@@ -1,4 +1,4 @@
-//! Delivers client requests to members, and their responses.
+//! Client requests and their responses.
 
 use bytes::Bytes;
 use jangada::{
@@ -14,7 +14,7 @@ use crate::world::{ScheduledEvent, World};
 /// An event for clients.
 #[derive(Debug)]
 pub enum Happened<R> {
-    /// The member that received a proposal has applied it.
+    /// A proposal was applied by the member that received it.
     Replied {
         /// The proposal.
         proposal_id: ProposalId,
@@ -28,10 +28,9 @@ pub enum Happened<R> {
         /// Why.
         reason: ProposeError,
     },
-    /// The outcome is in doubt for all unanswered proposals of this process up to this sequence
-    /// number.
+    /// This process's unanswered proposals are in doubt, up to a sequence number.
     Doubtful {
-        /// The process that received the proposals.
+        /// The process.
         boot_id: u64,
         /// The highest sequence number.
         sequence_max: u64,
@@ -50,23 +49,23 @@ pub enum Happened<R> {
         /// The read.
         batch: ReadBatch,
     },
-    /// The leader's process has received a call from a member's application.
+    /// The leader has received an application's call.
     LeaderCalled {
         /// The leader's process.
         boot_id: u64,
         /// The call.
         call: LeaderCall,
     },
-    /// A call to the leader's application has returned.
+    /// A call to the leader has returned.
     LeaderResponded {
-        /// The process that made the call.
+        /// The calling process.
         boot_id: u64,
-        /// The ID of the call.
+        /// The call's ID.
         request_id: RequestId,
         /// The response.
         outcome: Result<Bytes, LeaderCallError>,
     },
-    /// A process of this member has started.
+    /// A process has started.
     Started {
         /// The member.
         member: NodeId,
@@ -78,12 +77,12 @@ pub enum Happened<R> {
         /// The process.
         boot_id: u64,
     },
-    /// A timer that the caller has set.
+    /// The caller's timer fired.
     Timer(u64),
 }
 
 impl<A: Application> World<A> {
-    /// Proposes a command to a member; `None` if its process does not run.
+    /// Proposes a command; `None` if the member is down.
     pub fn propose(&mut self, member: NodeId, command: &[u8], version: u16) -> Option<ProposalId> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let running = node.running.as_mut()?;
@@ -96,7 +95,7 @@ impl<A: Application> World<A> {
         Some(proposal_id)
     }
 
-    /// Starts a linearizable read at a member; `None` if its process does not run.
+    /// Starts a linearizable read; `None` if the member is down.
     pub fn read(&mut self, member: NodeId) -> Option<ReadBatch> {
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let running = node.running.as_mut()?;
@@ -106,14 +105,12 @@ impl<A: Application> World<A> {
         Some(batch)
     }
 
-    /// Delivers a client's event to a member, as its runtime does. Intended for callers that manage
-    /// the pending requests of its process themselves. The event is lost if the process does not
-    /// run.
+    /// Delivers an event to a member, if it runs. The caller tracks its own requests.
     pub fn submit(&mut self, member: NodeId, event: Event) {
         self.deliver(member, event);
     }
 
-    /// The unique ID of a member's process; `None` if none runs.
+    /// The unique ID of a member's running process.
     #[must_use]
     pub fn process(&self, member: NodeId) -> Option<u64> {
         // A configuration can list a member before its server exists.
@@ -135,13 +132,13 @@ impl<A: Application> World<A> {
         self.new_commands.get_or_insert_default();
     }
 
-    /// The next command in log order that at least one member has applied.
+    /// The next command applied anywhere, in log order.
     pub fn new_command(&mut self) -> Option<AppliedCommand> {
         self.new_commands.as_mut()?.pop_front()
     }
 }
 
-/// A payload that is unique within a run: a number and padding.
+/// A unique number with padding.
 #[must_use]
 pub fn unique_payload(number: u64, bytes: usize) -> Bytes {
     let mut payload = vec![b'.'; bytes.max(8)];

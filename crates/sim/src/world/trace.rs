@@ -1,7 +1,4 @@
-//! The trace of a run: a hash over all events and effects, and the last lines before a failure.
-//!
-//! If a repeated run has another hash, it has read a clock, a hash map's order or an uninitialised
-//! value.
+//! The trace of a run, which exposes non-determinism.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,7 +6,7 @@ use std::hash::Hasher;
 
 use crate::world::fingerprint::Fingerprint;
 
-/// The running hash over all events, and the newest lines.
+/// A hash over all events, and the newest lines.
 #[derive(Clone, Debug)]
 pub struct Trace {
     hash: u64,
@@ -19,19 +16,18 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// An empty trace that keeps the newest `kept_max` lines as text. With 0 it is faster.
+    /// Keeps the newest `kept_max` lines.
     #[must_use]
     pub fn new(kept_max: usize) -> Trace {
         Trace { hash: 0, events: 0, kept_max, kept: VecDeque::new() }
     }
 
-    /// Adds an event, identified by its text.
+    /// Adds an event.
     pub fn note(&mut self, event: fmt::Arguments<'_>) {
         self.chain(|into| into.text(event), event);
     }
 
-    /// Calls `line` only if lines are kept, because formatting costs more than the rest of the
-    /// simulation.
+    /// Formats `line` only if lines are kept, because formatting would dominate the run time.
     pub(crate) fn chain(&mut self, fill: impl FnOnce(&mut Fingerprint), line: fmt::Arguments<'_>) {
         self.events += 1;
         let mut fingerprint = Fingerprint::from(self.hash.wrapping_add(self.events));
@@ -46,13 +42,13 @@ impl Trace {
         self.kept.push_back(line.to_string());
     }
 
-    /// The hash over all events so far.
+    /// The hash so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// The number of events so far.
+    /// The number of events.
     #[must_use]
     pub fn events(&self) -> u64 {
         self.events

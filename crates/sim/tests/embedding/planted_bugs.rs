@@ -1,5 +1,4 @@
-//! Plants the usual bugs in an application's state machine. The simulator must find each, and
-//! describe it in the application's own words.
+//! Plants bugs in a state machine, which the simulator must find.
 
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "these are the bugs")]
 
@@ -25,16 +24,13 @@ enum Bug {
     Random,
     FieldNotSaved,
     Panic,
-    /// Strikes too late for the checks of the state machine alone.
     LateRandom,
     MarkNotStored,
     MarkStoredApart,
 }
 
-/// A queue of tickets for each of 256 desks. A command names a desk.
 struct Desks {
     bug: Bug,
-    /// The last ticket of each desk, and when it was issued.
     tickets: BTreeMap<u8, (u64, u64)>,
     issued: u64,
 }
@@ -44,7 +40,7 @@ impl Desks {
         Desks { bug, tickets: BTreeMap::new(), issued: 0 }
     }
 
-    /// The digest is constant, so that only the simulator's own comparisons can find a bug.
+    /// The digest is constant, so that only the simulator's comparisons can find a bug.
     fn issue(&mut self, command: &Entry) -> ApplyResult<u64> {
         let desk = command.payload()[0];
         assert!(self.bug != Bug::Panic || desk < 250, "there is no such desk");
@@ -101,7 +97,6 @@ impl StateMachine for Desks {
     }
 }
 
-/// The same in a file, which holds the length of the mark, the mark and the desks.
 struct DesksOnDisk {
     desks: Desks,
     file: PathBuf,
@@ -172,7 +167,6 @@ impl DurableStateMachine for DesksOnDisk {
 }
 
 fn command(choices: &mut Choices, _: u64) -> Vec<u8> {
-    // The padding fills the logs, so that members need snapshots.
     vec![choices.below(256) as u8; 1_000]
 }
 

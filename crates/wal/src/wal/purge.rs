@@ -1,4 +1,4 @@
-//! Purges the start of the log, by whole segments.
+//! Log purging.
 
 use jangada_raft::{Configuration, HardState, Index, LogId};
 
@@ -9,16 +9,13 @@ use crate::layout::segment_name;
 use crate::recover::SegmentLocation;
 
 impl<D: Disk> Wal<D> {
-    /// Releases entries up to and including `up_to`, by whole segments. Returns the new base, which
-    /// is the entry before the log's first.
+    /// Releases entries up to and including `up_to`, by whole segments. Returns the new base.
     ///
-    /// The log may lack `up_to`, because a snapshot that reaches further was restored (§7). Then
-    /// all entries are dropped, and the log is reset to start after it with `configuration` in
-    /// force, durably on return.
+    /// If the log lacks `up_to` (after a snapshot, §7), it is durably reset to start there with
+    /// `configuration`.
     ///
     /// # Errors
-    /// [`WalError::Full`] if a segment is needed and there is no space; the log is then unchanged.
-    /// [`WalError::Io`] if the disk fails.
+    /// [`WalError::Full`] (the log is unchanged) or [`WalError::Io`].
     pub fn purge(
         &mut self,
         up_to: LogId,
@@ -52,7 +49,6 @@ impl<D: Disk> Wal<D> {
         Ok(self.state.base)
     }
 
-    /// Releases the `count` oldest segments, durably.
     pub(super) fn release_first(&mut self, count: usize) -> Result<(), WalError> {
         let released: Vec<SegmentLocation> = self.segments.drain(..count).collect();
         if released.is_empty() {
@@ -63,15 +59,12 @@ impl<D: Disk> Wal<D> {
                 return Err(self.poison(error));
             }
         }
-        // Their files can be reused, so new segments may be possible on a full disk.
         self.retry_space();
         self.disk.sync_directory().map_err(|error| self.poison(error))
     }
 
-    /// The first segment to keep, and the log's new base, if anything can be purged.
-    ///
-    /// It is the newest segment that starts at or before `up_to`. Where entries were dropped, a
-    /// segment may start before its predecessor. But no segment after this one starts before it.
+    /// The first segment to keep, and the new base. Searches from the end, since a segment may
+    /// start before its predecessor.
     fn purge_point(&self, up_to: Index) -> Option<(usize, LogId)> {
         let keep = self.segments.iter().rposition(|segment| segment.start.index <= up_to)?;
         (0 < keep).then(|| (keep, self.segments[keep].start))

@@ -1,4 +1,4 @@
-//! Starts segments: at opening, and when a batch does not fit or drops entries.
+//! Starts segments.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,7 +17,6 @@ use crate::recover::SegmentLocation;
 use crate::segment::SegmentHeader;
 use crate::state::LogState;
 
-/// The fields of a segment header that depend on its predecessor.
 pub(super) struct Beginning {
     pub(super) number: u64,
     pub(super) start: LogId,
@@ -35,8 +34,7 @@ pub(super) struct Setting<D> {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Starts a segment at opening. It gets its name only when it is complete and durable, so a
-    /// crash leaves either the whole segment or none.
+    /// The segment is named only once it is durable, so a crash leaves all of it or nothing.
     pub(super) fn begin(
         setting: Setting<D>,
         state: LogState,
@@ -114,7 +112,6 @@ impl<D: Disk> Wal<D> {
         Ok(wal)
     }
 
-    /// Starts a segment with `batch`, which does not fit into the active one or drops entries.
     pub(super) fn roll(&mut self, batch: &Batch<'_>, weight: Weight) -> Result<(), WalError> {
         let full = batch.after == self.state.last;
         let salt = self.entropy.draw().map_err(|error| self.failed_write(error))?;
@@ -161,8 +158,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Removes a segment whose first batch could not be written. Otherwise, recovery could mistake
-    /// it for the end of the log, and ignore later batches in the active segment.
+    /// Removes a segment whose first write failed, which recovery could mistake for the log's end.
     pub(super) fn unroll(&mut self, name: &str, error: io::Error) -> WalError {
         match WalError::from(error) {
             WalError::Full => {}

@@ -1,4 +1,4 @@
-//! Prepared segments, and released files that can become such.
+//! Prepared segments.
 
 use std::io;
 
@@ -8,54 +8,44 @@ use crate::error::{WalError, is_full};
 use crate::layout::{sectors, spare_name, spare_number};
 use crate::preallocate::{Make, Preallocation, Prepared, SegmentSource, Spare};
 
-/// An attempt to make a spare writes up to a segment of zeros, and the log has no clock, so it
-/// counts batches between attempts. A write that needs a segment makes its own attempt.
+/// Batches between attempts to make a spare on a full disk. The log has no clock.
 const RETRY_BATCHES: u32 = 256;
 
-/// Segments reserved for essential batches. One holds enough no-ops, compactions and deletions to
-/// free space.
+/// One segment holds enough essential batches to free space.
 const RESERVED: usize = 1;
 
 impl<D: Disk> Wal<D> {
-    /// Whether the disk has space for the log to grow. A lack of space shows before the active
-    /// segment is full, when the segment after the next one cannot be made. It also shows when a
-    /// write waits for a segment.
+    /// Whether the log can grow. A shortage shows before the active segment is full.
     #[must_use]
     pub fn space(&self) -> Space {
         if self.starved || self.is_at_its_reserve() { Space::Reserve } else { Space::Plenty }
     }
 
-    /// Whether the only prepared segment is the last one for which there is space.
     pub(super) fn is_at_its_reserve(&self) -> bool {
         self.short && self.spares.len() <= RESERVED
     }
 
-    /// There may be space again: the next [`Wal::preallocation`] makes an attempt. Without this
-    /// call, the log tries only from time to time, because it has no clock.
+    /// Lets the next [`Wal::preallocation`] retry at once.
     pub fn retry_space(&mut self) {
         self.batches_until_retry = 0;
     }
 
-    /// The number of prepared segments. With none and a full disk, the next roll fails.
+    /// The number of prepared segments.
     #[must_use]
     pub fn spares_ready(&self) -> usize {
         self.spares.len()
     }
 
-    /// Records the number of the newest segment, so that the next opening notices if that file was
-    /// deleted. Call it between writes. It does nothing unless a segment was begun.
+    /// Lets the next opening notice if the newest segment was deleted. Call it between writes.
     pub fn record_newest(&mut self) {
         let number = self.active().number;
         let is_durable = !self.poisoned && self.pending == Pending::Nothing;
         if is_durable && std::mem::replace(&mut self.recorded, number) != number {
-            // The log is whole without the record, and the next segment makes another attempt.
             let _ = crate::newest::record(&self.disk, number);
         }
     }
 
-    /// A job for a background thread, if there is one: prepares segments, and removes files that
-    /// are no longer needed. At most one is in progress, until its result is passed to
-    /// [`Wal::prepared`].
+    /// The next background job, if any. Returns no other until [`Wal::prepared`] has its result.
     pub fn preallocation(&mut self) -> Option<Preallocation> {
         if self.preparing || self.poisoned || 0 < self.batches_until_retry {
             return None;
@@ -72,11 +62,10 @@ impl<D: Disk> Wal<D> {
         Some(Preallocation { remove, make })
     }
 
-    /// Accepts the result of the [`Preallocation`] in progress.
+    /// Accepts a [`Preallocation`]'s result.
     ///
     /// # Errors
-    /// [`WalError::Full`] if not even the smallest segment fits. The log continues with the
-    /// segments that it has. [`WalError::Io`] if the disk failed: the log is poisoned.
+    /// [`WalError::Full`] (the log continues) or [`WalError::Io`].
     pub fn prepared(&mut self, prepared: Prepared) -> Result<(), WalError> {
         self.preparing = false;
         let bytes_min = sectors(self.options.segment_bytes_min);
@@ -88,7 +77,6 @@ impl<D: Disk> Wal<D> {
                 Ok(())
             }
             Err(WalError::Io(error)) => Err(self.poison(error)),
-            // A disk without space for a large segment may have plenty for smaller ones.
             Err(_) if bytes_min < self.segment_bytes => {
                 self.segment_bytes = sectors(self.segment_bytes / 4).max(bytes_min);
                 Ok(())
@@ -109,15 +97,12 @@ impl<D: Disk> Wal<D> {
         Make { name: self.new_spare_name(), bytes, origin: SegmentSource::New }
     }
 
-    /// A name that no file has had since the log was opened.
     pub(super) fn new_spare_name(&mut self) -> String {
         self.spare_number += 1;
         spare_name(self.spare_number)
     }
 
-    /// A prepared segment of at least `needed` bytes. If there is none, the smallest sufficient one
-    /// is made at once, since a write waits for it. An ordinary write does not take the last
-    /// prepared one.
+    /// Makes a segment at once if no spare fits. An ordinary write never takes the last spare.
     pub(super) fn take_spare(
         &mut self,
         needed: u64,
@@ -139,7 +124,7 @@ impl<D: Disk> Wal<D> {
             let spare = self.spares.remove(at);
             return match self.disk.open(&spare.name) {
                 Ok(file) => Ok((spare, file)),
-                // An operator has deleted it to free space. It held no entries.
+                // An operator has deleted it to free space.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     self.try_take_spare(needed, weight)
                 }
@@ -158,7 +143,6 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Removes a file from the log. Under its new name, it can become a spare or be removed.
     pub(super) fn release(&mut self, name: String) -> io::Result<()> {
         let spare = self.new_spare_name();
         match self.disk.rename(&name, &spare) {
@@ -174,8 +158,7 @@ pub(super) fn is_spare(name: impl AsRef<str>) -> bool {
     spare_number(name.as_ref()).is_some()
 }
 
-/// Prepares a segment while a write waits: a new and small file, which is quickly filled. On a full
-/// disk, it reuses a released file, which may need no new space.
+/// A write waits, so this prefers a small new file. On a full disk, it reuses a released one.
 pub(super) fn make_now<D: Disk>(
     disk: &D,
     name: String,
@@ -187,7 +170,6 @@ pub(super) fn make_now<D: Disk>(
         Ok(made) => return Ok(made),
         Err(error) => error,
     };
-    // A partial file would use scarce space. If removing it fails, the next opening finds it.
     let _ = disk.remove(&make.name);
     if !is_full(&error) {
         return Err(error);

@@ -1,4 +1,4 @@
-//! Tests the database as processes, and in the simulator.
+//! Tests of the database.
 
 mod processes;
 mod simulation;

@@ -1,4 +1,4 @@
-//! Operates a cluster of processes while clients write to it.
+//! Operates a cluster under load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 const CLIENTS: u64 = 4;
 
-/// The status code and the body; `None` if the connection fails.
 fn request(address: &str, line: &str, body: &str) -> Option<(u16, Vec<u8>)> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(30))).ok()?;
@@ -46,7 +45,6 @@ fn until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
 struct Cluster {
     folder: tempfile::TempDir,
     id: u64,
-    /// The peer and the HTTP address of every member that will ever run.
     addresses: BTreeMap<u64, (String, String)>,
     releases: BTreeMap<u64, u16>,
     running: BTreeMap<u64, Child>,
@@ -54,7 +52,7 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Cluster {
-        // Below the ports of outgoing connections, which would take those of a killed member.
+        // Below the ephemeral ports, which could take those of a killed member.
         let first = 20_000 + std::process::id() % 500 * 20;
         let ports = (first..).map(|port| format!("127.0.0.1:{port}"));
         let mut free = ports.filter(|address| TcpListener::bind(address).is_ok());
@@ -96,7 +94,6 @@ impl Cluster {
         self.running.insert(id, self.command(id).spawn().expect("the program starts"));
     }
 
-    /// Sends SIGKILL.
     fn kill(&mut self, id: u64) {
         let mut child = self.running.remove(&id).expect("it runs");
         child.kill().and_then(|()| child.wait()).expect("the process ends");
@@ -146,7 +143,6 @@ impl Cluster {
         self.wait_for_voters();
     }
 
-    /// Compares all rows of all members, which must be idle. Returns the clients' rows.
     fn compare(&self) -> BTreeSet<(u64, u64)> {
         let dump = |id: u64| {
             let tables = "SELECT name FROM sqlite_schema WHERE name != 'jangada_mark' ORDER BY 1";
@@ -159,7 +155,7 @@ impl Cluster {
             assert!(dump(*id) == first, "the rows of members {} and {id} differ", members[0]);
             assert_eq!(self.status(*id, "quarantined").as_deref(), Some("false"));
         }
-        // A snapshot would have replaced a state that differed, and hidden the difference.
+        // A snapshot would have hidden a divergence.
         for id in self.addresses.keys() {
             let log = fs::read_to_string(self.folder.path().join(format!("{id}.log")));
             let log = log.unwrap_or_default().to_lowercase();
@@ -188,7 +184,6 @@ impl Drop for Cluster {
     }
 }
 
-/// Clients that insert numbered rows, each in its session. They repeat a command until it succeeds.
 struct Load {
     stops: Arc<AtomicBool>,
     acknowledged: Arc<Mutex<BTreeSet<(u64, u64)>>>,
@@ -327,7 +322,7 @@ fn replace_members(cluster: &mut Cluster, load: &Load) {
     cluster.start(id);
     until("a snapshot", || (0 < cluster.number(id, "snapshots")).then_some(()));
 
-    // Without it, it has forgotten its votes, and returns as a new member.
+    // Without it, it must return as a new member.
     cluster.remove(id);
     fs::remove_dir_all(cluster.directory(id)).expect("a sound disk");
     cluster.add(5);

@@ -1,4 +1,4 @@
-//! Runs the database in the simulator, on its real files.
+//! Runs the database in the simulator.
 
 use std::path::Path;
 
@@ -24,7 +24,6 @@ fn command(choices: &mut Choices, _: u64) -> Vec<u8> {
             "INSERT INTO stock VALUES ('{item}', 1) ON CONFLICT DO UPDATE SET count = count + rowid"
         ),
     };
-    // The padding fills the logs, so that members need snapshots.
     format!("{SCHEMA}; {sql:800}").into_bytes()
 }
 
@@ -43,7 +42,6 @@ fn members_stay_equal_whatever_sql_their_clients_send() {
     assert!(0 < held.deeds.snapshots);
 }
 
-/// Runs any SQL, as a first attempt would.
 struct Unguarded(Connection);
 
 impl Unguarded {

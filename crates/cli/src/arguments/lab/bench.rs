@@ -453,7 +453,6 @@ pub(crate) struct Measured {
     pub(crate) base_port: u16,
 }
 
-/// What `jangada bench connections --help` says at the end.
 pub(crate) const CONNECTIONS_BENCH_AFTER_HELP: &str = "\
 Examples:
   jangada bench connections --dir jangada-dev
@@ -484,7 +483,6 @@ pub(crate) struct ConnectionsBench {
     pub(crate) val_size: usize,
 }
 
-/// What `jangada bench hostile --help` says at the end.
 pub(crate) const HOSTILE_BENCH_AFTER_HELP: &str = "\
 Examples:
   jangada bench hostile --dir jangada-dev
@@ -514,7 +512,6 @@ pub(crate) struct HostileBench {
     pub(crate) val_size: usize,
 }
 
-/// What `jangada bench leases --help` says at the end.
 pub(crate) const LEASES_BENCH_AFTER_HELP: &str = "\
 Examples:
   jangada bench leases --dir jangada-dev
@@ -549,7 +546,6 @@ pub(crate) struct LeasesBench {
     pub(crate) patience: Duration,
 }
 
-/// What `jangada bench watch --help` says at the end.
 const WATCH_BENCH_AFTER_HELP: &str = "\
 Examples:
   jangada bench watch --dir jangada-dev

@@ -22,10 +22,8 @@ use crate::output;
 struct Round {
     baseline: Baseline,
     processes: PutBaseline,
-    /// The latency of one client's puts on a cluster's leader.
     put: Option<Latency>,
-    /// Calls per second with many clients: empty ones, ones with responses as large as a read's,
-    /// and serializable reads on a cluster's leader.
+    /// Calls per second: empty, with read-sized responses, and real serializable reads.
     calls: f64,
     answers: f64,
     gets: Option<f64>,
@@ -45,7 +43,7 @@ pub(crate) fn run(client: &arguments::Client, bench: &BaselineBench) -> Result<(
     for _ in 0..bench.runs {
         let baseline = baseline::measure(&bench.baseline_dir)?;
         let processes = cluster.measure(bench.duration)?;
-        // Measured right after the baseline, since a busy host stays slower for a while.
+        // Follows the baseline at once, since a host's speed drifts.
         let leader = leader.as_ref().map(std::slice::from_ref);
         let put = leader.map(|leader| load(leader, (Operation::Put, 1), bench)).transpose()?;
         let put = put.map(|report| report.latency);
@@ -153,7 +151,6 @@ fn print(rounds: &[Round], clients: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// The median, the minimum and the maximum of the runs' ratios.
 fn spread(ratios: impl Iterator<Item = Option<f64>>) -> Option<String> {
     let mut ratios = ratios.collect::<Option<Vec<f64>>>()?;
     ratios.sort_by(f64::total_cmp);

@@ -1,4 +1,4 @@
-//! `bench snapshot`: the cost of a snapshot for a new member while clients write.
+//! `bench snapshot`: a new member catches up under load.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -21,13 +21,10 @@ use crate::dev::health;
 use crate::failure::Failure;
 use crate::output;
 
-/// The number of members, including the new one.
 const MEMBERS: u16 = 4;
 const STALL: Duration = Duration::from_secs(20);
 const FILLERS: usize = 256;
-/// The length of a run while the new member catches up. After each run, its health is checked.
 const STRETCH: Duration = Duration::from_secs(1);
-/// What a member logs after it has installed a snapshot.
 const APPLIED: &str = "applied snapshot";
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -40,7 +37,7 @@ struct Stretch {
     max_us: u64,
     errors: u64,
     errors_by_kind: BTreeMap<String, u64>,
-    /// The highest memory use of the first three members together.
+    /// Of the first three members together.
     resident_peak_bytes: u64,
 }
 
@@ -60,12 +57,10 @@ impl Stretch {
     }
 }
 
-/// The new member's process, killed on drop.
 struct Newcomer(Child);
 
 impl Drop for Newcomer {
     fn drop(&mut self) {
-        // Its data is deleted as well, so a graceful shutdown is not necessary.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -93,8 +88,7 @@ pub(crate) fn run(client: &arguments::Client, options: &Snapshot) -> Result<(), 
     let mut during = Stretch::default();
     let took = loop {
         during.add(&measure(&cluster, options, STRETCH)?);
-        // A linearizable read succeeds only after the member has applied everything committed
-        // before.
+        // A linearizable read succeeds only once the member has caught up.
         if Client::block_on(health::check(&new.endpoint())).is_ok() {
             break begin.elapsed();
         }
@@ -133,7 +127,7 @@ pub(crate) fn run(client: &arguments::Client, options: &Snapshot) -> Result<(), 
     Ok(())
 }
 
-/// The cluster rejects a new member until its members have been connected for some time.
+/// Retries, because new members are rejected until the others have been connected for a while.
 async fn add(endpoint: String, peer_urls: Vec<String>, patience: Duration) -> Result<(), Failure> {
     let client = Client::new(&arguments::Client::of(vec![endpoint], patience));
     let begin = Instant::now();
@@ -154,7 +148,7 @@ async fn add(endpoint: String, peer_urls: Vec<String>, patience: Duration) -> Re
     }
 }
 
-/// Writes each key once. Returns how many writes were rejected as busy and retried.
+/// Writes each key once. Returns the number of retries.
 pub(super) fn fill(cluster: &Contestant, keys: u64, value_bytes: usize) -> Result<u64, Failure> {
     tell!("writing {keys} keys of {value_bytes} bytes");
     let report = load::run(

@@ -1,7 +1,6 @@
-//! `bench compare`: compares Jangada with a real etcd on the same host, with the same flags.
+//! `bench compare`: Jangada against etcd on one host.
 //!
-//! Both clusters run all the time. Each scenario measures one right after the other, so that slow
-//! changes of the host's speed affect both.
+//! Runs alternate between the clusters, so that drift in the host's speed affects both.
 
 use std::fs::File;
 use std::io;
@@ -26,7 +25,6 @@ use crate::output;
 pub(super) const PORT_STEP: u16 = 1000;
 const READY: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
-/// Interval of the readiness checks while their duration is measured.
 const POLL_CLOSELY: Duration = Duration::from_millis(2);
 const STALL: Duration = Duration::from_secs(20);
 
@@ -56,7 +54,6 @@ pub(crate) fn run(client: &arguments::Client, compare: &Compare) -> Result<(), F
     Ok(side_by_side::print(&scenarios, Some(&baseline))?)
 }
 
-/// Starts a cluster of Jangada, after one of etcd if that program exists.
 pub(super) fn contestants(
     folder: &Path,
     etcd: Option<&Path>,
@@ -95,7 +92,6 @@ fn operation_of(measurable: Measurable) -> Operation {
     }
 }
 
-/// The first line of `--version`; `None` if the program does not exist.
 pub(super) fn version_of(program: &Path) -> Option<String> {
     let output = Command::new(program).arg("--version").stdin(Stdio::null()).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -103,7 +99,6 @@ pub(super) fn version_of(program: &Path) -> Option<String> {
     Some(first.trim_start_matches("etcd Version: ").to_owned())
 }
 
-/// A new folder, deleted on drop.
 pub(super) struct Workspace {
     pub(super) path: PathBuf,
 }
@@ -125,23 +120,19 @@ impl Drop for Workspace {
     }
 }
 
-/// A cluster of three members of one program.
 pub(super) struct Contestant {
     name: String,
     program: PathBuf,
     plan: Plan,
     folder: PathBuf,
     processes: Vec<Child>,
-    /// The leader's endpoint comes first, so that a single connection goes to the leader on both
-    /// sides.
+    /// The leader comes first, so a single connection goes to it.
     pub(super) endpoints: Vec<String>,
 }
 
 impl Drop for Contestant {
     fn drop(&mut self) {
         for process in &mut self.processes {
-            // The data is deleted, so no graceful shutdown is needed. Errors mean that the process
-            // has exited.
             let _ = process.kill();
             let _ = process.wait();
         }
@@ -179,8 +170,6 @@ impl Contestant {
         })
     }
 
-    /// Kills a follower and restarts it. Returns how long it takes from the restart until all
-    /// members serve a linearizable read.
     pub(super) fn restart(&mut self) -> Result<Duration, Failure> {
         let leader = &self.endpoints[0];
         let follower = self.plan.members.iter().position(|member| member.endpoint() != *leader);
@@ -189,8 +178,7 @@ impl Contestant {
         self.revive(follower)
     }
 
-    /// Restarts a killed member. Returns how long it takes until all members serve a linearizable
-    /// read.
+    /// Returns the time until all members serve reads again.
     pub(super) fn revive(&mut self, member: usize) -> Result<Duration, Failure> {
         self.processes[member].wait().map_err(unkillable)?;
         let begin = Instant::now();
@@ -257,9 +245,8 @@ impl Contestant {
     }
 }
 
-/// Consecutive ports, for clusters that are restarted repeatedly. The ports of [`Plan::new`] reach
-/// into the range of outgoing connections, where a closed connection occupies its port for a
-/// minute.
+/// Uses consecutive ports. Those of [`Plan::new`] reach into the ephemeral range, where closed
+/// connections block a restart for a minute.
 pub(super) fn plan(count: u16, base_port: u16) -> Result<Plan, Failure> {
     let port = |number: u16| base_port.checked_add(2 * number).filter(|port| *port < u16::MAX);
     let member = |number| Some(Member { name: format!("m{}", number + 1), port: port(number)? });
@@ -273,7 +260,6 @@ fn unkillable(error: io::Error) -> Failure {
     Failure::Failed(format!("a member cannot be killed: {error}"))
 }
 
-/// `state` is `new` or `existing`. etcd and Jangada take the same flags.
 pub(super) fn spawn(
     program: &Path,
     plan: &Plan,

@@ -1,4 +1,4 @@
-//! The servers that a benchmark measures: existing ones, or temporary clusters of Jangada and etcd.
+//! The servers under test: existing or temporary clusters.
 
 use std::io;
 
@@ -21,9 +21,8 @@ pub(super) struct Target {
 }
 
 pub(super) struct Targets {
-    /// Jangada comes last if etcd is measured, too.
     pub(super) all: Vec<Target>,
-    /// Fields drop in this order: the clusters before their folder.
+    /// Must drop before the folder.
     _contestants: Vec<Contestant>,
     _folder: Option<Workspace>,
 }
@@ -95,7 +94,6 @@ pub(super) fn print<R: Serialize>(
     }
 }
 
-/// One row per server; with two servers, also a row with their ratios.
 pub(super) fn rows<R>(
     reports: &Reports<R>,
     row: fn(&str, &R) -> Vec<String>,

@@ -1,5 +1,4 @@
-//! `bench failover`: how long writes fail after the leader was killed, and whether acknowledged
-//! writes are lost.
+//! `bench failover`: the outage after the leader is killed.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -35,7 +34,6 @@ pub(crate) fn run(client: &arguments::Client, bench: &Failover) -> Result<(), Fa
     check([&report])
 }
 
-/// The endpoints of a `jangada dev`, and the leader's process ID.
 fn leader_of(folder: &Path) -> Result<((Vec<String>, Access), u32), Failure> {
     let file = ClusterFile::read(folder)?;
     let endpoints = file.endpoints();

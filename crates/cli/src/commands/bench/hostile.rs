@@ -1,4 +1,4 @@
-//! `bench hostile`: the effect of hostile connections on writing clients.
+//! `bench hostile`: writes under attack.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! `bench leases`: many leases that expire together while clients write.
+//! `bench leases`: many leases expire together.
 
 use std::io::{self, Write};
 

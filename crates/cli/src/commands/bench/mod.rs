@@ -29,7 +29,7 @@ use crate::output;
 use side_by_side::{Runs, Scenario};
 
 const DURATION: Duration = Duration::from_secs(10);
-/// The default number of connections, as in most published benchmarks.
+/// As in most published benchmarks.
 const CONNECTIONS: usize = 16;
 const STALL: Duration = Duration::from_secs(20);
 
@@ -143,7 +143,6 @@ impl From<BenchError> for Failure {
     }
 }
 
-/// Whether all members run on this host.
 fn is_here(endpoints: &[String]) -> bool {
     let local = ["127.", "localhost:", "[::1]:"];
     endpoints.iter().all(|endpoint| {

@@ -1,7 +1,4 @@
 //! Compares the results of two servers.
-//!
-//! A ratio compares the k-th runs of both, which follow each other. So slow changes of the host's
-//! speed affect both.
 
 use std::io::{self, Write};
 
@@ -19,7 +16,7 @@ pub(super) struct Runs {
     pub(super) reports: Vec<Report>,
 }
 
-/// With two servers, ratios divide the last one's results by the first one's.
+/// Ratios divide the last server's results by the first one's.
 #[derive(Serialize)]
 pub(super) struct Scenario(pub(super) Vec<Runs>);
 
@@ -60,7 +57,6 @@ fn size(bytes: f64) -> String {
     output::bytes_text(bytes as u64)
 }
 
-/// Prints a table for each scenario, with a column for each server.
 pub(super) fn print(scenarios: &[Scenario], baseline: Option<&Baseline>) -> io::Result<()> {
     for Scenario(servers) in scenarios {
         let Report { operation, clients, .. } = &servers[0].reports[0];
@@ -101,7 +97,6 @@ fn name(runs: &Runs) -> String {
     }
 }
 
-/// `None` if the metric is unknown for a server.
 fn row(metric: &Metric, servers: &[Runs]) -> Option<Vec<String>> {
     let values = servers.iter().map(|runs| runs.reports.iter().map(metric.of).collect());
     let values: Vec<Vec<f64>> = values.collect::<Option<_>>()?;
@@ -123,7 +118,6 @@ fn ratios(ours: &[f64], theirs: &[f64]) -> String {
     }
 }
 
-/// Prints the median, minimum and maximum of each server's results, and of their ratios.
 pub(super) fn print_spreads(
     what: &str,
     unit: &str,

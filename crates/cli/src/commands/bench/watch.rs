@@ -1,4 +1,4 @@
-//! `bench watch`: watchers while clients write, with and without stalled streams.
+//! `bench watch`: event throughput.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -17,7 +17,6 @@ pub(crate) fn run(client: &arguments::Client, bench: &WatchBench) -> Result<(), 
     let targets = Targets::of(client, &bench.measured)?;
     let mut reports = Vec::new();
     let runs = if bench.stalled == 0 { vec![0] } else { vec![0, bench.stalled] };
-    // The servers alternate, so that slow changes of the host's speed affect both.
     for stalled in runs {
         for target in &targets.all {
             let report = watch::run(&watch::Options {

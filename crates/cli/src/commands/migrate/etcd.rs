@@ -1,7 +1,7 @@
-//! An etcd as the target: one transaction for each revision.
+//! An etcd as the target: one transaction per revision.
 //!
-//! etcd has no standby mode. It accepts other clients' writes and lets leases expire. So this
-//! module renews all leases, and checks the revision after each transaction.
+//! etcd has no standby mode, so this module renews all leases and checks for foreign writes after
+//! each transaction.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,34 +20,30 @@ use super::start_again;
 use crate::commands::kv::kv_client;
 use crate::failure::Failure;
 
-/// A lease with this ID keeps a second command from writing the same revisions. Unlike a key, it
-/// takes no revision.
+/// A lease that excludes a second command. Unlike a key, it takes no revision.
 const LOCK: i64 = i64::from_be_bytes(*b"\0migrate");
 
-/// How long the lock outlasts a killed command, in seconds.
+/// In seconds.
 const LOCK_TTL: i64 = 5;
 
-/// The TTL of a lease that has already ended at the source. The deletions of its keys follow.
+/// The TTL of leases that have already ended at the source.
 const ENDED_TTL: i64 = 3600;
 
-/// How often to look for leases to renew: a quarter of etcd's shortest TTL by default.
+/// A quarter of etcd's default minimum TTL.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The most operations on one level of a transaction. etcd's default of 128 limits the sum over
-/// the levels, so four levels hold a million.
+/// Per nesting level. etcd's default of 128 limits the sum over the levels, so four levels hold a
+/// million.
 const OPERATIONS_MAX: usize = 32;
 
-/// The state of the way back.
 pub(super) struct Etcd<'a> {
     pub(super) source: &'a Side,
     pub(super) target: &'a Side,
     pub(super) holds_lock: &'a Cell<bool>,
-    /// The target's leases, as far as they are known.
     pub(super) leases: Leases,
 }
 
 impl Etcd<'_> {
-    /// Waits until no other command writes to the target.
     pub(super) async fn lock(&self) -> Result<(), Failure> {
         if !self.grant(LOCK, LOCK_TTL).await? {
             tell!("waiting for another 'jangada migrate' that writes to this etcd; stop it now");
@@ -64,7 +60,6 @@ impl Etcd<'_> {
 
     pub(super) async fn unlock(&self) {
         if self.holds_lock.replace(false) {
-            // After a failure the lock expires.
             let _ = tokio::time::timeout(self.target.options.timeout, self.revoke(LOCK)).await;
         }
     }
@@ -150,23 +145,21 @@ impl Etcd<'_> {
     }
 }
 
-/// Renews each lease of the target after a quarter of its TTL.
 pub(super) async fn renew_leases(target: &Side, holds_lock: &Cell<bool>) -> Infallible {
     let mut renewed = BTreeMap::new();
     loop {
-        // A lease that expires after a failure shows as a foreign write.
+        // An expired lease shows up as a foreign write.
         let _ = renew_due(target, holds_lock, &mut renewed).await;
         tokio::time::sleep(RENEWAL_INTERVAL).await;
     }
 }
 
-/// `renewed` has the time of the next renewal, by lease.
 async fn renew_due(
     target: &Side,
     holds_lock: &Cell<bool>,
     renewed: &mut BTreeMap<i64, Instant>,
 ) -> Result<(), Failure> {
-    /// The most renewals on one stream, so that they take much less than `--timeout`.
+    /// Keeps each stream well within `--timeout`.
     const RENEWALS_MAX: usize = 256;
     let (mut ids, now) = (target.lease_ids().await?, Instant::now());
     renewed.retain(|id, next| now < *next && ids.remove(id));
@@ -195,9 +188,8 @@ fn foreign_write(revision: i64) -> Failure {
     ))
 }
 
-/// The transaction that makes revision `number`.
 fn transaction(number: i64, changes: &[Change]) -> pb::TxnRequest {
-    // etcd accepts the deletion of a key that the transaction has put only in a later sibling.
+    // etcd allows deleting a key put by the same transaction only in a later sibling.
     let (mut success, mut group, mut keys) = (Vec::new(), Vec::new(), BTreeSet::new());
     for change in changes {
         if group.len() == OPERATIONS_MAX || keys.contains(&change.key) {
@@ -211,7 +203,7 @@ fn transaction(number: i64, changes: &[Change]) -> pb::TxnRequest {
     while OPERATIONS_MAX < success.len() {
         success = success.chunks(OPERATIONS_MAX).map(|group| nested(group.to_vec())).collect();
     }
-    // An attempt that timed out may still arrive. It must not put its keys a second time.
+    // A timed-out attempt may still arrive, and must not apply twice.
     let guard = changes.iter().rfind(|change| !change.delete).or(changes.last());
     let compare = guard.map(|change| pb::Compare {
         result: CompareResult::Less.into(),

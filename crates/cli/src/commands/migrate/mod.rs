@@ -1,8 +1,8 @@
 //! `migrate`: moves a running cluster's data to another one, with every revision
 //! (`docs/migration.md`, `docs/adr/010-migration.md`).
 //!
-//! The command keeps no state. Its position is the target's revision, and the *freeze* is an alarm
-//! at the source that names the target and its epoch.
+//! The command keeps no state. Its position is the target's revision. The *freeze* is an alarm at
+//! the source that names the target and its epoch.
 //!
 //! Invariants:
 //! 1. Keys and compactions are written only to a target that was found equal to the source.
@@ -34,19 +34,18 @@ use feed::Feed;
 use side::{Leases, Side, read_barrier};
 use target::{Target, not_a_standby};
 
-/// A lag that adds little to the pause. `--finish` tries to reach it before the freeze.
+/// The lag to aim for before the freeze.
 const LAG_WANTED: Duration = Duration::from_millis(20);
 
-/// How often `--finish` catches up with the source before it settles for a greater lag.
+/// Catch-up rounds before settling for a greater lag.
 const ROUNDS_MAX: usize = 8;
 
-/// The lag may be this part of `--max-pause`; the rest is for the comparison and for retries.
+/// The lag may take this part of `--max-pause`.
 const LAG_DIVISOR: u32 = 10;
 
-/// The bits of a freeze's member ID that hold the epoch. The others identify the target.
+/// A freeze's member ID holds the epoch in these bits, and the target in the others.
 const EPOCH_MASK: u64 = 0xffff_ffff;
 
-/// `migrate`.
 pub(crate) fn run(options: &arguments::Client, migrate: &Migrate) -> Result<(), Failure> {
     let mut from = migrate.source(options);
     from.login.complete(|prompt| typed(prompt, "give it as --from-user NAME:PASSWORD"))?;
@@ -77,17 +76,14 @@ pub(crate) fn run(options: &arguments::Client, migrate: &Migrate) -> Result<(), 
     }))
 }
 
-/// A running command.
 struct Migration<'a> {
     options: &'a Migrate,
     source: &'a Side,
     target: Target<'a>,
-    /// The member ID of a freeze, without the epoch. It is never 0, which means all members.
+    /// Without the epoch. Never 0, which means all members.
     freeze_id: u64,
     feed: Feed,
-    /// The source's leases, as last seen.
     leases: Leases,
-    /// The last revision at which both sides were found equal.
     equal_at: Option<i64>,
     thaws_on_failure: bool,
 }
@@ -125,7 +121,6 @@ impl Migration<'_> {
         ended
     }
 
-    /// Says what is not carried, and checks both sides (invariant 1).
     async fn begin(&mut self) -> Result<(), Failure> {
         tell!(
             "not carried: member and cluster IDs, auth tokens, the elapsed time of leases, and\n\
@@ -148,7 +143,7 @@ impl Migration<'_> {
         }
         self.check_alarms().await?;
         compare::members(self.source).await?;
-        // Another command may move the target on, and compact it, during a comparison.
+        // Another command may advance and compact the target meanwhile.
         while self.equal_at.is_none() {
             let revision = self.target.side.revision().await?;
             if revision == self.feed.position() {
@@ -164,7 +159,6 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Follows the source until another command has opened the target.
     async fn follow(&mut self) -> Result<(), Failure> {
         let mut compared = Instant::now();
         let mut users = self.users().await?;
@@ -190,7 +184,6 @@ impl Migration<'_> {
     }
 
     async fn finish(&mut self) -> Result<(), Failure> {
-        // Everything that can be done before the freeze shortens it.
         let (users, at_target) = self.users().await?;
         users.check_equal(&at_target)?;
         self.catch_up(self.source.revision().await?).await?;
@@ -220,7 +213,6 @@ impl Migration<'_> {
         )
     }
 
-    /// Catches up until little is left for the pause.
     async fn close_in(&mut self) -> Result<(), Failure> {
         let (mut lag, lag_max) = (Duration::MAX, self.options.max_pause / LAG_DIVISOR);
         for _ in 0..ROUNDS_MAX {
@@ -245,7 +237,7 @@ impl Migration<'_> {
         )))
     }
 
-    /// The pause: freezes, drains, compares, opens (invariant 2).
+    /// Freezes, drains, compares and opens (invariant 2).
     async fn switch(&mut self, epoch: u64, users: &Users) -> Result<(), Failure> {
         self.source.set_freeze(AlarmAction::Activate, self.freeze_id | epoch).await?;
         let leases = self.source.update_leases(&mut self.leases);
@@ -264,7 +256,6 @@ impl Migration<'_> {
         self.target.open(epoch, last).await
     }
 
-    /// After a failure: lets the source continue, unless the target was opened after all.
     async fn recover(&self, failure: Failure) -> Result<(), Failure> {
         if self.thaws_on_failure {
             tell!("unfreezing the source");
@@ -285,12 +276,12 @@ impl Migration<'_> {
         let mut is_open = self.is_open().await?;
         let (to_etcd, is_frozen) = (self.target.etcd.is_some(), !self.freezes().await?.is_empty());
         if !is_open && to_etcd && is_frozen {
-            // Clients may reach this etcd already. Only a freeze of its own keeps them out.
+            // Clients may reach this etcd already, so it needs its own freeze.
             self.target.side.set_freeze(AlarmAction::Activate, self.freeze_id).await?;
             is_open = self.is_open().await?;
         }
         if is_open {
-            // Also after an earlier --undo that was interrupted here.
+            // Also needed after an interrupted --undo.
             if to_etcd {
                 self.target.side.set_freeze(AlarmAction::Deactivate, self.freeze_id).await?;
             }
@@ -320,7 +311,7 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Copies one batch. Returns whether there was one before the deadline.
+    /// Returns whether a batch arrived before the deadline.
     async fn copy(&mut self, deadline: Instant) -> Result<bool, Failure> {
         let first = self.feed.position() + 1;
         let revisions = self.feed.next(self.source, deadline).await?;
@@ -330,7 +321,6 @@ impl Migration<'_> {
         self.target.replay(first, revisions).await.map(|()| true)
     }
 
-    /// Copies at least up to a revision that the source has.
     async fn catch_up(&mut self, revision: i64) -> Result<(), Failure> {
         while self.feed.position() < revision {
             if !self.copy(Instant::now() + self.source.options.timeout).await? {
@@ -346,8 +336,8 @@ impl Migration<'_> {
         self.target.set_leases(epoch, &self.leases).await
     }
 
-    /// Repeats the source's compaction, and fails if the sides differ at the last copied revision.
-    /// Returns `false` if that is compacted already.
+    /// Mirrors the source's compaction, then compares. Returns `false` if the last copied revision
+    /// is compacted.
     async fn compare(&mut self) -> Result<bool, Failure> {
         let (source, target, revision) = (self.source, self.target.side, self.feed.position());
         let (wanted, mut found) =
@@ -382,7 +372,7 @@ impl Migration<'_> {
         tokio::try_join!(Users::of(self.source), Users::of(self.target.side))
     }
 
-    /// Whether the target accepts writes. An etcd shows it only by a write after the freeze.
+    /// An etcd shows that it is open only by a write after the freeze.
     async fn is_open(&self) -> Result<bool, Failure> {
         if self.target.etcd.is_none() {
             return Ok(target::state(self.target.side)
@@ -393,18 +383,15 @@ impl Migration<'_> {
         Ok(is_ahead && !self.freezes().await?.is_empty())
     }
 
-    /// The epoch of an alarm that is a freeze for this target.
     fn epoch_of(&self, alarm: &pb::AlarmMember) -> Option<u64> {
         let is_own = alarm.member_id & !EPOCH_MASK == self.freeze_id;
         (is_own && alarm.alarm() == pb::AlarmType::Corrupt).then_some(alarm.member_id & EPOCH_MASK)
     }
 
-    /// The epochs of the freezes in force.
     async fn freezes(&self) -> Result<Vec<u64>, Failure> {
         Ok(self.source.alarms().await?.iter().filter_map(|alarm| self.epoch_of(alarm)).collect())
     }
 
-    /// As [`Migration::freezes`], but fails at any other alarm, such as another target's freeze.
     async fn check_alarms(&self) -> Result<Vec<u64>, Failure> {
         let alarms = self.source.alarms().await?;
         alarms
@@ -417,7 +404,7 @@ impl Migration<'_> {
         if self.freezes().await?.is_empty() {
             return Err(not_a_standby());
         }
-        // No mark tells a finished move from a write that came before the last comparison.
+        // A finished move is indistinguishable from a write before the last comparison.
         if self.target.etcd.is_some() {
             let sentence = "the source is frozen and the target has later writes; unless --finish \
                             has reported success, stop the target and disarm the source's alarm";

@@ -1,4 +1,4 @@
-//! Writes to the target. A standby takes steps of its own service; `etcd.rs` has the way back.
+//! Writes to the target: a standby or an etcd.
 
 use jangada_server::errors::ApiError;
 use jangada_server::proto::etcdserverpb as pb;
@@ -15,24 +15,22 @@ use super::start_again;
 use crate::commands::kv::kv_client;
 use crate::failure::Failure;
 
-/// The most leases in one step, which keeps it below [`BATCH_BYTES_MAX`].
+/// Keeps a step below [`BATCH_BYTES_MAX`].
 const LEASES_MAX: usize = 8192;
 
-/// The cluster that follows the source.
 pub(super) struct Target<'a> {
     pub(super) side: &'a Side,
     /// `None` for a standby.
     pub(super) etcd: Option<Etcd<'a>>,
 }
 
-/// The state of a Jangada cluster; `None` for an etcd.
+/// `None` for an etcd.
 pub(super) async fn state(side: &Side) -> Result<Option<StepResponse>, Failure> {
     let ask = async |channel| StandbyClient::new(channel).step(StepRequest::default()).await;
     side.call(async |channel| if_supported(ask(channel).await)).await
 }
 
 impl Target<'_> {
-    /// Repeats consecutive revisions.
     pub(super) async fn replay(
         &mut self,
         first: i64,
@@ -56,8 +54,8 @@ impl Target<'_> {
         }
     }
 
-    /// A small request may have deleted more keys than fit into a message. Replaces their deletions
-    /// by that of a range, if this has no other keys.
+    /// Replaces deletions that may not fit into a message by a range deletion, if the range has no
+    /// other keys.
     async fn join_deletions(&self, number: i64, revision: &mut Revision) -> Result<(), Failure> {
         let changes = &mut revision.changes;
         let [first, .., last] = &changes[..] else { return Ok(()) };
@@ -89,8 +87,7 @@ impl Target<'_> {
         self.side.call(compact).await.map(drop)
     }
 
-    /// Begins a new epoch, and returns it. Requests in flight can no longer open the standby. An
-    /// etcd has no epochs: the operator opens it.
+    /// Begins a new epoch, so that requests in flight can no longer open the standby.
     pub(super) async fn fence(&self) -> Result<u64, Failure> {
         if self.etcd.is_some() {
             return Ok(0);
@@ -101,7 +98,7 @@ impl Target<'_> {
         }
     }
 
-    /// Gives the target these leases, and removes others that have no keys.
+    /// Also removes other leases that have no keys.
     pub(super) async fn set_leases(&mut self, epoch: u64, wanted: &Leases) -> Result<(), Failure> {
         if let Some(etcd) = &mut self.etcd {
             return etcd.set_leases(wanted).await;
@@ -119,7 +116,7 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// Lets the target accept writes, if it is still in this epoch and at this revision.
+    /// Succeeds only in this epoch and at this revision.
     pub(super) async fn open(&self, epoch: u64, revision: i64) -> Result<(), Failure> {
         if let Some(etcd) = &self.etcd {
             return etcd.check_revision(revision).await;

@@ -1,4 +1,4 @@
-//! `jangada sim check`: model-checks the consensus module within small bounds.
+//! `jangada sim check`: the model checker.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Reports a failed run: prints its timeline, shrinks it, and writes a file that replays it.
+//! Shrinks, reports and replays a failed run.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write as _};
@@ -20,7 +20,6 @@ use crate::commands::play;
 use crate::failure::Failure;
 use crate::output;
 
-/// Reports a failed seed.
 pub(super) fn seed(
     client: &Client,
     wish: &Sweep,
@@ -60,7 +59,6 @@ pub(super) fn seed(
     Err(Failure::Failed(format!("{failed}")))
 }
 
-/// Replays the file of a failed run.
 pub(super) fn replay(client: &Client, wish: &Sweep, file: &Path) -> Result<(), Failure> {
     let unreadable = |error: String| Failure::Failed(format!("{}: {error}", file.display()));
     let text = std::fs::read_to_string(file).map_err(|error| unreadable(error.to_string()))?;
@@ -103,7 +101,6 @@ pub(super) fn replay(client: &Client, wish: &Sweep, file: &Path) -> Result<(), F
     )))
 }
 
-/// The report about a failed seed.
 struct Report<'a> {
     failure_report: &'a FailureReport,
     first: &'a FailureReport,
@@ -157,7 +154,6 @@ fn seconds(failure_report: &FailureReport) -> f64 {
     failure_report.plan.duration_us as f64 / 1e6
 }
 
-/// The timeline, after the last raw events if they were requested.
 fn story(failure_report: &FailureReport, events: usize, colours: bool) -> String {
     let lines = &failure_report.failure.lines;
     let mut text = String::new();
@@ -179,7 +175,6 @@ fn red(text: &str) -> String {
     format!("\u{1b}[1;31m{text}\u{1b}[0m")
 }
 
-/// The command that repeats the run.
 fn command(failure_report: &FailureReport) -> String {
     let Plan { seed, members, clients, duration_us, faults, .. } = &failure_report.plan;
     let seconds = duration_us / 1_000_000;

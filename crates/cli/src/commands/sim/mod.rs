@@ -1,6 +1,4 @@
 //! `jangada sim`: runs seeds and reports the results.
-//!
-//! Responsible for options, progress and output. The simulator defines scenarios and invariants.
 
 mod check;
 mod failed;
@@ -25,13 +23,10 @@ use crate::output;
 use interrupt::Interrupt;
 use summary::Summary;
 
-/// The default number of seeds, which takes some seconds.
 const SEEDS: u64 = 100;
 
-/// The number of steps of the progress bar, whether it shows time, simulated hours or seeds.
 const BAR_STEPS: f64 = 1_000_000.0;
 
-/// Runs the requested command.
 pub(crate) fn run(client: &Client, sim: &Sim) -> Result<(), Failure> {
     match &sim.command {
         Some(SimCommand::Faults) => Ok(list_faults(client)?),
@@ -43,7 +38,6 @@ pub(crate) fn run(client: &Client, sim: &Sim) -> Result<(), Failure> {
     }
 }
 
-/// Runs seeds until one fails or the requested amount has passed.
 fn run_seeds(client: &Client, wish: &Sweep) -> Result<(), Failure> {
     let options = sweep_options(wish);
     if wish.seed.is_random {
@@ -100,7 +94,6 @@ fn sweep_options(wish: &Sweep) -> SweepOptions<'static> {
     }
 }
 
-/// The completed part of the requested amount; 1 for all.
 fn part_done(
     wish: &Sweep,
     options: &SweepOptions<'_>,
@@ -123,7 +116,6 @@ fn progress_text(progress: &Progress, elapsed: Duration) -> String {
     )
 }
 
-/// A progress bar, or a line if the end is unknown; hidden if standard error is no terminal.
 fn progress_bar(wish: &Sweep) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -134,7 +126,6 @@ fn progress_bar(wish: &Sweep) -> ProgressBar {
     ProgressBar::new(BAR_STEPS as u64).with_style(style)
 }
 
-/// Lists all faults.
 fn list_faults(client: &Client) -> io::Result<()> {
     let errors = FAULTS.iter().map(|error| {
         let rate = f64::from(error.rate_max()) / f64::from(MILLION);

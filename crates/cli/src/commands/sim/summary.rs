@@ -1,4 +1,4 @@
-//! The summary of a sweep, as a table or as JSON.
+//! A sweep's summary.
 
 use std::io::{self, Write};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! `support`: collects the facts for a bug report in one JSON file.
 //!
 //! Invariants:
-//! 1. A part that fails becomes an error in the report: broken clusters need the report most.
+//! 1. A failed part becomes an error in the report, and does not abort it.
 //! 2. The command reads no stored key, and no file in a data directory.
 //! 3. Settings and logs enter the report only through [`redact`].
 
@@ -25,13 +25,11 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-/// About a megabyte of a log, which keeps the report small enough to attach.
 const LOG_LINES_MAX: usize = 5000;
-/// Bounds the memory if a file is not a log. Longer lines are omitted.
+/// Bounds the memory if a file is not a log.
 const LINE_BYTES_MAX: u64 = 16 * 1024;
-/// Far more than a data directory has. Bounds the report if the path names another directory.
+/// Bounds the report if the path is wrong.
 const FILES_MAX: usize = 2000;
-/// The kernel's view of what slows a member down.
 const HOST_FILES: [&str; 7] = [
     "/proc/version",
     "/proc/loadavg",
@@ -42,7 +40,6 @@ const HOST_FILES: [&str; 7] = [
     "/proc/pressure/memory",
 ];
 
-/// Writes the report, and prints what it lacks.
 pub(crate) fn run(options: &arguments::Client, support: &Support) -> Result<(), Failure> {
     let path = support.file.display().to_string();
     let unwritable =
@@ -76,12 +73,10 @@ pub(crate) fn run(options: &arguments::Client, support: &Support) -> Result<(), 
     Ok(writeln!(io::stdout(), "Report saved at {path}; read it before you share it")?)
 }
 
-/// The parts that could not be collected, each with its error.
 #[derive(Default)]
 struct Missing(Vec<String>);
 
 impl Missing {
-    /// Returns the part, or its error in its place.
     fn note(&mut self, name: impl Display, part: Result<Value, impl Display>) -> Value {
         part.unwrap_or_else(|error| {
             self.0.push(format!("{name}: {error}"));
@@ -103,7 +98,7 @@ async fn cluster(options: &arguments::Client, support: &Support, missing: &mut M
     endpoints.dedup();
 
     let members = members.map(|members| members.iter().map(member::member_json).collect());
-    // A client of its own, since the member list may have used up the time limit.
+    // The member list may have used up the first client's time limit.
     let alarms = alarm::list(&Client::new(options)).await.map(|listed| {
         let alarms = listed.alarms.iter();
         alarms.map(|a| json!({"memberID": a.member_id, "alarm": a.alarm().as_str_name()})).collect()
@@ -117,7 +112,7 @@ async fn cluster(options: &arguments::Client, support: &Support, missing: &mut M
             report["endpoints"][&endpoint][name] = missing.note(format!("{endpoint} {name}"), part);
         };
         let ask = async |channel| MaintenanceClient::new(channel).status(StatusRequest {}).await;
-        // At the same time, so that a silent member costs one time limit.
+        // Concurrent, so that a silent member costs one timeout.
         let (status, ready, variables, metrics) = tokio::join!(
             client.ask(&endpoint, ask),
             client.get(&endpoint, "/readyz?verbose"),
@@ -133,19 +128,16 @@ async fn cluster(options: &arguments::Client, support: &Support, missing: &mut M
     report
 }
 
-/// The command line in a response of `/debug/vars`.
 fn flags(variables: &str) -> Result<Value, String> {
     let variables: Value = serde_json::from_str(variables).unwrap_or_default();
     let words = variables["cmdline"].as_array().ok_or("/debug/vars has no command line")?;
     Ok(redact::flags(words.iter().filter_map(Value::as_str)))
 }
 
-/// Describes the host of this command, which need not be a member's.
 fn host() -> Value {
     let cores = std::thread::available_parallelism().ok();
     let mut host = json!({"architecture": std::env::consts::ARCH, "cores": cores});
     for path in HOST_FILES {
-        // Not every kernel has all of them.
         if let Ok(text) = fs::read_to_string(path) {
             host[path] = text.lines().collect();
         }
@@ -172,13 +164,12 @@ fn log_tail(path: &Path) -> io::Result<Value> {
     Ok(json!({"omitted_lines": tail.len() - lines.len(), "lines": lines}))
 }
 
-/// The files below a directory, and the space on its file system.
 fn listing(root: &Path) -> io::Result<Value> {
     let (mut files, mut directories) = (Map::new(), vec![root.to_owned()]);
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)?.take(FILES_MAX - files.len()) {
             let path = entry?.path();
-            // A running member removes log segments at any time.
+            // A running member may remove the file.
             let Ok(file) = path.symlink_metadata() else { continue };
             let facts = json!({
                 "bytes": file.len(),

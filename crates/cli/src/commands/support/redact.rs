@@ -1,15 +1,14 @@
-//! Removes secrets and stored keys from settings and logs. Text of an unknown form is dropped.
+//! Removes secrets and stored keys from settings and logs. Unknown text is dropped.
 
 use jangada_server::config::{Kind, Setting, table, variable_of};
 use serde_json::{Map, Value};
 
 const HIDDEN: &str = "***";
-/// The fields of a log line that quote a request, and so its keys.
+/// Log fields that quote keys.
 const REQUEST_FIELDS: [&str; 2] = ["request", "request content"];
-/// Parts of the names of log fields that may hold credentials.
+/// These words mark log fields with credentials.
 const SECRET_WORDS: [&str; 2] = ["token", "password"];
 
-/// The known settings in a server's command line.
 pub(super) fn flags<'a>(mut words: impl Iterator<Item = &'a str>) -> Value {
     let mut found = Map::new();
     while let Some(word) = words.next() {
@@ -26,7 +25,6 @@ pub(super) fn flags<'a>(mut words: impl Iterator<Item = &'a str>) -> Value {
     found.into()
 }
 
-/// The known settings in an environment file.
 pub(super) fn variables(text: &str) -> Value {
     let known = text.lines().filter_map(|line| {
         let (name, value) = line.trim().split_once('=')?;
@@ -36,7 +34,6 @@ pub(super) fn variables(text: &str) -> Value {
     known.collect()
 }
 
-/// A JSON line without its sensitive fields, or the line that says where a thread has panicked.
 pub(super) fn log_line(line: &[u8]) -> Option<Value> {
     let line = str::from_utf8(line).ok()?.trim_end();
     if line.starts_with("thread '") && line.contains(" panicked at ") {
@@ -53,7 +50,7 @@ pub(super) fn log_line(line: &[u8]) -> Option<Value> {
 }
 
 fn shown<'a>(setting: &Setting, value: &'a str) -> &'a str {
-    // A discovery URL ends in a token, and any URL can have a password before an `@`.
+    // A discovery URL ends in a token, and any URL may contain a password.
     let is_token = ["initial-cluster-token", "discovery"].contains(&setting.name);
     if setting.kind == Kind::Secret || is_token || value.contains('@') { HIDDEN } else { value }
 }

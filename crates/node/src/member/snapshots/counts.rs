@@ -11,15 +11,15 @@ use super::SnapshotTransfers;
 pub struct PeerSnapshots {
     /// Whether a snapshot is being sent to the peer.
     pub sending: bool,
-    /// How many snapshots were sent to the peer completely.
+    /// Completed transfers to the peer.
     pub sent: u64,
-    /// How many transfers to the peer have failed.
+    /// Failed transfers to the peer.
     pub send_failures: u64,
     /// Whether a snapshot is being received from the peer.
     pub receiving: bool,
-    /// How many snapshots from the peer were installed.
+    /// Installed snapshots from the peer.
     pub installed: u64,
-    /// How many transfers from the peer began without an installed snapshot.
+    /// Failed transfers from the peer.
     pub receive_failures: u64,
 }
 
@@ -56,7 +56,6 @@ impl SnapshotTransfers {
         counts.installed += 1;
     }
 
-    /// The log has caught up without the snapshot.
     pub(super) fn receive_is_needless(&mut self, peer: NodeId) {
         if let Some(counts) = Arc::make_mut(&mut self.by_peer).get_mut(&peer) {
             counts.receiving = false;

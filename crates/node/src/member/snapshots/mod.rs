@@ -1,7 +1,5 @@
 //! Snapshot transfers between members (§7), and saving the state of a state machine that persists
 //! nothing.
-//!
-//! The consensus module decides who needs a snapshot and what it means for the log.
 
 mod counts;
 mod receiver;
@@ -27,8 +25,7 @@ pub(super) use whole::{SnapshotSaver, WholeReader};
 pub use work::SnapshotWork;
 use work::Task;
 
-/// Limits what is sent and not yet staged, in chunks of full size. Four keep a disk and a network
-/// busy at the same time.
+/// The unstaged chunks in flight. Four keep both disk and network busy.
 const WINDOW_CHUNKS: u64 = 4;
 
 /// Each transfer needs a view of the state machine, which costs more with every applied entry.
@@ -37,29 +34,21 @@ const TRANSFERS_MAX: usize = 2;
 /// Far more than a leader's window holds, unless chunks are tiny.
 const QUEUED_CHUNKS_MAX: usize = 1024;
 
-/// A transfer is given up if the other side is silent for this long.
 const SILENCE_US: u64 = 10 * ALIVE_US;
 
-/// How often either side sends a sign of life while the other waits for its work (microseconds).
+/// The keepalive interval while the other side waits.
 const ALIVE_US: u64 = 1_000_000;
 
-/// The shortest time between a failure and the next offer, and the interval at which a member
-/// requests a snapshot (microseconds).
+/// The pause before a snapshot is offered or requested again.
 const RETRY_US: u64 = 500_000;
 
-/// How long staged chunks are kept for resuming. A reachable leader offers another transfer within
-/// seconds.
 const STAGE_KEPT_US: u64 = 120_000_000;
 
-/// How long no snapshot is accepted after the state machine has rejected two in a row. The first
-/// may have begun on a member whose state was wrong, but a second problem will recur, and each
-/// attempt costs the whole state. The time doubles up to about a minute, so that an operator's fix
-/// soon takes effect.
+/// The first and longest pause after two rejected snapshots in a row. A single one may just come
+/// from a diverged member.
 const REST_US: (u64, u64) = (1_000_000, 64_000_000);
 
 pub(super) struct SnapshotTransfers {
-    /// On the leader, by peer: the requested snapshots, the transfers in progress, and the last
-    /// failures.
     wanted: BTreeMap<NodeId, Wanted>,
     sender: BTreeMap<NodeId, SnapshotSender>,
     /// The transfers for which a view is being opened or read. Some may have been given up since.
@@ -72,7 +61,6 @@ pub(super) struct SnapshotTransfers {
     delivered: BTreeMap<NodeId, (Index, u64)>,
     pub(super) sent: u64,
 
-    /// On the receiver.
     receiver: Option<SnapshotReceiver>,
     kept: Option<Kept>,
     /// A transfer that was given up while work on its stage was in progress.
@@ -89,7 +77,6 @@ pub(super) struct SnapshotTransfers {
 
     pub(super) saver: SnapshotSaver,
 
-    /// The snapshots sent to and received from each peer, for members and recently removed ones.
     pub(super) by_peer: Arc<BTreeMap<NodeId, PeerSnapshots>>,
 }
 
@@ -141,7 +128,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Messages to the peer about snapshots may be lost.
     pub(super) fn snapshots_lost(&mut self, peer: NodeId) {
         self.sending_failed(peer);
         self.response_lost(peer);

@@ -1,12 +1,11 @@
-//! Receives snapshots: the receiver's side of a transfer.
+//! The receiver's side of a snapshot transfer.
 //!
 //! ```text
 //!   chunks -> staged -> complete -> the sender's term is durable here
 //!          -> the state machine persists the snapshot -> SnapshotInstalled -> the log is reset
 //! ```
 //!
-//! A transfer can be given up until the state machine begins to persist the snapshot. After that it
-//! cannot, and nothing is applied until the state machine is done.
+//! Once the state machine begins to persist the snapshot, the transfer cannot be given up.
 //!
 //! Invariants:
 //! 1. The consensus module learns of a snapshot only once the state machine has persisted it.
@@ -30,9 +29,7 @@ use crate::snapshot::{SnapshotError, SnapshotStage, SnapshotSupport};
 use crate::versions::supports;
 
 pub(super) enum Stage {
-    /// In the state machine's own stage.
     Streamed(Box<dyn SnapshotStage>),
-    /// In memory, for a state machine that persists nothing.
     Whole(Vec<u8>),
 }
 
@@ -47,7 +44,6 @@ pub(super) struct SnapshotReceiver {
     /// The last chunk that has arrived, and the last one that is staged.
     arrived: u64,
     staged: u64,
-    /// The resume token of the last staged chunk.
     resume: Option<Bytes>,
     phase: Phase,
     /// When the leader's last message arrived, and when this member last sent it a sign of life.
@@ -55,7 +51,6 @@ pub(super) struct SnapshotReceiver {
     told_us: u64,
 }
 
-/// The description of the snapshot in its first chunk.
 struct Head {
     last: LogId,
     applied_state: AppliedState,
@@ -74,12 +69,10 @@ enum Phase {
 pub(super) struct Responded {
     to: NodeId,
     response: SnapshotMessage,
-    /// From when on the leader no longer waits.
     until_us: u64,
     again_us: Option<u64>,
 }
 
-/// What is left of a broken transfer.
 pub(super) struct Kept {
     stage: Stage,
     resume: Bytes,
@@ -102,24 +95,19 @@ impl super::SnapshotTransfers {
 }
 
 impl<M: StateMachine> Member<M> {
-    /// Whether nothing may be applied: a snapshot is replacing the state, or must replace it first,
-    /// or the log lacks entries.
+    /// Whether nothing may be applied.
     pub(in crate::member) fn is_paused(&self) -> bool {
         self.is_installing() || self.snapshots.needed.is_some() || self.is_repairing()
     }
 
-    /// Whether a snapshot is replacing the state, which then does not match the applied index.
     pub(in crate::member) fn is_installing(&self) -> bool {
         self.snapshots.receiver.as_ref().is_some_and(|receiver| receiver.phase == Phase::Finishing)
     }
 
-    /// Whether the state machine needs entries that the log no longer holds. The member can neither
-    /// apply entries nor lead until it has installed a snapshot.
     pub(in crate::member) fn needs_snapshot(&self) -> bool {
         self.snapshots.needed.is_some()
     }
 
-    /// A snapshot that covers at least this entry must replace this member's state.
     pub(in crate::member) fn want_snapshot(&mut self, at_least: Index) {
         let needed = self.snapshots.needed.get_or_insert(at_least);
         *needed = at_least.max(*needed);
@@ -167,7 +155,6 @@ impl<M: StateMachine> Member<M> {
         let is_it =
             |t: &&mut SnapshotReceiver| (t.from, t.transfer, t.term) == (from, transfer, term);
         if let Some(receiver) = self.snapshots.receiver.as_mut().filter(is_it) {
-            // The sender needs long to read a chunk, and sends a sign of life.
             let now_us = self.now.monotonic_us;
             (receiver.heard_us, receiver.told_us) = (now_us, now_us);
             let number = receiver.staged;
@@ -214,7 +201,6 @@ impl<M: StateMachine> Member<M> {
         self.respond(from, SnapshotMessage::Accept { transfer, resume });
     }
 
-    /// Keeps the staged chunks, so that the next transfer can resume.
     fn give_up_receiving(&mut self) {
         let Some(receiver) = self.snapshots.receiver.take_if(|t| t.phase != Phase::Finishing)
         else {
@@ -251,7 +237,6 @@ impl<M: StateMachine> Member<M> {
         let known = self.snapshots.receiver.as_mut();
         let fits = |t: &&mut SnapshotReceiver| t.from == from && t.transfer == chunk.transfer;
         let Some(receiver) = known.filter(fits) else {
-            // The chunk belongs to a transfer that was given up here.
             return self.turn_down(from, chunk.transfer, SnapshotRefusal::Stale);
         };
         if receiver.phase != Phase::Staging || chunk.term != receiver.term {
@@ -336,7 +321,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether this member needs a snapshot that covers `last`.
     fn is_news(&self, last: LogId) -> bool {
         match self.snapshots.needed {
             Some(needed) => needed <= last.index && self.applier.applied() <= last.index,
@@ -491,8 +475,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The sender's term, or a later one, must be durable here first: see "The term comes first" in
-    /// the snapshots of the consensus module.
+    /// The sender's term must be durable here first: see "The term comes first" in the consensus
+    /// module.
     fn finish_receiving(&mut self) {
         let Some(receiver) = &self.snapshots.receiver else { return };
         let Some(head) = &receiver.head else { return };
@@ -531,8 +515,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The state that was saved for a state machine that persists nothing may be the snapshot.
-    /// Returns whether it is.
+    /// Returns whether the saved state is the received snapshot.
     pub(super) fn installed_state_saved(&mut self, applied: Index) -> bool {
         let is_it = |receiver: &SnapshotReceiver| {
             receiver.phase == Phase::Finishing
@@ -546,8 +529,7 @@ impl<M: StateMachine> Member<M> {
         is_snapshot
     }
 
-    /// The state machine has persisted the snapshot. The applied state follows, and then the
-    /// consensus module (invariant 1).
+    /// Updates the applied state, and then the consensus module (invariant 1).
     fn finished(&mut self) {
         let head = self.snapshots.receiver.as_ref().and_then(|receiver| receiver.head.as_ref());
         let state = head.expect("what is finished has a head").applied_state.clone();

@@ -1,12 +1,12 @@
 //! Sends snapshots: the leader's side of a transfer.
 //!
 //! Invariants:
-//! 1. There is at most one transfer for each peer, and never more than [`TRANSFERS_MAX`] in total.
+//! 1. There is at most one transfer for each peer, and at most [`TRANSFERS_MAX`] in total.
 //! 2. What is sent and not yet staged is at most [`WINDOW_CHUNKS`], or a single longer chunk.
-//! 3. No more views are being read than transfers may be in progress. This includes the views of
-//!    transfers that were given up.
-//! 4. The consensus module learns the end of each transfer that it has requested, once, unless the
-//!    term or the role has changed.
+//! 3. The limit on transfers also bounds the views being read, including those of abandoned
+//!    transfers.
+//! 4. The consensus module learns exactly once that a transfer it requested has ended, unless the
+//!    term or role has changed.
 
 use std::collections::VecDeque;
 
@@ -42,47 +42,37 @@ pub(super) struct SnapshotSender {
     term: Term,
     by: RequestedBy,
     at_least: Index,
-    /// When the peer's last message arrived, and when this member last sent it a sign of life.
+    /// The last sign of life from the peer, and the last one sent to it.
     heard_us: u64,
     told_us: u64,
-    /// Whether the peer has accepted, so that the state machine was asked for a view.
     is_accepted: bool,
-    /// Set once there is a view.
     stream: Option<Stream>,
 }
 
 impl SnapshotSender {
-    /// Whether the peer waits for this member's state machine.
     fn is_reading(&self) -> bool {
         self.stream.as_ref().map_or(self.is_accepted, Stream::is_being_read)
     }
 }
 
 struct Stream {
-    /// The last entry that the view covers.
     last: LogId,
-    /// Sent with the first chunk.
     meta: Option<SnapshotMeta>,
     /// `None` while it is being read.
     reader: Option<Box<dyn SnapshotReader>>,
-    /// A chunk that was read and waits for room in the window.
     chunk: Option<Chunk>,
-    /// The last chunk that was sent.
     number: u64,
-    /// The sizes of the chunks that are sent and not yet staged.
+    /// The sizes of the chunks sent and not yet staged.
     outstanding: VecDeque<u64>,
-    /// Whether the last chunk was read.
     is_read: bool,
 }
 
 impl Stream {
-    /// For a state machine that persists nothing, reading the first chunk takes as long as writing
-    /// its whole state.
+    /// For a state machine that persists nothing, the first read serialises the whole state.
     fn is_being_read(&self) -> bool {
         self.reader.is_none() && self.chunk.is_none() && !self.is_read
     }
 
-    /// `full` is the size of a full chunk.
     fn has_room_for(&self, bytes: u64, full: usize) -> bool {
         let outstanding: u64 = self.outstanding.iter().sum();
         self.outstanding.is_empty() || outstanding + bytes <= WINDOW_CHUNKS * full as u64
@@ -125,8 +115,7 @@ impl<M: StateMachine> Member<M> {
         self.snapshots.failed_us.clear();
     }
 
-    /// This member is quarantined, so its state must not be sent. Requested snapshots wait until it
-    /// has another state, or no longer leads.
+    /// A quarantined member's state must not be sent.
     pub(in crate::member) fn withdraw_snapshots(&mut self) {
         let peers: Vec<NodeId> = self.snapshots.sender.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.sending_failed(peer));
@@ -163,7 +152,6 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether another transfer may begin (invariants 1 and 3).
     fn may_offer(&self) -> bool {
         let snapshots = &self.snapshots;
         let given_up = |(peer, transfer): &&(NodeId, u64)| {
@@ -226,7 +214,6 @@ impl<M: StateMachine> Member<M> {
         else {
             return;
         };
-        // Messages about earlier transfers are ignored.
         let known = self.snapshots.sender.get_mut(&peer);
         let Some(sender) = known.filter(|sender| sender.transfer == transfer) else { return };
         sender.heard_us = now_us;
@@ -255,8 +242,8 @@ impl<M: StateMachine> Member<M> {
     }
 
     fn open_view(&mut self, peer: NodeId, transfer: u64, resume: Option<Bytes>) {
-        // A member may win an election while it installs a snapshot. Its state then does not match
-        // its applied state.
+        // A member may win an election while it installs a snapshot. Its state is then
+        // inconsistent.
         if self.is_installing() {
             return self.sending_failed(peer);
         }
@@ -355,7 +342,6 @@ impl<M: StateMachine> Member<M> {
     ) {
         self.snapshots.reading.remove(&(peer, transfer));
         let known = self.snapshots.sender.get_mut(&peer);
-        // The transfer was given up in the meantime.
         let Some(sender) = known.filter(|sender| sender.transfer == transfer) else { return };
         let Some(stream) = &mut sender.stream else { return };
         match outcome.expect("returned work is done") {
@@ -379,7 +365,7 @@ impl<M: StateMachine> Member<M> {
         self.snapshots.failed_us.remove(&peer);
         self.snapshots.sent += 1;
         self.snapshots.send_succeeded(peer);
-        // A view covers only entries that are applied here, and therefore committed.
+        // A view covers only committed entries.
         let last = sender.stream.map_or(last, |s| s.last.index).min(self.raft.commit_index());
         let until_us = self.now.monotonic_us + SILENCE_US;
         self.snapshots.delivered.insert(peer, (last, until_us));
@@ -397,8 +383,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// The lowest index after which the log must keep entries for peers that are receiving a
-    /// snapshot, or have just received one.
+    /// The log must keep the entries after this index for peers with a current or recent transfer.
     pub(in crate::member) fn needed_behind(&self) -> Option<Index> {
         let now_us = self.now.monotonic_us;
         let streams = self.snapshots.sender.values().filter_map(|s| s.stream.as_ref());

@@ -13,7 +13,6 @@ type View = (SnapshotSupport, Result<Box<dyn SnapshotReader>, SnapshotError>);
 pub struct ViewRequest(SyncSender<View>);
 
 impl ViewRequest {
-    /// The receiver fails if the request is dropped, as by a member that stops.
     pub(crate) fn new() -> (ViewRequest, Receiver<View>) {
         let (sender, receiver) = sync_channel(1);
         (ViewRequest(sender), receiver)
@@ -23,7 +22,6 @@ impl ViewRequest {
 impl<M: StateMachine> Member<M> {
     pub(in crate::member) fn view_requested(&mut self, request: ViewRequest) {
         let support = self.applier.offers();
-        // The channel has room for the one response, and its receiver waits for it.
         let respond = move |view| drop(request.0.send((support, view)));
         // While a snapshot is installed, the state may not match the applied state.
         if self.is_paused() || self.is_quarantined() {

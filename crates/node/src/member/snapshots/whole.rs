@@ -1,7 +1,4 @@
-//! Saves, sends and receives the whole state of a state machine that persists nothing. The driver
-//! writes the file ([`crate::SavedState::save`]).
-//!
-//! If the state machine offers a view, the state is written on another thread than the member's.
+//! Saves, sends and receives the whole state of a state machine that persists nothing.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_raft::Index;
@@ -16,12 +13,9 @@ pub(super) const WHOLE_BYTES_MAX: usize = 1 << 30;
 
 #[derive(Debug, Default)]
 pub(in crate::member) struct SnapshotSaver {
-    /// The last entry that the saved state covers.
     pub(in crate::member) saved: Index,
     saving: bool,
-    /// The bytes of entries applied since the last state was saved.
     since_bytes: u64,
-    /// The size of that state.
     state_bytes: u64,
 }
 
@@ -43,8 +37,8 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether more bytes have been applied since the last save than the state has itself. The disk
-    /// then writes at most twice as much as the log does.
+    /// Due once the applied bytes exceed the state's size, so that saving at most doubles the
+    /// disk's writes.
     pub(in crate::member) fn is_save_due(&self) -> bool {
         let saver = &self.snapshots.saver;
         self.applier.offers() == SnapshotSupport::Whole
@@ -53,8 +47,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(super) fn save_when_due(&mut self) {
-        // As for a storage engine: after a crash, the log may lack entries that are not committed
-        // and durable here.
+        // After a crash, the log may lack entries that are not committed and durable here.
         if self.is_save_due() && self.applier.may_persist() && !self.is_paused() {
             self.save();
         }
@@ -72,8 +65,8 @@ impl<M: StateMachine> Member<M> {
         let saver = &mut self.snapshots.saver;
         saver.saving = false;
         saver.state_bytes = bytes;
-        // A snapshot counts once the consensus module knows of it. Until then the log may hold
-        // another entry at its index, and must not be purged up to that one.
+        // A snapshot counts only once the consensus module knows of it: the log may hold another
+        // entry at its index.
         if !self.installed_state_saved(applied) {
             self.snapshots.saver.saved = self.snapshots.saver.saved.max(applied);
         }
@@ -91,20 +84,18 @@ pub(in crate::member) struct WholeReader {
 }
 
 enum Reading {
-    /// Nothing was read yet. Holds the resume token, if there is one.
+    /// Holds the resume token, until the first read.
     Unwritten(WholeState, Option<Bytes>),
-    /// The state, and the position of the next chunk.
     At(WrittenState, usize),
 }
 
-/// A state as bytes, and the checksum that identifies it in resume tokens.
 struct WrittenState {
     state: Bytes,
     name: u32,
 }
 
 impl WrittenState {
-    /// The position after the chunk of this token, if the token belongs to the same state.
+    /// The position to resume at, if the token belongs to this state.
     fn behind(&self, token: &[u8]) -> Option<usize> {
         let (length, at) = token.split_first_chunk::<8>()?;
         let (at, named) = at.split_first_chunk::<8>()?;
@@ -124,7 +115,6 @@ impl WrittenState {
 }
 
 impl WholeReader {
-    /// Begins after the chunk of `resume` if that belongs to the same state.
     pub(in crate::member) fn new(
         record: Bytes,
         state: WholeState,

@@ -5,8 +5,8 @@ use jangada_raft::NodeId;
 
 use crate::snapshot::{Chunk, SnapshotError, SnapshotReader, SnapshotStage, StepResult};
 
-/// Work on a snapshot. The driver calls [`SnapshotWork::step`] on any thread until it is done, and
-/// then returns it to the member.
+/// The driver calls [`SnapshotWork::step`] on any thread until the work is done, then returns it to
+/// the member.
 pub struct SnapshotWork {
     pub(super) peer: NodeId,
     pub(super) transfer: u64,
@@ -28,12 +28,7 @@ pub(super) enum Task {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum StageCommand {
-    Push {
-        number: u64,
-        resume: Bytes,
-        is_last: bool,
-    },
-    /// Make all staged chunks the state machine's state.
+    Push { number: u64, resume: Bytes, is_last: bool },
     Finish,
 }
 
@@ -41,8 +36,7 @@ impl SnapshotWork {
     /// Does a part of the work.
     ///
     /// # Errors
-    /// If the state machine is broken; the process must stop. The member handles other errors once
-    /// the work is returned.
+    /// If the state machine is broken. The process must stop.
     pub fn step(&mut self) -> Result<StepResult, String> {
         match &mut self.task {
             Task::Read { reader, bytes_max, outcome } => match reader.next(*bytes_max) {
@@ -67,7 +61,7 @@ impl SnapshotWork {
         }
     }
 
-    /// The other member of the transfer, the transfer's number, and the kind of work.
+    /// The peer, the transfer's number and the kind of work.
     #[must_use]
     pub fn name(&self) -> (NodeId, u64, &'static str) {
         let what = match &self.task {

@@ -1,11 +1,9 @@
-//! The response body of a watch stream, which the connection polls for data.
+//! The response body of a watch stream.
 //!
 //! Invariants:
-//! 1. At most [`CHUNK_BYTES`] and one response wait to be sent, whatever the watchers see. A client
-//!    that does not read costs only that and its cursors.
-//! 2. The response that a watcher was created comes before all its other responses.
-//! 3. A watcher whose user loses the permission receives no events of later revisions, and is
-//!    cancelled. The others continue.
+//! 1. At most [`CHUNK_BYTES`] and one response wait to be sent.
+//! 2. A watcher's `created` response comes before its other responses.
+//! 3. A watcher that loses its permission receives no events of later revisions, and is cancelled.
 
 use std::pin::Pin;
 use std::task::{Context as Task, Poll};
@@ -36,50 +34,37 @@ use crate::proto::etcdserverpb as pb;
 use crate::settings::MESSAGE_OVERHEAD_BYTES;
 use crate::shutdown::Ended;
 
-/// How much is collected for the connection at a time: some HTTP/2 frames.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// How many parts of the history, or pieces of data, to send before yielding to other tasks on the
-/// thread.
 const STEPS_MAX: usize = 8;
 
-/// How many requests to handle in a row before their responses are sent.
 const REQUESTS_MAX: usize = 64;
 
-/// How many watchers to authorise in a row after a change of permissions. A stream may have 65,536,
-/// and others share the thread.
+/// Watchers to authorise again before yielding. A stream may have 65,536.
 const JUDGED_MAX: usize = 4096;
 
-/// The progress interval is extended by up to one part in this many, so that streams created
-/// together do not all send at once.
+/// Keeps streams created together from reporting progress all at once.
 const JITTER_FRACTION: u32 = 10;
 
-/// A read of the storage engine on another thread.
 type Reading = Pin<Box<dyn Future<Output = Result<HistoryPart, WatchError>> + Send>>;
 
 pub(super) struct WatchBody<B: MemberApi, R> {
     context: Context<B>,
     user: OpenCall,
-    /// While watchers are being authorised again: the auth version, and the watch ID to continue
-    /// from.
+    /// The auth version being checked, and the watch ID to continue from.
     judging: Option<(u64, i64)>,
     requests: R,
     requests_open: bool,
     stream: WatchStream,
     memory: WatcherMemory,
-    /// While the next events are being read from the storage engine. A stream that ends gives up
-    /// its place in the queue.
     reading: Option<Reading>,
     outgoing: Outgoing,
-    /// Created with the first watcher that requests progress notifications.
     progress: Option<Ticks>,
     leader: Option<LeaderWatch>,
     serving: Ended,
     call: Call,
     ended: Option<Status>,
-    /// Whether the trailers were sent.
     done: bool,
-    /// Pieces sent since the stream last waited.
     pieces: usize,
 }
 
@@ -152,8 +137,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         }
     }
 
-    /// Cancels the watchers that have lost their permission. Returns whether all were checked.
-    /// Fails if the user was deleted or changed, which ends the stream.
+    /// Returns whether all watchers were checked. Fails if the user was deleted or changed.
     fn check_permissions(&mut self) -> Result<bool, Status> {
         let (guard, api) = (&self.context.guard, &self.context.api);
         let store = api.store();
@@ -171,7 +155,6 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             let begun = self.judging.filter(|(by, _)| *by == version);
             let from = begun.map_or(i64::MIN, |(_, from)| from);
             (revoked, next) = self.stream.revoke(from, JUDGED_MAX, |key, range_end| {
-                // If there is another change during the check, the check is repeated.
                 let permission = store.read().permit(&auth_info, Access::Read(key, range_end));
                 permission != Err(KvError::PermissionDenied)
             });
@@ -188,7 +171,6 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         Ok(self.user.is_judged(self.context.api.store()))
     }
 
-    /// Moves the watchers' events to the output, up to a chunk. Returns whether there may be more.
     fn pump(&mut self) -> Result<bool, Status> {
         for _ in 0..STEPS_MAX {
             if CHUNK_BYTES <= self.outgoing.bytes() {
@@ -196,7 +178,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
             }
             match self.stream.step().map_err(status_of)? {
                 WatchStep::Idle => return Ok(false),
-                // Scanning a part of the history without matching events takes some 100 µs.
+                // Even a scan without matches takes some 100 µs.
                 WatchStep::More => return Ok(true),
                 WatchStep::Read(read) => {
                     let context = self.context.clone();
@@ -205,8 +187,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
                     self.stream.report();
                     return Ok(true);
                 }
-                // These events may have a later revision than a change of permissions that was not
-                // checked yet.
+                // These events may follow a permission change that is not yet checked.
                 WatchStep::Send(WatchOutput::Events(events))
                     if !self.user.is_judged(self.context.api.store()) =>
                 {
@@ -267,7 +248,6 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
         Ok(())
     }
 
-    /// Returns whether there may be more work without waiting.
     fn go_on(&mut self, task: &mut Task<'_>) -> Result<bool, Status> {
         if let Poll::Ready(reason) = self.serving.poll(task) {
             return Err(reason.into());
@@ -320,8 +300,6 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
         if body.done {
             return Poll::Ready(None);
         }
-        // A complete piece is sent first. After a number of pieces, the stream yields to other
-        // tasks on the thread.
         let turn_over = STEPS_MAX <= body.pieces;
         if body.outgoing.bytes() == 0 && body.ended.is_none() && !turn_over {
             match body.go_on(task) {
@@ -344,7 +322,6 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
             return Poll::Pending;
         }
         if let Some(piece) = body.outgoing.take() {
-            // Small messages that were encoded together count as one piece.
             if body.outgoing.bytes() == 0 || SHARED_BYTES <= piece.len() {
                 body.pieces += 1;
                 body.stream.report();
@@ -356,7 +333,6 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
     }
 }
 
-/// The progress interval with a different extension for each stream.
 fn progress_period<B: MemberApi>(context: &Context<B>) -> Duration {
     let interval = context.settings.watch_progress_interval;
     // Multiples of the golden ratio are spread evenly.
@@ -366,7 +342,6 @@ fn progress_period<B: MemberApi>(context: &Context<B>) -> Duration {
     interval + interval / JITTER_FRACTION * part / u32::from(u16::MAX)
 }
 
-/// The status that ends a stream. The client reconnects, unless the store is corrupted.
 fn status_of(error: WatchError) -> Status {
     match error {
         WatchError::Store(KvError::Corrupt) => ApiError::Corrupt.into(),

@@ -6,11 +6,9 @@ use std::time::Duration;
 use super::ticks::Ticks;
 use crate::member_api::MemberApi;
 
-/// How many election timeouts the member may be without a leader before the stream ends; etcd's
-/// value. An ordinary election takes less than one.
+/// Election timeouts without a leader; etcd's value.
 const TIMEOUTS_MAX: u32 = 3;
 
-/// Checks for a leader once per election timeout.
 pub(in crate::grpc) struct LeaderWatch {
     ticks: Ticks,
     missed: u32,

@@ -1,7 +1,7 @@
 //! Buffers a watch stream's responses.
 //!
-//! Each piece becomes a DATA frame, and some clients take each frame for one message. So no piece
-//! holds two messages, and a message that fits into a frame is one piece.
+//! Some clients take each DATA frame for one message. So no piece holds two messages, and a message
+//! that fits into a frame is one piece.
 
 use std::collections::VecDeque;
 
@@ -28,7 +28,7 @@ impl Outgoing {
         self.bytes
     }
 
-    /// Adds a message of `head` and encoded fields. Returns its length.
+    /// Returns the message's length.
     pub(super) fn add(
         &mut self,
         head: &pb::WatchResponse,
@@ -60,7 +60,6 @@ impl Outgoing {
         Some(piece)
     }
 
-    /// Frees the buffer while there is nothing to send.
     pub(super) fn rest(&mut self) {
         if self.bytes == 0 {
             *self = Outgoing::default();

@@ -1,4 +1,4 @@
-//! Requests of a watch stream, and the responses to them.
+//! Requests of a watch stream.
 
 use jangada_kv::auth::Access;
 use jangada_kv::{WatchRefusal, WatchRequest, WatchStream};
@@ -13,10 +13,9 @@ use crate::proto::etcdserverpb as pb;
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 
-/// The watch ID that stands for no watcher, or for all of a stream.
+/// The watch ID for no watcher, or for all of a stream's.
 pub(super) const NO_WATCHER: i64 = -1;
 
-/// Returns the immediate response, if there is one.
 pub(super) fn answer<B: MemberApi>(
     context: &Context<B>,
     user: &mut OpenCall,
@@ -72,9 +71,8 @@ fn make<B: MemberApi>(
     let filters = |filter: FilterType| request.filters.contains(&(filter as i32));
     let (no_put, no_delete) = (filters(FilterType::Noput), filters(FilterType::Nodelete));
     let key = if request.key.is_empty() { b"\0".as_slice().into() } else { request.key };
-    // As in etcd, a negative start revision is rejected before anything else is checked.
+    // As in etcd, a negative start revision is rejected first.
     if 0 <= request.start_revision {
-        // Authorises exactly the range that will be watched.
         let access = Access::Read(&key, &request.range_end);
         user.permit_new(&context.guard, &context.api, access).map_err(status_text)?;
     }

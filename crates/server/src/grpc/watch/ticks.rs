@@ -1,18 +1,16 @@
-//! Interval timer by the member's clock, for streams without a task of their own.
+//! An interval timer by the member's clock. It skips missed ticks.
 
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::member_api::{MemberApi, Pause};
 
-/// Each interval starts when the last tick was seen, so missed ticks are skipped.
 pub(super) struct Ticks {
     period: Duration,
     next: Pause,
 }
 
 impl Ticks {
-    /// The first tick comes after one period.
     pub(super) fn new(api: &impl MemberApi, period: Duration) -> Ticks {
         Ticks { period, next: api.pause(period) }
     }

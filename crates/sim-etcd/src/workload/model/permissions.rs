@@ -60,7 +60,6 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Ending a lease, or attaching a key to it, needs write permission for all its keys.
     fn lease(self, caller: &Caller, id: i64) -> Result<(), ApiError> {
         self.keys_of(caller, id, true)
     }
@@ -75,7 +74,6 @@ impl Judge<'_> {
         keys.iter().try_for_each(|key| self.users.check_range(caller, writes, key, &none))
     }
 
-    /// Checks both branches, regardless of which one is taken.
     pub(super) fn txn(self, caller: &Caller, txn: &pb::TxnRequest) -> Result<(), ApiError> {
         for compare in &txn.compare {
             self.users.check_range(caller, false, &compare.key, &compare.range_end)?;

@@ -60,8 +60,7 @@ impl<'a> View<'a> {
             (range.min_create_revision, range.max_create_revision),
         ];
         let filtered = bounds != [(0, 0); 2];
-        // Without filters and a sort order etcd fetches only one key more than the limit. A sort
-        // target without an order then sorts only those.
+        // Without filters or an order, etcd fetches only the limit plus one, and sorts only those.
         if let Some(limit) = limit
             && range.sort_order == 0
             && !filtered
@@ -84,8 +83,7 @@ impl<'a> View<'a> {
         Ok(pb::RangeResponse { header, kvs, more, count })
     }
 
-    /// A condition must hold for every key of its interval. An empty interval counts as one absent
-    /// key.
+    /// An empty interval counts as one absent key.
     fn holds(self, compare: &pb::Compare) -> bool {
         let kvs = self.interval(&compare.key, &compare.range_end, self.revision);
         if kvs.is_empty() {
@@ -103,7 +101,6 @@ impl<'a> View<'a> {
         if self.all_hold(txn) { &txn.success } else { &txn.failure }
     }
 
-    /// Checks the preconditions of a transaction: first of all its puts, then of all its ranges.
     pub(super) fn check_puts(self, txn: &pb::TxnRequest) -> Result<(), ApiError> {
         self.branch(txn).iter().try_for_each(|op| match &op.request {
             Some(Op::RequestPut(put)) => {
@@ -152,7 +149,7 @@ impl Numbers for KeyValue {
     }
 }
 
-/// Keys that are equal according to the sort target keep their order.
+/// The sort is stable.
 fn sort(range: &pb::RangeRequest, kvs: &mut [&KeyValue]) {
     use pb::range_request::{SortOrder, SortTarget};
     match range.sort_target() {
@@ -174,8 +171,8 @@ fn sort(range: &pb::RangeRequest, kvs: &mut [&KeyValue]) {
     }
 }
 
-/// An operand of another type than the target counts as zero or empty. An unknown target equals
-/// every operand, and an unknown relation always holds.
+/// A mismatched operand counts as zero or empty. An unknown target compares equal, and an unknown
+/// relation holds.
 fn relation(compare: &pb::Compare, kv: &KeyValue) -> bool {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let operand = compare.target_union.as_ref();

@@ -1,7 +1,6 @@
-//! Backups: taken from any member, and restored in place of all members.
+//! Takes and restores backups.
 //!
-//! The production restore writes real files, so they are copied from a temporary directory to
-//! simulated disks.
+//! The production restore writes real files, which are then copied to simulated disks.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,7 +28,6 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    /// `None` if the member's disk returns an error.
     pub(super) fn take(machine: &KvMachine) -> Option<Backup> {
         let state = machine.reader().export().ok()?;
         let applied_state = AppliedState::decode(state.record()).ok()?;
@@ -38,7 +36,6 @@ impl Backup {
         Some(Backup { file: etcd_file::file_of(&exported).ok()?, last })
     }
 
-    /// `number` distinguishes the restores of a run.
     pub(super) fn restore(&self, number: u64) -> Vec<RestoredServer> {
         let folder = Folder::new().expect("the simulator can write into a temporary directory");
         let snapshot = folder.0.join("snapshot.db");
@@ -96,7 +93,6 @@ fn copied(config: &Config) -> io::Result<SimDisk> {
     Ok(disk)
 }
 
-/// A temporary directory, removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -111,7 +107,6 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // If this fails, a small directory remains for the operating system to clean up.
         let _ = fs::remove_dir_all(&self.0);
     }
 }

@@ -1,7 +1,6 @@
-//! The steps of a migration: the operator freezes a cluster with the alarm CORRUPT, and loads many
-//! keys at once.
+//! A migration's steps: freezing a cluster with the alarm CORRUPT, and a bulk load.
 //!
-//! 1. A bulk load waits for the disks. It is refused only after it has waited.
+//! 1. A bulk load is refused only after it has waited for the disks.
 //! 2. The alarm ends once the operator disarms it.
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
@@ -18,7 +17,6 @@ use prost::Message;
 use super::{Operations, SentRequest};
 use crate::store::StoreApplication;
 
-/// Each client of a bulk load writes one value.
 const LOAD_CLIENTS: usize = 128;
 const LOAD_VALUE_BYTES: usize = 4 << 10;
 
@@ -27,7 +25,6 @@ const LOAD_WAITS_US: u64 = 2_000_000;
 
 const FROZEN_US: (u64, u64) = (1_000_000, 10_000_000);
 
-/// The member that the alarm CORRUPT names in this member's store.
 fn alarmed(world: &World<StoreApplication>, member: NodeId) -> Option<u64> {
     let alarms = world.machine(member)?.reader().read().alarms();
     alarms.iter().find(|alarm| alarm.kind == AlarmKind::Corrupt).map(|alarm| alarm.member)
@@ -38,7 +35,6 @@ impl Operations {
         if world.should_inject(Fault::AlarmRaised) {
             self.freeze(world);
         }
-        // Nothing deletes the values, so more loads would only make the run slow.
         if world.counts().of(Fault::BulkLoaded) == 0 && world.should_inject(Fault::BulkLoaded) {
             self.load(world);
         }
@@ -59,7 +55,7 @@ impl Operations {
         }
     }
 
-    /// Rule 2: the run does not end while a member has the alarm.
+    /// Rule 2.
     pub(super) fn thaw(&mut self, world: &World<StoreApplication>) {
         self.is_frozen = false;
         for asked in world.standing_members() {

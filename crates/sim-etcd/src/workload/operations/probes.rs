@@ -53,7 +53,6 @@ impl Operations {
         Err(Violation { invariant, seen: format!("member {member} refuses one: {text}") })
     }
 
-    /// Opens a watch that requires a leader, if the member has none.
     pub(super) fn watch(&mut self, world: &World<StoreApplication>, member: NodeId) {
         if self.watch.is_some() || !lacks_a_leader(world, member) {
             return;

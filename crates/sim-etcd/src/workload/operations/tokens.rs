@@ -1,7 +1,6 @@
-//! Tests tokens that one member issues and another must accept at once.
+//! A token from one member must be accepted at once by another.
 //!
-//! Periods without writes outlast a token's lifetime. A member that derives the time only from the
-//! log would then issue expired tokens.
+//! Idle periods outlast a token, to catch a member that takes the time only from the log.
 
 use bytes::Bytes;
 use jangada_raft::NodeId;
@@ -17,7 +16,6 @@ use super::super::credentials::{Credential, Token};
 use super::{Operations, SentRequest, garbled};
 use crate::store::StoreApplication;
 
-/// The lifetime of an unused token.
 pub(super) const TTL_MS: u64 = 8_000;
 
 const QUIET_US: (u64, u64) = (9_000_000, 20_000_000);
@@ -113,7 +111,7 @@ impl Operations {
         given_us: u64,
         text: &str,
     ) -> Result<(), Violation> {
-        // Tokens use the cluster time, which jumps when the new leader's clock is ahead.
+        // The cluster time jumps when a new leader's clock is ahead.
         let leaps = 0 < world.counts().of(Fault::ClockJumped);
         let fresh = !leaps && world.now_us() < given_us + TTL_MS * 1_000 / 2;
         let invalid = text == ApiError::InvalidAuthToken.text();

@@ -1,7 +1,7 @@
-//! Polls the production lessor of every simulated process and reports its proposals to the oracle.
+//! Polls the lessor of every simulated process.
 //!
 //! 1. The lessor of a paused process does nothing.
-//! 2. It uses only its own member's clock, which may drift from simulated time.
+//! 2. It uses only its own member's clock, which may drift.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use jangada_sim::world::World;
 use super::{ELECTION_TIMEOUT, LATE_TURNS, Ready, Service, SimTimer, lock};
 use crate::store::StoreApplication;
 
-/// Of every other process. The rest keep the default of five minutes, which no run reaches.
+/// Used by half the processes. No run reaches the default.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(1_500);
 
 /// A proposal of a lessor.
@@ -28,7 +28,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(1_500);
 pub struct Ordered {
     /// The proposal.
     pub proposal_id: ProposalId,
-    /// The term in which the lessor is active.
+    /// The lessor's term.
     pub term: Term,
     /// The proposed command.
     pub command: LeaseCommand,
@@ -50,7 +50,6 @@ pub(super) struct LessorOf {
     tasks: Vec<BackgroundTask>,
     spawned: Rc<RefCell<Vec<BackgroundTask>>>,
     waker: Waker,
-    /// When its next timer expires, in simulated time.
     due_us: u64,
 }
 
@@ -87,7 +86,6 @@ impl LessorOf {
         LessorOf { timer, tasks: vec![Box::pin(desk.run())], spawned, waker, due_us: 0 }
     }
 
-    /// Advances its clock (invariant 2).
     fn wind(&mut self, world: &World<StoreApplication>, member: NodeId) {
         let next_us = self.timer.advance(world.own_clock_us(member));
         self.due_us = next_us.map_or(u64::MAX, |own_us| world.when_own_clock(member, own_us));
@@ -107,7 +105,7 @@ impl LessorOf {
 }
 
 impl Service {
-    /// Sets the source of the decisions when lessors are late.
+    /// Sets the choices that delay lessors.
     pub fn decide_lessors(&mut self, choices: Choices) {
         self.lessor_choices = choices;
     }
@@ -117,12 +115,12 @@ impl Service {
         self.process(world, member);
     }
 
-    /// The proposals of lessors since the last call.
+    /// Takes the lessors' new proposals.
     pub fn take_ordered(&mut self) -> Vec<Ordered> {
         std::mem::take(&mut self.ordered)
     }
 
-    /// When a lessor last responded to a call. No lease was renewed after that.
+    /// When a lessor last responded to a call.
     #[must_use]
     pub fn counselled_us(&self) -> u64 {
         self.counselled_us

@@ -1,7 +1,6 @@
-//! Bidirectional gRPC streams, whose bodies are polled manually as a connection would.
+//! Manually polled bidirectional streams.
 //!
-//! 1. The server produces nothing for a client that does not read, because its stream is not
-//!    polled.
+//! 1. The server produces nothing for a client that does not read.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -24,35 +23,35 @@ use crate::store::StoreApplication;
 /// A compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// What a client has received from a stream in one iteration.
+/// A stream's output in one iteration.
 #[derive(Debug)]
 pub struct StreamUpdate {
     /// The messages, in order.
     pub messages: Vec<Bytes>,
-    /// How the stream has ended, if it has.
+    /// How it has ended, if it has.
     pub ended: Option<Ending>,
-    /// Whether the client has read everything and the server has no more messages for now.
+    /// Whether the server has no more messages for now.
     pub is_idle: bool,
-    /// The process that serves the stream.
+    /// The serving process.
     pub boot_id: u64,
-    /// The member's last applied entry. Its effects are certain to be visible.
+    /// The last entry that must be visible.
     pub applied: Index,
-    /// The last entry whose effects may already be visible.
+    /// The last entry that may be visible.
     pub shown: Index,
-    /// The cluster time of the last applied entry, in milliseconds.
+    /// The time of the last applied entry.
     pub time_ms: u64,
-    /// Whether the member is quarantined or its disk is corrupted.
+    /// Whether the member is quarantined or corrupted.
     pub is_faulty: bool,
     /// Whether the member has applied its own removal.
     pub is_removed: bool,
-    /// Whether the member's disk is full, or was a moment ago.
+    /// Whether its disk is or just was full.
     pub is_full: bool,
 }
 
 /// How a stream has ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ending {
-    /// Its process ended, or the member's responses no longer count.
+    /// Its process ended, or its responses no longer count.
     Lost,
     /// The server returned this status.
     Refused(Refusal),
@@ -178,7 +177,7 @@ fn unescaped(text: &[u8]) -> Vec<u8> {
 }
 
 impl Service {
-    /// Opens a stream on a member. Returns false if its process does not run.
+    /// Opens a stream. Returns false if the member is down.
     pub fn open(
         &mut self,
         world: &World<StoreApplication>,
@@ -263,7 +262,6 @@ impl Service {
         }
     }
 
-    /// Returns whether the stream has to wait for the next iteration.
     pub(super) fn poll_stream(
         &mut self,
         world: &World<StoreApplication>,
