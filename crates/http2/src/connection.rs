@@ -690,13 +690,13 @@ impl Connection {
         }
     }
 
-    fn was_of_use(&mut self) {
+    fn credit_idle_frames(&mut self) {
         self.idle_frames = self.idle_frames.saturating_sub(IDLE_FRAMES_PER_ANSWER);
     }
 
     fn write_head(&mut self, number: u32, status: StatusCode, headers: &HeaderMap, flags: u8) {
         let mut block = Vec::new();
-        self.was_of_use();
+        self.credit_idle_frames();
         self.encoder.head(status, headers, &mut block);
         write_block(&mut self.out, number, flags, &block);
     }
@@ -704,7 +704,7 @@ impl Connection {
     pub(crate) fn send_trailers(&mut self, number: u32, headers: &HeaderMap) {
         let mut block = Vec::new();
         self.encoder.trailers(headers, &mut block);
-        self.was_of_use();
+        self.credit_idle_frames();
         write_block(&mut self.out, number, flag::END_STREAM, &block);
         self.finish(number);
     }
@@ -716,7 +716,7 @@ impl Connection {
     }
 
     pub(crate) fn send_call_end(&mut self, number: u32) {
-        self.was_of_use();
+        self.credit_idle_frames();
         let at = begin_block(&mut self.out, number, flag::END_STREAM);
         self.encoder.call_end(&mut self.out);
         end_block(&mut self.out, at);
@@ -738,7 +738,7 @@ impl Connection {
         }
         for part in data[..allowed].chunks(PAYLOAD_MAX) {
             frames::write(&mut self.out, kind::DATA, 0, number, part);
-            self.was_of_use();
+            self.credit_idle_frames();
         }
         data.advance(allowed);
         is_held

@@ -270,7 +270,7 @@ impl CustomTransport {
     }
 
     /// Drops messages with a term above this one.
-    pub fn believe_terms_up_to(&self, term: Term) {
+    pub fn set_accepted_term_max(&self, term: Term) {
         self.links.borrow_mut().term_max = term;
     }
 

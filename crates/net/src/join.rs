@@ -295,15 +295,15 @@ fn request(
     converse(&mut *open(address, security, timeout)?, own)
 }
 
-trait Conversation: Read + Write {}
+trait BlockingStream: Read + Write {}
 
-impl<T: Read + Write> Conversation for T {}
+impl<T: Read + Write> BlockingStream for T {}
 
 fn open(
     address: &str,
     security: Option<&dyn Security>,
     timeout: Duration,
-) -> std::io::Result<Box<dyn Conversation>> {
+) -> std::io::Result<Box<dyn BlockingStream>> {
     let secured = match (security, is_secured(address)) {
         (_, false) => None,
         (Some(security), true) => Some(security.dial(host_of(address))?),
@@ -335,7 +335,7 @@ fn open(
     }
 }
 
-fn converse(stream: &mut dyn Conversation, own: &[String]) -> std::io::Result<MemberList> {
+fn converse(stream: &mut dyn BlockingStream, own: &[String]) -> std::io::Result<MemberList> {
     stream.write_all(&encode(own))?;
     stream.flush()?;
     let mut bytes = Vec::new();

@@ -210,7 +210,7 @@ impl Transport {
     }
 
     /// Disconnects peers that send a higher term. By default there is no limit.
-    pub fn believe_terms_up_to(&self, term: Term) {
+    pub fn set_accepted_term_max(&self, term: Term) {
         self.handle.shared.term_max.set(term);
     }
 

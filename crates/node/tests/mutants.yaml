@@ -165,7 +165,7 @@ mutants:
     before: let at = self.now.monotonic_us + self.options.election_timeout_us;
     after: |
       let at = self.now.monotonic_us + self.options.election_timeout_us;
-      for (request_id, Handed { request, .. }) in self.admin_requests.take_sent(|_| true) {
+      for (request_id, SentAdminRequest { request, .. }) in self.admin_requests.take_sent(|_| true) {
           let expires_us = self.now.monotonic_us + self.options.leader_wait_us;
           self.admin_requests.wait(Arrived { caller: AdminCaller::Own(request_id), request, expires_us }, expires_us);
       }

@@ -50,4 +50,4 @@ pub use owner::{configuration_at, is_unused, owner, remove_unused};
 pub use preallocate::{Preallocation, Prepared};
 pub use recover::{Lost, PurgedCorruption, Recovered, Report};
 pub use segment::METADATA_BYTES_MAX;
-pub use wal::{Batch, LogReset, Space, Wal, Weight};
+pub use wal::{Batch, BatchPriority, LogReset, Space, Wal};

@@ -17,11 +17,11 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 #[derive(Debug)]
 pub struct Preallocation {
     pub(crate) remove: Vec<String>,
-    pub(crate) make: Option<Make>,
+    pub(crate) make: Option<SpareRequest>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Make {
+pub(crate) struct SpareRequest {
     pub(crate) name: String,
     pub(crate) bytes: u64,
     pub(crate) origin: SegmentSource,
@@ -70,7 +70,7 @@ impl Preallocation {
     }
 }
 
-impl Make {
+impl SpareRequest {
     pub(crate) fn run<D: Disk>(&self, disk: &D) -> io::Result<(Spare, D::File)> {
         let file = match self.origin {
             SegmentSource::New => disk.create(&self.name)?,

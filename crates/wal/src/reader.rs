@@ -14,7 +14,8 @@ use crate::last_applied::LastApplied;
 use crate::layout::{Lsn, segment_name};
 use crate::options::Identity;
 use crate::recover::{
-    Lost, Opening, Progress, PurgedCorruption, Report, SEGMENT_BYTES_LEAST, SegmentLocation, Survey,
+    Lost, Progress, PurgedCorruption, Report, SEGMENT_BYTES_LEAST, SegmentLocation, SegmentProbe,
+    Survey,
 };
 use crate::segment::SegmentHeader;
 use crate::state::LogState;
@@ -39,7 +40,7 @@ enum Left {
 }
 
 pub(crate) struct Reader<'a> {
-    openings: Vec<Opening>,
+    openings: Vec<SegmentProbe>,
     progress: Progress<'a>,
     identity: Identity,
     state: LogState,
@@ -59,7 +60,7 @@ pub(crate) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(crate) fn begin(
-        openings: Vec<Opening>,
+        openings: Vec<SegmentProbe>,
         progress: Progress<'a>,
     ) -> Result<Reader<'a>, OpenError> {
         let mut headers = openings.iter().filter_map(|opening| opening.header.as_ref());
@@ -206,7 +207,7 @@ impl<'a> Reader<'a> {
     }
 
     fn first_from(&self, from: usize, fits: impl Fn(&SegmentHeader) -> bool) -> Option<usize> {
-        let is_fit = |opening: &Opening| opening.header.as_ref().is_some_and(&fits);
+        let is_fit = |opening: &SegmentProbe| opening.header.as_ref().is_some_and(&fits);
         Some(from + self.openings[from..].iter().position(is_fit)?)
     }
 

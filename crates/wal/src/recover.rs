@@ -159,7 +159,7 @@ pub(crate) struct Survey {
     pub(crate) identity: Identity,
     pub(crate) state: LogState,
     pub(crate) segments: Vec<SegmentLocation>,
-    pub(crate) newest: Opening,
+    pub(crate) newest: SegmentProbe,
     pub(crate) last_is_faulty: bool,
     /// The log's last batch, if accepted. All earlier ones are known to be durable.
     pub(crate) last_batch: Option<BatchHeader>,
@@ -217,7 +217,7 @@ pub(crate) fn survey<D: Disk>(disk: &D, progress: Progress<'_>) -> Result<Survey
     let spare_number = names.iter().filter_map(|name| spare_number(name)).max().unwrap_or(0);
     let mut openings = Vec::new();
     for number in run_of(&numbers) {
-        openings.push(Opening::read(disk, number)?);
+        openings.push(SegmentProbe::read(disk, number)?);
     }
     let first = openings.first().ok_or(OpenError::NoLog)?.number;
     leftovers.extend(numbers.range(..first).map(|number| segment_name(*number)));
@@ -241,19 +241,19 @@ fn run_of(numbers: &BTreeSet<u64>) -> Vec<u64> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Opening {
+pub(crate) struct SegmentProbe {
     pub(crate) number: u64,
     pub(crate) header: Option<SegmentHeader>,
 }
 
-impl Opening {
-    fn read<D: Disk>(disk: &D, number: u64) -> Result<Opening, OpenError> {
+impl SegmentProbe {
+    fn read<D: Disk>(disk: &D, number: u64) -> Result<SegmentProbe, OpenError> {
         let file = disk.open(&segment_name(number))?;
         let header = match segment_header(&mut Window::new(&file)?) {
             Ok(header) if header.number == number => Some(header),
             Ok(_) | Err(HeaderFault::Bad) => None,
             Err(HeaderFault::Format(found)) => return Err(OpenError::Format { found }),
         };
-        Ok(Opening { number, header })
+        Ok(SegmentProbe { number, header })
     }
 }

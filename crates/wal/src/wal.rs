@@ -29,7 +29,7 @@ use crate::state::LogState;
 
 use self::read::copy_of;
 pub use self::reset::LogReset;
-use self::roll::{Beginning, Setting};
+use self::roll::{SegmentChain, Setting};
 use self::spares::is_spare;
 
 static PADDING: [u8; SECTOR] = [0; SECTOR];
@@ -97,7 +97,7 @@ pub enum Space {
 
 /// Whether a batch may use the reserved space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Weight {
+pub enum BatchPriority {
     /// Rejected when only the reserve is left.
     Ordinary,
     /// Needed to free space or to stay in the cluster, such as a vote or a compaction.
@@ -137,7 +137,7 @@ impl<D: Disk> Wal<D> {
         let state = LogState::new(LogId::default(), configuration, hard_state, Bytes::new());
         let leftovers: Vec<String> =
             disk.list()?.into_iter().filter(|name| is_spare(name)).collect();
-        let beginning = Beginning {
+        let beginning = SegmentChain {
             number: 1,
             start: LogId::default(),
             previous_end: 0,
@@ -204,7 +204,7 @@ impl<D: Disk> Wal<D> {
         let Survey { last_batch, last_is_faulty, leftovers, spare_number, mut report, .. } = survey;
         let mut entries = Vec::new();
         let end = segments.last().expect("there is a segment").end;
-        let behind = |start: LogId| Beginning {
+        let behind = |start: LogId| SegmentChain {
             number: newest.number + 1,
             start,
             previous_end: end,
@@ -232,7 +232,7 @@ impl<D: Disk> Wal<D> {
             (None, Some(last), Some(newest)) if last.lsn.offset == newest.opening_bytes() => {
                 entries = copy_of(&disk, &state, &last)?;
                 segments.pop();
-                Beginning {
+                SegmentChain {
                     number: newest.number,
                     start: newest.start,
                     previous_end: newest.previous_end,
@@ -243,7 +243,7 @@ impl<D: Disk> Wal<D> {
             (None, Some(last), _) => {
                 entries = copy_of(&disk, &state, &last)?;
                 segments.last_mut().expect("there is a segment").end = last.lsn.offset;
-                Beginning {
+                SegmentChain {
                     number: newest.number + 1,
                     start: last.after,
                     previous_end: last.lsn.offset,
@@ -289,14 +289,14 @@ impl<D: Disk> Wal<D> {
     /// # Errors
     /// Those of the two.
     pub fn append(&mut self, batch: &Batch<'_>) -> Result<(), WalError> {
-        self.append_as(Weight::Essential, batch)
+        self.append_as(BatchPriority::Essential, batch)
     }
 
     /// [`Wal::write_as`], then [`Wal::sync`].
     ///
     /// # Errors
     /// Those of the two.
-    pub fn append_as(&mut self, weight: Weight, batch: &Batch<'_>) -> Result<(), WalError> {
+    pub fn append_as(&mut self, weight: BatchPriority, batch: &Batch<'_>) -> Result<(), WalError> {
         self.write_as(weight, batch)?;
         self.sync()
     }
@@ -310,7 +310,7 @@ impl<D: Disk> Wal<D> {
     /// # Panics
     /// If the batch violates log invariant 1, 2 or 3.
     pub fn write(&mut self, batch: &Batch<'_>) -> Result<(), WalError> {
-        self.write_as(Weight::Essential, batch)
+        self.write_as(BatchPriority::Essential, batch)
     }
 
     /// Like [`Wal::write`], but an ordinary batch does not use the reserve.
@@ -320,11 +320,11 @@ impl<D: Disk> Wal<D> {
     ///
     /// # Panics
     /// Like [`Wal::write`].
-    pub fn write_as(&mut self, weight: Weight, batch: &Batch<'_>) -> Result<(), WalError> {
+    pub fn write_as(&mut self, weight: BatchPriority, batch: &Batch<'_>) -> Result<(), WalError> {
         self.usable()?;
         assert!(self.pending == Pending::Nothing, "log invariant 1");
         self.check(batch);
-        if weight == Weight::Ordinary && self.is_at_its_reserve() {
+        if weight == BatchPriority::Ordinary && self.is_at_its_reserve() {
             return Err(WalError::Reserved);
         }
         self.check_metadata(batch.metadata.as_ref())?;

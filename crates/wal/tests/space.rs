@@ -3,7 +3,9 @@
 mod support;
 
 use jangada_raft::Index;
-use jangada_wal::{Batch, Disk, FileDisk, LastApplied, Options, Space, Wal, WalError, Weight};
+use jangada_wal::{
+    Batch, BatchPriority, Disk, FileDisk, LastApplied, Options, Space, Wal, WalError,
+};
 use support::fault::{Fault, FaultDisk, State};
 use support::{command, configuration, identity, log_id, options, term};
 
@@ -24,7 +26,7 @@ fn prepare(disk: &FaultDisk, wal: &mut Wal<FaultDisk>) -> Result<(), WalError> {
     wal.prepared(job.run(disk))
 }
 
-fn append(wal: &mut Wal<FaultDisk>, weight: Weight) -> Result<(), WalError> {
+fn append(wal: &mut Wal<FaultDisk>, weight: BatchPriority) -> Result<(), WalError> {
     let last = wal.last_log_id().index;
     let entries = [command(last.0 + 1, 1, 400)];
     wal.append_as(
@@ -36,7 +38,7 @@ fn append(wal: &mut Wal<FaultDisk>, weight: Weight) -> Result<(), WalError> {
 fn fill(disk: &FaultDisk, wal: &mut Wal<FaultDisk>) {
     disk.break_with(Fault::FullForGood);
     while wal.spares_ready() == 2 {
-        append(wal, Weight::Ordinary).expect("a segment is ready");
+        append(wal, BatchPriority::Ordinary).expect("a segment is ready");
     }
     assert_eq!(wal.space(), Space::Plenty, "there was no attempt yet");
     prepare(disk, wal).expect("a smaller segment may fit");
@@ -50,12 +52,12 @@ fn no_space_is_known_before_the_active_segment_is_full_and_the_reserve_is_kept()
     fill(&disk, &mut wal);
     assert_eq!(wal.space(), Space::Reserve);
     let last = wal.last_log_id();
-    assert!(matches!(append(&mut wal, Weight::Ordinary), Err(WalError::Reserved)));
+    assert!(matches!(append(&mut wal, BatchPriority::Ordinary), Err(WalError::Reserved)));
     assert_eq!(wal.last_log_id(), last, "nothing was written");
-    append(&mut wal, Weight::Essential).expect("the active segment has room");
+    append(&mut wal, BatchPriority::Essential).expect("the active segment has room");
     let mut written = 0;
     let refused = loop {
-        match append(&mut wal, Weight::Essential) {
+        match append(&mut wal, BatchPriority::Essential) {
             Ok(()) => written += 1,
             Err(error) => break error,
         }
@@ -77,10 +79,10 @@ fn a_batch_that_waits_for_a_larger_segment_than_those_that_are_ready_wants_space
     let last = wal.last_log_id().index;
     let entries = [command(last.0 + 1, 1, 20_000)];
     let batch = Batch { hard_state: term(1), metadata: None, after: last, entries: &entries };
-    assert!(matches!(wal.append_as(Weight::Ordinary, &batch), Err(WalError::Full)));
+    assert!(matches!(wal.append_as(BatchPriority::Ordinary, &batch), Err(WalError::Full)));
     assert_eq!((wal.space(), wal.spares_ready()), (Space::Reserve, 2));
     disk.break_with(Fault::Full(u64::MAX));
-    wal.append_as(Weight::Ordinary, &batch).expect("there is space again");
+    wal.append_as(BatchPriority::Ordinary, &batch).expect("there is space again");
     while wal.preallocation().is_some_and(|job| wal.prepared(job.run(&disk)).is_ok()) {}
     assert_eq!(wal.space(), Space::Plenty);
 }
@@ -90,13 +92,13 @@ fn ordinary_batches_never_use_the_reserved_space() {
     let (disk, mut wal) = create();
     disk.break_with(Fault::FullForGood);
     let refused = loop {
-        if let Err(error) = append(&mut wal, Weight::Ordinary) {
+        if let Err(error) = append(&mut wal, BatchPriority::Ordinary) {
             break error;
         }
     };
     assert!(matches!(refused, WalError::Reserved), "{refused}");
     assert_eq!((wal.spares_ready(), wal.space()), (1, Space::Reserve));
-    append(&mut wal, Weight::Essential).expect("this is what the reserve is for");
+    append(&mut wal, BatchPriority::Essential).expect("this is what the reserve is for");
     assert_eq!(wal.spares_ready(), 0);
 }
 
@@ -109,7 +111,7 @@ fn space_released_by_a_purge_is_reused() {
     wal.purge(log_id(last, 1), &configuration()).expect("works");
     prepare(&disk, &mut wal).expect("the file is there");
     assert_eq!((wal.spares_ready(), wal.space()), (2, Space::Plenty));
-    append(&mut wal, Weight::Ordinary).expect("there is space again");
+    append(&mut wal, BatchPriority::Ordinary).expect("there is space again");
 }
 
 #[test]
@@ -122,7 +124,7 @@ fn space_that_comes_back_is_noticed_when_its_owner_asks() {
     assert_eq!(wal.space(), Space::Reserve, "not before it was tried");
     prepare(&disk, &mut wal).expect("there is space");
     assert_eq!(wal.space(), Space::Plenty);
-    append(&mut wal, Weight::Ordinary).expect("there is space again");
+    append(&mut wal, BatchPriority::Ordinary).expect("there is space again");
 }
 
 #[test]
@@ -130,8 +132,8 @@ fn a_failed_sync_ends_the_log_also_while_there_is_no_space() {
     let (disk, mut wal) = create();
     fill(&disk, &mut wal);
     disk.break_with(Fault::Sync(0));
-    assert!(matches!(append(&mut wal, Weight::Essential), Err(WalError::Io(_))));
-    assert!(matches!(append(&mut wal, Weight::Essential), Err(WalError::Poisoned)));
+    assert!(matches!(append(&mut wal, BatchPriority::Essential), Err(WalError::Io(_))));
+    assert!(matches!(append(&mut wal, BatchPriority::Essential), Err(WalError::Poisoned)));
     assert!(wal.preallocation().is_none());
 }
 
@@ -139,7 +141,7 @@ fn a_failed_sync_ends_the_log_also_while_there_is_no_space() {
 fn a_corrupted_log_can_be_repaired_after_a_full_disk() {
     let (disk, mut wal) = create();
     for _ in 0..5 {
-        append(&mut wal, Weight::Ordinary).expect("there is space");
+        append(&mut wal, BatchPriority::Ordinary).expect("there is space");
     }
     drop(wal);
     let mut state = disk.state();

@@ -240,7 +240,7 @@ impl Import {
             ..Meta::default()
         };
         let mut transaction = self.open()?;
-        transaction.put_staged_in_force(&meta)?; // import invariant 1
+        transaction.install_staged(&meta)?; // import invariant 1
         transaction.commit()?;
         let mut transaction = self.engine.begin()?;
         transaction.drop_staged()?;

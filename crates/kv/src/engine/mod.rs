@@ -92,7 +92,7 @@ pub(crate) trait Transaction: Send {
     /// Also drops the rows that a staged state replaced.
     fn drop_staged(&mut self) -> Result<(), EngineError>;
     /// Replaces the rows with the staged ones.
-    fn put_staged_in_force(&mut self, meta: &Meta) -> Result<(), EngineError>;
+    fn install_staged(&mut self, meta: &Meta) -> Result<(), EngineError>;
     fn set_member(&mut self, member: &MemberAttributes) -> Result<(), EngineError>;
     fn remove_member(&mut self, id: u64) -> Result<(), EngineError>;
     fn set_alarm(&mut self, alarm: Alarm, raised: bool) -> Result<(), EngineError>;

@@ -373,7 +373,7 @@ impl Transaction for RedbTransaction {
         guarded(|| drop_staged(&self.0).map(|_| ()))
     }
 
-    fn put_staged_in_force(&mut self, meta: &Meta) -> Result<(), EngineError> {
+    fn install_staged(&mut self, meta: &Meta) -> Result<(), EngineError> {
         guarded(|| {
             // A state without rows has not created this table yet.
             drop(self.0.open_table(STAGED).map_err(table_error)?);

@@ -132,7 +132,7 @@ pub struct WriteHandle {
     pub(crate) signal: Arc<Signal>,
     pub(crate) recovered: Option<Bytes>,
     pub(crate) applied: u64,
-    pub(crate) keeping: Keeping,
+    pub(crate) keeping: HistoryStorage,
     lag_bytes_max: u64,
     writer: Option<EngineWriter>,
 }
@@ -143,12 +143,12 @@ impl std::fmt::Debug for WriteHandle {
     }
 }
 
-pub(crate) enum Keeping {
-    Memory { forgetting: Forgetting, record: Bytes, ended: u64 },
+pub(crate) enum HistoryStorage {
+    Memory { forgetting: CompactionProgress, record: Bytes, ended: u64 },
     Engine,
 }
 
-pub(crate) enum Forgetting {
+pub(crate) enum CompactionProgress {
     Nothing,
     From(i64, Option<Bytes>),
 }
@@ -188,10 +188,12 @@ impl WriteHandle {
         writer: Option<EngineWriter>,
     ) -> WriteHandle {
         let keeping = match writer {
-            None => {
-                Keeping::Memory { forgetting: Forgetting::Nothing, record: Bytes::new(), ended: 0 }
-            }
-            Some(_) => Keeping::Engine,
+            None => HistoryStorage::Memory {
+                forgetting: CompactionProgress::Nothing,
+                record: Bytes::new(),
+                ended: 0,
+            },
+            Some(_) => HistoryStorage::Engine,
         };
         WriteHandle {
             signal: Arc::clone(reader.signal()),
@@ -228,7 +230,7 @@ impl WriteHandle {
     /// Whether the state machine persists anything.
     #[must_use]
     pub fn has_engine(&self) -> bool {
-        matches!(self.keeping, Keeping::Engine)
+        matches!(self.keeping, HistoryStorage::Engine)
     }
 
     /// The node's record, as recovered from the engine.
@@ -280,14 +282,14 @@ impl WriteHandle {
         self.applied = applied;
         let mut store = self.reader.write();
         match &mut self.keeping {
-            Keeping::Memory { forgetting, record: last, ended } => {
+            HistoryStorage::Memory { forgetting, record: last, ended } => {
                 (*last, *ended) = (record, applied);
                 forgetting.advance(&mut store);
                 let last_closed = store.last_closed();
                 drop(store);
                 self.reader.watch_registry().moved(self.reader.store_lock(), last_closed);
             }
-            Keeping::Engine => {
+            HistoryStorage::Engine => {
                 let added = store.close_batch(applied, record);
                 store.evict();
                 let last_closed = store.last_closed();
@@ -341,13 +343,13 @@ impl WriteHandle {
     }
 }
 
-impl Forgetting {
-    pub(crate) fn due(meta: &Meta) -> Forgetting {
+impl CompactionProgress {
+    pub(crate) fn due(meta: &Meta) -> CompactionProgress {
         match meta.compact_scheduled {
             Some(revision) if meta.compact_finished != Some(revision) => {
-                Forgetting::From(revision, None)
+                CompactionProgress::From(revision, None)
             }
-            _ => Forgetting::Nothing,
+            _ => CompactionProgress::Nothing,
         }
     }
 
@@ -357,15 +359,15 @@ impl Forgetting {
             store.hashes_mut().remember(hash);
         }
         if let Some(revision) = store.open().compacted() {
-            *self = Forgetting::From(revision, None);
+            *self = CompactionProgress::From(revision, None);
         }
         store.close();
-        if let Forgetting::From(revision, start) = self {
+        if let CompactionProgress::From(revision, start) = self {
             let next =
                 store.forget(*revision, start.as_ref(), FORGET_KEYS, SLICE_NAMES, &mut Vec::new());
             *self = match next {
-                Some(key) => Forgetting::From(*revision, Some(key)),
-                None => Forgetting::Nothing,
+                Some(key) => CompactionProgress::From(*revision, Some(key)),
+                None => CompactionProgress::Nothing,
             };
         }
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::read_handle::ReadHandle;
 use super::signal::Signal;
-use super::{Forgetting, Keeping, WriteHandle};
+use super::{CompactionProgress, HistoryStorage, WriteHandle};
 use crate::engine::guard::guarded;
 use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta};
@@ -41,7 +41,7 @@ impl WriteHandle {
             drop(guard);
             return SnapshotStream::of_engine(engine, resume);
         }
-        let (Keeping::Memory { forgetting, record, ended }, History::Memory(contents)) =
+        let (HistoryStorage::Memory { forgetting, record, ended }, History::Memory(contents)) =
             (&self.keeping, store.history())
         else {
             unreachable!("machine: without an engine all is kept in memory");
@@ -57,7 +57,8 @@ impl WriteHandle {
             record: record.clone(),
             revision: store.revision(),
             compact_scheduled: compacted,
-            compact_finished: compacted.filter(|_| matches!(forgetting, Forgetting::Nothing)),
+            compact_finished: compacted
+                .filter(|_| matches!(forgetting, CompactionProgress::Nothing)),
             stats: TableStats::default(),
             members: store.members().values().cloned().collect(),
             alarms: store.alarms().iter().copied().collect(),
@@ -77,8 +78,8 @@ impl WriteHandle {
         let staging = self.reader.staging();
         assert!(!staging.is_finishing(), "machine invariant 3");
         let rebuild = match self.keeping {
-            Keeping::Memory { .. } => Some(Rebuild::new(History::Memory(BTreeMap::new()))),
-            Keeping::Engine => None,
+            HistoryStorage::Memory { .. } => Some(Rebuild::new(History::Memory(BTreeMap::new()))),
+            HistoryStorage::Engine => None,
         };
         let number = staging.restart(rebuild.is_none().then_some(StageCommand::Begin));
         self.signal.wake();
@@ -93,8 +94,8 @@ impl WriteHandle {
     pub fn installed(&mut self) {
         let meta = self.reader.staging().take_installed();
         let meta = meta.expect("machine: what is installed was put in force before");
-        if let Keeping::Memory { forgetting, record, ended } = &mut self.keeping {
-            *forgetting = Forgetting::due(&meta);
+        if let HistoryStorage::Memory { forgetting, record, ended } = &mut self.keeping {
+            *forgetting = CompactionProgress::due(&meta);
             (*record, *ended) = (meta.record.clone(), meta.applied);
         }
         self.applied = meta.applied;

@@ -36,7 +36,7 @@ pub(crate) enum Stage {
     Lost {
         number: u64,
     },
-    Filling {
+    ChunkBuilder {
         number: u64,
         stats: TableStats,
     },
@@ -99,19 +99,19 @@ impl EngineWriter {
         match (command, stage) {
             (StageCommand::Begin, _) => {
                 self.drop_staged()?;
-                self.stage = Stage::Filling { number, stats: TableStats::default() };
+                self.stage = Stage::ChunkBuilder { number, stats: TableStats::default() };
             }
-            (StageCommand::Rows(rows), Stage::Filling { number, mut stats }) => {
+            (StageCommand::Rows(rows), Stage::ChunkBuilder { number, mut stats }) => {
                 let open = self.open()?;
                 open.bytes += rows.bytes();
                 open.live()?.append(Table::Staged, &mut rows.iter())?;
                 rows.iter().for_each(|(_, sealed)| stats.add(sealed));
-                self.stage = Stage::Filling { number, stats };
+                self.stage = Stage::ChunkBuilder { number, stats };
                 if self.is_full() {
                     self.commit()?;
                 }
             }
-            (StageCommand::Finish(arrived), Stage::Filling { number, stats }) => {
+            (StageCommand::Finish(arrived), Stage::ChunkBuilder { number, stats }) => {
                 assert!(stats == arrived.taken, "stage: what was taken is what was staged");
                 if self.is_open() {
                     self.commit()?;
@@ -227,7 +227,7 @@ impl EngineWriter {
     /// Readers stay locked out until both engine and memory have changed.
     fn change(&mut self, number: u64, store: Store, mut meta: Meta) -> Result<(), EngineError> {
         meta.commits = self.durable.commits + 1;
-        self.open()?.live()?.put_staged_in_force(&meta)?;
+        self.open()?.live()?.install_staged(&meta)?;
         let (store, meta) = (Box::new(store), Box::new(meta));
         self.stage = Stage::Changing { number, store, meta };
         let reader = self.reader.clone();
@@ -269,7 +269,7 @@ impl EngineWriter {
                 replaced.is_some()
             }
             Stage::Lost { number }
-            | Stage::Filling { number, .. }
+            | Stage::ChunkBuilder { number, .. }
             | Stage::Changing { number, .. } => self.stage_failed(*number),
             Stage::ReadingBack(reading) => self.stage_failed(reading.number),
             Stage::Sweeping(sweeping) => self.stage_failed(sweeping.number),

@@ -102,16 +102,16 @@ impl std::fmt::Display for ChunkError {
 
 impl std::error::Error for ChunkError {}
 
-pub(crate) struct Filling {
+pub(crate) struct ChunkBuilder {
     buffer: BytesMut,
     rows: u32,
 }
 
-impl Filling {
-    pub(crate) fn new(token: ResumeToken) -> Filling {
+impl ChunkBuilder {
+    pub(crate) fn new(token: ResumeToken) -> ChunkBuilder {
         let mut buffer = BytesMut::new();
         header(&mut buffer, KIND_ROWS, token);
-        Filling { buffer, rows: 0 }
+        ChunkBuilder { buffer, rows: 0 }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::chunk::{self, Filling, ResumeToken, State};
+use super::chunk::{self, ChunkBuilder, ResumeToken, State};
 use crate::data::row::{Revision, RowKey, unseal};
 use crate::engine::table_stats::TableStats;
 use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table};
@@ -110,7 +110,7 @@ impl SnapshotStream {
         if self.ended {
             return Ok(None);
         }
-        let mut filling = Filling::new(self.token);
+        let mut filling = ChunkBuilder::new(self.token);
         let mut last = self.token.after;
         match &mut self.source {
             Source::Engine { snapshot, .. } => {

@@ -30,7 +30,7 @@ pub(super) enum Failure {
     Refused { address: String, refusal: Refusal },
 }
 
-struct Unmet {
+struct DialFailure {
     failure: Failure,
     tried: Vec<(String, DownReason)>,
 }
@@ -83,8 +83,8 @@ pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: Con
 async fn confirm_down(
     shared: &Shared,
     peer: NodeId,
-    attempt: impl Future<Output = Result<Connected, Unmet>>,
-) -> Result<Connected, Unmet> {
+    attempt: impl Future<Output = Result<Connected, DialFailure>>,
+) -> Result<Connected, DialFailure> {
     let mut attempt = pin!(attempt);
     match timeout(shared.limits.silence, attempt.as_mut()).await {
         Ok(Ok(connected)) => Ok(connected),
@@ -103,9 +103,11 @@ async fn connect(
     shared: &Shared,
     peer: NodeId,
     class: ConnectionClass,
-) -> Result<Connected, Unmet> {
-    let mut unmet =
-        Unmet { failure: Failure::Unreachable(ErrorKind::AddrNotAvailable), tried: Vec::new() };
+) -> Result<Connected, DialFailure> {
+    let mut unmet = DialFailure {
+        failure: Failure::Unreachable(ErrorKind::AddrNotAvailable),
+        tried: Vec::new(),
+    };
     let addresses = shared.dialling(peer, class).map(|(addresses, _)| addresses);
     for address in addresses.unwrap_or_default() {
         let attempt = shake_hands(shared, peer, class, &address);
@@ -265,7 +267,7 @@ async fn watch(
     }
 }
 
-fn tell(shared: &Shared, peer: NodeId, class: ConnectionClass, unmet: &Unmet) {
+fn tell(shared: &Shared, peer: NodeId, class: ConnectionClass, unmet: &DialFailure) {
     shared.dial_failed(peer);
     match &unmet.failure {
         Failure::Refused { address, refusal } => {

@@ -12,7 +12,7 @@ use crate::handshake::RefusalCode;
 const REMEMBERED_MAX: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Occasion {
+pub(super) struct RefusalKey {
     pub(super) peer: Option<NodeId>,
     pub(super) by: By,
     pub(super) code: RefusalCode,
@@ -27,7 +27,7 @@ pub(super) enum By {
 #[derive(Debug)]
 pub(super) struct Refusals {
     interval: Duration,
-    reported: BTreeMap<Occasion, Instant>,
+    reported: BTreeMap<RefusalKey, Instant>,
 }
 
 impl Refusals {
@@ -36,7 +36,7 @@ impl Refusals {
     }
 
     /// Whether to report this rejection. If so, records it.
-    pub(super) fn tell(&mut self, occasion: Occasion, now: Instant) -> bool {
+    pub(super) fn tell(&mut self, occasion: RefusalKey, now: Instant) -> bool {
         if let Some(last) = self.reported.get(&occasion)
             && now.duration_since(*last) < self.interval
         {
@@ -63,10 +63,10 @@ mod tests {
         let mut refusals = Refusals::new(Duration::from_secs(60));
         let start = Instant::now();
         let occasion =
-            Occasion { peer: Some(NodeId(2)), by: By::Us, code: RefusalCode::Incarnation };
+            RefusalKey { peer: Some(NodeId(2)), by: By::Us, code: RefusalCode::Incarnation };
         assert!(refusals.tell(occasion, start));
         assert!(!refusals.tell(occasion, start + Duration::from_secs(59)));
-        assert!(refusals.tell(Occasion { by: By::Them, ..occasion }, start));
+        assert!(refusals.tell(RefusalKey { by: By::Them, ..occasion }, start));
         assert!(refusals.tell(occasion, start + Duration::from_secs(60)));
         refusals.forget(NodeId(2));
         assert!(refusals.tell(occasion, start + Duration::from_secs(61)));
@@ -78,7 +78,7 @@ mod tests {
         let start = Instant::now();
         for id in 0..10_000 {
             let peer = Some(NodeId(id));
-            refusals.tell(Occasion { peer, by: By::Us, code: RefusalCode::Cluster }, start);
+            refusals.tell(RefusalKey { peer, by: By::Us, code: RefusalCode::Cluster }, start);
         }
         assert!(refusals.reported.len() <= REMEMBERED_MAX);
     }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::link::Link;
 use super::pending::{Pending, site};
-use super::refusals::{By, Occasion, Refusals};
+use super::refusals::{By, RefusalKey, Refusals};
 use super::{
     DownReason, EventHandler, Peer, PeerStats, SendError, TransportConfig, TransportEvent,
     TransportLimits, dial, socket,
@@ -802,7 +802,7 @@ impl Shared {
                     known.stats.copy_seen = Some(refusal.sentence.clone());
                 }
             }
-            state.refusals.tell(Occasion { peer, by, code: refusal.code }, Instant::now())
+            state.refusals.tell(RefusalKey { peer, by, code: refusal.code }, Instant::now())
         };
         if is_new {
             let (is_outgoing, sentence) = (by == By::Them, sentence());

@@ -200,7 +200,7 @@ fn list_of(voters: &[u64]) -> MemberList {
 fn a_term_that_no_elections_explain_ends_the_connection() {
     run(async {
         let (one, two) = crate::member::pair().await;
-        one.transport.believe_terms_up_to(Term(3));
+        one.transport.set_accepted_term_max(Term(3));
         let [good, bad] = [3, 4].map(|term| {
             let request = jangada_raft::TimeoutNow { term: Term(term) };
             jangada_net::PeerMessage::Raft(jangada_raft::Message::TimeoutNow(request))

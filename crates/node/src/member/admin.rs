@@ -174,13 +174,13 @@ pub(super) struct Arrived {
 }
 
 #[derive(Debug)]
-pub(super) struct Handed {
+pub(super) struct SentAdminRequest {
     request: AdminRequest,
     /// The leader's response, held until its entry is applied here.
     done: Option<(Index, Configuration)>,
 }
 
-pub(super) type AdminRequests = LeaderRequests<Arrived, Handed>;
+pub(super) type AdminRequests = LeaderRequests<Arrived, SentAdminRequest>;
 
 impl<M: StateMachine> Member<M> {
     pub(super) fn admin_request(&mut self, request_id: RequestId, request: AdminRequest) {
@@ -213,7 +213,7 @@ impl<M: StateMachine> Member<M> {
                 continue;
             };
             match arrived.caller {
-                _ if leader == self.id => self.take_up(arrived),
+                _ if leader == self.id => self.handle_admin_request(arrived),
                 AdminCaller::Own(request_id) => {
                     let (boot_id, number, request) =
                         (self.boot_id, request_id.0, arrived.request.clone());
@@ -226,7 +226,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    fn take_up(&mut self, arrived: Arrived) {
+    fn handle_admin_request(&mut self, arrived: Arrived) {
         let Arrived { caller, request, .. } = &arrived;
         let (change, tag) = match request {
             AdminRequest::ChangeMembers { change, tag } => (change, *tag),
@@ -261,7 +261,7 @@ impl<M: StateMachine> Member<M> {
 
     fn hand(&mut self, request_id: RequestId, ask: AdminRequest, leader: NodeId) {
         let in_doubt_us = self.now.monotonic_us + self.options.leader_wait_us;
-        let request = Handed { request: ask, done: None };
+        let request = SentAdminRequest { request: ask, done: None };
         self.admin_requests.insert_sent(request_id, Sent { request, leader, in_doubt_us });
     }
 
@@ -287,7 +287,7 @@ impl<M: StateMachine> Member<M> {
         let settled = self
             .admin_requests
             .take_sent(|sent| sent.request.done.as_ref().is_some_and(is_applied));
-        for (request_id, Handed { request, done }) in settled {
+        for (request_id, SentAdminRequest { request, done }) in settled {
             let (index, configuration) = done.expect("it was just seen");
             self.tell(
                 AdminCaller::Own(request_id),
@@ -347,7 +347,7 @@ impl<M: StateMachine> Member<M> {
             AdminRequest::TransferLeadership(None) => leader != sent.leader,
             AdminRequest::ChangeMembers { .. } => false,
         });
-        for (request_id, Handed { request, .. }) in done {
+        for (request_id, SentAdminRequest { request, .. }) in done {
             self.tell(AdminCaller::Own(request_id), &request, AdminResponse::Transferred(leader));
         }
     }
@@ -357,7 +357,7 @@ impl<M: StateMachine> Member<M> {
         for Arrived { caller, request, .. } in self.admin_requests.take_expired(now_us) {
             self.tell(caller, &request, AdminResponse::Refused(AdminError::NotLeader));
         }
-        for (request_id, Handed { request, .. }) in
+        for (request_id, SentAdminRequest { request, .. }) in
             self.admin_requests.take_sent(|sent| sent.in_doubt_us <= now_us)
         {
             self.tell(

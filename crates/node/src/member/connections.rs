@@ -107,7 +107,7 @@ impl<M: StateMachine> Member<M> {
 
     /// Earlier send credits were lost, so a leader probes at once. To a follower, this says nothing
     /// about who leads.
-    pub(super) fn entries_flow(&mut self, peer: NodeId) {
+    pub(super) fn entries_connection_up(&mut self, peer: NodeId) {
         self.proposals.connection_up(peer);
         if self.leads() {
             self.input(Input::PeerUp(peer));

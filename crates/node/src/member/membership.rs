@@ -236,7 +236,9 @@ impl<M: StateMachine> Member<M> {
                 StopReason::Wiped { id: self.id, witness: by }
             }
             // Any program may listen at the address of a member that has not started yet.
-            PeerRejection::ClonedDirectory if is_stranger && self.may_doubt(by) => return,
+            PeerRejection::ClonedDirectory if is_stranger && self.may_ignore_clone_report(by) => {
+                return;
+            }
             // One witness is enough, or two copies could vote in one term.
             PeerRejection::ClonedDirectory => {
                 StopReason::ClonedDirectory { id: self.id, witness: by }
@@ -247,7 +249,7 @@ impl<M: StateMachine> Member<M> {
 
     /// Whether the witness has no vote, and a voter other than this member has accepted this
     /// process. A real witness repeats its rejection, so a copy stops once either has changed.
-    fn may_doubt(&self, witness: NodeId) -> bool {
+    fn may_ignore_clone_report(&self, witness: NodeId) -> bool {
         let configuration = self.raft.configuration();
         let is_accepted = self.leader().is_some() && configuration.voters != [self.id];
         is_accepted && !configuration.is_voter(witness)

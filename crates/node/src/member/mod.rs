@@ -291,7 +291,7 @@ impl<M: StateMachine> Member<M> {
             Event::PeerUp(peer) => self.peer_up(peer),
             Event::PeerDown(peer) => self.peer_down(peer),
             Event::ConnectionLost(peer) => self.entries_lost(peer),
-            Event::ConnectionUp(peer) => self.entries_flow(peer),
+            Event::ConnectionUp(peer) => self.entries_connection_up(peer),
             Event::NotForwarded { leader, proposals } => self.not_forwarded(leader, proposals),
             Event::SnapshotsLost(peer) => self.snapshots_lost(peer),
             Event::SnapshotWorked(work) => self.snapshot_worked(work),

@@ -183,7 +183,7 @@ impl<M: StateMachine> Member<M> {
             let configuration = configuration.expect("the log holds the entry").clone();
             let trailing_bytes = self.options.trailing_bytes_max;
             let log_bytes_max = self.options.transfer_log_bytes_max;
-            let needed = self.needed_behind().map(|index| (index, log_bytes_max));
+            let needed = self.retained_after().map(|index| (index, log_bytes_max));
             let purge = LogPurge { up_to, configuration, trailing_bytes, needed };
             self.effects.push(Effect::Purge(purge));
         }

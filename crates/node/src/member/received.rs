@@ -81,7 +81,7 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         if let PeerMessage::Raft(Message::Heartbeat(heartbeat)) = &message
-            && self.has_forgotten(heartbeat)
+            && self.is_log_rolled_back(heartbeat)
         {
             self.end(StopReason::ClonedDirectory { id: self.id, witness: from });
         }
@@ -93,7 +93,7 @@ impl<M: StateMachine> Member<M> {
         {
             return;
         }
-        if self.is_for_a_leader_to_be(&message) && !self.may_lead()
+        if self.requires_leader_eligibility(&message) && !self.may_lead()
             || self.is_from_old_cluster(&message)
         {
             return;
@@ -160,7 +160,7 @@ impl<M: StateMachine> Member<M> {
 
     /// Whether this member's disk is an older image. A leader names no commit index beyond what
     /// this member has durably acknowledged.
-    fn has_forgotten(&self, heartbeat: &Heartbeat) -> bool {
+    fn is_log_rolled_back(&self, heartbeat: &Heartbeat) -> bool {
         !self.is_repairing()
             && self.raft.recovering().is_none()
             && self.raft.term() <= heartbeat.term
@@ -191,7 +191,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    fn is_for_a_leader_to_be(&self, message: &PeerMessage) -> bool {
+    fn requires_leader_eligibility(&self, message: &PeerMessage) -> bool {
         match message {
             PeerMessage::Raft(Message::TimeoutNow(_)) => true,
             PeerMessage::Raft(Message::VoteRequest(_) | Message::PreVoteRequest(_)) => {

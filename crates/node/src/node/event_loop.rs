@@ -121,7 +121,7 @@ async fn run_loop<M: StateMachine>(
     let mut alarm = pin!(tokio::time::sleep_until(armed.into()));
     let mut metrics_at = Instant::now();
     loop {
-        io.transport.believe_terms_up_to(driver.member().raft().accepted_term_max());
+        io.transport.set_accepted_term_max(driver.member().raft().accepted_term_max());
         // Most iterations postpone the deadline, so the alarm is only moved earlier.
         let deadline = clock.instant(driver.member().next_step_us());
         if deadline < armed {

@@ -6,7 +6,7 @@
 //!
 //! # Lowering the term
 //!
-//! An impostor may have raised the term so far that no leader can be elected. [`take_term_back`]
+//! An impostor may have raised the term so far that no leader can be elected. [`reset_inflated_term`]
 //! then lowers it. Raft forbids that for two reasons, and neither applies:
 //!
 //! - *The member could vote twice in one term.* It is now the only voter, and any member that it
@@ -23,7 +23,7 @@ use jangada_entry::{
 use jangada_net::handshake::checksum_of;
 use jangada_net::{Presence, Security, host_port, presence};
 use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, TERM_JUMP_MAX, Term};
-use jangada_wal::{Batch, Disk, Identity, Recovered, Wal, WalError, Weight};
+use jangada_wal::{Batch, BatchPriority, Disk, Identity, Recovered, Wal, WalError};
 
 use super::addresses::OwnAddresses;
 use crate::applied_state::{AppliedState, MetadataError, members_of};
@@ -162,7 +162,7 @@ impl Others<'_> {
 ///
 /// # Errors
 /// See [`ForceError`]. The log is then unchanged.
-pub fn continue_alone<D: Disk + Clone>(
+pub fn force_single_member<D: Disk + Clone>(
     own: NodeId,
     addresses: &[String],
     wal: &mut Wal<D>,
@@ -193,7 +193,7 @@ pub fn continue_alone<D: Disk + Clone>(
     if !is_alone {
         check_gone(&recovered.configuration)?;
     }
-    take_term_back(own, wal, recovered, applied_state).map_err(ForceError::Log)?;
+    reset_inflated_term(own, wal, recovered, applied_state).map_err(ForceError::Log)?;
     if is_alone {
         return Ok(others);
     }
@@ -204,12 +204,12 @@ pub fn continue_alone<D: Disk + Clone>(
         forced: true,
         ..Configuration::of_voters([own])
     };
-    decide_alone(Weight::Essential, wal, recovered, applied_state, configuration)
+    decide_alone(BatchPriority::Essential, wal, recovered, applied_state, configuration)
         .map_err(ForceError::Log)?;
     Ok(others)
 }
 
-fn take_term_back<D: Disk + Clone>(
+fn reset_inflated_term<D: Disk + Clone>(
     own: NodeId,
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
@@ -247,11 +247,12 @@ pub(super) fn move_alone<D: Disk>(
     }
     let mut configuration = newest.clone();
     configuration.addresses.insert(own, addresses.advertised().to_vec());
-    decide_alone(Weight::Ordinary, wal, recovered, applied_state, configuration).map(|()| true)
+    decide_alone(BatchPriority::Ordinary, wal, recovered, applied_state, configuration)
+        .map(|()| true)
 }
 
 fn decide_alone<D: Disk>(
-    weight: Weight,
+    weight: BatchPriority,
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
@@ -328,7 +329,7 @@ mod tests {
         let applied_state = AppliedState::default();
         let at = ["http://new:1".to_owned()];
         let given_up =
-            continue_alone(OWN, &at, &mut wal, &mut recovered, &applied_state, |_| Ok(()));
+            force_single_member(OWN, &at, &mut wal, &mut recovered, &applied_state, |_| Ok(()));
         assert_eq!(given_up.expect("a sound log"), [1, 2].map(NodeId));
         drop(wal);
         let (mut wal, mut again) = open(&disk);
@@ -339,7 +340,8 @@ mod tests {
         assert_eq!((again.hard_state.term.0, again.hard_state.vote), (6, Some(OWN)));
         let before = (&recovered.configurations, &recovered.range, recovered.hard_state);
         assert_eq!(before, (&again.configurations, &again.range, again.hard_state));
-        let given_up = continue_alone(OWN, &[], &mut wal, &mut again, &applied_state, |_| Ok(()));
+        let given_up =
+            force_single_member(OWN, &[], &mut wal, &mut again, &applied_state, |_| Ok(()));
         assert_eq!(given_up.expect("a sound log"), [], "it is alone already");
         assert_eq!(wal.last_log_id().index, Index(5));
     }
@@ -355,7 +357,7 @@ mod tests {
         let applied = LogId { index: Index(2), term: Term(5) };
         let applied_state = AppliedState { applied, ..AppliedState::default() };
         let given_up =
-            continue_alone(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| Ok(()));
+            force_single_member(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| Ok(()));
         assert_eq!(given_up.expect("a sound log"), [1, 2].map(NodeId));
         drop(wal);
         let opened = Wal::open(disk, Options::default(), applied.index);
@@ -396,7 +398,7 @@ mod tests {
             change(&mut recovered);
             let applied_state = AppliedState::default();
             let error =
-                continue_alone(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| Ok(()));
+                force_single_member(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| Ok(()));
             let error = error.expect_err("something is lost").to_string();
             assert!(error.contains(expect), "{error}");
             assert_eq!(wal.last_log_id().index, Index(4), "nothing is written");

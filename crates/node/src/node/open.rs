@@ -16,12 +16,12 @@ use super::boots::Boots;
 use super::config::{Config, SyncObserver};
 use super::error::NodeError;
 use super::event_loop::tell_quarantine;
-use super::forced::{ForceError, Others, continue_alone, move_alone};
+use super::forced::{ForceError, Others, force_single_member, move_alone};
 use super::keys;
 use super::log_thread::OpenLog;
 use super::metrics::NodeMetrics;
 use super::peers::Directory;
-use super::transport::Carrier;
+use super::transport::TransportSource;
 use crate::applied_state::{AppliedState, PeerIncarnations, members_of};
 use crate::clock::Clock;
 use crate::driver::Driver;
@@ -44,7 +44,7 @@ pub struct Opened<M: StateMachine> {
     pub(super) transport: TransportConfig,
     /// `None` if the disk was full.
     pub(super) boots: Option<Boots>,
-    pub(super) carrier: Carrier,
+    pub(super) carrier: TransportSource,
     pub(super) peer_incarnations: PeerIncarnations,
     pub(super) sync_observer: SyncObserver,
     pub(super) metrics: Arc<NodeMetrics>,
@@ -139,8 +139,8 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
     let (driver, handle) = Driver::new(boot_id, config.group, member);
     let carrier = match config.transport.take() {
-        Some(transport) => Carrier::Custom(transport),
-        None => Carrier::Tcp(listen(&mut config)?),
+        Some(transport) => TransportSource::Custom(transport),
+        None => TransportSource::Tcp(listen(&mut config)?),
     };
     let peers = driver.member().peers();
     let seeds = config.seed_addresses();
@@ -402,7 +402,7 @@ fn force(
     let identity = recovered.identity;
     let check = |known: &Configuration| others.check_gone(&addresses, known, identity);
     let given_up =
-        continue_alone(config.id, &addresses, &mut wal, &mut recovered, applied_state, check);
+        force_single_member(config.id, &addresses, &mut wal, &mut recovered, applied_state, check);
     let given_up = given_up.map_err(NodeError::Force)?;
     if given_up.is_empty() {
         tracing::warn!(

@@ -14,7 +14,7 @@ use super::peers::Contacts;
 use crate::applied_state::PeerIncarnations;
 use crate::member::Options;
 
-pub(super) enum Carrier {
+pub(super) enum TransportSource {
     Tcp(Vec<PeerListener>),
     Custom(Box<dyn PeerTransport>),
 }
@@ -27,18 +27,18 @@ pub(super) enum Transport {
 impl Transport {
     pub(super) fn start(
         config: TransportConfig,
-        carrier: Carrier,
+        carrier: TransportSource,
         options: &Options,
         incarnations: &PeerIncarnations,
         sink: EventHandler,
     ) -> io::Result<Transport> {
         match carrier {
-            Carrier::Tcp(listeners) => {
+            TransportSource::Tcp(listeners) => {
                 let tcp = jangada_net::Transport::start(config, listeners, sink)?;
                 incarnations.iter().for_each(|(peer, met)| tcp.expect_incarnation(peer, Some(met)));
                 Ok(Transport::Tcp(tcp))
             }
-            Carrier::Custom(carrier) => {
+            TransportSource::Custom(carrier) => {
                 let interval = Duration::from_micros(options.heartbeat_interval_us);
                 // The longest election timeout: a peer that is down must not shorten it.
                 let silence = Duration::from_micros(2 * options.election_timeout_us);
@@ -62,10 +62,10 @@ impl Transport {
         }
     }
 
-    pub(super) fn believe_terms_up_to(&self, term: Term) {
+    pub(super) fn set_accepted_term_max(&self, term: Term) {
         match self {
-            Transport::Tcp(tcp) => tcp.believe_terms_up_to(term),
-            Transport::Custom(custom) => custom.believe_terms_up_to(term),
+            Transport::Tcp(tcp) => tcp.set_accepted_term_max(term),
+            Transport::Custom(custom) => custom.set_accepted_term_max(term),
         }
     }
 

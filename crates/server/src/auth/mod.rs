@@ -98,7 +98,7 @@ enum Tokens {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Unissued {
+pub(crate) enum TokenIssueError {
     Changed,
     WithoutKey,
     ForVerifyingAlone,
@@ -289,19 +289,19 @@ impl Guard {
         api: &B,
         user: &str,
         generation: u64,
-    ) -> Result<(String, i64), Unissued> {
+    ) -> Result<(String, i64), TokenIssueError> {
         let guard = api.store().read();
         let auth = guard.auth();
         let now = auth.users().get(user).filter(|_| auth.is_enabled());
         if now.map(|now| now.generation) != Some(generation) {
-            return Err(Unissued::Changed);
+            return Err(TokenIssueError::Changed);
         }
         let token = match &self.tokens {
             Tokens::Simple(tokens) => {
-                tokens.issue(auth, api.time_ms(), user).ok_or(Unissued::WithoutKey)?
+                tokens.issue(auth, api.time_ms(), user).ok_or(TokenIssueError::WithoutKey)?
             }
             Tokens::Jwt(jwt) => {
-                jwt.issue(user, auth.revision()).ok_or(Unissued::ForVerifyingAlone)?
+                jwt.issue(user, auth.revision()).ok_or(TokenIssueError::ForVerifyingAlone)?
             }
         };
         Ok((token, guard.revision()))

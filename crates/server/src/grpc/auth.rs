@@ -11,7 +11,7 @@ use jangada_kv::{Command, CommandResponse};
 use tonic::Status;
 
 use super::{decode, framing, header::header, kv};
-use crate::auth::{Credentials, Requester, Unissued, without_randomness};
+use crate::auth::{Credentials, Requester, TokenIssueError, without_randomness};
 use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
@@ -216,12 +216,12 @@ async fn authenticate<B: MemberApi>(
                 let header = Some(header(&context.api, revision));
                 return framing::encode(&pb::AuthenticateResponse { header, token });
             }
-            Err(Unissued::Changed) => {}
+            Err(TokenIssueError::Changed) => {}
             // Users restored from an etcd snapshot come without a key.
-            Err(Unissued::WithoutKey) => {
+            Err(TokenIssueError::WithoutKey) => {
                 kv::propose(context, Command::Auth(enable(context)?)).await?;
             }
-            Err(Unissued::ForVerifyingAlone) => return Err(Status::unknown(NO_SIGNING)),
+            Err(TokenIssueError::ForVerifyingAlone) => return Err(Status::unknown(NO_SIGNING)),
         }
     }
     Err(ApiError::AuthOldRevision.into())

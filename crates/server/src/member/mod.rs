@@ -242,7 +242,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         .thread_name("jangada-accept")
         .enable_all()
         .build()?;
-    let outside = serve::Outside {
+    let outside = serve::ServeResources {
         listeners,
         acceptor,
         security,
@@ -251,7 +251,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .on_thread_start(let_member_go_first)
+        .on_thread_start(lower_thread_priority)
         .build()?;
     let local = tokio::task::LocalSet::new();
     // As a separate task, it is not polled whenever another wakes.
@@ -269,7 +269,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
 const CLIENT_THREAD_NICENESS: i32 = 10;
 
 /// Only Linux has priorities per thread.
-fn let_member_go_first() {
+fn lower_thread_priority() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::nice(CLIENT_THREAD_NICENESS) {
         tracing::debug!(%error, "cannot lower the priority of a thread");

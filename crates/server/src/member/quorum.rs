@@ -21,7 +21,7 @@ const REPEAT: Duration = Duration::from_secs(60);
 const ELECTIONS_MAX: u32 = 5;
 
 #[derive(Clone, Debug)]
-pub(super) struct Reach<'a> {
+pub(super) struct QuorumView<'a> {
     pub(super) own: NodeId,
     pub(super) leader: Option<NodeId>,
     pub(super) configuration: &'a Configuration,
@@ -59,7 +59,7 @@ impl QuorumWatch {
         QuorumWatch { leader_patience, present: None, said: None }
     }
 
-    pub(super) fn step(&mut self, now: Duration, reach: &Reach<'_>) -> Option<Report> {
+    pub(super) fn step(&mut self, now: Duration, reach: &QuorumView<'_>) -> Option<Report> {
         let report = reach.report()?;
         if let Some(said) = self.said.take() {
             let was_refusing = said.0.condition != Some(Condition::MembersMissing);
@@ -105,7 +105,7 @@ impl QuorumWatch {
     }
 }
 
-impl Reach<'_> {
+impl QuorumView<'_> {
     fn report(&self) -> Option<Report> {
         let Configuration { voters, outgoing, learners, .. } = self.configuration;
         let is_reachable = |id: &NodeId| *id == self.own || self.connected.contains(id);
@@ -209,7 +209,7 @@ mod tests {
             let mut lines = Vec::new();
             for _ in 0..seconds {
                 self.now += Duration::from_secs(1);
-                let reach = Reach {
+                let reach = QuorumView {
                     own: NodeId(1),
                     leader: Some(NodeId(leader)).filter(|leader| leader.0 != 0),
                     configuration: &self.configuration,

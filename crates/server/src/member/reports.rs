@@ -8,7 +8,7 @@ use jangada::{NodeId, NodeMetrics};
 use jangada_kv::{AlarmKind, ReadHandle};
 
 use super::local_member::{LocalMember, lock};
-use super::quorum::{Condition, QuorumWatch, Reach};
+use super::quorum::{Condition, QuorumView, QuorumWatch};
 use super::slow_disk::{DiskReports, SlowDiskObservation};
 use crate::member_api::{MemberApi, Status};
 use crate::{Metrics, names};
@@ -185,7 +185,7 @@ impl Reports {
         let silent = self.received.keys().filter(|peer| !connected.contains(peer));
         self.metrics.overview.board().silent = silent.clone().map(|peer| peer.0).collect();
         api.set_silent(silent.copied().collect());
-        let reach = Reach { own, leader, configuration, connected: &connected };
+        let reach = QuorumView { own, leader, configuration, connected: &connected };
         let Some(report) = self.quorum.step(now, &reach) else { return };
         let mut sentence = report.sentence(|id| names::name_of(id.0));
         let is_full = lock(api.disks()).is_quorum_full();

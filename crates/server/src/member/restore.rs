@@ -78,7 +78,7 @@ pub fn restore(config: &Config, what: &Restoration) -> Result<Restored, Snapshot
     let file = SnapshotFile::open(&what.snapshot, check)?;
     let directories = config.open_directories().map_err(SnapshotFileError::Config)?;
     check_empty(config)?;
-    let begun = Begun::begin(config)?;
+    let begun = RestoreGuard::begin(config)?;
     let restored = fill(config, what, &start, &file, &directories);
     // The marker stays after a failure, or a server would start an empty cluster here.
     match restored {
@@ -209,13 +209,13 @@ fn clear(config: &Config) -> Result<(), SnapshotFileError> {
     Ok(())
 }
 
-struct Begun {
+struct RestoreGuard {
     folder: PathBuf,
 }
 
-impl Begun {
-    fn begin(config: &Config) -> Result<Begun, SnapshotFileError> {
-        let begun = Begun { folder: config.data_dir.clone() };
+impl RestoreGuard {
+    fn begin(config: &Config) -> Result<RestoreGuard, SnapshotFileError> {
+        let begun = RestoreGuard { folder: config.data_dir.clone() };
         // The marker names the log directory, so that a later restore clears no other.
         let log = real(&config.wal_dir);
         let marked = File::create(begun.mark()).and_then(|mut mark| {

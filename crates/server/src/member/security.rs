@@ -81,7 +81,7 @@ impl<'a> Files<'a> {
         };
         let acceptor = Acceptor::open(settings)?;
         let started =
-            Handshakes::start(acceptor, threads, per_address_max, super::let_member_go_first);
+            Handshakes::start(acceptor, threads, per_address_max, super::lower_thread_priority);
         let refused = |error| TlsError::Refused(format!("no thread for its handshakes: {error}"));
         Ok(Some(Arc::new(started.map_err(refused)?)))
     }

@@ -34,7 +34,7 @@ use crate::{ApiService, Metrics};
 
 const STOPPED_AT_ONCE: i32 = 1;
 
-pub(super) struct Outside {
+pub(super) struct ServeResources {
     pub(super) listeners: Listeners,
     pub(super) acceptor: Option<Arc<Handshakes>>,
     pub(super) security: Arc<dyn PeerSecurity>,
@@ -49,7 +49,7 @@ pub(super) async fn serve(
     api: LocalMember,
     service: ApiService<LocalMember>,
     metrics: Arc<Metrics>,
-    outside: Outside,
+    outside: ServeResources,
 ) -> Result<(), RunError> {
     let handle = opened.handle();
     let served = api.clone();
@@ -57,7 +57,8 @@ pub(super) async fn serve(
     let election_timeout = config.election_timeout;
     let (stop, stopping) = tokio::sync::watch::channel(false);
     let mut accepting = Vec::new();
-    let Outside { listeners, acceptor, security, accepting: runtime, clean_shutdown } = outside;
+    let ServeResources { listeners, acceptor, security, accepting: runtime, clean_shutdown } =
+        outside;
     let shutdown = service.shutdown().clone();
     for (listeners, service, what) in [
         (listeners.client, service.clone(), "client requests"),

@@ -24,7 +24,7 @@ use super::users::{self, Caller};
 use super::watch_checker::{News, Sight, Slot, WatchChecker, first_key};
 use crate::store::StoreApplication;
 
-const ANONYMOUS_ONE_IN: u64 = 4;
+const WITHOUT_WATCHERS_ONE_IN: u64 = 4;
 
 const STREAMS_MAX: u64 = 6;
 const WATCHERS_MAX: u64 = 5;
@@ -117,7 +117,7 @@ impl Watchers {
     /// Draws a run's clients, if any.
     #[must_use]
     pub fn draw(mut choices: Choices) -> Watchers {
-        if choices.below(ANONYMOUS_ONE_IN) == 0 {
+        if choices.below(WITHOUT_WATCHERS_ONE_IN) == 0 {
             return Watchers::default();
         }
         let places = (0..choices.between(1, STREAMS_MAX)).map(|place| StreamClient {

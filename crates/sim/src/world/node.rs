@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range as Span;
 
-use jangada::runtime::{Boots, Directory, Moves, OwnAddresses, continue_alone, own_list_entry};
+use jangada::runtime::{
+    Boots, Directory, Moves, OwnAddresses, force_single_member, own_list_entry,
+};
 use jangada::{
     AppliedState, Effect, Event, InitialClusterState, Log, LogBatch, LogPurge, LogRead, LogWritten,
     Member, MemberAddress, MemberStart, Now, RepairCommand, SavedState, SnapshotWork, StartError,
@@ -258,7 +260,14 @@ impl<A: Application> SimNode<A> {
             self.opened = Some(Opened { hard_state, log: log.clone(), decides });
         }
         if self.forces {
-            continue_alone(self.id, &at, &mut wal, &mut recovered, &applied_state, |_| Ok(()))?;
+            force_single_member(
+                self.id,
+                &at,
+                &mut wal,
+                &mut recovered,
+                &applied_state,
+                |_| Ok(()),
+            )?;
         }
         let own = own_list_entry(self.id, &at, &handle, &mut wal, &mut recovered, &applied_state)?;
         let decided = Written::since(log.last_log_id(), &recovered);

@@ -7,8 +7,8 @@
 use jangada_entry::Entry;
 use jangada_raft::{Index, LogId};
 
-use super::roll::{Beginning, segment_header};
-use super::{Batch, Pending, Wal, Weight, configurations_of, write_batch};
+use super::roll::{SegmentChain, segment_header};
+use super::{Batch, BatchPriority, Pending, Wal, configurations_of, write_batch};
 use crate::batch::{BatchHeader, Summary};
 use crate::disk::{Disk, File};
 use crate::error::WalError;
@@ -108,7 +108,7 @@ impl<D: Disk> Wal<D> {
         let before = std::mem::replace(&mut self.state.recovering, recovering);
         let hard_state = self.state.hard_state;
         let batch = Batch { hard_state, metadata: None, after, entries: &[] };
-        if let Err(error) = self.roll(&batch, Weight::Essential) {
+        if let Err(error) = self.roll(&batch, BatchPriority::Essential) {
             self.state.recovering = before;
             return Err(error);
         }
@@ -117,7 +117,7 @@ impl<D: Disk> Wal<D> {
 
     fn rewrite_tail(&mut self) -> Result<(), WalError> {
         let first = *self.state.faulty().front().expect("an entry is corrupt");
-        let beginning = Beginning {
+        let beginning = SegmentChain {
             number: self.active().number + 1,
             start: self.state.log_id_at(first.previous()),
             previous_end: self.active().end,
@@ -126,8 +126,10 @@ impl<D: Disk> Wal<D> {
         };
         let salt = self.entropy.draw().map_err(|error| self.failed_write(error))?;
         let mut header = segment_header(&self.state, self.identity, salt, &beginning);
-        let (spare, file) =
-            self.take_spare(header.opening_bytes() + self.tail_bytes(first), Weight::Essential)?;
+        let (spare, file) = self.take_spare(
+            header.opening_bytes() + self.tail_bytes(first),
+            BatchPriority::Essential,
+        )?;
         header.capacity = spare.bytes;
         let mut copy = Copy {
             file: &file,
@@ -155,7 +157,7 @@ impl<D: Disk> Wal<D> {
             });
         }
         self.state = state;
-        let Beginning { number, start, .. } = beginning;
+        let SegmentChain { number, start, .. } = beginning;
         self.segments.push(SegmentLocation { number, start, end });
         self.file = file;
         self.salt = salt;

@@ -8,7 +8,7 @@ use std::mem::replace;
 use bytes::Bytes;
 use jangada_raft::{Configuration, HardState, LogId};
 
-use super::{Batch, Beginning, Pending, Setting, Wal, Weight};
+use super::{Batch, BatchPriority, Pending, SegmentChain, Setting, Wal};
 use crate::batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX};
 use crate::disk::Disk;
 use crate::error::{OpenError, WalError};
@@ -54,7 +54,7 @@ impl<D: Disk> Wal<D> {
             after: log_id.index,
             entries: &[],
         };
-        if let Err(error) = self.roll(&batch, Weight::Essential) {
+        if let Err(error) = self.roll(&batch, BatchPriority::Essential) {
             self.state = before;
             return Err(error);
         }
@@ -100,7 +100,7 @@ impl<D: Disk> Wal<D> {
         }
         let mut entropy = replace(&mut self.entropy, Entropy::new(None));
         let incarnation = entropy.draw().map_err(WalError::Io)?;
-        let beginning = Beginning {
+        let beginning = SegmentChain {
             number: self.active().number + 2,
             start: applied,
             previous_end: 0,

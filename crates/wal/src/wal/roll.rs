@@ -7,7 +7,7 @@ use jangada_entry::Entry;
 use jangada_raft::LogId;
 
 use super::spares::{is_spare, make_now};
-use super::{Batch, Pending, Wal, Weight, configurations_of, write_batch};
+use super::{Batch, BatchPriority, Pending, Wal, configurations_of, write_batch};
 use crate::batch::{BatchHeader, Summary};
 use crate::disk::{Disk, File};
 use crate::error::{OpenError, WalError};
@@ -17,7 +17,7 @@ use crate::recover::SegmentLocation;
 use crate::segment::SegmentHeader;
 use crate::state::LogState;
 
-pub(super) struct Beginning {
+pub(super) struct SegmentChain {
     pub(super) number: u64,
     pub(super) start: LogId,
     pub(super) previous_end: u64,
@@ -40,7 +40,7 @@ impl<D: Disk> Wal<D> {
         state: LogState,
         segments: Vec<SegmentLocation>,
         leftovers: Vec<String>,
-        beginning: &Beginning,
+        beginning: &SegmentChain,
         entries: &[Entry],
     ) -> Result<Wal<D>, OpenError> {
         let Setting { disk, options, mut entropy, identity, spare_number } = setting;
@@ -112,10 +112,14 @@ impl<D: Disk> Wal<D> {
         Ok(wal)
     }
 
-    pub(super) fn roll(&mut self, batch: &Batch<'_>, weight: Weight) -> Result<(), WalError> {
+    pub(super) fn roll(
+        &mut self,
+        batch: &Batch<'_>,
+        weight: BatchPriority,
+    ) -> Result<(), WalError> {
         let full = batch.after == self.state.last;
         let salt = self.entropy.draw().map_err(|error| self.failed_write(error))?;
-        let beginning = Beginning {
+        let beginning = SegmentChain {
             number: self.active().number + 1,
             start: self.state.log_id_at(batch.after),
             previous_end: self.active().end,
@@ -177,7 +181,7 @@ pub(super) fn segment_header(
     state: &LogState,
     identity: Identity,
     salt: u64,
-    beginning: &Beginning,
+    beginning: &SegmentChain,
 ) -> SegmentHeader {
     SegmentHeader {
         salt,

@@ -2,11 +2,11 @@
 
 use std::io;
 
-use super::{Pending, Space, Wal, Weight};
+use super::{BatchPriority, Pending, Space, Wal};
 use crate::disk::Disk;
 use crate::error::{WalError, is_full};
 use crate::layout::{sectors, spare_name, spare_number};
-use crate::preallocate::{Make, Preallocation, Prepared, SegmentSource, Spare};
+use crate::preallocate::{Preallocation, Prepared, SegmentSource, Spare, SpareRequest};
 
 /// Batches between attempts to make a spare on a full disk. The log has no clock.
 const RETRY_BATCHES: u32 = 256;
@@ -89,12 +89,12 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    pub(super) fn next_make(&mut self) -> Make {
+    pub(super) fn next_make(&mut self) -> SpareRequest {
         let bytes = self.segment_bytes;
         if let Some(name) = self.recycled.pop() {
-            return Make { name, bytes, origin: SegmentSource::Recycled };
+            return SpareRequest { name, bytes, origin: SegmentSource::Recycled };
         }
-        Make { name: self.new_spare_name(), bytes, origin: SegmentSource::New }
+        SpareRequest { name: self.new_spare_name(), bytes, origin: SegmentSource::New }
     }
 
     pub(super) fn new_spare_name(&mut self) -> String {
@@ -106,7 +106,7 @@ impl<D: Disk> Wal<D> {
     pub(super) fn take_spare(
         &mut self,
         needed: u64,
-        weight: Weight,
+        weight: BatchPriority,
     ) -> Result<(Spare, D::File), WalError> {
         let taken = self.try_take_spare(needed, weight);
         self.starved = matches!(taken, Err(WalError::Full | WalError::Reserved));
@@ -116,9 +116,9 @@ impl<D: Disk> Wal<D> {
     fn try_take_spare(
         &mut self,
         needed: u64,
-        weight: Weight,
+        weight: BatchPriority,
     ) -> Result<(Spare, D::File), WalError> {
-        let reserved = if weight == Weight::Ordinary { RESERVED } else { 0 };
+        let reserved = if weight == BatchPriority::Ordinary { RESERVED } else { 0 };
         let fit = self.spares.iter().position(|spare| needed <= spare.bytes);
         if let Some(at) = fit.filter(|_| reserved < self.spares.len()) {
             let spare = self.spares.remove(at);
@@ -165,7 +165,7 @@ pub(super) fn make_now<D: Disk>(
     recycled: &mut Vec<String>,
     bytes: u64,
 ) -> io::Result<(Spare, D::File)> {
-    let make = Make { name, bytes, origin: SegmentSource::New };
+    let make = SpareRequest { name, bytes, origin: SegmentSource::New };
     let error = match make.run(disk) {
         Ok(made) => return Ok(made),
         Err(error) => error,
@@ -175,7 +175,7 @@ pub(super) fn make_now<D: Disk>(
         return Err(error);
     }
     let Some(name) = recycled.pop() else { return Err(error) };
-    let make = Make { name, bytes, origin: SegmentSource::Recycled };
+    let make = SpareRequest { name, bytes, origin: SegmentSource::Recycled };
     let made = make.run(disk);
     if made.is_err() {
         recycled.push(make.name);

@@ -272,7 +272,7 @@ impl<M: StateMachine> Member<M> {
             _ => return self.refuse_snapshot(SnapshotRefusal::Invalid),
         };
         if !self.is_news(last) {
-            return self.hold_it_already(last.index);
+            return self.skip_redundant_snapshot(last.index);
         }
         let kept = self.snapshots.kept.take().filter(|_| resumes);
         if resumes && kept.is_none() {
@@ -328,7 +328,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    fn hold_it_already(&mut self, last: Index) {
+    fn skip_redundant_snapshot(&mut self, last: Index) {
         if let Some(SnapshotReceiver { from, transfer, .. }) = &self.snapshots.receiver {
             let (from, transfer) = (*from, *transfer);
             self.snapshots.receive_is_needless(from);
@@ -482,7 +482,7 @@ impl<M: StateMachine> Member<M> {
         let Some(head) = &receiver.head else { return };
         let (last, term, phase) = (head.last, receiver.term, receiver.phase);
         if phase != Phase::Finishing && !self.is_news(last) {
-            return self.hold_it_already(last.index);
+            return self.skip_redundant_snapshot(last.index);
         }
         let term_is_durable = term <= self.raft.term() && self.raft.is_hard_state_durable();
         let is_applying = self.applying.is_reading || self.applier.is_busy();

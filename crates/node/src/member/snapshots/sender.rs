@@ -131,13 +131,13 @@ impl<M: StateMachine> Member<M> {
         let silent: Vec<NodeId> = silent.map(|(peer, _)| *peer).collect();
         silent.into_iter().for_each(|peer| self.sending_failed(peer));
         self.offer();
-        self.tell_of_reading();
+        self.send_snapshot_keepalives();
         let peers: Vec<NodeId> = self.snapshots.sender.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.send_chunks(peer));
     }
 
     /// Repeats the offer as a sign of life during a slow read.
-    fn tell_of_reading(&mut self) {
+    fn send_snapshot_keepalives(&mut self) {
         let now_us = self.now.monotonic_us;
         let mut offers = Vec::new();
         for (peer, sender) in &mut self.snapshots.sender {
@@ -384,7 +384,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// The log must keep the entries after this index for peers with a current or recent transfer.
-    pub(in crate::member) fn needed_behind(&self) -> Option<Index> {
+    pub(in crate::member) fn retained_after(&self) -> Option<Index> {
         let now_us = self.now.monotonic_us;
         let streams = self.snapshots.sender.values().filter_map(|s| s.stream.as_ref());
         let delivered = self.snapshots.delivered.values();
