@@ -1,19 +1,16 @@
 //! Authentication with real processes.
 
-#[path = "auth/client.rs"]
 mod client;
-#[path = "auth/sessions.rs"]
 mod sessions;
-mod support;
 
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::process::Process;
+use crate::support::{run, third_party, until};
 use client::{Asker, Request};
-use support::cluster::{Cluster, Plan, Program};
-use support::process::Process;
-use support::{run, third_party, until};
 use tokio::task::JoinSet;
 
 const LIMIT: Duration = Duration::from_secs(300);

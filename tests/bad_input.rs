@@ -1,21 +1,19 @@
 //! User mistakes get a helpful message, and lose nothing.
 
-mod support;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::ports::is_free;
+use crate::support::process::Process;
+use crate::support::third_party;
+use crate::support::{run, until};
 use jangada_server::proto::etcdserverpb::{
     PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
 };
-use support::cluster::{Cluster, Plan, Program};
-use support::ports::is_free;
-use support::process::Process;
-use support::third_party;
-use support::{run, until};
 use tonic::{Code, Status};
 
 const LIMIT: Duration = Duration::from_secs(120);

@@ -1,16 +1,15 @@
 //! `jangada bench` against Jangada and etcd.
 
-mod support;
-
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support;
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::ports::free_base_port;
+use crate::support::third_party;
 use bytes::Bytes;
 use jangada_server::proto::etcdserverpb::RangeRequest;
 use serde_json::Value;
-use support::cluster::{Cluster, Plan, Program};
-use support::ports::free_base_port;
-use support::third_party;
 
 const LIMIT: Duration = Duration::from_secs(180);
 

@@ -1,15 +1,12 @@
 //! Kills and pauses members under load, and checks linearizability.
 
-mod support;
-
-#[path = "chaos/workload.rs"]
-mod workload;
+pub(crate) mod workload;
 
 use std::time::Duration;
 
+use crate::support::cluster::Cluster;
+use crate::support::run;
 use rustix::process::Signal;
-use support::cluster::Cluster;
-use support::run;
 use workload::Workload;
 
 const LEADER_KILLS: usize = 20;

@@ -1,7 +1,5 @@
 //! Full disks, truncated logs and flipped bits with real processes.
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -9,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Plan, Program, get_http};
+use crate::support::disk::SmallDisk;
+use crate::support::{run, until};
 use jangada_server::proto::etcdserverpb::alarm_request::AlarmAction;
 use jangada_server::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
-use support::client::Client;
-use support::cluster::{Cluster, Plan, Program, get_http};
-use support::disk::SmallDisk;
-use support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(300);
 

@@ -1,18 +1,16 @@
 //! Settings and commands that etcd's installers use.
 
-mod support;
-
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::certificates::Authority;
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Plan, Program, get_http};
+use crate::support::disk::SmallDisk;
+use crate::support::ports::free_port;
+use crate::support::process::Process;
+use crate::support::{run, third_party, until, users};
 use rustix::process::Signal;
-use support::certificates::Authority;
-use support::client::Client;
-use support::cluster::{Cluster, Plan, Program, get_http};
-use support::disk::SmallDisk;
-use support::ports::free_port;
-use support::process::Process;
-use support::{run, third_party, until, users};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 

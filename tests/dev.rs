@@ -1,17 +1,15 @@
 //! `jangada dev`, and the client commands against it.
 
-mod support;
-
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output};
 use std::time::Duration;
 
+use crate::support::client::Client;
+use crate::support::ports::free_base_port;
+use crate::support::process::Process;
+use crate::support::{run, until};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::Value;
-use support::client::Client;
-use support::ports::free_base_port;
-use support::process::Process;
-use support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(180);
 

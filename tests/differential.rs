@@ -3,35 +3,26 @@
 //!
 //! `JANGADA_SEED` runs another sequence.
 
-mod support;
-
-#[path = "differential/answers.rs"]
 mod answers;
-#[path = "differential/gateway.rs"]
 mod gateway;
-#[path = "differential/generator.rs"]
 mod generator;
-#[path = "differential/hashes.rs"]
 mod hashes;
-#[path = "differential/members.rs"]
 mod members;
-#[path = "differential/space.rs"]
 mod space;
-#[path = "differential/table.rs"]
 mod table;
-#[path = "differential/watch.rs"]
 mod watch;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::support;
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::http::Http;
+use crate::support::third_party::{self, Etcd};
 use answers::{ComparableResponse, ask};
 use generator::{Generator, Request};
 use jangada_server::proto::etcdserverpb::RangeRequest;
-use support::client::Client;
-use support::cluster::{Cluster, Plan, Program};
-use support::http::Http;
-use support::third_party::{self, Etcd};
 
 const REQUESTS: usize = 10_000;
 

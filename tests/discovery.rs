@@ -1,7 +1,5 @@
 //! DNS discovery against a test server.
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::process::Command;
@@ -9,13 +7,14 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::support;
+use crate::support::cluster::{Plan, Program};
+use crate::support::process::Process;
+use crate::support::{run, until};
 use domain::base::iana::{Class, Rcode};
 use domain::base::message_builder::MessageBuilder;
 use domain::base::{Message, Name, Ttl};
 use domain::rdata::Srv;
-use support::cluster::{Plan, Program};
-use support::process::Process;
-use support::{run, until};
 use tokio::net::UdpSocket;
 
 const LIMIT: Duration = Duration::from_secs(180);

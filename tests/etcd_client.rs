@@ -3,14 +3,12 @@
 //! It needs protoc, so `.ci/run` builds `tests/etcd-client` separately and sets
 //! `JANGADA_ETCD_CLIENT`.
 
-mod support;
-
 use std::process::Command;
 use std::time::Duration;
 
-use support::cluster::Cluster;
-use support::process::Process;
-use support::{run, third_party};
+use crate::support::cluster::Cluster;
+use crate::support::process::Process;
+use crate::support::{run, third_party};
 
 const LIMIT: Duration = Duration::from_secs(120);
 

@@ -1,27 +1,21 @@
 //! `etcdctl` must print the same for Jangada as for etcd.
 
-mod support;
-
-#[path = "etcdctl/check.rs"]
 mod check;
-#[path = "etcdctl/maintenance.rs"]
 mod maintenance;
-#[path = "etcdctl/utility.rs"]
 mod utility;
-#[path = "etcdctl/watch.rs"]
 mod watch;
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::ports::free_port;
+use crate::support::third_party::{self, Etcd};
+use crate::support::{run, until};
 use jangada_server::proto::etcdserverpb::alarm_request::AlarmAction;
 use jangada_server::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use serde_json::Value;
-use support::cluster::{Cluster, Plan, Program};
-use support::ports::free_port;
-use support::third_party::{self, Etcd};
-use support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(180);
 

@@ -1,7 +1,5 @@
 //! Checks `docs/flags.md` and the printed settings.
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::process::Command;
 

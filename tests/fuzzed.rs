@@ -2,10 +2,11 @@
 //!
 //! `JANGADA_SEED` runs another sequence.
 
-mod support;
-
 use std::time::Duration;
 
+use crate::support;
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::http::Http;
 use bytes::{BufMut, Bytes, BytesMut};
 use fastrand::Rng;
 use http_body_util::{BodyExt, Full};
@@ -14,8 +15,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use jangada_server::proto::etcdserverpb as pb;
 use prost::Message;
 use serde_json::Value;
-use support::cluster::{Cluster, Plan, Program};
-use support::http::Http;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

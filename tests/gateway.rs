@@ -1,22 +1,16 @@
 //! The JSON gateway.
 
-mod support;
-
-#[path = "gateway/edges.rs"]
 mod edges;
-#[path = "gateway/python.rs"]
 mod python;
-#[path = "gateway/transcript.rs"]
 mod transcript;
-#[path = "gateway/websocket.rs"]
 mod websocket;
 
 use std::time::Duration;
 
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::http::Http;
+use crate::support::{run, third_party, until};
 use serde_json::json;
-use support::cluster::{Cluster, Plan, Program};
-use support::http::Http;
-use support::{run, third_party, until};
 
 const LIMIT: Duration = Duration::from_secs(180);
 

@@ -1,20 +1,18 @@
 //! Hostile clients without credentials.
 
-mod support;
-
 use std::time::Duration;
 
-use jangada_tls::{Dialer, DialerSettings, Protocol, Trust};
-use serde_json::json;
-use support::cluster::{Cluster, Plan, Program};
-use support::http::Http;
-use support::ports::free_port;
-use support::raw::{
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::http::Http;
+use crate::support::ports::free_port;
+use crate::support::raw::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAME_BYTES_MAX, Frame, GOAWAY, HEADERS, PING,
     PREFACE, RST_STREAM, Raw, SETTINGS, frame, head, head_of_get, message,
 };
-use support::run;
-use support::target::{GROWTH_BYTES_MAX, Target};
+use crate::support::run;
+use crate::support::target::{GROWTH_BYTES_MAX, Target};
+use jangada_tls::{Dialer, DialerSettings, Protocol, Trust};
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 

@@ -1,18 +1,16 @@
 //! Clients that send nothing, read nothing, or send nonsense.
 
-mod support;
-
 use std::time::Duration;
 
-use jangada_server::proto::etcdserverpb as pb;
-use pb::auth_client::AuthClient;
-use support::cluster::{Plan, Program, get_http};
-use support::raw::{
+use crate::support::cluster::{Plan, Program, get_http};
+use crate::support::raw::{
     DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, RST_STREAM, Raw, SETTINGS, frame, head,
     head_of_json, message,
 };
-use support::target::{GROWTH_BYTES_MAX, Target};
-use support::{run, until};
+use crate::support::target::{GROWTH_BYTES_MAX, Target};
+use crate::support::{run, until};
+use jangada_server::proto::etcdserverpb as pb;
+use pb::auth_client::AuthClient;
 use tonic::{Code, Request};
 
 const LIMIT: Duration = Duration::from_secs(240);

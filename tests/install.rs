@@ -1,17 +1,15 @@
 //! `jangada cert`, `jangada support` and the Python helper.
 
-mod support;
-
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::{run, third_party, until};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
-use support::cluster::{Cluster, Plan, Program};
-use support::{run, third_party, until};
 use tempfile::TempDir;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_jangada-under-test");

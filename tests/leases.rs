@@ -1,19 +1,15 @@
 //! Leases, locks and elections with real processes.
 
-mod support;
-
-#[path = "leases/differential.rs"]
 mod differential;
-#[path = "leases/programs.rs"]
 mod programs;
 
 use std::time::{Duration, Instant};
 
+use crate::support::cluster::Cluster;
+use crate::support::{run, until};
 use jangada_server::proto::etcdserverpb as pb;
 use pb::lease_client::LeaseClient;
 use pb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest};
-use support::cluster::Cluster;
-use support::{run, until};
 use tonic::Status;
 use tonic::codegen::tokio_stream;
 use tonic::transport::{Channel, Endpoint};

@@ -1,24 +1,19 @@
 //! Membership changes, leadership transfers and lost disks, with real processes under load.
 
-mod support;
-
-#[path = "chaos/workload.rs"]
-mod workload;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::chaos::workload::Workload;
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Plan, Program, get_http};
+use crate::support::ports::free_port;
+use crate::support::process::Process;
+use crate::support::{run, until};
 use jangada_server::proto::etcdserverpb::{PutRequest, RangeRequest};
 use rustix::process::Signal;
-use support::client::Client;
-use support::cluster::{Cluster, Plan, Program, get_http};
-use support::ports::free_port;
-use support::process::Process;
-use support::{run, until};
 use tokio::net::UnixDatagram;
 use tonic::{Code, Status};
-use workload::Workload;
 
 const WRITES_BETWEEN: usize = 100;
 

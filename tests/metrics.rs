@@ -1,12 +1,10 @@
 //! `/metrics` serves what etcd's dashboard needs and `docs/metrics.md` lists.
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use support::cluster::{Cluster, Plan, Program, get_http};
-use support::{run, third_party, until};
+use crate::support::cluster::{Cluster, Plan, Program, get_http};
+use crate::support::{run, third_party, until};
 
 const LIMIT: Duration = Duration::from_secs(180);
 

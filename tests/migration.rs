@@ -1,14 +1,16 @@
 //! `jangada migrate` from each etcd and back.
 
-#[path = "migration/gate.rs"]
 mod gate;
-#[path = "migration/load.rs"]
 mod load;
-mod support;
 
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::certificates::Authority;
+use crate::support::cluster::{Cluster, Plan, Program, get_http};
+use crate::support::process::Process;
+use crate::support::third_party::{self, compare_with_etcds};
+use crate::support::{run, until, users};
 use futures_util::stream;
 use gate::Gate;
 use jangada_server::errors::ApiError;
@@ -21,11 +23,6 @@ use pb::lease_client::LeaseClient;
 use pb::request_op::Request;
 use rustix::process::Signal;
 use serde_json::Value;
-use support::certificates::Authority;
-use support::cluster::{Cluster, Plan, Program, get_http};
-use support::process::Process;
-use support::third_party::{self, compare_with_etcds};
-use support::{run, until, users};
 
 const LIMIT: Duration = Duration::from_secs(900);
 

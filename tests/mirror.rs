@@ -1,19 +1,17 @@
 //! `make-mirror` between Jangada and etcd.
 
-mod support;
-
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::process::Process;
+use crate::support::third_party;
+use crate::support::{run, until};
 use jangada_server::proto::etcdserverpb as pb;
 use pb::request_op::Request;
 use rustix::process::Signal;
 use serde_json::Value;
-use support::cluster::{Cluster, Plan, Program};
-use support::process::Process;
-use support::third_party;
-use support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(300);
 

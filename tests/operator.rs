@@ -12,11 +12,7 @@
 //! JANGADA_OPERATOR_MINUTES=20 cargo test --test operator -- --nocapture   fresh seeds
 //! ```
 
-mod support;
-
-#[path = "operator/actions.rs"]
 mod actions;
-#[path = "operator/clients.rs"]
 mod clients;
 
 use std::collections::BTreeMap;
@@ -24,11 +20,11 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::disk::SmallDisk;
+use crate::support::{run, until};
 use clients::Clients;
 use fastrand::Rng;
-use support::cluster::{Cluster, Plan, Program};
-use support::disk::SmallDisk;
-use support::{run, until};
 use tempfile::TempDir;
 
 /// CI runs this seed and a random one.

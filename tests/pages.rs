@@ -2,10 +2,6 @@
 //!
 //! `JANGADA_REWRITE=1` updates `docs/screenshots`.
 
-mod support;
-
-mod pages {
-    pub(crate) mod browser;
-    mod live;
-    mod play;
-}
+mod browser;
+mod live;
+mod play;

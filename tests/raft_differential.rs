@@ -3,11 +3,9 @@
 //! `.ci/run` builds the separate package `tests/raft-differential` and sets
 //! `JANGADA_RAFT_DIFFERENTIAL`.
 
-mod support;
-
 use std::process::Command;
 
-use support::third_party;
+use crate::support::third_party;
 
 #[test]
 fn the_same_schedules_commit_the_same_sequences_as_in_the_crate_raft() {

@@ -1,13 +1,11 @@
 //! What an operator sees in logs and output.
 
-mod support;
-
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use crate::support::cluster::{Cluster, Plan, Program, get_http};
+use crate::support::{run, until};
 use rustix::process::Signal;
-use support::cluster::{Cluster, Plan, Program, get_http};
-use support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(120);
 

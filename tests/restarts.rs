@@ -1,16 +1,14 @@
 //! What members return after a crash, after a clean shutdown, and without a quorum.
 
-#[path = "restarts/storage.rs"]
 mod storage;
-mod support;
 
 use std::time::Duration;
 
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::users::{enable, login, read_with, users};
+use crate::support::{run, until};
 use jangada_server::errors::ApiError;
 use jangada_server::proto::etcdserverpb as pb;
-use support::cluster::{Cluster, Plan, Program};
-use support::users::{enable, login, read_with, users};
-use support::{run, until};
 use tonic::Status;
 
 const LIMIT: Duration = Duration::from_secs(180);

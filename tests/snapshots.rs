@@ -1,19 +1,17 @@
 //! Restores snapshots between Jangada and etcd, in both directions.
 
-mod support;
-
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::third_party::{self, Etcd};
+use crate::support::{run, until};
 use jangada_server::proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
 use serde_json::Value;
-use support::client::Client;
-use support::cluster::{Cluster, Plan, Program};
-use support::third_party::{self, Etcd};
-use support::{run, until};
 
 const LIMIT: Duration = Duration::from_secs(300);
 

@@ -1,20 +1,18 @@
 //! TLS with real processes.
 
-#[path = "tls/commands.rs"]
 mod commands;
-mod support;
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use crate::support::certificates::{Authority, Issued};
+use crate::support::ports::free_port;
+use crate::support::process::Process;
+use crate::support::third_party::{self, Etcd};
+use crate::support::{run, until};
 use rustix::process::Signal;
-use support::certificates::{Authority, Issued};
-use support::ports::free_port;
-use support::process::Process;
-use support::third_party::{self, Etcd};
-use support::{run, until};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(180);

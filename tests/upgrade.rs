@@ -2,12 +2,10 @@
 //!
 //! `JANGADA_EARLIER` names the earlier binary. `.ci/nightly` builds it.
 
-mod support;
-
 use std::time::Duration;
 
-use support::cluster::{Cluster, Plan, Program};
-use support::{run, until};
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::{run, until};
 
 async fn write(cluster: &Cluster, written: &mut Vec<String>) {
     for member in (0..cluster.members.len()).filter(|member| cluster.is_running(*member)) {

@@ -1,14 +1,13 @@
 //! `jangada watch` against real members.
 
-mod support;
-
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support;
+use crate::support::cluster::Cluster;
+use crate::support::process::Process;
+use crate::support::run;
 use serde_json::Value;
-use support::cluster::Cluster;
-use support::process::Process;
-use support::run;
 
 const LIMIT: Duration = Duration::from_secs(180);
 

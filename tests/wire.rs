@@ -1,17 +1,15 @@
 //! Compares HTTP/2 frames, headers and trailers with etcd's.
 
-mod support;
-
 use std::io::{Read, Write};
 use std::time::Duration;
 
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::raw::{self, DATA, END_HEADERS, END_STREAM, HEADERS, Raw};
+use crate::support::{run, third_party, until, users};
 use jangada_server::methods::{METHODS, Method};
 use jangada_server::proto::etcdserverpb as pb;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage};
-use support::cluster::{Cluster, Plan, Program};
-use support::raw::{self, DATA, END_HEADERS, END_STREAM, HEADERS, Raw};
-use support::{run, third_party, until, users};
 
 const LIMIT: Duration = Duration::from_secs(180);
 

@@ -6,7 +6,7 @@ use jangada_server::proto::etcdserverpb::{
 };
 use tonic::Status;
 
-use crate::generator::Request;
+use super::generator::Request;
 use crate::support::client::Client;
 
 #[derive(Clone, PartialEq, Debug)]

@@ -8,10 +8,10 @@ use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
 use serde_json::Value;
 
-use crate::answers::ComparableResponse;
-use crate::generator::{Generator, Request};
+use super::answers::ComparableResponse;
+use super::generator::{Generator, Request};
+use super::{shorten, table};
 use crate::support::http::{Answered, Http};
-use crate::{shorten, table};
 
 const REQUESTS: usize = 3_000;
 

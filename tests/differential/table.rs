@@ -6,8 +6,8 @@ use jangada_server::proto::etcdserverpb::{
 };
 use jangada_server::proto::mvccpb::KeyValue;
 
-use crate::answers::ComparableResponse;
-use crate::generator::Request;
+use super::answers::ComparableResponse;
+use super::generator::Request;
 
 pub(crate) struct Difference {
     pub(crate) name: &'static str,

@@ -1,8 +1,8 @@
 //! `etcdctl check`.
 
+use super::{LIMIT, addresses, etcdctl};
 use crate::support::cluster::Cluster;
 use crate::support::{run, third_party};
-use crate::{LIMIT, addresses, etcdctl};
 
 #[test]
 fn etcdctl_measures_what_data_takes_by_the_metrics() {

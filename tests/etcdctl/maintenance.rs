@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
+use super::{LIMIT, addresses, etcdctl};
 use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::{run, third_party};
-use crate::{LIMIT, addresses, etcdctl};
 
 fn hashes(program: &third_party::Etcd, cluster: &Cluster) -> Vec<(u64, i64)> {
     let printed = etcdctl(program, &addresses(cluster), &["endpoint", "hashkv", "-w=json"]);

@@ -5,9 +5,9 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use super::{LIMIT, addresses, etcdctl};
 use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::{run, third_party};
-use crate::{LIMIT, addresses, etcdctl};
 
 fn etcdutl(path: &Path, words: &[&str]) -> String {
     let output = Command::new(path).args(words).output().expect("etcdutl starts");

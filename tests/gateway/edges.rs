@@ -1,8 +1,8 @@
 //! `--host-whitelist` and `--cors`, compared with etcd.
 
+use super::websocket;
 use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::http::Http;
-use crate::websocket;
 
 pub(crate) async fn start(program: Program) -> Cluster {
     let plan = Plan::new(program, 1).flag("host-whitelist", "db.example,127.0.0.1");

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::LIMIT;
+use super::LIMIT;
 use crate::support::cluster::Cluster;
 use crate::support::process::Process;
 use crate::support::{run, third_party};

@@ -7,7 +7,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_tungstenite::{WebSocketStream, client_async};
 
-use crate::transcript::strip;
+use super::transcript::strip;
 
 pub(crate) struct Socket {
     stream: WebSocketStream<TcpStream>,

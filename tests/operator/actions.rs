@@ -8,10 +8,10 @@ use jangada_server::errors::ApiError;
 use jangada_server::proto::etcdserverpb::Member;
 use tonic::Code;
 
+use super::{Operator, Role, SMALL, Standing, TOKEN_SECONDS, patiently};
 use crate::support::ports::free_port;
 use crate::support::until;
 use crate::support::users::{disable, enable, login, read_with, users};
-use crate::{Operator, Role, SMALL, Standing, TOKEN_SECONDS, patiently};
 
 const MEMBERS_MAX: usize = 5;
 

@@ -2,7 +2,7 @@
 
 use jangada_server::proto::etcdserverpb as pb;
 
-use crate::LIMIT;
+use super::LIMIT;
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, Plan, Program, get_http};
 use crate::support::run;

@@ -2,8 +2,6 @@
 //!
 //! No test asserts how fast anything is.
 
-#![allow(dead_code, reason = "every test uses another part of this")]
-
 pub(crate) mod certificates;
 pub(crate) mod client;
 pub(crate) mod cluster;

@@ -1,13 +1,10 @@
 //! Tests of the codec.
 
-#[path = "codec/admin.rs"]
 mod admin;
-mod common;
-#[path = "codec/leader_calls.rs"]
 mod leader_calls;
 
+use crate::common::{GROUP, append, frame, heartbeat};
 use bytes::{BufMut, Bytes, BytesMut};
-use common::{GROUP, append, frame, heartbeat};
 use jangada_entry::{Entry, EntryBuilder, EntryError, EntryType, ProposalId};
 use jangada_net::wire::{self, DecodeError, EncodeError};
 use jangada_net::{

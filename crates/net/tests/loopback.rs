@@ -1,22 +1,16 @@
 //! Transports on loopback.
 
-mod common;
-#[path = "loopback/dynamic.rs"]
 mod dynamic;
-#[path = "loopback/hostile.rs"]
 mod hostile;
-#[path = "loopback/keys.rs"]
 mod keys;
-mod member;
-mod proxy;
-#[path = "common/strangers.rs"]
-mod strangers;
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crate::common::{GROUP, append, heartbeat};
+use crate::member::{CLUSTER, Member, acquainted, config, downs, listener, pair, peer, run};
+use crate::proxy::Proxy;
 use bytes::BytesMut;
-use common::{GROUP, append, heartbeat};
 use jangada_net::handshake::{
     Advertised, Identity, Known, NEWEST_VERSION, OLDEST_VERSION, RefusalCode, checksum_of,
 };
@@ -26,8 +20,6 @@ use jangada_net::{
     TransportLimits,
 };
 use jangada_raft::NodeId;
-use member::{CLUSTER, Member, acquainted, config, downs, listener, pair, peer, run};
-use proxy::Proxy;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 

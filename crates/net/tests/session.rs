@@ -1,14 +1,11 @@
 //! Both ends of a connection, without a socket.
 
-mod common;
-#[path = "common/strangers.rs"]
-mod strangers;
-
 use std::io::IoSlice;
 use std::sync::Arc;
 
+use crate::common::{GROUP, append, heartbeat};
+use crate::strangers::{KEYS, script};
 use bytes::{BufMut, BytesMut};
-use common::{GROUP, append, heartbeat};
 use jangada_net::handshake::{
     Advertised, Hello, Identity, Known, NEWEST_VERSION, OLDEST_VERSION, RECORD_BYTES_MAX,
     RefusalCode, Reply,
@@ -18,7 +15,6 @@ use jangada_net::wire::{self, DecodeError};
 use jangada_net::{ConnectionClass, PeerMessage};
 use jangada_raft::NodeId;
 use proptest::prelude::*;
-use strangers::{KEYS, script};
 
 fn identity(member: u64) -> Identity {
     Identity {

@@ -1,8 +1,6 @@
 //! One test for each rule of figure 2 and each property of figure 3. See also `docs/divergence.md`.
 
-mod harness;
-
-use harness::{Cluster, Disk};
+use crate::harness::{Cluster, Disk};
 use jangada_raft::{
     AppendOutcome, AppendRequest, AppendResponse, Configuration, HardState, Heartbeat, Index,
     InitialState, Input, Limits, LogId, LogIdRange, Message, NodeId, Output, PreVoteResponse, Raft,

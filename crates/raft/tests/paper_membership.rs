@@ -1,8 +1,6 @@
 //! One test for each membership rule of §6 and thesis §3.10, §4 and §6.4.
 
-mod harness;
-
-use harness::{Cluster, Disk, Event};
+use crate::harness::{Cluster, Disk, Event};
 use jangada_raft::{
     CatchUp, ChangeMembershipError, Configuration, Index, Input, MemberChange, Message, NodeId,
     Output, RoleKind, Term, Timer, TransferAborted,

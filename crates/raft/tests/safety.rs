@@ -7,11 +7,9 @@
 //! SEEDS=32132..32133 cargo test -p jangada-raft --test safety three
 //! ```
 
-mod harness;
-
 use std::collections::BTreeSet;
 
-use harness::schedule::{Facts, Random, run, run_with_joiners};
+use crate::harness::schedule::{Facts, Random, run, run_with_joiners};
 use jangada_raft::{Configuration, NodeId, marks};
 
 fn run_many(seeds: u64, configuration: &Configuration, steps: u64, demanded: &[&str]) {

@@ -60,12 +60,10 @@
 //! one, and `after #3` means that it waits for write 3. A `mark` names a branch that the command
 //! reached.
 
-mod harness;
-
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use harness::{Cluster, Disk, Event, Snapshot};
+use crate::harness::{Cluster, Disk, Event, Snapshot};
 use jangada_raft::{
     CatchUp, Configuration, HardState, HeartbeatResponse, Index, Input, Limits, LogId,
     MemberChange, Message, NodeId, Output, PreVoteResponse, Raft, ReadRound, Term, Timer,

@@ -1,17 +1,16 @@
 //! Flipped bits, lost sectors and truncated files.
 
-mod corruption_points;
-mod support;
-
-use bytes::Bytes;
-use corruption_points::{
+use crate::corruption_points::{
     Outcome, each_flipped_bit, each_lost_sector, each_way_back, lost_votes, truth,
 };
+use crate::support::fault::{FaultDisk, SECTOR};
+use crate::support::{
+    command, configuration, configuration_entry, identity, log_id, options, term,
+};
+use bytes::Bytes;
 use jangada_raft::{Configuration, Index, NodeId};
 use jangada_wal::inspect::inspect;
 use jangada_wal::{Batch, Disk, File, LastApplied, MemoryDisk, OpenError, Options, Recovered, Wal};
-use support::fault::{FaultDisk, SECTOR};
-use support::{command, configuration, configuration_entry, identity, log_id, options, term};
 
 #[test]
 fn each_flipped_bit_is_repaired_purged_or_rejected() {

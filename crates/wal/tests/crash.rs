@@ -2,18 +2,15 @@
 //!
 //! No durable entry may be lost or invented, and a power failure must never look like corruption.
 
-mod crash_points;
-mod support;
-
-use crash_points::{
+use crate::crash_points::{
     ALL, Dice, Drop, Effort, Large, Model, Operation, Prepare, Small, Tally, Vote,
     chosen_histories, corrupted_histories, crash, failed_syncs, released_segments, run,
     short_histories,
 };
+use crate::support::fault::{Fault, FaultDisk, State};
+use crate::support::{configuration, identity, options};
 use jangada_raft::Index;
 use jangada_wal::{OpenError, Wal, WalError};
-use support::fault::{Fault, FaultDisk, State};
-use support::{configuration, identity, options};
 
 #[test]
 fn every_crash_point_of_every_history_of_up_to_three_operations() {

@@ -1,15 +1,13 @@
 //! The log's public API, without faults.
 
-mod support;
-
+use crate::support::{
+    command, commands, configuration, configuration_entry, identity, log_id, options, term, vote,
+};
 use bytes::Bytes;
 use jangada_raft::{Configuration, HardState, Index, NodeId};
 use jangada_wal::{
     Batch, Disk, FileDisk, LastApplied, LogReset, METADATA_BYTES_MAX, MemoryDisk, OpenError,
     Options, Wal, WalError,
-};
-use support::{
-    command, commands, configuration, configuration_entry, identity, log_id, options, term, vote,
 };
 
 fn create() -> (MemoryDisk, Wal<MemoryDisk>) {

@@ -1,13 +1,11 @@
 //! Repair after corruption.
 
-mod support;
-
+use crate::support::fault::{FaultDisk, SECTOR, State};
+use crate::support::{command, commands, configuration, identity, log_id, options, vote};
 use jangada_entry::Entry;
 use jangada_raft::{Configuration, HardState, Index, NodeId};
 use jangada_wal::inspect::{Finding, inspect};
 use jangada_wal::{Batch, LastApplied, OpenError, Recovered, Wal, WalError};
-use support::fault::{FaultDisk, SECTOR, State};
-use support::{command, commands, configuration, identity, log_id, options, vote};
 
 fn log() -> (State, Vec<Entry>) {
     let disk = FaultDisk::new(State::default());

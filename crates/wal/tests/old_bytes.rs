@@ -1,14 +1,12 @@
 //! Stale bytes are never accepted as entries.
 
-mod leftovers;
-mod support;
-
+use crate::leftovers::{behind_the_end, contents, log, segments};
+use crate::support;
+use crate::support::{commands, configuration, log_id, options, term};
 use jangada_raft::Index;
 use jangada_wal::inspect::inspect;
 use jangada_wal::{Batch, Disk, File, LastApplied, OpenError, Wal};
-use leftovers::{behind_the_end, contents, log, segments};
 use proptest::prelude::*;
-use support::{commands, configuration, log_id, options, term};
 
 #[test]
 fn bytes_after_the_end_of_the_log_are_never_accepted() {

@@ -1,13 +1,11 @@
 //! The log on a full disk.
 
-mod support;
-
+use crate::support::fault::{Fault, FaultDisk, State};
+use crate::support::{command, configuration, identity, log_id, options, term};
 use jangada_raft::Index;
 use jangada_wal::{
     Batch, BatchPriority, Disk, FileDisk, LastApplied, Options, Space, Wal, WalError,
 };
-use support::fault::{Fault, FaultDisk, State};
-use support::{command, configuration, identity, log_id, options, term};
 
 fn create() -> (FaultDisk, Wal<FaultDisk>) {
     let disk = FaultDisk::new(State::default());

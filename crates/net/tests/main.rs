@@ -1,0 +1,12 @@
+//! The tests of the transport, from its codec to real sockets.
+
+mod common;
+mod member;
+mod proxy;
+#[path = "common/strangers.rs"]
+mod strangers;
+
+mod codec;
+mod handshake;
+mod loopback;
+mod session;

@@ -1,0 +1,8 @@
+//! The etcd API on simulated disks and networks.
+
+mod engine_corruption;
+mod gray_failures;
+mod operations;
+mod regressions;
+mod store;
+mod workload;

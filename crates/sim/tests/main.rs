@@ -1,0 +1,8 @@
+//! Members of the library on simulated disks and networks.
+
+mod embedding;
+mod members;
+mod membership;
+mod partitions;
+mod sessions;
+mod versions;

@@ -1,0 +1,13 @@
+//! The tests of the log, on real and on faulty files.
+
+mod corruption_points;
+mod crash_points;
+mod leftovers;
+mod support;
+
+mod corruption;
+mod crash;
+mod log;
+mod log_repair;
+mod old_bytes;
+mod space;

@@ -1,0 +1,38 @@
+//! The tests of the binary, a module for each topic:
+//! `cargo test --workspace --test binary leases::`.
+
+mod support;
+
+mod auth;
+mod bad_input;
+mod bench;
+mod chaos;
+mod corruption;
+mod deployments;
+mod dev;
+mod differential;
+mod discovery;
+mod etcd_client;
+mod etcdctl;
+mod flags;
+mod fuzzed;
+mod gateway;
+mod hostile;
+mod hostile_clients;
+mod install;
+mod leases;
+mod members;
+mod metrics;
+mod migration;
+mod mirror;
+mod operator;
+mod pages;
+mod raft_differential;
+mod reports;
+mod restarts;
+mod sim;
+mod snapshots;
+mod tls;
+mod upgrade;
+mod watch;
+mod wire;
