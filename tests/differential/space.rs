@@ -9,9 +9,9 @@ use tonic::{Code, Status};
 
 use super::answers::{ComparableResponse, ask};
 use super::generator::{Generator, Request};
-use super::support::client::Client;
-use super::support::cluster::Cluster;
 use super::{shorten, table};
+use crate::support::client::Client;
+use crate::support::cluster::Cluster;
 
 /// Requests before the alarm, while it is raised, and after it.
 const PHASES: [usize; 3] = [300, 500, 200];

@@ -10,10 +10,10 @@ use pb::{
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use super::support::client::Client;
-use super::support::cluster::{Cluster, Plan, Program};
-use super::support::{run, third_party};
 use super::{LIMIT, leases, renew};
+use crate::support::client::Client;
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::{run, third_party};
 
 const REQUESTS: usize = 1_500;
 

@@ -6,10 +6,10 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Output, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::LIMIT;
-use super::support::cluster::{Cluster, Plan, Program};
-use super::support::process::Process;
-use super::support::third_party::{self, Etcd};
-use super::support::{run, until, users};
+use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::process::Process;
+use crate::support::third_party::{self, Etcd};
+use crate::support::{run, until, users};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim().to_owned()

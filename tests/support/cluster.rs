@@ -49,7 +49,6 @@ impl Program {
 
 pub(crate) struct Plan {
     program: Program,
-    members: usize,
     flags: Vec<String>,
     folders: Vec<Option<PathBuf>>,
     token: String,
@@ -58,7 +57,7 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn new(program: Program, members: usize) -> Plan {
         let token = format!("token-{}", fastrand::u64(..));
-        Plan { program, members, flags: Vec::new(), folders: vec![None; members], token }
+        Plan { program, flags: Vec::new(), folders: vec![None; members], token }
     }
 
     pub(crate) fn like(etcd: &Etcd, members: usize) -> Plan {

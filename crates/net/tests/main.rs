@@ -3,7 +3,6 @@
 mod common;
 mod member;
 mod proxy;
-#[path = "common/strangers.rs"]
 mod strangers;
 
 mod codec;

@@ -16,7 +16,7 @@ use jangada_net::{ConnectionClass, PeerMessage};
 use jangada_raft::NodeId;
 use proptest::prelude::*;
 
-fn identity(member: u64) -> Identity {
+pub(crate) fn identity(member: u64) -> Identity {
     Identity {
         cluster: 0xC1,
         member: NodeId(member),

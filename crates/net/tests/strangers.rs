@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
 use crate::common::{GROUP, append, heartbeat};
-use crate::identity;
+use crate::session::identity;
 
 pub(crate) static KEYS: LazyLock<[Arc<PeerKey>; 2]> =
     LazyLock::new(|| [(); 2].map(|()| Arc::new(PeerKey::generate())));
