@@ -16,8 +16,8 @@ mutants:
   slow: true
   edits:
   - file: crates/node/src/member/reads.rs
-    before: self.request.take_if(|request| request.number == number)
-    after: self.request.take()
+    before: request.number == number
+    after: request.number == number || true
 
 - name: forwarded_command_is_sent_again
   bug: A forwarded command is sent again after the connection to the leader broke
@@ -48,8 +48,8 @@ mutants:
   seen: thesis §6.4
   edits:
   - file: crates/node/src/member/reads.rs
-    before: applied < *index
-    after: "false"
+    before: "*index <= applied"
+    after: "*index <= applied || true"
 
 - name: refusal_for_an_earlier_life_is_taken
   bug: A rejection meant for the process before a restart rejects a command of this one
@@ -165,9 +165,9 @@ mutants:
     before: let at = self.now.monotonic_us + self.options.election_timeout_us;
     after: |
       let at = self.now.monotonic_us + self.options.election_timeout_us;
-      for (request_id, SentAdminRequest { request, .. }) in self.admin_requests.take_sent(|_| true) {
+      for Sent { request_id, request: SentAdminRequest { request, .. }, .. } in self.admin_requests.sent.take(|_| true) {
           let expires_us = self.now.monotonic_us + self.options.leader_wait_us;
-          self.admin_requests.wait(Arrived { caller: AdminCaller::Own(request_id), request, expires_us }, expires_us);
+          self.admin_requests.waiting.push(Arrived { caller: AdminCaller::Own(request_id), request, expires_us }, expires_us);
       }
 
 - name: change_is_answered_twice
@@ -175,10 +175,10 @@ mutants:
   finders: [member histories]
   edits:
   - file: crates/node/src/member/admin.rs
-    before: handed.request.done = Some((index, configuration));
+    before: sent.done = Some((index, configuration));
     after: |
-      let (request, known) = (handed.request.request.clone(), configuration.clone());
-      handed.request.done = Some((index, configuration));
+      let (request, known) = (sent.request.clone(), configuration.clone());
+      sent.done = Some((index, configuration));
       self.tell(AdminCaller::Own(request_id), &request, AdminResponse::Changed { index, configuration: known });
 
 - name: change_rests_on_other_members

@@ -180,7 +180,7 @@ pub(super) struct SentAdminRequest {
     done: Option<(Index, Configuration)>,
 }
 
-pub(super) type AdminRequests = LeaderRequests<Arrived, SentAdminRequest>;
+pub(super) type AdminRequests = LeaderRequests<Arrived, Sent<SentAdminRequest>>;
 
 impl<M: StateMachine> Member<M> {
     pub(super) fn admin_request(&mut self, request_id: RequestId, request: AdminRequest) {
@@ -203,11 +203,11 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         let expires_us = self.now.monotonic_us + self.options.leader_wait_us;
-        self.admin_requests.wait(Arrived { caller, request, expires_us }, expires_us);
+        self.admin_requests.waiting.push(Arrived { caller, request, expires_us }, expires_us);
     }
 
     pub(super) fn send_admin_requests(&mut self) {
-        for (arrived, _) in self.admin_requests.take_waiting() {
+        for (arrived, _) in self.admin_requests.waiting.take_all() {
             let Some(leader) = self.leader() else {
                 self.keep_or_refuse(arrived, AdminError::NotLeader);
                 continue;
@@ -218,7 +218,7 @@ impl<M: StateMachine> Member<M> {
                     let (boot_id, number, request) =
                         (self.boot_id, request_id.0, arrived.request.clone());
                     self.send(leader, PeerMessage::AdminRequest { boot_id, number, request });
-                    self.hand(request_id, arrived.request, leader);
+                    self.await_admin_response(request_id, arrived.request, leader);
                 }
                 // Forwarded once already (requests invariant 1).
                 AdminCaller::Peer { .. } => self.keep_or_refuse(arrived, AdminError::NotLeader),
@@ -233,7 +233,7 @@ impl<M: StateMachine> Member<M> {
             AdminRequest::TransferLeadership(to) => {
                 let (caller, to) = (*caller, *to);
                 if let AdminCaller::Own(request_id) = caller {
-                    self.hand(request_id, arrived.request, self.id);
+                    self.await_admin_response(request_id, arrived.request, self.id);
                 }
                 self.transfer_leadership(caller, to);
                 return;
@@ -241,7 +241,7 @@ impl<M: StateMachine> Member<M> {
         };
         match (self.change_members(*caller, change, tag), *caller) {
             (Ok(()), AdminCaller::Own(request_id)) => {
-                self.hand(request_id, arrived.request, self.id)
+                self.await_admin_response(request_id, arrived.request, self.id)
             }
             (Ok(()), AdminCaller::Peer { .. }) => {}
             (Err(reason), _) => self.keep_or_refuse(arrived, reason),
@@ -254,15 +254,20 @@ impl<M: StateMachine> Member<M> {
         let is_own = matches!(arrived.caller, AdminCaller::Own(_));
         if reason == AdminError::NoOpNotCommitted || reason == AdminError::NotLeader && is_own {
             let expires_us = arrived.expires_us;
-            return self.admin_requests.wait(arrived, expires_us);
+            return self.admin_requests.waiting.push(arrived, expires_us);
         }
         self.tell(arrived.caller, &arrived.request, AdminResponse::Refused(reason));
     }
 
-    fn hand(&mut self, request_id: RequestId, ask: AdminRequest, leader: NodeId) {
+    fn await_admin_response(
+        &mut self,
+        request_id: RequestId,
+        request: AdminRequest,
+        leader: NodeId,
+    ) {
         let in_doubt_us = self.now.monotonic_us + self.options.leader_wait_us;
-        let request = SentAdminRequest { request: ask, done: None };
-        self.admin_requests.insert_sent(request_id, Sent { request, leader, in_doubt_us });
+        let request = SentAdminRequest { request, done: None };
+        self.admin_requests.sent.insert(Sent { request_id, leader, request }, in_doubt_us);
     }
 
     pub(super) fn admin_response_arrived(
@@ -271,12 +276,12 @@ impl<M: StateMachine> Member<M> {
         response: AdminResponse,
     ) {
         if let AdminResponse::Changed { index, configuration } = response {
-            if let Some(handed) = self.admin_requests.sent_mut().get_mut(&request_id) {
-                handed.request.done = Some((index, configuration));
+            if let Some(sent) = self.admin_requests.sent.get_mut(request_id) {
+                sent.done = Some((index, configuration));
                 self.settle_admin_requests();
             }
-        } else if let Some(handed) = self.admin_requests.sent_mut().remove(&request_id) {
-            self.tell(AdminCaller::Own(request_id), &handed.request.request, response);
+        } else if let Some(sent) = self.admin_requests.sent.remove(request_id) {
+            self.tell(AdminCaller::Own(request_id), &sent.request, response);
         }
     }
 
@@ -286,8 +291,9 @@ impl<M: StateMachine> Member<M> {
         let is_applied = |(at, _): &(Index, Configuration)| *at <= applied;
         let settled = self
             .admin_requests
-            .take_sent(|sent| sent.request.done.as_ref().is_some_and(is_applied));
-        for (request_id, SentAdminRequest { request, done }) in settled {
+            .sent
+            .take(|sent| sent.request.done.as_ref().is_some_and(is_applied));
+        for Sent { request_id, request: SentAdminRequest { request, done }, .. } in settled {
             let (index, configuration) = done.expect("it was just seen");
             self.tell(
                 AdminCaller::Own(request_id),
@@ -336,35 +342,29 @@ impl<M: StateMachine> Member<M> {
     /// The leader may be lost. Its responses get one election timeout to arrive.
     pub(super) fn mark_admin_requests_in_doubt(&mut self) {
         let at = self.now.monotonic_us + self.options.election_timeout_us;
-        for handed in self.admin_requests.sent_mut().values_mut() {
-            handed.in_doubt_us = handed.in_doubt_us.min(at);
-        }
+        self.admin_requests.sent.shorten_deadlines(at);
     }
 
     pub(super) fn leader_seen_by_admin_requests(&mut self, leader: NodeId) {
-        let done = self.admin_requests.take_sent(|sent| match sent.request.request {
+        let done = self.admin_requests.sent.take(|sent| match sent.request.request {
             AdminRequest::TransferLeadership(Some(to)) => to == leader,
             AdminRequest::TransferLeadership(None) => leader != sent.leader,
             AdminRequest::ChangeMembers { .. } => false,
         });
-        for (request_id, SentAdminRequest { request, .. }) in done {
+        for Sent { request_id, request: SentAdminRequest { request, .. }, .. } in done {
             self.tell(AdminCaller::Own(request_id), &request, AdminResponse::Transferred(leader));
         }
     }
 
     pub(super) fn expire_admin_requests(&mut self) {
         let now_us = self.now.monotonic_us;
-        for Arrived { caller, request, .. } in self.admin_requests.take_expired(now_us) {
+        for Arrived { caller, request, .. } in self.admin_requests.waiting.take_expired(now_us) {
             self.tell(caller, &request, AdminResponse::Refused(AdminError::NotLeader));
         }
-        for (request_id, SentAdminRequest { request, .. }) in
-            self.admin_requests.take_sent(|sent| sent.in_doubt_us <= now_us)
+        for Sent { request_id, request: sent, .. } in self.admin_requests.sent.take_expired(now_us)
         {
-            self.tell(
-                AdminCaller::Own(request_id),
-                &request,
-                AdminResponse::Refused(AdminError::InDoubt),
-            );
+            let response = AdminResponse::Refused(AdminError::InDoubt);
+            self.tell(AdminCaller::Own(request_id), &sent.request, response);
         }
     }
 }

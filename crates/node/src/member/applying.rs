@@ -39,7 +39,7 @@ impl<M: StateMachine> Member<M> {
         let commit = self.last_applicable();
         // A snapshot will replace the state.
         let waits = self.is_paused() || self.is_quarantined();
-        let holds_back = self.raft.role() == RoleKind::Leader && !self.proposals.held.is_empty();
+        let holds_back = self.raft.role() == RoleKind::Leader && self.proposals.holds_any();
         if applied == commit && !holds_back || self.applying.is_reading || waits {
             self.applying.write_stall = None;
             return;

@@ -3,7 +3,7 @@
 //! Invariants:
 //! 1. A state machine that commits each batch receives only entries that are durable here. So does
 //!    one whose state is due to be saved, which could otherwise stay ahead of a slow log for ever.
-//! 2. No entry is applied after one that raises the cluster version above what this program
+//! 2. No entry is applied after an entry that raises the cluster version above what this program
 //!    supports.
 //! 3. An entry at which the checksum is due begins a batch, so that all members checksum the same
 //!    state.

@@ -57,7 +57,7 @@ impl<M: StateMachine> Member<M> {
             bound("window to a peer, bytes", window.1, limits.inflight_bytes_max, Overshoot::Entry),
             bound(
                 "held bytes",
-                self.proposals.held.bytes(),
+                self.proposals.held_bytes,
                 self.options.held_bytes_max,
                 Overshoot::Strict,
             ),
@@ -81,7 +81,7 @@ impl<M: StateMachine> Member<M> {
             ),
             bound(
                 "deadlines",
-                self.proposals.deadlines.len() as u64,
+                self.proposals.requests.sent.len() as u64,
                 deadlines_max,
                 Overshoot::Strict,
             ),

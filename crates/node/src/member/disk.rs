@@ -26,7 +26,7 @@
 use jangada_raft::{Input, RoleKind};
 
 use super::own_log::PURGE_INTERVAL_US;
-use super::{Effect, Member, SpaceReport};
+use super::{Effect, Member, Options, SpaceReport};
 use crate::machine::StateMachine;
 
 /// The member is stepped at least this often. A longer gap means a suspended process, not a stalled
@@ -82,6 +82,19 @@ impl StallDetector {
 
     pub(super) fn stalled_us(&self) -> u64 {
         self.stalled_us
+    }
+
+    pub(super) fn next_us(&self, is_writing: bool, options: &Options) -> Option<u64> {
+        let timeout_us = options.election_timeout_us;
+        let full = self.full_leader_us.map(|since_us| since_us + timeout_us);
+        let unproven_us = UNPROVEN * timeout_us;
+        let leaving = [timeout_us, 2 * timeout_us, unproven_us, 2 * unproven_us];
+        let limits = leaving.into_iter().chain([options.stall_abort_us]);
+        let stalled_us = self.stalled_us;
+        let next = limits.filter(|limit| stalled_us < *limit).min();
+        let stall = next.filter(|_| is_writing && !self.is_full);
+        let stall = stall.map(|limit| self.looked_us + (limit - stalled_us).min(STEP_US_MAX));
+        full.into_iter().chain(stall).min()
     }
 }
 
@@ -181,18 +194,5 @@ impl<M: StateMachine> Member<M> {
         if self.disk.full_leader_us.take_if(is_due).is_some() && leads {
             self.input(Input::TransferLeadership { to: None });
         }
-    }
-
-    pub(super) fn disk_next_us(&self) -> Option<u64> {
-        let timeout_us = self.options.election_timeout_us;
-        let full = self.disk.full_leader_us.map(|since_us| since_us + timeout_us);
-        let unproven_us = UNPROVEN * timeout_us;
-        let leaving = [timeout_us, 2 * timeout_us, unproven_us, 2 * unproven_us];
-        let limits = leaving.into_iter().chain([self.options.stall_abort_us]);
-        let stalled_us = self.disk.stalled_us;
-        let next = limits.filter(|limit| stalled_us < *limit).min();
-        let stall = next.filter(|_| self.log.writer.is_writing() && !self.disk.is_full);
-        let stall = stall.map(|limit| self.disk.looked_us + (limit - stalled_us).min(STEP_US_MAX));
-        full.into_iter().chain(stall).min()
     }
 }

@@ -159,6 +159,7 @@ pub struct RequestId(pub u64);
 
 /// Why a peer rejects this member.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
 pub enum PeerRejection {
     /// The peer knows that this member was removed.
     Removed,

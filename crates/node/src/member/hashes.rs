@@ -70,6 +70,10 @@ impl Hashes {
     pub(super) fn split(&self) -> Option<Index> {
         self.split
     }
+
+    pub(super) fn next_us(&self, leads: bool, now_us: u64) -> Option<u64> {
+        leads.then_some(self.ask_us.max(now_us))
+    }
 }
 
 fn compare(answers: &BTreeMap<NodeId, u64>, voters: &[NodeId], members: &[NodeId]) -> Verdict {
@@ -121,7 +125,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     fn reject_clients(&mut self) {
-        let held = self.proposals.held.take();
+        let held = self.proposals.take_held();
         self.refuse_all(held, ProposeError::Quarantined, ForwardRefusal::NotLeader);
         self.mark_in_doubt();
         self.refuse_reads();
@@ -317,11 +321,6 @@ impl<M: StateMachine> Member<M> {
         let voters = &self.raft.configuration().voters;
         let is_right = |voter: &&NodeId| round.answers.get(voter) == Some(&quarantine.others);
         voters.iter().find(is_right).copied()
-    }
-
-    pub(super) fn hashes_next_us(&self) -> Option<u64> {
-        let leads = self.raft.role() == RoleKind::Leader;
-        leads.then_some(self.hashes.ask_us.max(self.now.monotonic_us))
     }
 }
 

@@ -84,7 +84,7 @@ pub struct LeaderCall {
     pub bytes: Bytes,
 }
 
-pub(super) type LeaderCalls = LeaderRequests<(RequestId, Bytes), ()>;
+pub(super) type LeaderCalls = LeaderRequests<(RequestId, Bytes), Sent<()>>;
 
 impl<M: StateMachine> Member<M> {
     pub(super) fn call_leader(&mut self, request_id: RequestId, bytes: Bytes) {
@@ -95,14 +95,14 @@ impl<M: StateMachine> Member<M> {
             return self.leader_responded(request_id, Err(LeaderCallError::Busy));
         }
         let expires_us = self.now.monotonic_us + self.options.leader_wait_us;
-        self.leader_calls.wait((request_id, bytes), expires_us);
+        self.leader_calls.waiting.push((request_id, bytes), expires_us);
     }
 
     pub(super) fn send_leader_calls(&mut self) {
         let Some(leader) = self.leader() else { return };
-        for ((request_id, bytes), _) in self.leader_calls.take_waiting() {
+        for ((request_id, bytes), _) in self.leader_calls.waiting.take_all() {
             let in_doubt_us = self.now.monotonic_us + self.options.leader_wait_us;
-            self.leader_calls.insert_sent(request_id, Sent { request: (), leader, in_doubt_us });
+            self.leader_calls.sent.insert(Sent { request_id, leader, request: () }, in_doubt_us);
             if leader == self.id {
                 self.leader_called(LeaderCaller::Own(request_id), bytes);
             } else {
@@ -144,7 +144,7 @@ impl<M: StateMachine> Member<M> {
         request_id: RequestId,
         outcome: Result<Bytes, LeaderCallRejection>,
     ) {
-        if self.leader_calls.sent_mut().remove(&request_id).is_some() {
+        if self.leader_calls.sent.remove(request_id).is_some() {
             self.leader_responded(request_id, outcome.map_err(LeaderCallError::from));
         }
     }
@@ -164,14 +164,16 @@ impl<M: StateMachine> Member<M> {
 
     pub(super) fn expire_leader_calls(&mut self) {
         let now_us = self.now.monotonic_us;
-        for (request_id, _) in self.leader_calls.take_expired(now_us) {
+        for (request_id, _) in self.leader_calls.waiting.take_expired(now_us) {
             self.leader_responded(request_id, Err(LeaderCallError::NoLeader));
         }
-        self.give_up_leader_calls(|sent| sent.in_doubt_us <= now_us);
+        for Sent { request_id, .. } in self.leader_calls.sent.take_expired(now_us) {
+            self.leader_responded(request_id, Err(LeaderCallError::InDoubt));
+        }
     }
 
     fn give_up_leader_calls(&mut self, is_lost: impl Fn(&Sent<()>) -> bool) {
-        for (request_id, ()) in self.leader_calls.take_sent(is_lost) {
+        for Sent { request_id, .. } in self.leader_calls.sent.take(is_lost) {
             self.leader_responded(request_id, Err(LeaderCallError::InDoubt));
         }
     }

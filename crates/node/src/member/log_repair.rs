@@ -94,6 +94,10 @@ impl LogRepair {
         let count = pairs.take_while(follows).count();
         self.missing[count].index
     }
+
+    pub(super) fn next_us(&self) -> Option<u64> {
+        (!self.working).then_some(self.ask_us)
+    }
 }
 
 impl<M: StateMachine> Member<M> {
@@ -140,10 +144,6 @@ impl<M: StateMachine> Member<M> {
 
     pub(super) fn is_being_repaired(&self) -> bool {
         self.repair.as_ref().is_some_and(|repair| repair.working)
-    }
-
-    pub(super) fn repair_next_us(&self) -> Option<u64> {
-        self.repair.as_ref().filter(|repair| !repair.working).map(|repair| repair.ask_us)
     }
 
     /// The peer's log holds the entries after `begins`.

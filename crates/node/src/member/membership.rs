@@ -15,7 +15,7 @@ use jangada_raft::{
 };
 
 use super::admin::AdminCaller;
-use super::{Effect, Member, PeerRejection, Peers, StopReason};
+use super::{Effect, Member, Options, PeerRejection, Peers, StopReason};
 use crate::applied_state::{Membership, members_of};
 use crate::machine::StateMachine;
 
@@ -61,6 +61,15 @@ pub(super) struct Members {
 impl Members {
     pub(super) fn new(index: Index) -> Members {
         Members { index, ..Members::default() }
+    }
+
+    pub(super) fn next_us(&self, now_us: u64, options: &Options) -> Option<u64> {
+        let departed = self.departing.values().map(|departing| departing.until_us).min();
+        let late_us = |us: u64| {
+            if us <= now_us { us + options.election_timeout_us } else { us }
+        };
+        let ends = self.ends_us.filter(|_| self.stop_reason.is_none()).map(late_us);
+        [departed, ends].into_iter().flatten().min()
     }
 }
 
@@ -275,15 +284,6 @@ impl<M: StateMachine> Member<M> {
             self.members.stop_reason = Some(stop_reason);
             self.effects.push(Effect::Stop(stop_reason));
         }
-    }
-
-    pub(super) fn membership_next_us(&self) -> Option<u64> {
-        let lingering = self.members.departing.values().map(|departing| departing.until_us).min();
-        let late_us = |us: u64| {
-            if us <= self.now.monotonic_us { us + self.options.election_timeout_us } else { us }
-        };
-        let ends = self.members.ends_us.filter(|_| self.members.stop_reason.is_none()).map(late_us);
-        [lingering, ends].into_iter().flatten().min()
     }
 
     pub(super) fn expire_membership(&mut self) {

@@ -69,7 +69,7 @@ use log_repair::LogRepair;
 use membership::{Configured, Members};
 use own_log::OwnLog;
 use proposals::{Proposals, Submission, entry_builder};
-use reads::{Reads, Waiting};
+use reads::Reads;
 use received::Identities;
 use sending::Replication;
 use snapshots::SnapshotTransfers;
@@ -93,22 +93,26 @@ pub struct Member<M: StateMachine> {
     leader_last: Option<(Term, NodeId)>,
     leader_changes: u64,
 
+    // The state machine
     applier: ApplierSlot<M>,
     applying: Applying,
     hashes: Hashes,
     snapshots: SnapshotTransfers,
 
+    // The log and its health
     log: OwnLog,
     disk: StallDetector,
     repair: Option<LogRepair>,
     replication: Replication,
 
+    // Clients
     proposals: Proposals,
     reads: Reads,
     leader_calls: LeaderCalls,
     admin_requests: AdminRequests,
     transfers: Transfers,
 
+    // Membership
     members: Members,
     identities: Identities,
     connections: Connections,
@@ -185,20 +189,22 @@ impl<M: StateMachine> Member<M> {
     /// monotonic clock.
     #[must_use]
     pub fn next_step_us(&self) -> u64 {
+        let now_us = self.now.monotonic_us;
         let parts = [
             self.timers.next_us(),
             self.applying.next_us(self.now),
-            self.hashes_next_us(),
-            self.snapshots_next_us(),
-            self.disk_next_us(),
-            self.repair_next_us(),
+            self.hashes.next_us(self.leads(), now_us),
+            self.snapshots.next_us(self.may_offer(), self.options.snapshot_chunk_bytes, now_us),
+            self.disk.next_us(self.log.writer.is_writing(), &self.options),
+            self.repair.as_ref().and_then(LogRepair::next_us),
             self.replication.next_us(),
-            self.proposals_next_us(),
+            self.proposals.next_us(),
+            self.can_submit_held().then_some(now_us),
             self.reads.next_us(),
             self.leader_calls.next_us(),
             self.admin_requests.next_us(),
             self.transfers.next_us(),
-            self.membership_next_us(),
+            self.members.next_us(now_us, &self.options),
         ];
         parts.into_iter().flatten().fold(self.log.next_us(self.now), u64::min)
     }
@@ -244,7 +250,7 @@ impl<M: StateMachine> Member<M> {
     pub fn is_idle(&self) -> bool {
         !self.log.writer.is_busy()
             && self.reads.is_idle()
-            && self.proposals.held.is_empty()
+            && !self.proposals.holds_any()
             && self.admin_requests.len() == 0
             && self.leader_calls.len() == 0
             && self.snapshots.is_idle()
@@ -320,13 +326,9 @@ impl<M: StateMachine> Member<M> {
             Event::Read(batch) | Event::ReadAtLeast { batch, .. } if self.is_quarantined() => {
                 self.effects.push(Effect::ReadRejected(batch));
             }
-            Event::Read(batch) => {
-                let since_us = self.now.monotonic_us;
-                self.reads.arrived.push(Waiting { batch, since_us });
-            }
+            Event::Read(batch) => self.reads.arrived(batch, None, self.now.monotonic_us),
             Event::ReadAtLeast { batch, index } => {
-                let since_us = self.now.monotonic_us;
-                self.reads.ready.push((index, Waiting { batch, since_us }));
+                self.reads.arrived(batch, Some(index), self.now.monotonic_us);
             }
         }
     }

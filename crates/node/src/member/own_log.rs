@@ -21,7 +21,7 @@ pub(super) struct OwnLog {
     pub(super) writes_at_once: bool,
     /// Entries of the current input, until the consensus module requests their write.
     pub(super) incoming: Vec<Entry>,
-    /// The entry before the first one that the log retains.
+    /// The entry before the first entry that the log retains.
     pub(super) last_purged: LogId,
     purged_at_us: u64,
 }

@@ -1,11 +1,12 @@
 //! Submits, forwards and holds commands (member invariant 3).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_net::{ForwardRefusal, PeerMessage, Proposal};
 use jangada_raft::{Input, LogId, LogIdRange, NodeId, RejectReason, RoleKind, Term};
 
+use super::requests::{LeaderRequests, Pending, earliest};
 use super::{Effect, Member, ProposeError};
 use crate::machine::StateMachine;
 
@@ -31,17 +32,17 @@ impl Submission {
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
     pub(super) submissions: Vec<Submission>,
-    pub(super) held: HeldCommands,
+    /// Sent commands are grouped by deadline, as the highest sequence number of each group.
+    pub(super) requests: LeaderRequests<Submission, u64>,
+    pub(super) held_bytes: u64,
+    held_forwarded: usize,
     /// The leader to which commands could not be forwarded, until the entries connection to it is
     /// open.
     connection_awaited: Option<NodeId>,
     /// The highest sequence number of this member's commands in flight.
     pub(super) sequence_last: u64,
-    /// Commands up to each sequence number are in doubt from each time on, since their leader was
-    /// lost.
-    in_doubt: VecDeque<(u64, u64)>,
-    /// As `in_doubt`, but for timeouts.
-    pub(super) deadlines: VecDeque<(u64, u64)>,
+    /// Groups with an earlier deadline, since their leader was lost.
+    in_doubt: Pending<u64>,
 }
 
 impl Proposals {
@@ -52,53 +53,32 @@ impl Proposals {
     /// Takes the highest sequence number that is now in doubt.
     fn take_in_doubt(&mut self, now_us: u64) -> Option<u64> {
         let mut in_doubt = 0;
-        for queue in [&mut self.in_doubt, &mut self.deadlines] {
-            while let Some((sequence_max, _)) = queue.front().filter(|(_, at)| *at <= now_us) {
-                in_doubt = in_doubt.max(*sequence_max);
-                queue.pop_front();
-            }
+        for groups in [&mut self.in_doubt, &mut self.requests.sent] {
+            groups.expire(now_us, |sequence_max| in_doubt = in_doubt.max(sequence_max));
         }
         (0 < in_doubt).then_some(in_doubt)
     }
-}
 
-#[derive(Debug, Default)]
-pub(super) struct HeldCommands {
-    queue: VecDeque<(Submission, u64)>,
-    bytes: u64,
-    forwarded: usize,
-}
-
-impl HeldCommands {
-    pub(super) fn is_empty(&self) -> bool {
-        self.queue.is_empty()
+    pub(super) fn holds_any(&self) -> bool {
+        !self.requests.waiting.is_empty()
     }
 
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+    fn release_if(&mut self, passes: impl FnOnce(&Submission) -> bool) -> Option<Submission> {
+        self.requests.waiting.pop_if(passes).inspect(|submission| self.released(submission))
     }
 
-    fn oldest_us(&self) -> Option<u64> {
-        self.queue.front().map(|(_, since_us)| *since_us)
+    fn released(&mut self, submission: &Submission) {
+        self.held_bytes -= submission.bytes();
+        self.held_forwarded -= usize::from(submission.from.is_some());
     }
 
-    fn push(&mut self, submission: Submission, since_us: u64) {
-        self.bytes += submission.bytes();
-        self.forwarded += usize::from(submission.from.is_some());
-        self.queue.push_back((submission, since_us));
+    pub(super) fn take_held(&mut self) -> Vec<Submission> {
+        (self.held_bytes, self.held_forwarded) = (0, 0);
+        self.requests.waiting.take_all().into_iter().map(|(submission, _)| submission).collect()
     }
 
-    fn pop_if(&mut self, passes: impl FnOnce(&Submission, u64) -> bool) -> Option<Submission> {
-        self.queue.front().filter(|(submission, since_us)| passes(submission, *since_us))?;
-        let (submission, _) = self.queue.pop_front()?;
-        self.bytes -= submission.bytes();
-        self.forwarded -= usize::from(submission.from.is_some());
-        Some(submission)
-    }
-
-    pub(super) fn take(&mut self) -> Vec<Submission> {
-        let HeldCommands { queue, .. } = std::mem::take(self);
-        queue.into_iter().map(|(submission, _)| submission).collect()
+    pub(super) fn next_us(&self) -> Option<u64> {
+        earliest([self.requests.next_us(), self.in_doubt.next_us()])
     }
 }
 
@@ -164,14 +144,14 @@ impl<M: StateMachine> Member<M> {
         if self.raft.role() == RoleKind::Leader {
             return self.submit_what_fits();
         }
-        let leads_no_more = 0 < self.proposals.held.forwarded;
+        let leads_no_more = 0 < self.proposals.held_forwarded;
         let leader =
             self.leader().filter(|leader| self.proposals.connection_awaited != Some(*leader));
-        if self.proposals.held.is_empty() || leader.is_none() && !leads_no_more {
+        if !self.proposals.holds_any() || leader.is_none() && !leads_no_more {
             return;
         }
         // Forwarded commands are rejected, and this member's own are held again.
-        let held = self.proposals.held.take();
+        let held = self.proposals.take_held();
         self.proposals.submissions.splice(0..0, held);
     }
 
@@ -180,7 +160,7 @@ impl<M: StateMachine> Member<M> {
     fn submit_what_fits(&mut self) {
         let mut room = self.room_bytes();
         let arrived: u64 = self.proposals.submissions.iter().map(Submission::bytes).sum();
-        if self.proposals.held.is_empty() && arrived <= room {
+        if !self.proposals.holds_any() && arrived <= room {
             return;
         }
         let arrived = std::mem::take(&mut self.proposals.submissions);
@@ -192,12 +172,13 @@ impl<M: StateMachine> Member<M> {
             fits
         };
         let mut submitted = Vec::new();
-        let held = &mut self.proposals.held;
-        while let Some(submission) = held.pop_if(|oldest, _| fits(oldest, submitted.is_empty())) {
+        while let Some(submission) =
+            self.proposals.release_if(|oldest| fits(oldest, submitted.is_empty()))
+        {
             submitted.push(submission);
         }
         let mut arrived = arrived.into_iter().peekable();
-        while held.is_empty()
+        while !self.proposals.holds_any()
             && let Some(submission) =
                 arrived.next_if(|submission| fits(submission, submitted.is_empty()))
         {
@@ -224,18 +205,12 @@ impl<M: StateMachine> Member<M> {
         self.options.limits.uncommitted_bytes_max.saturating_sub(self.raft.uncommitted_bytes())
     }
 
-    pub(super) fn proposals_next_us(&self) -> Option<u64> {
-        let Proposals { in_doubt, deadlines, .. } = &self.proposals;
-        let in_doubt = [in_doubt, deadlines].into_iter().filter_map(VecDeque::front);
-        in_doubt.map(|(_, at)| *at).chain(self.held_next_us()).min()
-    }
-
-    fn held_next_us(&self) -> Option<u64> {
-        let since_us = self.proposals.held.oldest_us()?;
-        // Room comes with an event, except for what the end of a step has freed.
-        let leads = self.raft.role() == RoleKind::Leader && self.raft.transfer_target().is_none();
-        let can_go_on = leads && 0 < self.room_bytes();
-        Some(if can_go_on { self.now.monotonic_us } else { since_us + self.options.leader_wait_us })
+    /// Room usually comes with an event, but the end of a step frees some, too.
+    pub(super) fn can_submit_held(&self) -> bool {
+        self.proposals.holds_any()
+            && self.leads()
+            && self.raft.transfer_target().is_none()
+            && 0 < self.room_bytes()
     }
 
     pub(super) fn tick_proposals(&mut self) {
@@ -317,11 +292,10 @@ impl<M: StateMachine> Member<M> {
         self.proposals.sequence_last = self.proposals.sequence_last.max(proposal_id.sequence);
         let wait_us = self.now.monotonic_us + self.options.leader_wait_us;
         let at = wait_us.next_multiple_of(DEADLINE_STEP_US);
-        match self.proposals.deadlines.back_mut() {
-            Some((sequence_max, last_at)) if *last_at == at => {
-                *sequence_max = self.proposals.sequence_last
-            }
-            _ => self.proposals.deadlines.push_back((self.proposals.sequence_last, at)),
+        let Proposals { requests, sequence_last, .. } = &mut self.proposals;
+        match requests.sent.last_mut() {
+            Some((sequence_max, last_at)) if last_at == at => *sequence_max = *sequence_last,
+            _ => requests.sent.push(*sequence_last, at),
         }
     }
 
@@ -422,10 +396,13 @@ impl<M: StateMachine> Member<M> {
     /// Returns the command if the queue is full.
     fn hold(&mut self, submission: Submission) -> Option<Submission> {
         let bytes = submission.bytes();
-        if self.options.held_bytes_max < self.proposals.held.bytes + bytes {
+        if self.options.held_bytes_max < self.proposals.held_bytes + bytes {
             return Some(submission);
         }
-        self.proposals.held.push(submission, self.now.monotonic_us);
+        self.proposals.held_bytes += bytes;
+        self.proposals.held_forwarded += usize::from(submission.from.is_some());
+        let deadline_us = self.now.monotonic_us + self.options.leader_wait_us;
+        self.proposals.requests.waiting.push(submission, deadline_us);
         None
     }
 
@@ -442,24 +419,24 @@ impl<M: StateMachine> Member<M> {
     pub(super) fn mark_in_doubt(&mut self) {
         let sequence_max = self.proposals.sequence_last;
         if sequence_max == 0
-            || self.proposals.in_doubt.back().is_some_and(|(max, _)| *max == sequence_max)
+            || self.proposals.in_doubt.last_mut().is_some_and(|(max, _)| *max == sequence_max)
         {
             return;
         }
         let at = self.now.monotonic_us + self.options.election_timeout_us;
-        self.proposals.in_doubt.push_back((sequence_max, at));
+        self.proposals.in_doubt.push(sequence_max, at);
     }
 
     pub(super) fn expire_proposals(&mut self) {
-        let (now_us, wait_us) = (self.now.monotonic_us, self.options.leader_wait_us);
+        let now_us = self.now.monotonic_us;
         if let Some(sequence_max) = self.proposals.take_in_doubt(now_us) {
             self.effects.push(Effect::InDoubt { sequence_max });
         }
-        if self.proposals.held.is_empty() {
+        if !self.proposals.holds_any() {
             return;
         }
-        let is_late = |_: &Submission, since_us: u64| since_us + wait_us <= now_us;
-        let expired: Vec<_> = std::iter::from_fn(|| self.proposals.held.pop_if(is_late)).collect();
+        let expired = self.proposals.requests.waiting.take_expired(now_us);
+        expired.iter().for_each(|submission| self.proposals.released(submission));
         let (reason, refusal) = match self.raft.role() {
             RoleKind::Leader => (ProposeError::Busy, ForwardRefusal::Busy),
             _ => (ProposeError::NoLeader, ForwardRefusal::NotLeader),

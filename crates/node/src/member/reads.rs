@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use jangada_net::PeerMessage;
 use jangada_raft::{Index, Input, NodeId, Output, ReadRound, RoleKind};
 
+use super::requests::{Idempotent, LeaderRequests, Pending, earliest};
 use super::{Effect, Member, Options};
 use crate::applied_state::mix;
 use crate::machine::StateMachine;
@@ -18,33 +19,30 @@ use crate::machine::StateMachine;
 pub struct ReadBatch(pub u64);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Waiting {
-    pub(super) batch: ReadBatch,
-    pub(super) since_us: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReadIndexCaller {
-    Local(Waiting),
+    Local { batch: ReadBatch, deadline_us: u64 },
     Peer { peer: NodeId, number: u64 },
 }
 
 #[derive(Debug)]
 struct ReadIndexRequest {
     number: u64,
-    sent_us: u64,
-    batches: Vec<Waiting>,
+    batches: Pending<ReadBatch>,
+}
+
+impl Idempotent<ReadBatch> for ReadIndexRequest {
+    fn into_waiting(self) -> Pending<ReadBatch> {
+        self.batches
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// Batches without a read index request.
-    pub(super) arrived: Vec<Waiting>,
+    requests: LeaderRequests<ReadBatch, ReadIndexRequest>,
     rounds: VecDeque<(ReadRound, ReadIndexCaller)>,
-    request: Option<ReadIndexRequest>,
     request_last: u64,
     /// Batches with a known read index, which waits to be applied.
-    pub(super) ready: Vec<(Index, Waiting)>,
+    ready: Pending<(Index, ReadBatch)>,
     /// The consensus module's response to the read that it was just given.
     pub(super) outcome: Option<Output>,
     wait_us: u64,
@@ -65,10 +63,14 @@ impl Reads {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.arrived.is_empty()
-            && self.rounds.is_empty()
-            && self.request.is_none()
-            && self.ready.is_empty()
+        self.requests.len() == 0 && self.rounds.is_empty() && self.ready.is_empty()
+    }
+
+    pub(super) fn arrived(&mut self, batch: ReadBatch, index: Option<Index>, now_us: u64) {
+        match index {
+            Some(index) => self.ready.push((index, batch), now_us + self.wait_us),
+            None => self.requests.waiting.push(batch, now_us + self.wait_us),
+        }
     }
 
     pub(super) fn queue(&mut self, round: ReadRound, caller: ReadIndexCaller) {
@@ -80,11 +82,11 @@ impl Reads {
     }
 
     pub(super) fn ask(&mut self, now_us: u64) -> u64 {
-        assert!(self.request.is_none(), "one request at a time");
+        assert!(self.requests.sent.is_empty(), "one request at a time");
         self.request_last = self.request_last.wrapping_add(1);
-        let batches = std::mem::take(&mut self.arrived);
-        self.request =
-            Some(ReadIndexRequest { number: self.request_last, sent_us: now_us, batches });
+        let batches = std::mem::take(&mut self.requests.waiting);
+        let request = ReadIndexRequest { number: self.request_last, batches };
+        self.requests.sent.push(request, now_us + self.retry_us);
         self.request_last
     }
 
@@ -93,10 +95,13 @@ impl Reads {
     /// Without an index, the batches wait: asking again at once would be a busy loop.
     pub(super) fn answered(&mut self, number: u64, index: Option<Index>) {
         let Some(index) = index else { return };
-        let Some(request) = self.request.take_if(|request| request.number == number) else {
+        let Some(mut request) = self.requests.sent.pop_if(|request| request.number == number)
+        else {
             return;
         };
-        self.ready.extend(request.batches.into_iter().map(|batch| (index, batch)));
+        for (batch, deadline_us) in request.batches.take_all() {
+            self.ready.push((index, batch), deadline_us);
+        }
     }
 
     /// Returns the followers' requests that are now confirmed.
@@ -105,7 +110,9 @@ impl Reads {
         while self.rounds.front().is_some_and(|(waits, _)| *waits <= round) {
             let (_, caller) = self.rounds.pop_front().expect("there is a front");
             match caller {
-                ReadIndexCaller::Local(batch) => self.ready.push((index, batch)),
+                ReadIndexCaller::Local { batch, deadline_us } => {
+                    self.ready.push((index, batch), deadline_us)
+                }
                 ReadIndexCaller::Peer { peer, number } => tell.push((peer, number)),
             }
         }
@@ -117,7 +124,9 @@ impl Reads {
         let mut tell = Vec::new();
         for (_, caller) in self.rounds.drain(..) {
             match caller {
-                ReadIndexCaller::Local(batch) => self.arrived.push(batch),
+                ReadIndexCaller::Local { batch, deadline_us } => {
+                    self.requests.waiting.push(batch, deadline_us)
+                }
                 ReadIndexCaller::Peer { peer, number } => tell.push((peer, number)),
             }
         }
@@ -125,63 +134,32 @@ impl Reads {
         tell
     }
 
-    fn is_answer_late(&self, now_us: u64) -> bool {
-        self.request.as_ref().is_some_and(|request| request.sent_us + self.retry_us <= now_us)
-    }
-
     pub(super) fn ask_again(&mut self) {
-        if let Some(request) = self.request.take() {
-            self.arrived.extend(request.batches);
-        }
-    }
-
-    fn take_runnable(&mut self, applied: Index, mut run: impl FnMut(ReadBatch)) {
-        self.ready.retain(|(index, waiting)| {
-            let waits = applied < *index;
-            if !waits {
-                run(waiting.batch);
-            }
-            waits
-        });
+        self.requests.retry(u64::MAX);
     }
 
     pub(super) fn next_us(&self) -> Option<u64> {
-        let retry = self.request.as_ref().map(|request| request.sent_us + self.retry_us);
-        let expiry = self.oldest_us().map(|since_us| since_us + self.wait_us);
-        retry.into_iter().chain(expiry).min()
-    }
-
-    fn oldest_us(&self) -> Option<u64> {
+        if self.is_idle() {
+            return None;
+        }
         let rounds = self.rounds.iter().filter_map(|(_, caller)| match caller {
-            ReadIndexCaller::Local(waiting) => Some(waiting),
+            ReadIndexCaller::Local { deadline_us, .. } => Some(*deadline_us),
             ReadIndexCaller::Peer { .. } => None,
         });
-        let request = self.request.iter().flat_map(|request| &request.batches);
-        let ready = self.ready.iter().map(|(_, waiting)| waiting);
-        let all = self.arrived.iter().chain(rounds).chain(request).chain(ready);
-        all.map(|waiting| waiting.since_us).min()
+        let sent = self.requests.sent.iter().filter_map(|request| request.batches.next_us());
+        earliest([self.requests.next_us(), rounds.chain(sent).min(), self.ready.next_us()])
     }
 
-    fn take_waiting(
-        &mut self,
-        is_taken: impl Fn(&Waiting) -> bool,
-        mut take: impl FnMut(ReadBatch),
-    ) {
-        let mut keep = |waiting: &Waiting| {
-            let is_taken = is_taken(waiting);
-            if is_taken {
-                take(waiting.batch);
+    fn expire(&mut self, now_us: u64, mut take: impl FnMut(ReadBatch)) {
+        self.requests.waiting.expire(now_us, &mut take);
+        self.ready.expire(now_us, |(_, batch)| take(batch));
+        self.requests.sent.iter_mut().for_each(|request| request.batches.expire(now_us, &mut take));
+        self.rounds.retain(|(_, caller)| match *caller {
+            ReadIndexCaller::Local { batch, deadline_us } if deadline_us <= now_us => {
+                take(batch);
+                false
             }
-            !is_taken
-        };
-        self.arrived.retain(&mut keep);
-        self.ready.retain(|(_, waiting)| keep(waiting));
-        if let Some(request) = &mut self.request {
-            request.batches.retain(&mut keep);
-        }
-        self.rounds.retain(|(_, caller)| match caller {
-            ReadIndexCaller::Local(waiting) => keep(waiting),
-            ReadIndexCaller::Peer { .. } => true,
+            _ => true,
         });
     }
 }
@@ -191,20 +169,18 @@ const READ_RETRY_US: u64 = 500_000;
 
 impl<M: StateMachine> Member<M> {
     pub(super) fn ask_for_reads(&mut self) {
-        if self.reads.is_answer_late(self.now.monotonic_us) {
-            self.reads.ask_again();
-        }
-        if self.reads.arrived.is_empty() {
+        self.reads.requests.retry(self.now.monotonic_us);
+        if self.reads.requests.waiting.is_empty() {
             return;
         }
         if self.raft.role() == RoleKind::Leader {
-            for waiting in std::mem::take(&mut self.reads.arrived) {
-                self.read_for(ReadIndexCaller::Local(waiting));
+            for (batch, deadline_us) in self.reads.requests.waiting.take_all() {
+                self.read_for(ReadIndexCaller::Local { batch, deadline_us });
             }
             return;
         }
         if let Some(leader) = self.leader()
-            && self.reads.request.is_none()
+            && self.reads.requests.sent.is_empty()
         {
             let number = self.reads.ask(self.now.monotonic_us);
             self.send(leader, PeerMessage::ReadIndexRequest { number });
@@ -215,7 +191,9 @@ impl<M: StateMachine> Member<M> {
         self.input(Input::Read);
         match (self.reads.outcome.take(), caller) {
             (Some(Output::ReadQueued(round)), caller) => self.reads.queue(round, caller),
-            (_, ReadIndexCaller::Local(waiting)) => self.reads.arrived.push(waiting),
+            (_, ReadIndexCaller::Local { batch, deadline_us }) => {
+                self.reads.requests.waiting.push(batch, deadline_us)
+            }
             (_, ReadIndexCaller::Peer { peer, number }) => {
                 self.send(peer, PeerMessage::ReadIndexResponse { number, index: None });
             }
@@ -226,23 +204,19 @@ impl<M: StateMachine> Member<M> {
         if self.reads.ready.is_empty() || self.is_installing() {
             return;
         }
-        let effects = &mut self.effects;
-        let run = |batch| effects.push(Effect::ReadReady(batch));
-        self.reads.take_runnable(self.applier.applied(), run);
+        let applied = self.applier.applied();
+        let run = |(_, batch)| self.effects.push(Effect::ReadReady(batch));
+        self.reads.ready.take_each(|(index, _), _| *index <= applied, run);
     }
 
     pub(super) fn expire_reads(&mut self) {
-        if self.reads.is_idle() {
-            return;
+        if !self.reads.is_idle() {
+            let expire = |batch| self.effects.push(Effect::ReadExpired(batch));
+            self.reads.expire(self.now.monotonic_us, expire);
         }
-        let (now_us, wait_us) = (self.now.monotonic_us, self.options.leader_wait_us);
-        let effects = &mut self.effects;
-        let is_late = |waiting: &Waiting| waiting.since_us + wait_us <= now_us;
-        self.reads.take_waiting(is_late, |batch| effects.push(Effect::ReadExpired(batch)));
     }
 
     pub(super) fn refuse_reads(&mut self) {
-        let effects = &mut self.effects;
-        self.reads.take_waiting(|_| true, |batch| effects.push(Effect::ReadRejected(batch)));
+        self.reads.expire(u64::MAX, |batch| self.effects.push(Effect::ReadRejected(batch)));
     }
 }

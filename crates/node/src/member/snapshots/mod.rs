@@ -112,6 +112,11 @@ impl SnapshotTransfers {
             && self.returning.is_none()
             && self.needed.is_none()
     }
+
+    pub(super) fn next_us(&self, may_offer: bool, chunk_bytes: usize, now_us: u64) -> Option<u64> {
+        let next = [self.sending_next_us(may_offer, chunk_bytes), self.receiving_next_us()];
+        next.into_iter().flatten().min().map(|at| at.max(now_us))
+    }
 }
 
 impl<M: StateMachine> Member<M> {
@@ -147,10 +152,5 @@ impl<M: StateMachine> Member<M> {
         self.tick_sending();
         self.tick_receiving();
         self.save_when_due();
-    }
-
-    pub(super) fn snapshots_next_us(&self) -> Option<u64> {
-        let next = [self.sending_next_us(), self.receiving_next_us()];
-        next.into_iter().flatten().min().map(|at| at.max(self.now.monotonic_us))
     }
 }

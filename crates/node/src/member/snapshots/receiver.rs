@@ -41,7 +41,7 @@ pub(super) struct SnapshotReceiver {
     /// `None` while work on it is in progress.
     stage: Option<Stage>,
     queue: VecDeque<SnapshotChunk>,
-    /// The last chunk that has arrived, and the last one that is staged.
+    /// The last chunk that has arrived, and the last chunk that is staged.
     arrived: u64,
     staged: u64,
     resume: Option<Bytes>,
@@ -91,6 +91,24 @@ impl super::SnapshotTransfers {
         self.rests_until_us = now_us + rest_us;
         self.ask_us = self.ask_us.max(self.rests_until_us);
         rest_us
+    }
+
+    pub(super) fn receiving_next_us(&self) -> Option<u64> {
+        let responds_us = self.responded.as_ref().and_then(|it| it.again_us);
+        self.transfer_next_us().into_iter().chain(responds_us).min()
+    }
+
+    fn transfer_next_us(&self) -> Option<u64> {
+        let Some(receiver) = &self.receiver else {
+            let kept = self.kept.as_ref().map(|kept| kept.until_us);
+            let asks = self.needed.map(|_| self.ask_us);
+            return kept.into_iter().chain(asks).min();
+        };
+        let works = receiver.stage.is_none() && receiver.head.is_some();
+        if works || receiver.phase == Phase::Complete {
+            return Some(receiver.told_us + ALIVE_US);
+        }
+        Some(receiver.heard_us + SILENCE_US)
     }
 }
 
@@ -445,24 +463,6 @@ impl<M: StateMachine> Member<M> {
         if !works && !waits && receiver.heard_us + SILENCE_US <= now_us {
             self.give_up_receiving();
         }
-    }
-
-    pub(super) fn receiving_next_us(&self) -> Option<u64> {
-        let responds_us = self.snapshots.responded.as_ref().and_then(|it| it.again_us);
-        self.transfer_next_us().into_iter().chain(responds_us).min()
-    }
-
-    fn transfer_next_us(&self) -> Option<u64> {
-        let Some(receiver) = &self.snapshots.receiver else {
-            let kept = self.snapshots.kept.as_ref().map(|kept| kept.until_us);
-            let asks = self.snapshots.needed.map(|_| self.snapshots.ask_us);
-            return kept.into_iter().chain(asks).min();
-        };
-        let works = receiver.stage.is_none() && receiver.head.is_some();
-        if works || receiver.phase == Phase::Complete {
-            return Some(receiver.told_us + ALIVE_US);
-        }
-        Some(receiver.heard_us + SILENCE_US)
     }
 
     fn ask_for_snapshot(&mut self) {

@@ -79,6 +79,23 @@ impl Stream {
     }
 }
 
+impl super::SnapshotTransfers {
+    pub(super) fn sending_next_us(&self, may_offer: bool, chunk_bytes: usize) -> Option<u64> {
+        let waits = |s: &Stream| {
+            s.chunk
+                .as_ref()
+                .is_some_and(|chunk| s.has_room_for(chunk.bytes.len() as u64, chunk_bytes))
+        };
+        let sender = self.sender.values().map(|sender| match &sender.stream {
+            Some(stream) if waits(stream) => self.free_us,
+            _ if sender.is_reading() => sender.told_us + ALIVE_US,
+            _ => sender.heard_us + SILENCE_US,
+        });
+        let wanted = self.wanted.values().filter(|_| may_offer);
+        sender.chain(wanted.map(|wanted| wanted.not_before_us)).min()
+    }
+}
+
 impl<M: StateMachine> Member<M> {
     pub(in crate::member) fn snapshot_asked_for(&mut self, peer: NodeId, at_least: Index) {
         self.want_to_send(peer, RequestedBy::Raft, at_least);
@@ -152,7 +169,7 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    fn may_offer(&self) -> bool {
+    pub(in crate::member) fn may_offer(&self) -> bool {
         let snapshots = &self.snapshots;
         let given_up = |(peer, transfer): &&(NodeId, u64)| {
             snapshots.sender.get(peer).is_none_or(|sender| sender.transfer != *transfer)
@@ -187,22 +204,6 @@ impl<M: StateMachine> Member<M> {
             let offer = SnapshotMessage::Offer { transfer, term };
             self.send(peer, PeerMessage::Snapshot(offer));
         }
-    }
-
-    pub(super) fn sending_next_us(&self) -> Option<u64> {
-        let snapshots = &self.snapshots;
-        let full = self.options.snapshot_chunk_bytes;
-        let waits = |s: &Stream| {
-            s.chunk.as_ref().is_some_and(|chunk| s.has_room_for(chunk.bytes.len() as u64, full))
-        };
-        let sender = snapshots.sender.values().map(|sender| match &sender.stream {
-            Some(stream) if waits(stream) => snapshots.free_us,
-            _ if sender.is_reading() => sender.told_us + ALIVE_US,
-            _ => sender.heard_us + SILENCE_US,
-        });
-        let may_offer = self.may_offer();
-        let wanted = snapshots.wanted.values().filter(|_| may_offer);
-        sender.chain(wanted.map(|wanted| wanted.not_before_us)).min()
     }
 
     pub(super) fn sending_acknowledged(&mut self, peer: NodeId, message: SnapshotMessage) {
