@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use http::Extensions;
 use jangada_kv::{HistoryPart, HistoryRead, ReadHandle, WatchError};
 
-use crate::admission::{LargeResponsePermit, Share, UNCHECKED_BYTES_MAX};
+use crate::admission::{LargeResponsePermit, Permit, Share, UNCHECKED_BYTES_MAX};
 use crate::auth::{Credentials, Guard};
 use crate::backlog::Backlog;
 use crate::member_api::MemberApi;
@@ -131,12 +132,16 @@ impl<B: MemberApi> Context<B> {
         &self,
         work: impl FnOnce() -> R + Send + 'static,
     ) -> R {
-        let waiter = self.share.permit(|wait| self.api.pause(wait)).await;
+        let waiter = self.work_permit().await;
         let work = move || {
             let _waiter = waiter;
             work()
         };
         self.api.compute(work).await
+    }
+
+    fn work_permit(&self) -> BoxFuture<'_, Permit> {
+        Box::pin(self.share.permit(|wait| self.api.pause(wait)))
     }
 
     pub(crate) fn for_request(&self, extensions: &Extensions) -> Context<B> {

@@ -7,7 +7,7 @@
 
 mod auth;
 pub(crate) mod body;
-pub mod cluster;
+pub(crate) mod cluster;
 mod election;
 mod encoded_response;
 pub(crate) mod framing;
@@ -33,6 +33,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, Response};
 use http_body::Body as _;
 use jangada_http2::{Incoming, ServerResponse};
@@ -287,70 +289,55 @@ async fn answer_unary<B: MemberApi>(
             let request = decode_checked(context, message, check).await?;
             Box::pin(kv::txn(context, credentials, request)).await.map(EncodedResponse::Whole)
         }
-        _ => Box::pin(dispatch_other(context, method, credentials, message))
-            .await
-            .map(EncodedResponse::Whole),
+        _ => {
+            dispatch_other(context, method, credentials, message).await.map(EncodedResponse::Whole)
+        }
     }
 }
 
-async fn dispatch_other<B: MemberApi>(
-    context: &Context<B>,
+/// Decodes the message for a handler. Each handler gets its own box: as one future, they compile
+/// slowly.
+macro_rules! handle {
+    ($module:ident::$handler:ident($context:ident $(, $caller:expr)?), $message:ident) => {
+        Box::pin(async move {
+            $module::$handler($context, $($caller,)? decode($context, $message).await?).await
+        })
+    };
+}
+
+fn dispatch_other<'a, B: MemberApi>(
+    context: &'a Context<B>,
     method: Method,
-    credentials: Credentials<'_>,
+    credentials: Credentials<'a>,
     message: Bytes,
-) -> Result<Bytes, Status> {
+) -> BoxFuture<'a, Result<Bytes, Status>> {
     match method {
-        Method::DeleteRange => {
-            kv::delete_range(context, credentials, decode(context, message).await?).await
-        }
-        Method::Compact => kv::compact(context, credentials, decode(context, message).await?).await,
-        Method::MemberList => {
-            cluster::member_list(context, credentials, decode(context, message).await?).await
-        }
-        Method::MemberAdd => {
-            let request = decode(context, message).await?;
-            cluster::member_add(context, credentials.headers, request).await
-        }
-        Method::MemberRemove => {
-            cluster::member_remove(context, decode(context, message).await?).await
-        }
-        Method::MemberUpdate => {
-            cluster::member_update(context, decode(context, message).await?).await
-        }
-        Method::MemberPromote => {
-            cluster::member_promote(context, decode(context, message).await?).await
-        }
-        Method::MoveLeader => {
-            maintenance::move_leader(context, decode(context, message).await?).await
-        }
-        Method::Hash => maintenance::hash(context, decode(context, message).await?).await,
-        Method::HashKv => maintenance::hash_kv(context, decode(context, message).await?).await,
-        Method::Defragment => {
-            maintenance::defragment(context, decode(context, message).await?).await
-        }
-        Method::Downgrade => maintenance::downgrade(context, decode(context, message).await?).await,
-        Method::LeaseGrant => {
-            lease::grant(context, credentials, decode(context, message).await?).await
-        }
-        Method::LeaseRevoke => {
-            lease::revoke(context, credentials, decode(context, message).await?).await
-        }
-        Method::LeaseTimeToLive => {
-            lease::time_to_live(context, credentials, decode(context, message).await?).await
-        }
-        Method::LeaseLeases => {
-            lease::leases(context, credentials, decode(context, message).await?).await
-        }
+        Method::DeleteRange => handle!(kv::delete_range(context, credentials), message),
+        Method::Compact => handle!(kv::compact(context, credentials), message),
+        Method::MemberList => handle!(cluster::member_list(context, credentials), message),
+        Method::MemberAdd => handle!(cluster::member_add(context, credentials.headers), message),
+        Method::MemberRemove => handle!(cluster::member_remove(context), message),
+        Method::MemberUpdate => handle!(cluster::member_update(context), message),
+        Method::MemberPromote => handle!(cluster::member_promote(context), message),
+        Method::MoveLeader => handle!(maintenance::move_leader(context), message),
+        Method::Hash => handle!(maintenance::hash(context), message),
+        Method::HashKv => handle!(maintenance::hash_kv(context), message),
+        Method::Defragment => handle!(maintenance::defragment(context), message),
+        Method::Downgrade => handle!(maintenance::downgrade(context), message),
+        Method::LeaseGrant => handle!(lease::grant(context, credentials), message),
+        Method::LeaseRevoke => handle!(lease::revoke(context, credentials), message),
+        Method::LeaseTimeToLive => handle!(lease::time_to_live(context, credentials), message),
+        Method::LeaseLeases => handle!(lease::leases(context, credentials), message),
         Method::Lock
         | Method::Unlock
         | Method::Campaign
         | Method::Proclaim
         | Method::Resign
-        | Method::Leader => dispatch_concurrency(context, method, credentials, message).await,
-        Method::Alarm => {
-            maintenance::alarm(context, credentials, decode(context, message).await?).await
+        | Method::Leader => Box::pin(dispatch_concurrency(context, method, credentials, message)),
+        Method::Alarm => handle!(maintenance::alarm(context, credentials), message),
+        Method::Status => {
+            Box::pin(async move { maintenance::status(context, decode(context, message).await?) })
         }
-        Method::Status => maintenance::status(context, decode(context, message).await?),
         Method::AuthEnable
         | Method::AuthDisable
         | Method::AuthStatus
@@ -367,15 +354,19 @@ async fn dispatch_other<B: MemberApi>(
         | Method::RoleList
         | Method::RoleDelete
         | Method::RoleGrantPermission
-        | Method::RoleRevokePermission => auth::answer(context, method, credentials, message).await,
-        Method::StandbyStep => standby::step(context, credentials, message).await,
-        Method::HealthCheck => health::check(decode(context, message).await?),
+        | Method::RoleRevokePermission => {
+            Box::pin(auth::answer(context, method, credentials, message))
+        }
+        Method::StandbyStep => Box::pin(standby::step(context, credentials, message)),
+        Method::HealthCheck => {
+            Box::pin(async move { health::check(decode(context, message).await?) })
+        }
         _ => {
             let row = method.description();
-            Err(Status::unimplemented(format!(
+            Box::pin(std::future::ready(Err(Status::unimplemented(format!(
                 "method {} of service {} is not served by this version",
                 row.name, row.service
-            )))
+            )))))
         }
     }
 }
@@ -386,21 +377,17 @@ async fn dispatch_concurrency<B: MemberApi>(
     user: Credentials<'_>,
     message: Bytes,
 ) -> Result<Bytes, Status> {
-    let response = match method {
-        Method::Lock => lock::lock(context, user, decode(context, message).await?).await,
-        Method::Unlock => lock::unlock(context, user, decode(context, message).await?).await,
-        Method::Campaign => {
-            election::campaign(context, user, decode(context, message).await?).await
-        }
-        Method::Proclaim => {
-            election::proclaim(context, user, decode(context, message).await?).await
-        }
-        Method::Resign => election::resign(context, user, decode(context, message).await?).await,
-        Method::Leader => election::leader(context, user, decode(context, message).await?).await,
+    let response: BoxFuture<'_, Result<Bytes, Status>> = match method {
+        Method::Lock => handle!(lock::lock(context, user), message),
+        Method::Unlock => handle!(lock::unlock(context, user), message),
+        Method::Campaign => handle!(election::campaign(context, user), message),
+        Method::Proclaim => handle!(election::proclaim(context, user), message),
+        Method::Resign => handle!(election::resign(context, user), message),
+        Method::Leader => handle!(election::leader(context, user), message),
         other => panic!("{other:?} belongs to another service"),
     };
     // etcd's internal client drops the status code. Only codes that make clients retry are kept.
-    response.map_err(|status| match status.code() {
+    response.await.map_err(|status| match status.code() {
         Code::Unavailable | Code::DeadlineExceeded => status,
         _ => Status::unknown(status.message()),
     })
@@ -505,7 +492,7 @@ async fn decode_checked<B: MemberApi, M: Message + Default + 'static>(
                 check(&message)?;
                 framing::decode(message)
             });
-            Box::pin(decoding).await?
+            decoding.boxed().await?
         }
     };
     Ok(Received { message, bytes })
