@@ -69,7 +69,7 @@ impl<B: MemberApi> ApiService<B> {
 
     /// The service for `--listen-metrics-urls`: only metrics and health, without authentication.
     #[must_use]
-    pub fn for_metrics(&self) -> ApiService<B> {
+    pub(crate) fn for_metrics(&self) -> ApiService<B> {
         let context = &self.inner.context;
         let settings =
             Settings { host_whitelist: Vec::new(), ..Settings::clone(&context.settings) };
@@ -110,13 +110,13 @@ impl<B: MemberApi> ApiService<B> {
 
     /// Signals when the member stops serving.
     #[must_use]
-    pub fn shutdown(&self) -> &ShutdownSignal {
+    pub(crate) fn shutdown(&self) -> &ShutdownSignal {
         &self.inner.context.shutdown
     }
 
     /// The API's settings.
     #[must_use]
-    pub fn settings(&self) -> &Settings {
+    pub(crate) fn settings(&self) -> &Settings {
         &self.inner.context.settings
     }
 

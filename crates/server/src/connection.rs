@@ -112,16 +112,6 @@ struct Shared {
     ends: watch::Receiver<bool>,
 }
 
-/// Serves clients in plain text on the current runtime, until `stop` resolves.
-pub async fn serve<B: MemberApi>(
-    service: ApiService<B>,
-    listener: TcpListener,
-    stop: impl Future<Output = ()>,
-) {
-    serve_secured(service, ClientListener::Tcp(listener), Security::Plain, Handle::current(), stop)
-        .await;
-}
-
 /// Once `stop` resolves, waits for requests in flight for at most
 /// [`Settings::stop_timeout`](crate::Settings::stop_timeout).
 ///

@@ -26,6 +26,7 @@ pub fn status_text(error: ApiError) -> String {
 /// etcd's errors, and Jangada's own.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(usize)]
+#[non_exhaustive]
 pub enum ApiError {
     /// A required key is empty.
     EmptyKey,
@@ -450,6 +451,7 @@ impl From<RequestError> for ApiError {
 /// Why the member could not complete a request. A proposal is in doubt unless the variant's
 /// documentation says that nothing was proposed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
 pub enum RequestError {
     /// The member knows no leader.
     NoLeader,

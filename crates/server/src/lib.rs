@@ -8,7 +8,7 @@ mod api_service;
 mod auth;
 mod backlog;
 pub mod config;
-pub mod connection;
+mod connection;
 mod connection_slots;
 mod context;
 mod convert;
@@ -18,40 +18,45 @@ pub mod etcd_file;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod gateway;
-pub mod grpc;
+mod grpc;
 mod http_api;
 mod http_common;
-pub mod jwt;
-pub mod lease;
+mod jwt;
+mod lease;
 pub mod machine;
 mod member;
-pub mod member_api;
-pub mod membership;
+mod member_api;
+mod membership;
 mod memory;
 mod metered;
 pub mod methods;
 mod metrics;
 mod names;
 mod overview;
-pub mod prometheus;
+mod prometheus;
 mod protocol;
 mod request_text;
 mod rlimit;
 pub mod settings;
-pub mod shutdown;
+mod shutdown;
 mod slow;
 mod ui;
+
+#[cfg(test)]
+mod api_tests;
 
 pub use api_service::ApiService;
 pub use connection::tune_socket;
 pub use connection_slots::{ConnectionSlot, ConnectionSlots};
 pub use grpc::body::StreamBody;
+pub use grpc::cluster::CATCH_UP_METADATA;
 pub use jangada_proto as proto;
+pub use lease::Lessor;
 pub use member::{
     BackgroundTask, LessorDriver, LocalMember, LocalMemberOptions, Restoration, Restored, RunError,
     Space, SpaceObservation, Timer, TokioTimer, has_data, restore, run,
 };
-pub use member_api::MemberApi;
+pub use member_api::{MemberApi, Startup};
 pub use metrics::Metrics;
 pub use rlimit::raise_open_files_limit;
 pub use settings::{Settings, WatchResponseLimits};

@@ -33,7 +33,7 @@ impl std::fmt::Debug for KvMachine {
 }
 
 /// See [`KvMachine::before_change`].
-pub type BeforeChange = Box<dyn FnOnce() + Send>;
+pub(crate) type BeforeChange = Box<dyn FnOnce() + Send>;
 
 impl KvMachine {
     /// Wraps the store. Take out its background writer first.
@@ -45,7 +45,7 @@ impl KvMachine {
 
     /// Runs a callback once, before the first entry or snapshot changes the state.
     #[must_use]
-    pub fn before_change(self, before_change: BeforeChange) -> KvMachine {
+    pub(crate) fn before_change(self, before_change: BeforeChange) -> KvMachine {
         KvMachine { before_change: Some(before_change), ..self }
     }
 
@@ -57,7 +57,7 @@ impl KvMachine {
 
     /// Logs slow commands and auth changes.
     #[must_use]
-    pub fn reporting(self, metrics: Arc<Metrics>) -> KvMachine {
+    pub(crate) fn reporting(self, metrics: Arc<Metrics>) -> KvMachine {
         KvMachine { metrics: Some(metrics), ..self }
     }
 

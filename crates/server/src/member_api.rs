@@ -81,7 +81,7 @@ pub struct Sizes {
 }
 
 /// A timer future.
-pub type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub(crate) type Pause = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The member behind the API.
 pub trait MemberApi: Clone + Send + Sync + 'static {

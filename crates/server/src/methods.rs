@@ -2,7 +2,7 @@
 
 /// How requests and responses flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Flow {
+pub(crate) enum Flow {
     /// One request, one response.
     Unary,
     /// One request, a stream of responses.
@@ -80,7 +80,7 @@ pub struct Description {
     /// The method's name.
     pub name: &'static str,
     /// How its messages flow.
-    pub flow: Flow,
+    pub(crate) flow: Flow,
 }
 
 const KV: &str = "etcdserverpb.KV";
@@ -163,7 +163,7 @@ impl Method {
     ///
     /// # Errors
     /// A text that names the unknown part.
-    pub fn of_path(path: &str) -> Result<Method, String> {
+    pub(crate) fn of_path(path: &str) -> Result<Method, String> {
         match path {
             "/etcdserverpb.KV/Put" => return Ok(Method::Put),
             "/etcdserverpb.KV/Range" => return Ok(Method::Range),
@@ -185,7 +185,7 @@ impl Method {
 
     /// The method's index in [`METHODS`].
     #[must_use]
-    pub fn place(self) -> usize {
+    pub(crate) fn place(self) -> usize {
         self as usize
     }
 
@@ -199,7 +199,7 @@ impl Method {
 impl Description {
     /// The labels of its metrics: service, method, type.
     #[must_use]
-    pub fn labels(&self) -> [(&'static str, &'static str); 3] {
+    pub(crate) fn labels(&self) -> [(&'static str, &'static str); 3] {
         let kind = match self.flow {
             Flow::Unary => "unary",
             Flow::ServerStream => "server_stream",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::jwt::Jwt;
 
 /// Bytes that the transport accepts beyond the request limit, as in etcd.
-pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The versions that the API reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -91,7 +91,7 @@ pub struct Settings {
 impl Versions {
     /// Derives the versions from `major.minor.patch`.
     #[must_use]
-    pub fn compatible_with(server: &str) -> Versions {
+    pub(crate) fn compatible_with(server: &str) -> Versions {
         let minor = minor_of(server);
         Versions {
             server: server.to_owned(),
@@ -106,7 +106,7 @@ impl Versions {
 
     /// The cluster version as `major.minor`.
     #[must_use]
-    pub fn cluster_minor(&self) -> String {
+    pub(crate) fn cluster_minor(&self) -> String {
         minor_of(&self.cluster).to_owned()
     }
 }

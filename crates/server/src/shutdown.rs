@@ -19,7 +19,7 @@ const UNHEALTHY: u8 = 2;
 
 /// Whether a member serves. Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub struct ShutdownSignal {
+pub(crate) struct ShutdownSignal {
     inner: Arc<Inner>,
 }
 
@@ -36,13 +36,13 @@ pub(crate) struct Ended {
 
 impl ShutdownSignal {
     /// Ends streams, so that their clients fail over.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.inner.state.fetch_or(STOPPED, Ordering::SeqCst);
         self.inner.changed.notify_waiters();
     }
 
     /// Ends streams while the member is unhealthy.
-    pub fn set_unhealthy(&self, is_unhealthy: bool) {
+    pub(crate) fn set_unhealthy(&self, is_unhealthy: bool) {
         let before = if is_unhealthy {
             self.inner.state.fetch_or(UNHEALTHY, Ordering::SeqCst)
         } else {

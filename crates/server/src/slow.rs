@@ -16,13 +16,13 @@ const LINES_PER_SECOND: u64 = 10;
 
 /// Reports slow requests.
 #[derive(Debug)]
-pub struct SlowRequests {
+pub(crate) struct SlowRequests {
     call_limit: Duration,
     apply_limit: Duration,
     started: Instant,
     budget: Mutex<Budget>,
     /// Requests whose apply or read was slow.
-    pub applies: Counter,
+    pub(crate) applies: Counter,
 }
 
 pub(crate) struct SlowCall<'a> {
@@ -44,7 +44,7 @@ impl Default for SlowRequests {
 impl SlowRequests {
     /// Sets the thresholds. `apply_limit` covers reads as well.
     #[must_use]
-    pub fn new(call_limit: Duration, apply_limit: Duration) -> SlowRequests {
+    pub(crate) fn new(call_limit: Duration, apply_limit: Duration) -> SlowRequests {
         let (budget, applies) = Default::default();
         SlowRequests { call_limit, apply_limit, started: Instant::now(), budget, applies }
     }
@@ -126,7 +126,7 @@ pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// Slow syncs since the last check.
 #[derive(Debug, Default)]
-pub struct SlowSyncs {
+pub(crate) struct SlowSyncs {
     count: AtomicU64,
     slowest_us: AtomicU64,
 }

@@ -15,9 +15,9 @@ pub(crate) const RESTORING: &str = "restoring";
 
 /// A member's directories, locked until this is dropped.
 #[derive(Debug)]
-pub struct Directories {
+pub(crate) struct Directories {
     /// The log's directory.
-    pub log: FileDisk,
+    pub(crate) log: FileDisk,
     _data: FileDisk,
 }
 
@@ -27,7 +27,7 @@ impl Config {
     /// # Errors
     ///
     /// [`ConfigError::Directory`], also if one is in use or holds etcd's own data.
-    pub fn open_directories(&self) -> Result<Directories, ConfigError> {
+    pub(crate) fn open_directories(&self) -> Result<Directories, ConfigError> {
         if self.data_dir.join("member").join("snap").exists() {
             let problem = "it holds the data of an etcd, which cannot be taken over in place; take a \
                            snapshot of it and restore that ('jangada snapshot --help')";

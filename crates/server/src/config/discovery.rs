@@ -98,7 +98,7 @@ impl Discovery {
     ///
     /// # Errors
     /// See [`DiscoveryError`].
-    pub fn members(&self, own: &str, advertised: &[Url]) -> Result<String, DiscoveryError> {
+    pub(crate) fn members(&self, own: &str, advertised: &[Url]) -> Result<String, DiscoveryError> {
         let found = self.srv_records(&[("etcd-server-ssl", "https"), ("etcd-server", "http")])?;
         cluster(own, advertised, &found)
     }

@@ -29,7 +29,7 @@ impl fmt::Display for ClusterId {
 impl MemberId {
     /// SHA-1 over the sorted peer URLs and the cluster token.
     #[must_use]
-    pub fn of_first_member(peer_urls: &[Url], token: &str) -> MemberId {
+    pub(crate) fn of_first_member(peer_urls: &[Url], token: &str) -> MemberId {
         let mut hash = hash_of(peer_urls);
         hash.update(token.as_bytes());
         MemberId(first_eight_bytes(hash))
@@ -37,7 +37,7 @@ impl MemberId {
 
     /// SHA-1 over the sorted peer URLs, and the adding member's ID and applied index.
     #[must_use]
-    pub fn of_later_member(peer_urls: &[Url], adder: u64, applied: u64) -> MemberId {
+    pub(crate) fn of_later_member(peer_urls: &[Url], adder: u64, applied: u64) -> MemberId {
         let mut hash = hash_of(peer_urls);
         hash.update(&adder.to_be_bytes());
         hash.update(&applied.to_be_bytes());
@@ -58,7 +58,7 @@ fn hash_of(peer_urls: &[Url]) -> Context {
 impl ClusterId {
     /// SHA-1 over the sorted IDs of the initial members.
     #[must_use]
-    pub fn of_first_members(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
+    pub(crate) fn of_first_members(members: impl IntoIterator<Item = MemberId>) -> ClusterId {
         let mut ids: Vec<MemberId> = members.into_iter().collect();
         ids.sort_unstable();
         let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);

@@ -16,13 +16,13 @@ const BACKLOG: i32 = 4096;
 
 /// A listening socket and its URL.
 #[derive(Debug)]
-pub struct Listener {
+pub(crate) struct Listener {
     /// The configured URL.
-    pub url: Url,
+    pub(crate) url: Url,
     /// The socket, non-blocking.
-    pub socket: Socket,
+    pub(crate) socket: Socket,
     /// The other scheme on the same address, if any.
-    pub also: Option<Scheme>,
+    pub(crate) also: Option<Scheme>,
 }
 
 impl From<Listener> for PeerListener {
@@ -33,15 +33,15 @@ impl From<Listener> for PeerListener {
 
 /// All listening sockets of a member.
 #[derive(Debug)]
-pub struct Listeners {
+pub(crate) struct Listeners {
     /// For peers.
-    pub peer: Vec<Listener>,
+    pub(crate) peer: Vec<Listener>,
     /// For clients.
-    pub client: Vec<Listener>,
+    pub(crate) client: Vec<Listener>,
     /// For clients, without gRPC.
-    pub http: Vec<Listener>,
+    pub(crate) http: Vec<Listener>,
     /// Only for metrics and health.
-    pub metrics: Vec<Listener>,
+    pub(crate) metrics: Vec<Listener>,
 }
 
 impl Config {
@@ -50,7 +50,7 @@ impl Config {
     /// # Errors
     ///
     /// [`ConfigError::Listen`].
-    pub fn listen(&self) -> Result<Listeners, ConfigError> {
+    pub(crate) fn listen(&self) -> Result<Listeners, ConfigError> {
         let open = |name, urls: &[Url]| {
             urls.iter().map(|url| self.open(name, url)).collect::<Result<Vec<Listener>, _>>()
         };

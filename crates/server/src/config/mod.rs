@@ -40,16 +40,15 @@ use std::time::Duration;
 
 pub use cluster::{InitialCluster, Member};
 pub use compaction::AutoCompaction;
-pub use directory::Directories;
-pub(crate) use directory::{RESTORING, real};
+pub(crate) use directory::{Directories, RESTORING, real};
 pub use discovery_service::DiscoveryService;
 pub use environment::variable_of;
 pub use error::ConfigError;
 pub use ids::{ClusterId, MemberId};
-pub use listen::{Listener, Listeners};
+pub(crate) use listen::{Listener, Listeners};
 pub use log::{FATAL_TARGET, LogConfig, LogFormat, LogLevel, install_log};
-pub use setting::{Group, Kind, Setting, State};
-pub use settings::Settings;
+pub use setting::{Kind, Setting, State};
+use settings::Settings;
 pub use source::Source;
 pub use tls::{Tls, TlsSide};
 pub use url::{Scheme, Url, UrlError};
@@ -226,7 +225,7 @@ impl Config {
     /// # Errors
     ///
     /// The first error.
-    pub fn from_settings(settings: &Settings) -> Result<Config, ConfigError> {
+    pub(crate) fn from_settings(settings: &Settings) -> Result<Config, ConfigError> {
         let name = settings.text("name").to_owned();
         let data_dir = settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into());
         let wal_dir = settings.path("wal-dir").unwrap_or_else(|| data_dir.join("wal"));
@@ -234,15 +233,9 @@ impl Config {
         let listen_peer_urls = listen_urls(settings, "listen-peer-urls")?;
         let listen_client_urls = listen_urls(settings, "listen-client-urls")?;
         let advertise_client_urls = advertised(settings)?;
-        let advertise_peer_urls = settings.urls("initial-advertise-peer-urls").to_vec();
-        for url in &advertise_peer_urls {
-            cluster::check_peer_url("initial-advertise-peer-urls", url)?;
-        }
+        let advertise_peer_urls = advertised_to_peers(settings)?;
         let discovery_service = DiscoveryService::from_settings(settings)?;
-        let token = settings.text(match discovery_service {
-            Some(_) => "discovery-token",
-            None => "initial-cluster-token",
-        });
+        let token = cluster_token(settings, discovery_service.as_ref());
         let discovery = discovery(settings)?;
         let initial = first_members(settings, &name, &advertise_peer_urls, token)?;
         let mut warnings = settings.warnings().to_vec();
@@ -250,15 +243,12 @@ impl Config {
         let tls = Tls::from_settings(settings, &mut warnings)?;
         let listen_metrics_urls = optional_listen_urls(settings, "listen-metrics-urls")?;
         let listen_client_http_urls = optional_listen_urls(settings, "listen-client-http-urls")?;
-        let addresses = tls::exposed(&[
+        warnings.extend(tls::plain_text_warning(&[
             &listen_client_urls,
             &listen_client_http_urls,
             &listen_peer_urls,
             &listen_metrics_urls,
-        ]);
-        if !addresses.is_empty() {
-            warnings.push(Warning::PlainText { addresses });
-        }
+        ]));
         Ok(Config {
             data_dir,
             wal_dir,
@@ -278,10 +268,7 @@ impl Config {
             discovery_service,
             discovery,
             cluster_token: token.to_owned(),
-            cluster_state: match settings.text("initial-cluster-state") {
-                "existing" => ClusterState::Existing,
-                _ => ClusterState::New,
-            },
+            cluster_state: cluster_state(settings),
             force_new_cluster: settings.flag("force-new-cluster"),
             peer_proof: settings.flag("peer-proof"),
             heartbeat_interval,
@@ -294,11 +281,7 @@ impl Config {
             snapshot_catchup_bytes: settings.integer("snapshot-catchup-bytes").unsigned_abs(),
             tls,
             grpc_gateway: settings.flag("enable-grpc-gateway"),
-            ui: match settings.text("ui") {
-                "off" => UiMode::Off,
-                "write" => UiMode::Write,
-                _ => UiMode::Read,
-            },
+            ui: ui_mode(settings),
             strict_reconfig: settings.flag("strict-reconfig-check"),
             auto_compaction: AutoCompaction::from_settings(settings)?,
             metrics_extensive: settings.text("metrics") == "extensive",
@@ -327,7 +310,7 @@ impl Config {
     /// # Errors
     ///
     /// As [`Config::own`].
-    pub fn own_urls(&self) -> Result<&[Url], ConfigError> {
+    pub(crate) fn own_urls(&self) -> Result<&[Url], ConfigError> {
         let own = self.own().map(|own| own.peer_urls.as_slice());
         let joins = self.cluster_state == ClusterState::Existing;
         match own {
@@ -345,7 +328,7 @@ impl Config {
     /// # Errors
     ///
     /// [`ConfigError::Discovery`] or [`ConfigError::InitialCluster`].
-    pub fn discover(&mut self) -> Result<(), ConfigError> {
+    pub(crate) fn discover(&mut self) -> Result<(), ConfigError> {
         let Some(discovery) = &self.discovery else { return Ok(()) };
         let members = discovery.members(&self.name, &self.advertise_peer_urls);
         let members = members.map_err(ConfigError::Discovery)?;
@@ -412,6 +395,34 @@ fn advertised(settings: &Settings) -> Result<Vec<Url>, ConfigError> {
             problem: "it names no host; clients must be able to reach it".to_owned(),
         }),
         None => Ok(urls.to_vec()),
+    }
+}
+
+fn advertised_to_peers(settings: &Settings) -> Result<Vec<Url>, ConfigError> {
+    let name = "initial-advertise-peer-urls";
+    let urls = settings.urls(name);
+    for url in urls {
+        cluster::check_peer_url(name, url)?;
+    }
+    Ok(urls.to_vec())
+}
+
+fn cluster_token<'a>(settings: &'a Settings, service: Option<&DiscoveryService>) -> &'a str {
+    settings.text(if service.is_some() { "discovery-token" } else { "initial-cluster-token" })
+}
+
+fn cluster_state(settings: &Settings) -> ClusterState {
+    match settings.text("initial-cluster-state") {
+        "existing" => ClusterState::Existing,
+        _ => ClusterState::New,
+    }
+}
+
+fn ui_mode(settings: &Settings) -> UiMode {
+    match settings.text("ui") {
+        "off" => UiMode::Off,
+        "write" => UiMode::Write,
+        _ => UiMode::Read,
     }
 }
 

@@ -57,7 +57,7 @@ pub struct Setting {
 impl Setting {
     /// A supported setting.
     #[must_use]
-    pub const fn supported(
+    pub(crate) const fn supported(
         name: &'static str,
         kind: Kind,
         default: &'static str,
@@ -68,7 +68,7 @@ impl Setting {
 
     /// An ignored setting.
     #[must_use]
-    pub const fn ignored(
+    pub(crate) const fn ignored(
         name: &'static str,
         kind: Kind,
         default: &'static str,
@@ -79,7 +79,7 @@ impl Setting {
 
     /// A rejected setting.
     #[must_use]
-    pub const fn rejected(
+    pub(crate) const fn rejected(
         name: &'static str,
         kind: Kind,
         default: &'static str,
@@ -91,9 +91,9 @@ impl Setting {
 
 /// A section of the help text.
 #[derive(Clone, Copy, Debug)]
-pub struct Group {
+pub(crate) struct Group {
     /// The heading.
-    pub title: &'static str,
+    pub(crate) title: &'static str,
     /// The settings.
-    pub settings: &'static [Setting],
+    pub(crate) settings: &'static [Setting],
 }

@@ -22,7 +22,7 @@ use super::warning::Warning;
 
 /// The merged settings. A configuration file replaces flags and environment.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Settings {
+pub(crate) struct Settings {
     values: BTreeMap<&'static str, (Value, Source)>,
     warnings: Vec<Warning>,
     action: Option<&'static str>,
@@ -34,7 +34,7 @@ impl Settings {
     /// # Errors
     ///
     /// The first error.
-    pub fn gather(
+    pub(crate) fn gather(
         words: impl IntoIterator<Item = OsString>,
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Settings, ConfigError> {
@@ -146,19 +146,19 @@ impl Settings {
 
     /// Warnings to log once the log is set up.
     #[must_use]
-    pub fn warnings(&self) -> &[Warning] {
+    pub(crate) fn warnings(&self) -> &[Warning] {
         &self.warnings
     }
 
     /// `help`, `version` or `print-config`, if requested.
     #[must_use]
-    pub fn action(&self) -> Option<&'static str> {
+    pub(crate) fn action(&self) -> Option<&'static str> {
         self.action
     }
 
     /// The source of a setting's value.
     #[must_use]
-    pub fn source(&self, name: &str) -> Source {
+    pub(crate) fn source(&self, name: &str) -> Source {
         self.values.get(name).expect("settings invariant 1").1
     }
 

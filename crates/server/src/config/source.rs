@@ -18,7 +18,7 @@ pub enum Source {
 impl Source {
     /// The setting's name as this source spells it.
     #[must_use]
-    pub fn label(self, name: &str) -> String {
+    pub(crate) fn label(self, name: &str) -> String {
         match self {
             Source::Default | Source::Flag => format!("--{name}"),
             Source::Environment => super::environment::variable_of(name),

@@ -24,7 +24,7 @@ const PACED: &str = "compaction paces itself";
 const FIXED_TIMEOUT: &str = "heartbeats monitor peer connections";
 
 /// All settings, in groups.
-pub const GROUPS: &[Group] = &[
+pub(crate) const GROUPS: &[Group] = &[
     Group { title: "Member", settings: MEMBER },
     Group { title: "Clustering", settings: CLUSTERING },
     Group { title: "Limits", settings: LIMITS },
@@ -640,11 +640,11 @@ pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String
 }
 
 /// Flags that print something and exit.
-pub const ACTIONS: &[&str] = &["help", "version", "print-config"];
+pub(crate) const ACTIONS: &[&str] = &["help", "version", "print-config"];
 
 /// The most similar name, preferring supported settings.
 #[must_use]
-pub fn nearest(name: &str) -> Option<&'static str> {
+pub(crate) fn nearest(name: &str) -> Option<&'static str> {
     let used = all().filter(|s| s.state == State::Supported).map(|s| s.name);
     let others = all().filter(|s| s.state != State::Supported).map(|s| s.name);
     super::suggest::nearest(name, used.chain(ACTIONS.iter().copied()).chain(others))

@@ -214,12 +214,14 @@ fn check_urls(
     Ok(())
 }
 
-pub(super) fn exposed(urls: &[&[Url]]) -> Vec<String> {
+pub(super) fn plain_text_warning(urls: &[&[Url]]) -> Option<Warning> {
     let is_exposed = |url: &&Url| {
         let is_local = url.host() == "localhost"
             || url.socket_path().is_some()
             || url.host().parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
         url.scheme() == Scheme::Http && !is_local
     };
-    urls.iter().copied().flatten().filter(is_exposed).map(Url::to_string).collect()
+    let exposed = urls.iter().copied().flatten().filter(is_exposed);
+    let addresses: Vec<String> = exposed.map(Url::to_string).collect();
+    (!addresses.is_empty()).then_some(Warning::PlainText { addresses })
 }

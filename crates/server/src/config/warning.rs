@@ -7,6 +7,7 @@ use super::source::Source;
 
 /// A warning to log at startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Warning {
     /// An ignored setting.
     NoEffect {

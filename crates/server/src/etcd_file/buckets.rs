@@ -22,7 +22,7 @@ const TERM: &[u8] = b"term";
 const CONF_STATE: &[u8] = b"confState";
 const STORAGE_VERSION: &[u8] = b"storageVersion";
 
-/// The oldest versioned schema. etcd rejects one that is newer than itself.
+/// The oldest versioned schema. etcd rejects a schema that is newer than itself.
 const SCHEMA: &[u8] = b"3.6.0";
 
 pub(crate) trait Buckets<E> {

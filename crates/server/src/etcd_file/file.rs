@@ -64,7 +64,7 @@ impl std::fmt::Display for SnapshotFileError {
             ),
             SnapshotFileError::Checksum(path) => write!(
                 f,
-                "the checksum of {} is not that of its content: it is damaged; take another copy",
+                "the checksum of {} is not that of its content: it is corrupt; take another copy",
                 path.display()
             ),
             SnapshotFileError::Read(error) => error.fmt(f),

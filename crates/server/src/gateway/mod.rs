@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use crate::auth::Credentials;
 use crate::context::{Context, Remote};
 use crate::grpc;
-use crate::grpc::body::RequestBody;
+use crate::grpc::body::{Body, RequestBody};
 use crate::http_common::{self, HttpResponse};
 use crate::member_api::MemberApi;
 use crate::methods::{Flow, Method};
@@ -114,17 +114,7 @@ async fn answer_post<B: MemberApi>(
         messages.set_limit(context.stream_limit(credentials, limit));
     }
     let refusal = messages.refusal();
-    let row = method.description();
-    let path = format!("/{}/{}", row.service, row.name);
-    let answering = async {
-        let messages = RequestBody::Local(Box::pin(messages));
-        let answer = grpc::answer(context, &path, credentials, messages).await;
-        let response = grpc::framing::response(answer);
-        match Status::from_header_map(response.headers()) {
-            Some(status) if status.code() != Code::Ok => Err(status),
-            _ => Ok(response.into_body()),
-        }
-    };
+    let answering = call_grpc(context, method, credentials, messages);
     if flow == Flow::Unary {
         let answered = timeout::within(deadline, async {
             answer::only(&translator, &context.backlog, answering.await?, &described).await
@@ -146,6 +136,23 @@ async fn answer_post<B: MemberApi>(
     match begun {
         Ok(lines) => with_json(StatusCode::OK, axum::body::Body::new(lines)),
         Err(status) => with_json(status_of(status.code()), errors.line(&status)),
+    }
+}
+
+async fn call_grpc<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    credentials: Credentials<'_>,
+    messages: JsonMessages,
+) -> Result<Body, Status> {
+    let row = method.description();
+    let path = format!("/{}/{}", row.service, row.name);
+    let messages = RequestBody::Local(Box::pin(messages));
+    let answer = grpc::answer(context, &path, credentials, messages).await;
+    let response = grpc::framing::response(answer);
+    match Status::from_header_map(response.headers()) {
+        Some(status) if status.code() != Code::Ok => Err(status),
+        _ => Ok(response.into_body()),
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod algorithms;
 
+use std::error::Error;
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
@@ -32,16 +33,29 @@ struct Inner {
 }
 
 /// Why the option is invalid.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct JwtError(String);
+#[derive(Debug)]
+pub(crate) struct JwtError {
+    text: String,
+    source: Option<Box<dyn Error>>,
+}
 
-impl fmt::Display for JwtError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+impl JwtError {
+    fn caused_by(self, source: impl Error + 'static) -> JwtError {
+        JwtError { source: Some(Box::new(source)), ..self }
     }
 }
 
-impl std::error::Error for JwtError {}
+impl fmt::Display for JwtError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl Error for JwtError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.source.as_deref()
+    }
+}
 
 #[derive(Serialize, Deserialize)]
 struct Claims {
@@ -64,17 +78,18 @@ impl Jwt {
     ///
     /// # Errors
     /// The option is invalid, or a file cannot be used.
-    pub fn of_options(text: &str) -> Result<Jwt, JwtError> {
+    pub(crate) fn of_options(text: &str) -> Result<Jwt, JwtError> {
         algorithms::install();
         let options = Options::parse(text)?;
         let method = options.sign_method.ok_or_else(|| {
             problem("it names no sign-method; write sign-method=RS256 or another")
         })?;
-        let algorithm = Algorithm::from_str(method).map_err(|_| {
+        let algorithm = Algorithm::from_str(method).map_err(|error| {
             problem(format!(
                 "there is no sign-method '{method}'; there are RS256, RS384, RS512, PS256, PS384, \
                  PS512, ES256, ES384, EdDSA, HS256, HS384 and HS512"
             ))
+            .caused_by(error)
         })?;
         let private = options.priv_key.map(read).transpose()?;
         let public = options.pub_key.map(read).transpose()?;
@@ -155,12 +170,13 @@ impl<'a> Options<'a> {
 }
 
 fn problem(text: impl Into<String>) -> JwtError {
-    JwtError(text.into())
+    JwtError { text: text.into(), source: None }
 }
 
 fn read(path: &str) -> Result<Vec<u8>, JwtError> {
-    std::fs::read(Path::new(path))
-        .map_err(|error| problem(format!("the key file {path} cannot be read: {error}")))
+    std::fs::read(Path::new(path)).map_err(|error| {
+        problem(format!("the key file {path} cannot be read: {error}")).caused_by(error)
+    })
 }
 
 fn signing_key(family: AlgorithmFamily, pem: &[u8]) -> Result<EncodingKey, JwtError> {
@@ -170,11 +186,12 @@ fn signing_key(family: AlgorithmFamily, pem: &[u8]) -> Result<EncodingKey, JwtEr
         AlgorithmFamily::Ec => EncodingKey::from_ec_pem(pem),
         AlgorithmFamily::Ed => EncodingKey::from_ed_pem(pem),
     };
-    key.map_err(|_| {
+    key.map_err(|error| {
         problem(
             "priv-key is no PEM file with a private key for the sign-method; a key that begins with \
              'BEGIN EC PRIVATE KEY' must be converted: openssl pkcs8 -topk8 -nocrypt -in OLD -out NEW",
         )
+        .caused_by(error)
     })
 }
 
@@ -185,7 +202,9 @@ fn verifying_key(family: AlgorithmFamily, pem: &[u8]) -> Result<DecodingKey, Jwt
         AlgorithmFamily::Ec => DecodingKey::from_ec_pem(pem),
         AlgorithmFamily::Ed => DecodingKey::from_ed_pem(pem),
     };
-    key.map_err(|_| problem("pub-key is no PEM file with a public key for the sign-method"))
+    key.map_err(|error| {
+        problem("pub-key is no PEM file with a public key for the sign-method").caused_by(error)
+    })
 }
 
 impl PartialEq for Jwt {
@@ -282,5 +301,7 @@ mod tests {
             let error = Jwt::of_options(&options).expect_err(&options).to_string();
             assert!(error.contains(says), "{options}: {error}");
         }
+        let unread = Jwt::of_options("sign-method=ES256,pub-key=/nowhere").expect_err("no file");
+        assert!(unread.source().is_some_and(|source| source.is::<std::io::Error>()));
     }
 }

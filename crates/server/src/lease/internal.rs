@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// The most leases in one request: 32 KiB.
-pub const LEASES_ASKED_MAX: usize = 4096;
+pub(crate) const LEASES_ASKED_MAX: usize = 4096;
 
 const TAG_RENEW: u8 = 1;
 const TAG_REMAINING: u8 = 2;
@@ -14,7 +14,7 @@ const GONE: i64 = -1;
 
 /// A request to the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum LeaseInternalRequest {
+pub(crate) enum LeaseInternalRequest {
     /// Renews these leases, and returns their full TTLs.
     Renew(Vec<i64>),
     /// Asks for the remaining TTL of these leases.
@@ -25,16 +25,16 @@ pub enum LeaseInternalRequest {
 
 /// Seconds for each requested lease, in order; `None` if it does not exist.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LeaseInternalResponse(pub Vec<Option<i64>>);
+pub(crate) struct LeaseInternalResponse(pub(crate) Vec<Option<i64>>);
 
 /// An invalid request or response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Malformed;
+pub(crate) struct Malformed;
 
 impl LeaseInternalRequest {
     /// Encodes the request.
     #[must_use]
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let (tag, ids) = match self {
             LeaseInternalRequest::Renew(ids) => (TAG_RENEW, ids.as_slice()),
             LeaseInternalRequest::Remaining(ids) => (TAG_REMAINING, ids.as_slice()),
@@ -50,7 +50,7 @@ impl LeaseInternalRequest {
     ///
     /// # Errors
     /// The bytes are malformed.
-    pub fn decode(bytes: &[u8]) -> Result<LeaseInternalRequest, Malformed> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<LeaseInternalRequest, Malformed> {
         let (tag, rest) = bytes.split_first().ok_or(Malformed)?;
         let ids = numbers(rest)?;
         if LEASES_ASKED_MAX < ids.len() {
@@ -68,7 +68,7 @@ impl LeaseInternalRequest {
 impl LeaseInternalResponse {
     /// Encodes the response.
     #[must_use]
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(8 * self.0.len());
         self.0.iter().for_each(|seconds| bytes.put_i64_le(seconds.unwrap_or(GONE)));
         bytes.freeze()
@@ -78,7 +78,7 @@ impl LeaseInternalResponse {
     ///
     /// # Errors
     /// The bytes are malformed.
-    pub fn decode(bytes: &[u8], count: usize) -> Result<LeaseInternalResponse, Malformed> {
+    pub(crate) fn decode(bytes: &[u8], count: usize) -> Result<LeaseInternalResponse, Malformed> {
         let seconds = numbers(bytes)?;
         if seconds.len() != count || seconds.iter().any(|seconds| *seconds < GONE) {
             return Err(Malformed);

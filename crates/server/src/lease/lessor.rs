@@ -17,17 +17,17 @@ use std::time::Duration;
 use jangada_kv::{Lease, LeaseChange, LeaseCommand, LeaseUid, ReadHandle};
 
 /// The most leases that one entry revokes, which bounds the delay for other writes.
-pub const LEASES_ENDED_MAX: usize = 512;
+const LEASES_ENDED_MAX: usize = 512;
 
 /// A batch takes no further lease once it deletes this many keys.
-pub const KEYS_ENDED_MAX: usize = 2048;
+const KEYS_ENDED_MAX: usize = 2048;
 
 /// How often remaining TTLs are checkpointed, as in etcd. A leader change extends a lease by at
 /// most this much.
-pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
 /// The most leases in one checkpoint entry.
-pub const CHECKPOINTS_MAX: usize = 1024;
+const CHECKPOINTS_MAX: usize = 1024;
 
 const AGAIN_AFTER_US: u64 = 500_000;
 
@@ -35,18 +35,18 @@ const SECOND_US: u64 = 1_000_000;
 
 /// A command for the driver to propose.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LeaseProposal {
+pub(crate) struct LeaseProposal {
     /// Identifies the proposal in [`Lessor::done`].
-    pub number: u64,
+    pub(crate) number: u64,
     /// The only term in which it may enter the log.
-    pub term: u64,
+    pub(crate) term: u64,
     /// The command.
-    pub command: LeaseCommand,
+    pub(crate) command: LeaseCommand,
 }
 
 /// Result of a renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Renewal {
+pub(crate) enum Renewal {
     /// The lease has this many seconds left.
     Renewed(i64),
     /// The lease does not exist.
@@ -64,7 +64,6 @@ pub struct Lessor {
     checkpoint_interval_us: u64,
     leading: Option<Leading>,
     last_proposal: u64,
-    renewed: u64,
     expired: u64,
 }
 
@@ -113,33 +112,26 @@ impl Lessor {
             checkpoint_interval_us: micros(CHECKPOINT_INTERVAL),
             leading: None,
             last_proposal: 0,
-            renewed: 0,
             expired: 0,
         }
     }
 
-    /// Overrides [`CHECKPOINT_INTERVAL`].
+    /// Overrides how often remaining TTLs are checkpointed.
     #[must_use]
     pub fn checkpoint_every(mut self, interval: Duration) -> Lessor {
         self.checkpoint_interval_us = micros(interval);
         self
     }
 
-    /// Renewals since the member started.
-    #[must_use]
-    pub fn renewed(&self) -> u64 {
-        self.renewed
-    }
-
     /// Expiries since the member started.
     #[must_use]
-    pub fn expired(&self) -> u64 {
+    pub(crate) fn expired(&self) -> u64 {
         self.expired
     }
 
     /// Appends the commands that are due to `proposals`. `now_us` is monotonic. `leads_in` is this
     /// member's term as leader, once it has applied an entry of that term.
-    pub fn step(
+    pub(crate) fn step(
         &mut self,
         now_us: u64,
         leads_in: Option<u64>,
@@ -165,7 +157,7 @@ impl Lessor {
     }
 
     /// Reports a proposal's outcome. `applied` is false if it failed or is in doubt.
-    pub fn done(&mut self, now_us: u64, number: u64, applied: bool) {
+    pub(crate) fn done(&mut self, now_us: u64, number: u64, applied: bool) {
         let Some(leading) = &mut self.leading else { return };
         let not_before_us = if applied { now_us } else { now_us + AGAIN_AFTER_US };
         if let Some((_, ids)) =
@@ -195,7 +187,7 @@ impl Lessor {
 
     /// Renews a lease. Since the request arrived, the caller must have confirmed this member's
     /// leadership, applied everything committed by then, and called [`Lessor::step`].
-    pub fn renew(&mut self, now_us: u64, id: i64) -> Renewal {
+    pub(crate) fn renew(&mut self, now_us: u64, id: i64) -> Renewal {
         let Some(leading) = &mut self.leading else { return Renewal::NotLeading };
         let Some(counted) = leading.leases.get_mut(&id) else { return Renewal::Gone };
         if counted.ending {
@@ -207,13 +199,12 @@ impl Lessor {
             return Renewal::Wait;
         }
         leading.count(now_us, id, ttl, 0);
-        self.renewed += 1;
         Renewal::Renewed(ttl)
     }
 
     /// The remaining seconds; `None` for an unknown lease, or if this member does not lead.
     #[must_use]
-    pub fn remaining(&self, now_us: u64, id: i64) -> Option<i64> {
+    pub(crate) fn remaining(&self, now_us: u64, id: i64) -> Option<i64> {
         let counted = self.leading.as_ref()?.leases.get(&id)?;
         let left = counted.deadline_us.saturating_sub(now_us) / SECOND_US;
         Some(i64::try_from(left).unwrap_or(i64::MAX).min(counted.lease.ttl))
@@ -221,23 +212,8 @@ impl Lessor {
 
     /// The term in which the lessor counts.
     #[must_use]
-    pub fn leads_in(&self) -> Option<u64> {
+    pub(crate) fn leads_in(&self) -> Option<u64> {
         self.leading.as_ref().map(|leading| leading.term)
-    }
-
-    /// When [`Lessor::step`] is due next if no lease changes.
-    #[must_use]
-    pub fn next_step_us(&self) -> Option<u64> {
-        let leading = self.leading.as_ref()?;
-        let after = |queue: &BTreeSet<(u64, i64)>, in_flight: &InFlight| {
-            let (at_us, _) = queue.first().filter(|_| in_flight.proposal.is_none())?;
-            Some((*at_us).max(in_flight.not_before_us))
-        };
-        let due = after(&leading.due, &leading.expiries_in_flight);
-        let checkpoint = after(&leading.checkpoints, &leading.checkpoints_in_flight);
-        let short = (!leading.short.is_empty() && leading.checkpoints_in_flight.proposal.is_none())
-            .then_some(leading.checkpoints_in_flight.not_before_us);
-        [due, checkpoint, short].into_iter().flatten().min()
     }
 
     fn lead(&mut self, now_us: u64, leads_in: Option<u64>, store: &ReadHandle) {

@@ -8,15 +8,15 @@ mod lessor;
 
 use std::time::Duration;
 
-pub use internal::{LEASES_ASKED_MAX, LeaseInternalRequest, LeaseInternalResponse, Malformed};
-pub use lessor::{
-    CHECKPOINT_INTERVAL, CHECKPOINTS_MAX, KEYS_ENDED_MAX, LEASES_ENDED_MAX, LeaseProposal, Lessor,
-    Renewal,
+pub(crate) use internal::{
+    LEASES_ASKED_MAX, LeaseInternalRequest, LeaseInternalResponse, Malformed,
 };
+pub use lessor::Lessor;
+pub(crate) use lessor::{LeaseProposal, Renewal};
 
 /// The minimum TTL in seconds: 1.5 election timeouts, as in etcd, to survive a leader change.
 #[must_use]
-pub fn ttl_min(heartbeat_interval: Duration, election_timeout: Duration) -> i64 {
+pub(crate) fn ttl_min(heartbeat_interval: Duration, election_timeout: Duration) -> i64 {
     let heartbeat = heartbeat_interval.as_millis().max(1);
     let ticks = election_timeout.as_millis() / heartbeat;
     let least_ms = 3 * ticks / 2 * heartbeat;

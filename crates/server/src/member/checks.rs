@@ -57,13 +57,7 @@ pub(super) async fn run(
         shutdown.set_unhealthy(standing.quarantine.is_some() || api.is_cut_off());
         let raised = store.read().alarms();
         log_alarms(&mut alarms, raised);
-        if snapshots.0 < standing.snapshots_sent {
-            tracing::info!(count = standing.snapshots_sent - snapshots.0, "sent database snapshot");
-        }
-        if snapshots.1 < standing.snapshots_installed {
-            tracing::info!(applied = standing.applied_state.applied.index.0, "applied snapshot");
-        }
-        snapshots = (standing.snapshots_sent, standing.snapshots_installed);
+        log_snapshots(&mut snapshots, &standing);
         if let Some(fault) = store.fault() {
             broken(&fault)
         }
@@ -87,17 +81,30 @@ pub(super) async fn run(
             let (api, command) = (api.clone(), Command::Alarm { action, member, kind });
             tokio::task::spawn_local(async move { api.propose(command).await });
         }
-        let bytes = metrics.log_bytes.load(Ordering::Relaxed);
-        if warn_at <= bytes {
-            tracing::warn!(
-                bytes,
-                "the log is kept because a member is away or the engine is behind; bring the \
-                 member back, and watch the free space"
-            );
-            warn_at = bytes.saturating_mul(2);
-        } else if bytes < LOG_WARNING_BYTES {
-            warn_at = LOG_WARNING_BYTES;
-        }
+        warn_of_log_size(&mut warn_at, metrics.log_bytes.load(Ordering::Relaxed));
+    }
+}
+
+fn log_snapshots(logged: &mut (u64, u64), status: &jangada::Status) {
+    if logged.0 < status.snapshots_sent {
+        tracing::info!(count = status.snapshots_sent - logged.0, "sent database snapshot");
+    }
+    if logged.1 < status.snapshots_installed {
+        tracing::info!(applied = status.applied_state.applied.index.0, "applied snapshot");
+    }
+    *logged = (status.snapshots_sent, status.snapshots_installed);
+}
+
+fn warn_of_log_size(warn_at: &mut u64, bytes: u64) {
+    if *warn_at <= bytes {
+        tracing::warn!(
+            bytes,
+            "the log is kept because a member is away or the engine is behind; bring the \
+             member back, and watch the free space"
+        );
+        *warn_at = bytes.saturating_mul(2);
+    } else if bytes < LOG_WARNING_BYTES {
+        *warn_at = LOG_WARNING_BYTES;
     }
 }
 

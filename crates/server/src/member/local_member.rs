@@ -1,5 +1,6 @@
 //! Implements [`MemberApi`] over the node.
 
+use std::any::Any;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
@@ -70,8 +71,11 @@ impl Timer for TokioTimer {
     }
 
     async fn offload<R: Send + 'static>(&self, work: impl FnOnce() -> R + Send + 'static) -> R {
+        // One type of task for all callers: each further type adds to the build time.
+        let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
         let done = tokio::task::spawn_blocking(work).await;
-        done.expect("a panic ends the process, and the runtime outlives its requests")
+        let done = done.expect("a panic ends the process, and the runtime outlives its requests");
+        *done.downcast().expect("it is the result of the work")
     }
 
     fn now(&self) -> Duration {
@@ -817,7 +821,16 @@ impl<T: Timer> MemberApi for LocalMember<T> {
     }
 
     fn expose(&self, exposition: &mut Exposition) {
-        let LocalMemberOptions { metrics, handle, store, member_id, .. } = &self.inner.member;
+        self.expose_log_and_store(exposition);
+        self.expose_full_disks(exposition);
+        self.expose_snapshots(exposition);
+        self.expose_peers(exposition);
+    }
+}
+
+impl<T: Timer> LocalMember<T> {
+    fn expose_log_and_store(&self, exposition: &mut Exposition) {
+        let LocalMemberOptions { metrics, store, .. } = &self.inner.member;
         let log_bytes = metrics.log_bytes.load(Ordering::Relaxed);
         exposition
             .family(
@@ -862,18 +875,24 @@ impl<T: Timer> MemberApi for LocalMember<T> {
                 "The total number of leader heartbeat send failures.",
             )
             .sample(&[], metrics.control_queue_full.load(Ordering::Relaxed));
+    }
+
+    fn expose_full_disks(&self, exposition: &mut Exposition) {
         let mut family = exposition.family(
             "jangada_disk_full",
             Kind::Gauge,
             "1 while the disk of a member is full. The leader reports all members.",
         );
-        let (own, mut full) = (member_id, lock(&self.inner.disks).full());
+        let (own, mut full) = (&self.inner.member.member_id, lock(&self.inner.disks).full());
         family.sample(&[("server_id", &format!("{own:x}"))], u8::from(self.is_disk_full()));
         full.retain(|id| id != own);
         for id in full {
             family.sample(&[("server_id", &format!("{id:x}"))], 1);
         }
-        let status = handle.status();
+    }
+
+    fn expose_snapshots(&self, exposition: &mut Exposition) {
+        let status = self.node_status();
         transfers::write(&status.snapshots_by_peer, exposition);
         exposition
             .family(
@@ -899,11 +918,8 @@ impl<T: Timer> MemberApi for LocalMember<T> {
                 "1 while this member serves no requests until it receives a snapshot.",
             )
             .sample(&[], u8::from(status.needs_snapshot));
-        self.expose_peers(exposition);
     }
-}
 
-impl<T: Timer> LocalMember<T> {
     fn expose_peers(&self, exposition: &mut Exposition) {
         let local = format!("{:x}", self.inner.member.member_id);
         let mut peers: Vec<_> = self.inner.member.metrics.peers();

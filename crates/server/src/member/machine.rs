@@ -32,7 +32,7 @@ pub(super) fn open(
     commits: Arc<Histogram>,
     others: impl FnOnce() -> bool,
 ) -> Result<(KvMachine, EngineThread), EngineError> {
-    let io = |error: std::io::Error| EngineError::Io(error.to_string());
+    let io = |error: std::io::Error| EngineError::Io(error.into());
     let path: Arc<Path> = directory.join(STORE_FILE).into();
     let mut machine = match open_machine(&path, options) {
         Err(error) if error.is_corruption() && others() => {
@@ -56,7 +56,7 @@ pub(super) fn open(
 }
 
 fn open_machine(path: &Path, options: Options) -> Result<WriteHandle, EngineError> {
-    let io = |error: std::io::Error| EngineError::Io(error.to_string());
+    let io = |error: std::io::Error| EngineError::Io(error.into());
     let api = jangada_kv::open_file(path).map_err(io)?;
     WriteHandle::open(Some(api), options)
 }

@@ -39,9 +39,11 @@ use jangada::net::{PeerListener, Security, TransportLimits};
 use jangada::raft::NodeId;
 use jangada::wal::{FileDisk, OpenError};
 use jangada::{NodeError, Options};
-use jangada_kv::EngineError;
+use jangada_kv::{EngineError, ReadHandle};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::config::{ClusterState, Config, ConfigError, FATAL_TARGET, Url};
+use crate::machine::{BeforeChange, KvMachine};
 use crate::member_api::Startup;
 use crate::names;
 use crate::rlimit::raise_open_files_limit;
@@ -171,24 +173,9 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let peer_security = security::of_peers(&config)?;
     security::warn_of_shared_authority(&config);
     let disk = directories.log.clone();
-    let mut start = match jangada::wal::owner(&disk)? {
-        Some(found) if has_log => Start::of_log(&config, found),
-        _ if config.cluster_state == ClusterState::New => Start::first(&config)?,
-        unused => join::join(&config, &*peer_security, unused)?,
-    };
-    joined_members::restore(&config.data_dir, &mut start);
-    let memory_budget = config.memory_budget.unwrap_or_else(crate::memory::default_budget);
-    let engine_options = jangada_kv::Options::within(memory_budget);
-    let value_cache_bytes = engine_options.value_cache_bytes;
-    tracing::info!(memory_budget, value_cache_bytes, "limited the store's memory");
-    let metrics = Metrics {
-        slow: SlowRequests::new(config.warning_unary_request, config.warning_apply),
-        ..Metrics::default()
-    };
-    let metrics = Arc::new(match config.metrics_extensive {
-        true => metrics.extensive(),
-        false => metrics,
-    });
+    let start = find_start(&config, &disk, has_log, &*peer_security)?;
+    let engine_options = engine_options(&config);
+    let metrics = Arc::new(new_metrics(&config));
     let commits = metrics.backend_commit.clone();
     let others = || !config.force_new_cluster && start::others_hold_the_state(&disk, start.member);
     if has_log {
@@ -200,10 +187,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     start::check_restore(&config, &start, &store)?;
     start::check_owner(&config, start.member, &store)?;
     let clean_shutdown = CleanShutdown::in_directory(&config.data_dir);
-    let machine = machine.before_change(Box::new({
-        let clean_shutdown = clean_shutdown.clone();
-        move || clean_shutdown.remove().unwrap_or_else(|error| broken(&error))
-    }));
+    let machine = machine.before_change(removal_of(clean_shutdown.clone()));
     names::learn(config.initial.members.iter().map(|member| (member.id.0, &*member.name)));
     reports::learn_names(&store);
     let peer_listeners = listeners.peer.drain(..).map(PeerListener::from).collect();
@@ -215,33 +199,11 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     tracing::info!(found = opened.recovered(), "opened the log");
     let applied = opened.handle().status().applied_state.applied;
     let startup = clean_shutdown.startup(applied, has_log)?;
-    if startup == Startup::Crashed {
-        tracing::warn!(
-            "restarted after a crash, a stop with a full disk, or the loss of the store; local \
-             reads are refused until a leader confirms the state"
-        );
-    }
-    let member = LocalMemberOptions {
-        startup,
-        handle: opened.handle(),
-        metrics: opened.metrics(),
-        store,
-        cluster_id: ids.0,
-        member_id: ids.1,
-        election_timeout: config.election_timeout,
-        request_timeout: request_timeout(&config),
-        quota_bytes: config.limits.quota_backend_bytes.unwrap_or(0),
-        retry_bytes_max: RETRY_BYTES_MAX,
-        lease_ttl_min: crate::lease::ttl_min(config.heartbeat_interval, config.election_timeout),
-    };
+    warn_of_crash(startup);
+    let member = member_options(&config, &opened, store, ids, startup);
     let api = LocalMember::new(member, TokioTimer);
     let service = ApiService::new(api.clone(), settings(&config), Arc::clone(&metrics));
-    // Keeps the normal priority, or clients would wait while the processors are busy.
-    let accepting = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .thread_name("jangada-accept")
-        .enable_all()
-        .build()?;
+    let accepting = accepting_runtime()?;
     let outside = serve::ServeResources {
         listeners,
         acceptor,
@@ -249,10 +211,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         accepting: accepting.handle().clone(),
         clean_shutdown,
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .on_thread_start(lower_thread_priority)
-        .build()?;
+    let runtime = member_runtime()?;
     let local = tokio::task::LocalSet::new();
     // As a separate task, it is not polled whenever another wakes.
     let serving =
@@ -263,6 +222,81 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     accepting.shutdown_background();
     runtime.shutdown_background();
     ended
+}
+
+fn find_start(
+    config: &Config,
+    disk: &FileDisk,
+    has_log: bool,
+    security: &dyn Security,
+) -> Result<Start, RunError> {
+    let mut start = match jangada::wal::owner(disk)? {
+        Some(found) if has_log => Start::of_log(config, found),
+        _ if config.cluster_state == ClusterState::New => Start::first(config)?,
+        unused => join::join(config, security, unused)?,
+    };
+    joined_members::restore(&config.data_dir, &mut start);
+    Ok(start)
+}
+
+fn engine_options(config: &Config) -> jangada_kv::Options {
+    let memory_budget = config.memory_budget.unwrap_or_else(crate::memory::default_budget);
+    let options = jangada_kv::Options::within(memory_budget);
+    let value_cache_bytes = options.value_cache_bytes;
+    tracing::info!(memory_budget, value_cache_bytes, "limited the store's memory");
+    options
+}
+
+fn new_metrics(config: &Config) -> Metrics {
+    let metrics = Metrics {
+        slow: SlowRequests::new(config.warning_unary_request, config.warning_apply),
+        ..Metrics::default()
+    };
+    if config.metrics_extensive { metrics.extensive() } else { metrics }
+}
+
+fn removal_of(clean_shutdown: CleanShutdown) -> BeforeChange {
+    Box::new(move || clean_shutdown.remove().unwrap_or_else(|error| broken(&error)))
+}
+
+fn warn_of_crash(startup: Startup) {
+    if startup == Startup::Crashed {
+        tracing::warn!(
+            "restarted after a crash, a stop with a full disk, or the loss of the store; local \
+             reads are refused until a leader confirms the state"
+        );
+    }
+}
+
+fn member_options(
+    config: &Config,
+    opened: &jangada::Opened<KvMachine>,
+    store: ReadHandle,
+    (cluster_id, member_id): (u64, u64),
+    startup: Startup,
+) -> LocalMemberOptions {
+    LocalMemberOptions {
+        startup,
+        handle: opened.handle(),
+        metrics: opened.metrics(),
+        store,
+        cluster_id,
+        member_id,
+        election_timeout: config.election_timeout,
+        request_timeout: request_timeout(config),
+        quota_bytes: config.limits.quota_backend_bytes.unwrap_or(0),
+        retry_bytes_max: RETRY_BYTES_MAX,
+        lease_ttl_min: crate::lease::ttl_min(config.heartbeat_interval, config.election_timeout),
+    }
+}
+
+/// Keeps the normal priority, or clients would wait while the processors are busy.
+fn accepting_runtime() -> std::io::Result<Runtime> {
+    Builder::new_multi_thread().worker_threads(1).thread_name("jangada-accept").enable_all().build()
+}
+
+fn member_runtime() -> std::io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().on_thread_start(lower_thread_priority).build()
 }
 
 #[cfg(target_os = "linux")]

@@ -17,6 +17,7 @@ use jangada_kv::{Command, EngineThread};
 use jangada_tls::Handshakes;
 use tokio::runtime::Handle as Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::JoinHandle;
 
 use super::lessor_driver::LessorDriver;
 use super::local_member::{LocalMember, TokioTimer};
@@ -53,55 +54,19 @@ pub(super) async fn serve(
 ) -> Result<(), RunError> {
     let handle = opened.handle();
     let served = api.clone();
-    let node_metrics = opened.metrics();
     let election_timeout = config.election_timeout;
     let (stop, stopping) = tokio::sync::watch::channel(false);
-    let mut accepting = Vec::new();
     let ServeResources { listeners, acceptor, security, accepting: runtime, clean_shutdown } =
         outside;
-    let shutdown = service.shutdown().clone();
-    for (listeners, service, what) in [
-        (listeners.client, service.clone(), "client requests"),
-        (listeners.http, service.without_grpc(), "HTTP requests"),
-        (listeners.metrics, service.for_metrics(), "metrics"),
-    ] {
-        for listener in listeners {
-            tracing::info!("listening for {what} on {}", listener.url.authority());
-            let security = security_of(&listener, acceptor.clone())?;
-            let (calls, stopped) = (Runtime::current(), stopped(stopping.clone()));
-            let _entered = runtime.enter();
-            let listener = ClientListener::new(listener.socket)?;
-            let serving = serve_secured(service.clone(), listener, security, calls, stopped);
-            accepting.push(runtime.spawn(serving));
-        }
-    }
+    let accepting = accept_clients(listeners, &service, &acceptor, &runtime, &stopping)?;
     let ids = api.status();
     tracing::info!(
         local_member_id = %MemberId(ids.member_id),
         cluster_id = %format!("{:x}", ids.cluster_id),
         "started the member"
     );
-    let probing = probe::probe(api.clone(), security, Arc::clone(&metrics));
-    let probing = tokio::task::spawn_local(probing);
-    let spawn = |other| drop(tokio::task::spawn_local(other));
-    let certificates = certificates::watch(certificates::files(&config), Arc::clone(&metrics));
-    let certificates = tokio::task::spawn_local(certificates);
-    let reporter = reporter::run(api.clone(), Arc::clone(&metrics));
-    let reporter = service.settings().has_page().then(|| tokio::task::spawn_local(reporter));
-    let reports = Reports::new(election_timeout, Arc::clone(&metrics));
-    let lessor = Lessor::new(election_timeout);
-    let lessor = LessorDriver::new(&api, metrics, lessor, TokioTimer, Box::new(spawn));
-    let lessor = tokio::task::spawn_local(lessor.run());
-    let mut member = tokio::task::spawn_local(opened.run());
-    let compacting = config
-        .auto_compaction
-        .map(|settings| tokio::task::spawn_local(compaction::tick(settings, api.clone())));
-    let logging = tokio::task::spawn_local(membership_log::follow(api.clone()));
-    let (data, log) =
-        (FileDisk::read_only(&config.data_dir)?, FileDisk::read_only(&config.wal_dir)?);
-    let files = tokio::task::spawn_local(directories::watch(data, log, api.clone()));
-    let publishing = tokio::task::spawn_local(publish(api.clone(), config));
-    let watching = tokio::task::spawn_local(checks::run(node_metrics, api, shutdown, reports));
+    let Tasks { mut member, background } =
+        spawn_tasks(config, opened, api, &service, metrics, security)?;
     let mut signals = Signals::open()?;
     let ended = tokio::select! {
         () = signals.stop() => None,
@@ -112,15 +77,7 @@ pub(super) async fn serve(
         if ended.is_none() {
             transfer_leadership(&handle, election_timeout).await;
         }
-        publishing.abort();
-        logging.abort();
-        watching.abort();
-        probing.abort();
-        files.abort();
-        certificates.abort();
-        compacting.inspect(|compacting| compacting.abort());
-        reporter.inspect(|reporter| reporter.abort());
-        lessor.abort();
+        background.iter().for_each(JoinHandle::abort);
         stop.send_replace(true);
         for accepting in accepting {
             accepting.await.map_err(std::io::Error::other)?;
@@ -136,18 +93,7 @@ pub(super) async fn serve(
         // This thread must still receive signals while a slow disk delays the stop.
         let stopped = tokio::task::spawn_blocking(|| engine.stop()).await;
         stopped.map_err(std::io::Error::other)??;
-        let applied = handle.status().applied_state.applied;
-        // After a crash, the member may still lack state that clients have seen.
-        let holds_all = match served.status().startup {
-            Startup::CaughtUp | Startup::Complete => true,
-            Startup::Joining | Startup::Crashed => false,
-        };
-        if holds_all
-            && served.store().durable_index() == applied.index.0
-            && let Err(error) = clean_shutdown.write(applied)
-        {
-            tracing::warn!(%error, "cannot record the clean shutdown; the next start needs a leader");
-        }
+        record_clean_shutdown(&clean_shutdown, &handle, &served);
         run_result(ended)
     };
     tokio::select! {
@@ -156,6 +102,92 @@ pub(super) async fn serve(
             tracing::warn!("received second termination signal; exiting without graceful shutdown");
             std::process::exit(STOPPED_AT_ONCE)
         }
+    }
+}
+
+fn accept_clients(
+    listeners: Listeners,
+    service: &ApiService<LocalMember>,
+    acceptor: &Option<Arc<Handshakes>>,
+    runtime: &Runtime,
+    stopping: &tokio::sync::watch::Receiver<bool>,
+) -> io::Result<Vec<JoinHandle<()>>> {
+    let mut accepting = Vec::new();
+    for (listeners, service, what) in [
+        (listeners.client, service.clone(), "client requests"),
+        (listeners.http, service.without_grpc(), "HTTP requests"),
+        (listeners.metrics, service.for_metrics(), "metrics"),
+    ] {
+        for listener in listeners {
+            tracing::info!("listening for {what} on {}", listener.url.authority());
+            let security = security_of(&listener, acceptor.clone())?;
+            let (calls, stopped) = (Runtime::current(), stopped(stopping.clone()));
+            let _entered = runtime.enter();
+            let listener = ClientListener::new(listener.socket)?;
+            let serving = serve_secured(service.clone(), listener, security, calls, stopped);
+            accepting.push(runtime.spawn(serving));
+        }
+    }
+    Ok(accepting)
+}
+
+struct Tasks {
+    member: JoinHandle<Result<(), NodeError>>,
+    background: Vec<JoinHandle<()>>,
+}
+
+fn spawn_tasks(
+    config: Config,
+    opened: jangada::Opened<KvMachine>,
+    api: LocalMember,
+    service: &ApiService<LocalMember>,
+    metrics: Arc<Metrics>,
+    security: Arc<dyn PeerSecurity>,
+) -> io::Result<Tasks> {
+    let (node_metrics, shutdown) = (opened.metrics(), service.shutdown().clone());
+    let election_timeout = config.election_timeout;
+    let probing = probe::probe(api.clone(), security, Arc::clone(&metrics));
+    let probing = tokio::task::spawn_local(probing);
+    let spawn = |other| drop(tokio::task::spawn_local(other));
+    let certificates = certificates::watch(certificates::files(&config), Arc::clone(&metrics));
+    let certificates = tokio::task::spawn_local(certificates);
+    let reporter = reporter::run(api.clone(), Arc::clone(&metrics));
+    let reporter = service.settings().has_page().then(|| tokio::task::spawn_local(reporter));
+    let reports = Reports::new(election_timeout, Arc::clone(&metrics));
+    let lessor = Lessor::new(election_timeout);
+    let lessor = LessorDriver::new(&api, metrics, lessor, TokioTimer, Box::new(spawn));
+    let lessor = tokio::task::spawn_local(lessor.run());
+    let member = tokio::task::spawn_local(opened.run());
+    let compacting = config
+        .auto_compaction
+        .map(|settings| tokio::task::spawn_local(compaction::tick(settings, api.clone())));
+    let logging = tokio::task::spawn_local(membership_log::follow(api.clone()));
+    let (data, log) =
+        (FileDisk::read_only(&config.data_dir)?, FileDisk::read_only(&config.wal_dir)?);
+    let files = tokio::task::spawn_local(directories::watch(data, log, api.clone()));
+    let publishing = tokio::task::spawn_local(publish(api.clone(), config));
+    let watching = tokio::task::spawn_local(checks::run(node_metrics, api, shutdown, reports));
+    let mut background = vec![publishing, logging, watching, probing, files, certificates];
+    background.extend([compacting, reporter, Some(lessor)].into_iter().flatten());
+    Ok(Tasks { member, background })
+}
+
+fn record_clean_shutdown(
+    clean_shutdown: &CleanShutdown,
+    handle: &Handle<KvMachine>,
+    api: &LocalMember,
+) {
+    let applied = handle.status().applied_state.applied;
+    // After a crash, the member may still lack state that clients have seen.
+    let holds_all = match api.status().startup {
+        Startup::CaughtUp | Startup::Complete => true,
+        Startup::Joining | Startup::Crashed => false,
+    };
+    if holds_all
+        && api.store().durable_index() == applied.index.0
+        && let Err(error) = clean_shutdown.write(applied)
+    {
+        tracing::warn!(%error, "cannot record the clean shutdown; the next start needs a leader");
     }
 }
 

@@ -61,7 +61,7 @@ impl Wanted {
 ///
 /// # Errors
 /// etcd's errors, if the change is no longer valid.
-pub fn steps(
+pub(crate) fn steps(
     configuration: &Configuration,
     change: &Change,
 ) -> Result<Vec<MemberChange>, ApiError> {
@@ -128,7 +128,7 @@ pub fn steps(
 
 /// The change that withdraws a pending promotion, if any.
 #[must_use]
-pub fn without_promotion(configuration: &Configuration, id: u64) -> Option<MemberChange> {
+pub(crate) fn without_promotion(configuration: &Configuration, id: u64) -> Option<MemberChange> {
     let (mut wanted, id) = (Wanted::of(configuration), NodeId(id));
     if wanted.present.contains(&id) || !wanted.voters.remove(&id) {
         return None;
@@ -139,7 +139,7 @@ pub fn without_promotion(configuration: &Configuration, id: u64) -> Option<Membe
 
 /// Whether clients see the member as a learner (membership invariant 3).
 #[must_use]
-pub fn is_learner(configuration: &Configuration, id: u64) -> bool {
+pub(crate) fn is_learner(configuration: &Configuration, id: u64) -> bool {
     let Configuration { voters, pending_voters, learners, .. } = configuration;
     let wanted = if pending_voters.is_empty() { voters } else { pending_voters };
     learners.contains(&NodeId(id)) && !wanted.contains(&NodeId(id))
@@ -147,7 +147,7 @@ pub fn is_learner(configuration: &Configuration, id: u64) -> bool {
 
 /// The members, ordered by ID.
 #[must_use]
-pub fn members_of(
+pub(crate) fn members_of(
     configuration: &Configuration,
     published: &[jangada_kv::MemberAttributes],
     connection: impl Fn(u64) -> Connection,

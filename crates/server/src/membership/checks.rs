@@ -20,7 +20,12 @@ pub struct Rules {
 ///
 /// # Errors
 /// etcd's errors.
-pub fn check(change: &Change, own: u64, members: &[Member], rules: Rules) -> Result<(), ApiError> {
+pub(crate) fn check(
+    change: &Change,
+    own: u64,
+    members: &[Member],
+    rules: Rules,
+) -> Result<(), ApiError> {
     match change {
         Change::Add { id, peer_urls, role } => {
             check_urls(peer_urls)?;
@@ -156,7 +161,7 @@ fn check_healthy_to_remove(
 /// Whether the connected voters are a quorum after each step (membership invariant 4). etcd's
 /// checks also count voters that still catch up.
 #[must_use]
-pub fn keeps_quorum(
+pub(crate) fn keeps_quorum(
     before: &Configuration,
     steps: &[MemberChange],
     connectivity: &Connectivity,
@@ -341,7 +346,7 @@ mod tests {
         };
         let remove = |id| Change::Remove { id };
         let (three, five) = (&[1, 2, 3][..], &[1, 2, 3, 4, 5][..]);
-        assert!(keeps(three, &[], &[1, 2], &remove(3)), "the one that is down goes");
+        assert!(keeps(three, &[], &[1, 2], &remove(3)), "the member that is down goes");
         assert!(!keeps(three, &[], &[1, 2], &remove(2)));
         assert!(!keeps(three, &[], &[1], &remove(3)), "nothing is known of 2 yet");
         assert!(keeps(five, &[], &[1, 2, 3], &remove(5)));

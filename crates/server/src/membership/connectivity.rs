@@ -12,15 +12,15 @@ use crate::membership::Connection;
 
 /// How long each member has been connected to a given one, which counts as connected to itself.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Connectivity(BTreeMap<u64, Duration>);
+pub(crate) struct Connectivity(BTreeMap<u64, Duration>);
 
 impl Connectivity {
     /// The request.
-    pub const QUESTION: &[u8] = &[4];
+    pub(crate) const QUESTION: &[u8] = &[4];
 
     /// The connections of member `own`.
     #[must_use]
-    pub fn of(own: u64, status: &jangada::Status) -> Connectivity {
+    pub(crate) fn of(own: u64, status: &jangada::Status) -> Connectivity {
         let lasted = |since_us: u64| Duration::from_micros(status.now_us.saturating_sub(since_us));
         let peers = status.connected.iter().map(|(peer, since_us)| (peer.0, lasted(*since_us)));
         Connectivity(peers.chain([(own, HEALTHY_AFTER)]).collect())
@@ -28,14 +28,14 @@ impl Connectivity {
 
     /// Counts these members as disconnected.
     #[must_use]
-    pub fn without(mut self, members: &[u64]) -> Connectivity {
+    pub(crate) fn without(mut self, members: &[u64]) -> Connectivity {
         self.0.retain(|id, _| !members.contains(id));
         self
     }
 
     /// The state of a member's connection.
     #[must_use]
-    pub fn to(&self, id: u64) -> Connection {
+    pub(crate) fn to(&self, id: u64) -> Connection {
         match self.0.get(&id) {
             None => Connection::None,
             Some(lasted) if *lasted < HEALTHY_AFTER => Connection::Fresh,
@@ -45,7 +45,7 @@ impl Connectivity {
 
     /// Encodes the leader's response.
     #[must_use]
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(16 * self.0.len());
         for (id, lasted) in &self.0 {
             bytes.put_u64_le(*id);
@@ -56,7 +56,7 @@ impl Connectivity {
 
     /// `None` if the response is malformed.
     #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Connectivity> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Connectivity> {
         let (pairs, rest) = bytes.as_chunks::<16>();
         let number = |half: &[u8]| half.try_into().map(u64::from_le_bytes).ok();
         let pair = |pair: &[u8; 16]| {

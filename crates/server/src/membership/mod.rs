@@ -13,12 +13,12 @@ mod ask;
 mod checks;
 mod connectivity;
 
-pub use ask::{is_learner, members_of, steps, without_promotion};
-pub use checks::{Rules, check, keeps_quorum};
-pub use connectivity::Connectivity;
+pub(crate) use ask::{is_learner, members_of, steps, without_promotion};
+pub(crate) use checks::{Rules, check, keeps_quorum};
+pub(crate) use connectivity::Connectivity;
 
 /// How long a member must have been connected to count as healthy; etcd's value.
-pub const HEALTHY_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
+const HEALTHY_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// A change of the membership.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -33,13 +33,13 @@ type Count = fn(&CallCounts) -> u64;
 
 /// The metrics of one method.
 #[derive(Debug, Default)]
-pub struct CallCounts {
+pub(crate) struct CallCounts {
     /// Started calls.
-    pub started: Counter,
+    pub(crate) started: Counter,
     /// Messages received from clients.
-    pub received: Counter,
+    pub(crate) received: Counter,
     /// Messages sent to clients.
-    pub sent: Counter,
+    pub(crate) sent: Counter,
     handled: [Counter; CODES],
     handling: Option<Histogram>,
 }
@@ -48,24 +48,24 @@ const HANDLING_MILLIS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 50
 
 /// The metrics of all methods.
 #[derive(Debug)]
-pub struct Calls {
+pub(crate) struct Calls {
     counts: Vec<CallCounts>,
 }
 
 impl CallCounts {
     /// Counts the end of a call.
-    pub fn handled(&self, code: Code) {
+    pub(crate) fn handled(&self, code: Code) {
         self.handled[code as usize].increment();
     }
 
     /// The current time, if durations are measured.
     #[must_use]
-    pub fn begin(&self) -> Option<Instant> {
+    pub(crate) fn begin(&self) -> Option<Instant> {
         self.handling.is_some().then(Instant::now)
     }
 
     /// Records a call's duration.
-    pub fn took(&self, begin: Option<Instant>) {
+    pub(crate) fn took(&self, begin: Option<Instant>) {
         if let (Some(handling), Some(begin)) = (&self.handling, begin) {
             handling.observe(begin.elapsed());
         }
@@ -81,7 +81,7 @@ impl Default for Calls {
 impl Calls {
     /// Creates metrics that include durations.
     #[must_use]
-    pub fn timed() -> Calls {
+    pub(crate) fn timed() -> Calls {
         let bounds = HANDLING_MILLIS.map(Duration::from_millis);
         let handling = || Some(Histogram::up_to(&bounds));
         let counts = || CallCounts { handling: handling(), ..CallCounts::default() };
@@ -90,12 +90,12 @@ impl Calls {
 
     /// The metrics of a method.
     #[must_use]
-    pub fn of(&self, method: Method) -> &CallCounts {
+    pub(crate) fn of(&self, method: Method) -> &CallCounts {
         &self.counts[method.place()]
     }
 
     /// Writes all metrics.
-    pub fn expose(&self, exposition: &mut Exposition) {
+    pub(crate) fn expose(&self, exposition: &mut Exposition) {
         let simple: [(&str, &str, Count); 3] = [
             (
                 "grpc_server_started_total",

@@ -9,14 +9,14 @@ use super::{Exposition, Kind};
 
 /// The certificates, as of the last check.
 #[derive(Debug, Default)]
-pub struct Certificates(Mutex<Vec<(PathBuf, Expiry)>>);
+pub(crate) struct Certificates(Mutex<Vec<(PathBuf, Expiry)>>);
 
 impl Certificates {
     /// Replaces the certificates.
     ///
     /// # Panics
     /// If the lock is poisoned.
-    pub fn set(&self, certificates: Vec<(PathBuf, Expiry)>) {
+    pub(crate) fn set(&self, certificates: Vec<(PathBuf, Expiry)>) {
         *self.locked() = certificates;
     }
 

@@ -7,17 +7,17 @@ use super::{Counter, Exposition, Histogram};
 /// Lease metrics. The receiving member counts grants and revocations, and the leader counts
 /// renewals and expiries.
 #[derive(Debug)]
-pub struct Leases {
+pub(crate) struct Leases {
     /// Granted leases.
-    pub granted: Counter,
+    pub(crate) granted: Counter,
     /// Leases revoked by clients.
-    pub revoked: Counter,
+    pub(crate) revoked: Counter,
     /// Renewals.
-    pub renewed: Counter,
+    pub(crate) renewed: Counter,
     /// Expired leases.
-    pub expired: Counter,
+    pub(crate) expired: Counter,
     /// The granted TTLs.
-    pub ttl: Histogram,
+    pub(crate) ttl: Histogram,
 }
 
 impl Default for Leases {

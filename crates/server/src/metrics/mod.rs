@@ -35,71 +35,71 @@ pub(crate) const HEALTH_CHECKS: [(&str, &str); 5] = [
 
 /// The results of a health check.
 #[derive(Debug, Default)]
-pub struct CheckCounts {
+pub(crate) struct CheckCounts {
     /// 1 after a success, 0 after a failure.
-    pub last: Gauge,
+    pub(crate) last: Gauge,
     /// Successes.
-    pub success: Counter,
+    pub(crate) success: Counter,
     /// Failures.
-    pub error: Counter,
+    pub(crate) error: Counter,
 }
 
 /// A member's metrics.
 #[derive(Debug)]
 pub struct Metrics {
     /// The duration of log syncs.
-    pub wal_fsync: Arc<Histogram>,
+    pub(crate) wal_fsync: Arc<Histogram>,
     /// The duration of the storage engine's commits.
-    pub backend_commit: Arc<Histogram>,
+    pub(crate) backend_commit: Arc<Histogram>,
     /// The duration of `Defragment` calls.
-    pub defragment: Histogram,
+    pub(crate) defragment: Histogram,
     /// Bytes written to the log.
-    pub wal_written_bytes: Arc<Counter>,
+    pub(crate) wal_written_bytes: Arc<Counter>,
     /// Slow log syncs.
-    pub slow_syncs: Arc<SlowSyncs>,
+    pub(crate) slow_syncs: Arc<SlowSyncs>,
     /// Slow requests.
-    pub slow: SlowRequests,
+    pub(crate) slow: SlowRequests,
     /// Expiry of certificates.
-    pub certificates: Certificates,
+    pub(crate) certificates: Certificates,
     /// Round-trip times to the other members.
-    pub round_trips: RoundTrips,
+    pub(crate) round_trips: RoundTrips,
     /// Bytes received from clients.
-    pub received_bytes: Counter,
+    pub(crate) received_bytes: Counter,
     /// Bytes sent to clients.
-    pub sent_bytes: Counter,
+    pub(crate) sent_bytes: Counter,
     /// Completed range requests.
-    pub ranges: Counter,
+    pub(crate) ranges: Counter,
     /// Completed puts.
-    pub puts: Counter,
+    pub(crate) puts: Counter,
     /// Completed deletions.
-    pub deletes: Counter,
+    pub(crate) deletes: Counter,
     /// Completed transactions.
-    pub txns: Counter,
+    pub(crate) txns: Counter,
     /// Events sent to watchers.
-    pub watch_events: Counter,
+    pub(crate) watch_events: Counter,
     /// Failed read-index requests.
-    pub read_indexes_failed: Counter,
+    pub(crate) read_indexes_failed: Counter,
     /// Read-index requests that timed out.
-    pub read_indexes_slow: Counter,
+    pub(crate) read_indexes_slow: Counter,
     /// Successful `/health` checks.
-    pub health_success: Counter,
+    pub(crate) health_success: Counter,
     /// Failed `/health` checks.
-    pub health_failures: Counter,
+    pub(crate) health_failures: Counter,
     /// In the order of `HEALTH_CHECKS`.
-    pub checks: [CheckCounts; HEALTH_CHECKS.len()],
+    pub(crate) checks: [CheckCounts; HEALTH_CHECKS.len()],
     /// Promotions of learners.
-    pub promotions: Promotions,
+    pub(crate) promotions: Promotions,
     /// Metrics of leases.
-    pub leases: Leases,
+    pub(crate) leases: Leases,
     /// Metrics of gRPC calls.
-    pub calls: Calls,
+    pub(crate) calls: Calls,
     /// The web page's data.
-    pub overview: Overview,
+    pub(crate) overview: Overview,
 }
 
 /// Results of promotions.
 #[derive(Debug, Default)]
-pub struct Promotions {
+pub(crate) struct Promotions {
     successes: Counter,
     failures: Mutex<BTreeMap<&'static str, u64>>,
 }
@@ -109,7 +109,7 @@ impl Promotions {
     ///
     /// # Panics
     /// If the lock is poisoned.
-    pub fn count(&self, failure: Option<ApiError>) {
+    pub(crate) fn count(&self, failure: Option<ApiError>) {
         match failure {
             None => self.successes.increment(),
             Some(error) => *self.failures().entry(error.text()).or_default() += 1,
@@ -172,20 +172,22 @@ impl Default for Metrics {
 impl Metrics {
     /// Also measures the duration of every call (`--metrics extensive`).
     #[must_use]
-    pub fn extensive(self) -> Metrics {
+    pub(crate) fn extensive(self) -> Metrics {
         Metrics { calls: Calls::timed(), ..self }
     }
 
     /// The response of `/metrics`.
     #[must_use]
-    pub fn render(&self, api: &impl MemberApi, settings: &Settings) -> String {
+    pub(crate) fn render(&self, api: &impl MemberApi, settings: &Settings) -> String {
         let mut exposition = Exposition::default();
-        expose_member(&mut exposition, api, settings);
+        expose_identity(&mut exposition, api.status().member_id, settings);
+        expose_member(&mut exposition, api);
         // After a crash, the state may be older than already reported.
         if api.status().startup != Startup::Crashed {
             expose_store(&mut exposition, api);
         }
         self.expose_counts(&mut exposition);
+        self.expose_disk(&mut exposition);
         self.expose_checks(&mut exposition);
         self.promotions.expose(&mut exposition);
         self.leases.expose(&mut exposition);
@@ -260,6 +262,9 @@ impl Metrics {
         for (name, help, counter) in counters {
             exposition.counter(name, help, counter);
         }
+    }
+
+    fn expose_disk(&self, exposition: &mut Exposition) {
         exposition
             .family(
                 "etcd_disk_wal_write_bytes_total",
@@ -306,10 +311,8 @@ impl Metrics {
     }
 }
 
-fn expose_member(exposition: &mut Exposition, api: &impl MemberApi, settings: &Settings) {
-    let status = api.status();
-    let sizes = api.sizes();
-    let id = format!("{:x}", status.member_id);
+fn expose_identity(exposition: &mut Exposition, member_id: u64, settings: &Settings) {
+    let id = format!("{member_id:x}");
     let labelled: [(&str, &str, &str, &str); 3] = [
         ("etcd_server_id", "Server or member ID in hexadecimal format.", "server_id", &id),
         (
@@ -328,7 +331,11 @@ fn expose_member(exposition: &mut Exposition, api: &impl MemberApi, settings: &S
     for (name, help, label, value) in labelled {
         exposition.family(name, Kind::Gauge, help).sample(&[(label, value)], 1);
     }
+}
+
+fn expose_member(exposition: &mut Exposition, api: &impl MemberApi) {
     use Kind::{Counter, Gauge};
+    let (status, sizes) = (api.status(), api.sizes());
     let numbers: [(&str, Kind, &str, u64); 8] = [
         (
             "etcd_server_has_leader",
@@ -385,15 +392,14 @@ fn expose_member(exposition: &mut Exposition, api: &impl MemberApi, settings: &S
 }
 
 fn expose_store(exposition: &mut Exposition, api: &impl MemberApi) {
-    let watching = api.store().watch_metrics();
-    let (revision, compact_revision, keys, mut alarms, auth_revision) = {
+    let (revision, compact_revision, keys, alarms, auth_revision) = {
         let guard = api.store().read();
         let auth_revision = guard.auth().revision();
         (guard.revision(), guard.compact_revision(), guard.keys(), guard.alarms(), auth_revision)
     };
     let (status, sizes) = (api.status(), api.sizes());
     let gauge = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
-    let numbers: [(&str, &str, i64); 13] = [
+    let numbers: [(&str, &str, i64); 9] = [
         (
             "etcd_server_proposals_committed_total",
             "The total number of consensus proposals committed.",
@@ -431,36 +437,46 @@ fn expose_store(exposition: &mut Exposition, api: &impl MemberApi) {
             compact_revision,
         ),
         ("etcd_debugging_mvcc_keys_total", "Total number of keys.", gauge(keys)),
+    ];
+    for (name, help, value) in numbers {
+        exposition.family(name, Kind::Gauge, help).sample(&[], value);
+    }
+    expose_watches(exposition, api);
+    expose_alarms(exposition, api, alarms);
+}
+
+fn expose_watches(exposition: &mut Exposition, api: &impl MemberApi) {
+    let watching = api.store().watch_metrics();
+    let numbers: [(&str, &str, u64); 4] = [
         (
             "etcd_debugging_mvcc_watch_stream_total",
             "Total number of watch streams.",
-            gauge(watching.streams),
+            watching.streams,
         ),
-        (
-            "etcd_debugging_mvcc_watcher_total",
-            "Total number of watchers.",
-            gauge(watching.watchers),
-        ),
+        ("etcd_debugging_mvcc_watcher_total", "Total number of watchers.", watching.watchers),
         (
             "etcd_debugging_mvcc_slow_watcher_total",
             "Watchers that have yet to read a revision.",
-            gauge(watching.slow_watchers),
+            watching.slow_watchers,
         ),
         (
             "etcd_debugging_mvcc_pending_events_total",
             "Revisions that watch streams have yet to read.",
-            gauge(watching.pending),
+            watching.pending,
         ),
     ];
     for (name, help, value) in numbers {
         exposition.family(name, Kind::Gauge, help).sample(&[], value);
     }
+}
+
+fn expose_alarms(exposition: &mut Exposition, api: &impl MemberApi, mut alarms: Vec<Alarm>) {
     let mut family = exposition.family(
         "etcd_debugging_server_alarms",
         Kind::Gauge,
         "1 for each alarm, with the member that it is about.",
     );
-    let full_disk = Alarm { kind: AlarmKind::NoSpace, member: status.member_id };
+    let full_disk = Alarm { kind: AlarmKind::NoSpace, member: api.status().member_id };
     if api.is_disk_full() && !alarms.contains(&full_disk) {
         alarms.push(full_disk);
     }

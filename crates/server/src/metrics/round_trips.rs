@@ -8,7 +8,7 @@ use super::{Exposition, Histogram, Kind};
 
 /// The round-trip times by member.
 #[derive(Debug, Default)]
-pub struct RoundTrips {
+pub(crate) struct RoundTrips {
     peers: Mutex<BTreeMap<u64, Histogram>>,
 }
 
@@ -17,7 +17,7 @@ impl RoundTrips {
     ///
     /// # Panics
     /// If the lock is poisoned.
-    pub fn observe(&self, peer: u64, took: Duration) {
+    pub(crate) fn observe(&self, peer: u64, took: Duration) {
         let histogram = || Histogram::doubling(Duration::from_micros(100), 16);
         self.peers().entry(peer).or_insert_with(histogram).observe(took);
     }
@@ -26,7 +26,7 @@ impl RoundTrips {
     ///
     /// # Panics
     /// If the lock is poisoned.
-    pub fn retain(&self, members: &BTreeSet<u64>) {
+    pub(crate) fn retain(&self, members: &BTreeSet<u64>) {
         self.peers().retain(|peer, _| members.contains(peer));
     }
 

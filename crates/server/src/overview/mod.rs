@@ -25,7 +25,7 @@ pub(crate) use report::{Exchange, Load, Report, decode, encode};
 
 /// A member's view of the cluster.
 #[derive(Debug)]
-pub struct Overview {
+pub(crate) struct Overview {
     began: Instant,
     board: Mutex<Board>,
     pub(crate) hurry: Notify,

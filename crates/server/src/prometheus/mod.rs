@@ -7,14 +7,14 @@ mod value;
 
 use std::fmt::{Display, Write};
 
-pub use value::{Counter, Gauge, Histogram};
+pub(crate) use value::{Counter, Gauge, Histogram};
 
 /// The content type of [`Exposition::finish`].
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// A value that only rises.
     Counter,
     /// A value that can rise and fall.
@@ -24,7 +24,7 @@ pub enum Kind {
 }
 
 /// A sample's label names and values.
-pub type Labels<'a> = &'a [(&'a str, &'a str)];
+pub(crate) type Labels<'a> = &'a [(&'a str, &'a str)];
 
 /// The response of `/metrics`.
 #[derive(Debug, Default)]
@@ -34,14 +34,14 @@ pub struct Exposition {
 
 /// The samples of one metric.
 #[derive(Debug)]
-pub struct Family<'a> {
+pub(crate) struct Family<'a> {
     text: &'a mut String,
     name: &'a str,
 }
 
 impl Exposition {
     /// Begins a metric.
-    pub fn family<'a>(&'a mut self, name: &'a str, kind: Kind, help: &str) -> Family<'a> {
+    pub(crate) fn family<'a>(&'a mut self, name: &'a str, kind: Kind, help: &str) -> Family<'a> {
         let kind = match kind {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
@@ -52,35 +52,30 @@ impl Exposition {
     }
 
     /// Adds a counter without labels.
-    pub fn counter(&mut self, name: &str, help: &str, counter: &Counter) {
+    pub(crate) fn counter(&mut self, name: &str, help: &str, counter: &Counter) {
         self.family(name, Kind::Counter, help).sample(&[], counter.get());
     }
 
-    /// Adds a gauge without labels.
-    pub fn gauge(&mut self, name: &str, help: &str, gauge: &Gauge) {
-        self.family(name, Kind::Gauge, help).sample(&[], gauge.get());
-    }
-
     /// Adds a histogram without labels.
-    pub fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
+    pub(crate) fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
         self.family(name, Kind::Histogram, help).histogram(&[], histogram);
     }
 
     /// The complete text.
     #[must_use]
-    pub fn finish(self) -> String {
+    pub(crate) fn finish(self) -> String {
         self.text
     }
 }
 
 impl Family<'_> {
     /// Adds a sample.
-    pub fn sample(&mut self, labels: Labels<'_>, value: impl Display) {
+    pub(crate) fn sample(&mut self, labels: Labels<'_>, value: impl Display) {
         self.line("", labels, None, value);
     }
 
     /// Adds the samples of a histogram.
-    pub fn histogram(&mut self, labels: Labels<'_>, histogram: &Histogram) {
+    pub(crate) fn histogram(&mut self, labels: Labels<'_>, histogram: &Histogram) {
         let mut total = 0;
         for (bound, count) in histogram.cumulative() {
             self.line("_bucket", labels, Some(&format!("{bound}")), count);

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 /// A value that only rises.
 #[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
 /// A value that can rise and fall.
 #[derive(Debug, Default)]
-pub struct Gauge(AtomicI64);
+pub(crate) struct Gauge(AtomicI64);
 
 /// A histogram of durations.
 #[derive(Debug)]
-pub struct Histogram {
+pub(crate) struct Histogram {
     bounds: Box<[u64]>,
     counts: Box<[AtomicU64]>,
     /// In nanoseconds.
@@ -22,36 +22,31 @@ pub struct Histogram {
 
 impl Counter {
     /// Adds one.
-    pub fn increment(&self) {
+    pub(crate) fn increment(&self) {
         self.add(1);
     }
 
     /// Adds `amount`.
-    pub fn add(&self, amount: u64) {
+    pub(crate) fn add(&self, amount: u64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
     /// The current value.
     #[must_use]
-    pub fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 impl Gauge {
     /// Sets the value.
-    pub fn set(&self, number: i64) {
+    pub(crate) fn set(&self, number: i64) {
         self.0.store(number, Ordering::Relaxed);
-    }
-
-    /// Adds `amount`.
-    pub fn add(&self, amount: i64) {
-        self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
     /// The current value.
     #[must_use]
-    pub fn get(&self) -> i64 {
+    pub(crate) fn get(&self) -> i64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -59,7 +54,7 @@ impl Gauge {
 impl Histogram {
     /// A histogram whose bounds double from `start`.
     #[must_use]
-    pub fn doubling(start: Duration, buckets: usize) -> Histogram {
+    pub(crate) fn doubling(start: Duration, buckets: usize) -> Histogram {
         let start = nanoseconds(start);
         let bounds: Box<[u64]> =
             (0..buckets).map(|bucket| start.saturating_mul(1 << bucket.min(63))).collect();
@@ -72,7 +67,7 @@ impl Histogram {
     /// # Panics
     /// If the bounds do not rise.
     #[must_use]
-    pub fn up_to(bounds: &[Duration]) -> Histogram {
+    pub(crate) fn up_to(bounds: &[Duration]) -> Histogram {
         let bounds: Box<[u64]> = bounds.iter().copied().map(nanoseconds).collect();
         assert!(bounds.is_sorted_by(|a, b| a < b), "bounds of buckets rise");
         let counts = (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect();
@@ -81,12 +76,12 @@ impl Histogram {
 
     /// etcd's buckets for syncs and commits.
     #[must_use]
-    pub fn of_disk() -> Histogram {
+    pub(crate) fn of_disk() -> Histogram {
         Histogram::doubling(Duration::from_millis(1), 14)
     }
 
     /// Records a duration.
-    pub fn observe(&self, duration: Duration) {
+    pub(crate) fn observe(&self, duration: Duration) {
         let duration = nanoseconds(duration);
         let bucket = self.bounds.partition_point(|bound| *bound < duration);
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
@@ -95,18 +90,18 @@ impl Histogram {
 
     /// The number of observations.
     #[must_use]
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
     /// The sum of all observations, in seconds.
     #[must_use]
-    pub fn sum_seconds(&self) -> f64 {
+    pub(crate) fn sum_seconds(&self) -> f64 {
         seconds(self.sum.load(Ordering::Relaxed))
     }
 
     /// Each upper bound in seconds, with its cumulative count.
-    pub fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
+    pub(crate) fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
         let mut total = 0;
         self.bounds.iter().zip(&self.counts).map(move |(bound, count)| {
             total += count.load(Ordering::Relaxed);

@@ -345,6 +345,6 @@ fn progress_period<B: MemberApi>(context: &Context<B>) -> Duration {
 fn status_of(error: WatchError) -> Status {
     match error {
         WatchError::Store(KvError::Corrupt) => ApiError::Corrupt.into(),
-        WatchError::Store(_) | WatchError::Replaced => ApiError::Unhealthy.into(),
+        _ => ApiError::Unhealthy.into(),
     }
 }

@@ -2,13 +2,6 @@
 
 use jangada_kv::auth::{AuthCommand, TOKEN_KEY_BYTES, TokenKey};
 use jangada_kv::{AlarmAction, AlarmKind, Command};
-use jangada_server::errors::{ApiError as E, RequestError};
-use jangada_server::proto::authpb::{Permission, UserAddOptions, permission::Type};
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::v3lockpb::LockRequest;
-use jangada_server::proto::v3lockpb::lock_client::LockClient;
-use jangada_server::settings::{AuthSettings, TokenSettings, Versions};
-use jangada_server::{ApiService, Metrics, Settings};
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
@@ -21,8 +14,15 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use crate::support::{Server, assert_refused, bytes};
-use crate::watch_support::{Watching, on};
+use super::support::{Server, assert_refused, bytes};
+use super::watch_support::{Watching, on};
+use crate::errors::{ApiError as E, RequestError};
+use crate::proto::authpb::{Permission, UserAddOptions, permission::Type};
+use crate::proto::etcdserverpb as pb;
+use crate::proto::v3lockpb::LockRequest;
+use crate::proto::v3lockpb::lock_client::LockClient;
+use crate::settings::{AuthSettings, TokenSettings, Versions};
+use crate::{ApiService, Metrics, Settings};
 
 pub(crate) fn settings() -> Settings {
     let auth = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
@@ -469,7 +469,7 @@ async fn another_member_over_the_same_state_takes_a_token() {
     metadata.insert("token", token.parse().expect("it is a header"));
     let put = pb::PutRequest { key: bytes("a"), ..Default::default() };
     let message = bytes::Bytes::from(prost::Message::encode_to_vec(&put));
-    let method = jangada_server::methods::Method::Put;
+    let method = crate::methods::Method::Put;
     let answer = service.answer_message(method, &metadata, message).await;
     assert!(answer.is_ok(), "{answer:?}");
 }
@@ -493,7 +493,7 @@ async fn a_token_of_an_older_auth_revision_gets_a_specific_error() {
     let secret = folder.path().join("secret");
     std::fs::write(&secret, "of these tests").expect("the folder can be written");
     let options = format!("sign-method=HS256,priv-key={},ttl=10m", secret.display());
-    let jwt = jangada_server::jwt::Jwt::of_options(&options).expect("the options are good");
+    let jwt = crate::jwt::Jwt::of_options(&options).expect("the options are good");
     let auth = AuthSettings { tokens: TokenSettings::Jwt(jwt), ..settings().auth };
     let server = Server::with(Settings { auth, ..settings() }).await;
     let anonymous = Client::of(&server).await;

@@ -1,14 +1,5 @@
 //! Streams end with a status that makes clients try another member.
 
-use jangada_server::errors::{ApiError, RequestError};
-use jangada_server::member_api::Startup;
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::health::HealthCheckRequest;
-use jangada_server::proto::health::health_client::HealthClient;
-use jangada_server::proto::v3electionpb::election_client::ElectionClient;
-use jangada_server::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
-use jangada_server::proto::v3lockpb::LockRequest;
-use jangada_server::proto::v3lockpb::lock_client::LockClient;
 use pb::cluster_client::ClusterClient;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -17,8 +8,17 @@ use tokio::task::JoinHandle;
 use tonic::codegen::tokio_stream;
 use tonic::{Response, Status, Streaming};
 
-use crate::support::{Server, assert_refused, bytes};
-use crate::watch_support::{Watching, on};
+use super::support::{Server, assert_refused, bytes};
+use super::watch_support::{Watching, on};
+use crate::errors::{ApiError, RequestError};
+use crate::member_api::Startup;
+use crate::proto::etcdserverpb as pb;
+use crate::proto::health::HealthCheckRequest;
+use crate::proto::health::health_client::HealthClient;
+use crate::proto::v3electionpb::election_client::ElectionClient;
+use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
+use crate::proto::v3lockpb::LockRequest;
+use crate::proto::v3lockpb::lock_client::LockClient;
 
 struct Open {
     watching: Watching,

@@ -1,19 +1,19 @@
 //! The Lease service.
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
-use jangada_server::errors::{ApiError, RequestError};
-use jangada_server::proto::etcdserverpb::lease_client::LeaseClient;
-use jangada_server::proto::etcdserverpb::{
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status, Streaming};
+
+use super::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused, bytes};
+use crate::errors::{ApiError, RequestError};
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::proto::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     PutRequest, RangeRequest,
 };
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status, Streaming};
 
-use crate::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused, bytes};
-
-type LeaseKeepAlives = Streaming<jangada_server::proto::etcdserverpb::LeaseKeepAliveResponse>;
+type LeaseKeepAlives = Streaming<crate::proto::etcdserverpb::LeaseKeepAliveResponse>;
 
 async fn client(server: &Server) -> LeaseClient<Channel> {
     LeaseClient::new(server.channel().await)

@@ -1,15 +1,15 @@
 //! The Maintenance service.
 
 use jangada_kv::{AlarmAction as Action, AlarmKind, Command};
-use jangada_server::Settings;
-use jangada_server::errors::{ApiError, RequestError};
-use jangada_server::member_api::MemberApi;
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::settings::Versions;
 use pb::alarm_request::AlarmAction;
 use pb::maintenance_client::MaintenanceClient;
 
-use crate::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused, bytes};
+use super::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused, bytes};
+use crate::Settings;
+use crate::errors::{ApiError, RequestError};
+use crate::member_api::MemberApi;
+use crate::proto::etcdserverpb as pb;
+use crate::settings::Versions;
 
 fn raise(member: u64, kind: AlarmKind) -> Command {
     Command::Alarm { action: Action::Activate, member, kind }

@@ -1,10 +1,10 @@
 //! The Cluster service.
 
-use jangada_server::errors::{ApiError, RequestError};
-use jangada_server::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 
-use crate::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused};
+use super::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused};
+use crate::errors::{ApiError, RequestError};
+use crate::proto::etcdserverpb as pb;
 
 #[tokio::test]
 async fn members_are_listed_under_a_header_without_revision() {

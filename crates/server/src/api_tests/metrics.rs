@@ -1,9 +1,8 @@
 //! `/metrics`.
 
-use jangada_server::proto::etcdserverpb as pb;
-
-use crate::support::{Server, assert_refused, bytes};
-use jangada_server::errors::ApiError;
+use super::support::{Server, assert_refused, bytes};
+use crate::errors::ApiError;
+use crate::proto::etcdserverpb as pb;
 
 fn kind<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(&format!("# TYPE {name} ")))

@@ -8,16 +8,16 @@ use jangada_kv::{
     AlarmAction, AlarmKind, Command, DeleteRangeRequest, LeaseCommand, Options, PutRequest,
     RangeRequest, WriteHandle,
 };
-use jangada_server::config::{Config, Invocation};
-use jangada_server::etcd_file::{SnapshotFileError, status};
-use jangada_server::member_api::MemberApi;
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::{Restoration, Restored, restore};
 use pb::maintenance_client::MaintenanceClient;
 use ring::digest::{SHA256, digest};
 use tempfile::TempDir;
 
-use crate::support::{Fake, Server, bytes};
+use super::support::{Fake, Server, bytes};
+use crate::config::{Config, Invocation};
+use crate::etcd_file::{SnapshotFileError, status};
+use crate::member_api::MemberApi;
+use crate::proto::etcdserverpb as pb;
+use crate::{Restoration, Restored, restore};
 
 fn put(fake: &Fake, key: &str, value: &str, lease: i64) {
     let put = PutRequest { key: bytes(key), value: bytes(value), lease, ..PutRequest::default() };
@@ -177,11 +177,11 @@ async fn corrupted_snapshots_and_existing_data_directories_are_rejected() {
     };
     assert!(refused("").contains("is not empty"));
     let file = std::fs::read(&path).expect("it is there");
-    let mut damaged = file.clone();
-    damaged[20_000] ^= 1;
-    std::fs::write(&path, damaged).expect("there is space");
+    let mut corrupted = file.clone();
+    corrupted[20_000] ^= 1;
+    std::fs::write(&path, corrupted).expect("there is space");
     assert!(refused("one").contains("checksum"), "{}", refused("two"));
-    assert!(status(&path).expect_err("it is damaged").to_string().contains("checksum"));
+    assert!(status(&path).expect_err("it is corrupt").to_string().contains("checksum"));
     std::fs::write(&path, &file[..file.len() - 32]).expect("there is space");
     assert!(refused("three").contains("--skip-hash-check"));
     let what =

@@ -4,15 +4,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::mvccpb::{Event, event::EventType};
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tonic::codegen::tokio_stream::Stream;
 use tonic::{Request, Status, Streaming};
 
-use crate::support::{Server, bytes};
+use super::support::{Server, bytes};
+use crate::proto::etcdserverpb as pb;
+use crate::proto::mvccpb::{Event, event::EventType};
 
 const HANG: Duration = Duration::from_secs(60);
 

@@ -1,14 +1,5 @@
 //! The effect of changed users, roles and permissions on open calls and tokens.
 
-use jangada_server::Settings;
-use jangada_server::errors::{ApiError as E, status_text};
-use jangada_server::jwt::Jwt;
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::v3electionpb::LeaderRequest;
-use jangada_server::proto::v3electionpb::election_client::ElectionClient;
-use jangada_server::proto::v3lockpb::LockRequest;
-use jangada_server::proto::v3lockpb::lock_client::LockClient;
-use jangada_server::settings::{AuthSettings, TokenSettings};
 use pb::auth_client::AuthClient;
 use pb::cluster_client::ClusterClient;
 use pb::kv_client::KvClient;
@@ -18,9 +9,18 @@ use tonic::codegen::tokio_stream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::auth::{Client, USERS, enabled, settings};
-use crate::support::{Server, assert_refused, assert_unknown, bytes};
-use crate::watch_support::{Watching, in_short, on};
+use super::auth::{Client, USERS, enabled, settings};
+use super::support::{Server, assert_refused, assert_unknown, bytes};
+use super::watch_support::{Watching, in_short, on};
+use crate::Settings;
+use crate::errors::{ApiError as E, status_text};
+use crate::jwt::Jwt;
+use crate::proto::etcdserverpb as pb;
+use crate::proto::v3electionpb::LeaderRequest;
+use crate::proto::v3electionpb::election_client::ElectionClient;
+use crate::proto::v3lockpb::LockRequest;
+use crate::proto::v3lockpb::lock_client::LockClient;
+use crate::settings::{AuthSettings, TokenSettings};
 
 async fn watching(server: &Server, client: &Client) -> Watching {
     let stream = Watching::with(server, |request| {

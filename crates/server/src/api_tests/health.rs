@@ -1,11 +1,11 @@
 //! gRPC's standard health service.
 
-use jangada_server::proto::health::health_check_response::ServingStatus;
-use jangada_server::proto::health::health_client::HealthClient;
-use jangada_server::proto::health::{HealthCheckRequest, HealthCheckResponse};
 use tonic::Code;
 
-use crate::support::Server;
+use super::support::Server;
+use crate::proto::health::health_check_response::ServingStatus;
+use crate::proto::health::health_client::HealthClient;
+use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
 
 fn request(service: &str) -> HealthCheckRequest {
     HealthCheckRequest { service: service.to_owned() }

@@ -7,20 +7,22 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use jangada_entry::{EntryBuilder, EntryType, ProposalId};
 use jangada_kv::{Command, CommittedCommand, Options, ReadHandle, Reply, WriteHandle};
-use jangada_server::connection::serve;
-use jangada_server::errors::{ApiError, RequestError};
-use jangada_server::etcd_file::Exported;
-use jangada_server::member_api::{MemberApi, Pause, Sizes, Startup, Status};
-use jangada_server::membership::{self, Change, Connection, Member, NewRole, Rules};
-use jangada_server::prometheus::{Exposition, Kind as MetricKind};
-use jangada_server::proto::etcdserverpb::kv_client::KvClient;
-use jangada_server::shutdown::ShutdownSignal;
-use jangada_server::{ApiService, Metrics, Settings};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
+
+use crate::connection::{ClientListener, Security, serve_secured};
+use crate::errors::{ApiError, RequestError};
+use crate::etcd_file::Exported;
+use crate::member_api::{MemberApi, Pause, Sizes, Startup, Status};
+use crate::membership::{self, Change, Connection, Member, NewRole, Rules};
+use crate::prometheus::{Exposition, Kind as MetricKind};
+use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::shutdown::ShutdownSignal;
+use crate::{ApiService, Metrics, Settings};
 
 pub(crate) const MEMBER_ID: u64 = 0x8e9e_05c5_2164_694d;
 
@@ -366,7 +368,8 @@ impl Server {
         let address = listener.local_addr().expect("the listener is bound");
         let shutdown = service.shutdown().clone();
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(serve(service, listener, async {
+        let (listener, calls) = (ClientListener::Tcp(listener), Handle::current());
+        let task = tokio::spawn(serve_secured(service, listener, Security::Plain, calls, async {
             let _ = stopped.await;
         }));
         Server { fake, address, shutdown, stop: Some(stop), task }

@@ -1,14 +1,14 @@
 //! Connections and graceful shutdown.
 
-use jangada_server::Settings;
-use jangada_server::proto::etcdserverpb as pb;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::codegen::Service;
 
-use crate::support::{Server, bytes};
+use super::support::{Server, bytes};
+use crate::Settings;
+use crate::proto::etcdserverpb as pb;
 
 fn put(key: &str) -> pb::PutRequest {
     pb::PutRequest { key: bytes(key), value: bytes("v"), ..Default::default() }

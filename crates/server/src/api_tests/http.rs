@@ -1,12 +1,12 @@
 //! The API over HTTP.
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
-use jangada_server::Settings;
-use jangada_server::errors::RequestError;
-use jangada_server::proto::etcdserverpb::PutRequest;
-use jangada_server::settings::Versions;
 
-use crate::support::{Server, bytes};
+use super::support::{Server, bytes};
+use crate::Settings;
+use crate::errors::RequestError;
+use crate::proto::etcdserverpb::PutRequest;
+use crate::settings::Versions;
 
 fn raise(kind: AlarmKind) -> Command {
     Command::Alarm { action: AlarmAction::Activate, member: 1, kind }

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use jangada_server::Settings;
-
-use crate::raw::{
+use super::raw::{
     ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAME_BYTES_MAX, GOAWAY, HEADERS, PING,
     RST_STREAM, Raw, SETTINGS, frame, head, message,
 };
-use crate::support::Server;
-use crate::watch_support::{Watching, on};
+use super::support::Server;
+use super::watch_support::{Watching, on};
+use crate::Settings;
 
 const MAX_CONCURRENT_STREAMS: u16 = 3;
 
@@ -49,7 +48,7 @@ async fn headers_beyond_the_limit_are_not_gathered() {
         let flags = if at + 1 == parts.len() { END_HEADERS } else { 0 };
         call.extend(frame(CONTINUATION, flags, 1, part));
     }
-    call.extend(frame(crate::raw::DATA, crate::raw::END_STREAM, 1, &message(0, &[])));
+    call.extend(frame(super::raw::DATA, super::raw::END_STREAM, 1, &message(0, &[])));
     raw.send(&call).await;
     let answered = raw.until(|frame| frame.kind == HEADERS && frame.stream == 1).await;
     assert!(answered.is_some(), "a long token is let through");
@@ -64,10 +63,7 @@ async fn headers_beyond_the_limit_are_not_gathered() {
     server
         .kv()
         .await
-        .put(jangada_server::proto::etcdserverpb::PutRequest {
-            key: "a".into(),
-            ..Default::default()
-        })
+        .put(crate::proto::etcdserverpb::PutRequest { key: "a".into(), ..Default::default() })
         .await
         .expect("others are served on");
 }

@@ -1,11 +1,11 @@
 //! Range requests with a stream of responses.
 
 use jangada_kv::{Command, PutRequest};
-use jangada_server::proto::etcdserverpb as pb;
 use pb::range_request::{SortOrder, SortTarget};
 use tonic::Code;
 
-use crate::support::{MEMBER_ID, Server, bytes};
+use super::support::{MEMBER_ID, Server, bytes};
+use crate::proto::etcdserverpb as pb;
 
 fn fill(server: &Server, keys: usize) {
     for at in 0..keys {

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use jangada_kv::{Command, LeaseCommand};
-use jangada_server::Settings;
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb::lease_client::LeaseClient;
-use jangada_server::proto::etcdserverpb::{LeaseGrantRequest, RangeRequest};
-use jangada_server::proto::mvccpb::KeyValue;
-use jangada_server::proto::v3electionpb::election_client::ElectionClient;
-use jangada_server::proto::v3electionpb::{
-    CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
-};
-use jangada_server::proto::v3lockpb::lock_client::LockClient;
-use jangada_server::proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Code, Status};
 
-use crate::support::{Server, assert_refused, assert_unknown, bytes};
+use super::support::{Server, assert_refused, assert_unknown, bytes};
+use crate::Settings;
+use crate::errors::ApiError;
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::proto::etcdserverpb::{LeaseGrantRequest, RangeRequest};
+use crate::proto::mvccpb::KeyValue;
+use crate::proto::v3electionpb::election_client::ElectionClient;
+use crate::proto::v3electionpb::{
+    CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
+};
+use crate::proto::v3lockpb::lock_client::LockClient;
+use crate::proto::v3lockpb::{LockRequest, UnlockRequest};
 
 async fn grant(server: &Server, id: i64) {
     let request = LeaseGrantRequest { id, ttl: 60 };
@@ -70,7 +70,7 @@ async fn a_lock_without_a_lease_is_given_one() {
     let key = lock(&server, "name", 0).await.expect("it is free");
     let held = get(&server, &key).await.expect("it is there");
     assert_eq!(key, format!("name/{:x}", held.lease));
-    let store = jangada_server::MemberApi::store(&server.fake);
+    let store = crate::MemberApi::store(&server.fake);
     assert_eq!(store.read().lease(held.lease).map(|lease| lease.ttl), Some(60));
 }
 

@@ -1,17 +1,17 @@
 //! The KV service.
 
 use jangada_kv::{AlarmAction, AlarmKind, Command};
-use jangada_server::Settings;
-use jangada_server::errors::{ApiError, RequestError};
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::mvccpb::KeyValue;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request;
 use pb::response_op::Response;
 use tonic::Code;
 
-use crate::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused, bytes};
+use super::support::{CLUSTER_ID, MEMBER_ID, Server, TERM, assert_refused, bytes};
+use crate::Settings;
+use crate::errors::{ApiError, RequestError};
+use crate::proto::etcdserverpb as pb;
+use crate::proto::mvccpb::KeyValue;
 
 fn put(key: &str, value: &str) -> pb::PutRequest {
     pb::PutRequest { key: bytes(key), value: bytes(value), ..Default::default() }
@@ -378,7 +378,7 @@ async fn only_linearizable_reads_take_a_barrier() {
     kv.txn(success(vec![read(&serializable), read(&get("a"))])).await.expect("it is served");
     assert_eq!(barriers(), 2);
     kv.txn(success(Vec::new())).await.expect("it is served");
-    assert_eq!(barriers(), 3, "one that compares alone has not said that it may be stale");
+    assert_eq!(barriers(), 3, "a transaction that only compares is linearizable");
     server.fake.script(|script| script.barriers = Some(RequestError::LeaderChanged));
     assert_refused(kv.range(get("a")).await, ApiError::LeaderChanged);
     assert_refused(kv.txn(success(vec![read(&get("a"))])).await, ApiError::LeaderChanged);

@@ -1,15 +1,15 @@
 //! Membership changes and leadership transfer.
 
-use jangada_server::Settings;
-use jangada_server::errors::ApiError;
-use jangada_server::membership::{Change, Connection, NewRole};
-use jangada_server::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use pb::maintenance_client::MaintenanceClient;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::support::{MEMBER_ID, Server, assert_refused, member};
+use super::support::{MEMBER_ID, Server, assert_refused, member};
+use crate::Settings;
+use crate::errors::ApiError;
+use crate::membership::{Change, Connection, NewRole};
+use crate::proto::etcdserverpb as pb;
 
 const URL: &str = "http://localhost:32380";
 
@@ -74,12 +74,8 @@ async fn bad_additions_are_refused_as_in_etcd() {
     assert_eq!(server.fake.changes(), []);
 }
 
-fn unstarted(id: u64) -> jangada_server::membership::Member {
-    jangada_server::membership::Member {
-        is_learner: false,
-        name: String::new(),
-        ..member(id, "", 7)
-    }
+fn unstarted(id: u64) -> crate::membership::Member {
+    crate::membership::Member { is_learner: false, name: String::new(), ..member(id, "", 7) }
 }
 
 #[tokio::test]
