@@ -5,7 +5,7 @@
 set -eu
 jangada=${1:-jangada}
 
-# Writes NAME=VALUE only while the key of the lock is the one that was created at this revision.
+# Writes NAME=VALUE only while the key of the lock is the key created at this revision.
 fenced_put() {
     "$jangada" txn <<END
 create("$1") = "$2"

@@ -80,7 +80,7 @@ fn a_token_is_good_on_every_member_and_outlives_a_restart() {
 }
 
 #[test]
-fn a_member_that_joins_and_one_that_lost_its_store_know_the_users() {
+fn a_member_that_joins_and_a_member_that_lost_its_store_know_the_users() {
     run(LIMIT, async {
         let plan = Plan::new(Program::Jangada, 1).flag("bcrypt-cost", COST);
         let mut cluster = plan.start().await;

@@ -206,8 +206,8 @@ fn a_corrupted_log_is_repaired_from_peers_or_rejected() {
                 acknowledged.verify(&mut cluster.client(member)).await;
             }
         }
-        println!("of {} damages {served} were recovered, {refused} refused", CORRUPTIONS.len());
-        assert!(0 < served, "some damage must be within recovery");
+        println!("of {} corruptions {served} were recovered, {refused} refused", CORRUPTIONS.len());
+        assert!(0 < served, "some corruption must be within recovery");
     });
 }
 

@@ -76,6 +76,7 @@ fn identifiers(code: &str) -> impl Iterator<Item = &str> {
 fn shipped(sources: &Path) -> Vec<(PathBuf, String)> {
     let mut paths = files(sources, ".rs");
     paths.retain(|path| !path.to_string_lossy().ends_with("tests.rs"));
+    paths.retain(|path| !path.starts_with(sources.join("api_tests")));
     let with_code = |path: PathBuf| {
         let code = code(read(&path).split("\nmod tests {").next().unwrap_or_default());
         (path.strip_prefix(sources).expect("the file is in the folder").to_owned(), code)
@@ -187,7 +188,7 @@ fn each_published_crate_has_its_readme_licences_and_metadata() {
     }
 }
 
-const WORDS: [(&str, &str); 15] = [
+const WORDS: [(&str, &str); 18] = [
     ("whoever", "client, leader, member"),
     ("somebody", "a client, another member"),
     ("nobody", "no client, no member"),
@@ -197,13 +198,18 @@ const WORDS: [(&str, &str); 15] = [
     ("anew", "again, from the start"),
     ("is told", "receives"),
     ("hears of", "learns, receives"),
+    ("one that", "the noun: the member that, the entry that"),
     ("rot", "corruption"),
+    ("damage", "corruption"),
+    ("damaged", "corrupt, corrupted"),
     ("hand over", "transfer leadership"),
     ("sick disk", "stalled disk, full disk"),
     ("entry s name", "log ID"),
     ("beside", "next to, in addition to"),
     ("stepped part", "sans-I/O component"),
 ];
+
+const FILE_ENDINGS_AND_JSON_KEYS: [&str; 3] = [".damaged", "\"damaged\"", "\"damage\""];
 
 const COLUMNS_MAX: usize = 100;
 
@@ -223,7 +229,9 @@ fn texts_use_the_terms_of_the_field_and_fit_100_columns() {
         let is_prose = path.extension().is_some_and(|ending| ending == "md");
         for (number, line) in read(&path).lines().enumerate() {
             let place = format!("{}:{}", path.display(), number + 1);
-            let letters = line.to_lowercase().replace(|letter: char| !letter.is_alphabetic(), " ");
+            let names = FILE_ENDINGS_AND_JSON_KEYS.iter();
+            let words = names.fold(line.to_lowercase(), |words, name| words.replace(name, " "));
+            let letters = words.replace(|letter: char| !letter.is_alphabetic(), " ");
             let found = WORDS
                 .iter()
                 .filter(|(word, _)| format!(" {letters} ").contains(&format!(" {word} ")));

@@ -98,7 +98,7 @@ fn progress(disk: MemoryDisk, history: &History, applied: Index, corruption: Cor
             }
             Err(error) => {
                 let known = recovered.faulty.iter().any(|log_id| log_id.index == index);
-                assert!(known, "what is damaged is known: {error}");
+                assert!(known, "what is corrupt is known: {error}");
             }
         }
         index = index.next();

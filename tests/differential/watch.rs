@@ -381,7 +381,7 @@ pub(crate) async fn compare(seed: u64, version: &str, theirs: &mut Side, ours: &
     let Generator { ended, ended_unseen, .. } = generator;
     println!(
         "etcd {version}: {made} watchers, {events} events; {ended} times etcd wanted a watcher cancelled \
-         that a compaction had ended; {ended_unseen} times it ended one that it had not looked at"
+         that a compaction had ended; {ended_unseen} times it ended an unseen watcher"
     );
     assert!(WRITES < events, "seed {seed} does too little");
     assert!(0 < ended, "seed {seed} begins no watcher below a compaction");

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gap_is_the_longest_one_that_ends_after_the_kill() {
+    fn the_gap_is_the_longest_pause_that_ends_after_the_kill() {
         let begin = Instant::now();
         let at = |milliseconds| begin + Duration::from_millis(milliseconds);
         let times = [at(0), at(7), at(10), at(100), at(105)];

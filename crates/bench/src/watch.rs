@@ -159,17 +159,8 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
     }
     let before = process::usage_of_all(&options.pids);
     let begin = Instant::now();
-    let end = begin + options.duration;
     run.last_event.set(begin);
-    let mut writers = JoinSet::new();
-    for number in 0..options.writers {
-        let endpoint = options.endpoints[number % options.endpoints.len()].clone();
-        let (run, options) = (Rc::clone(&run), options.clone());
-        writers.spawn_local(write(run, options, endpoint, number as u64, end));
-    }
-    while let Some(ended) = writers.join_next().await {
-        ended.expect("a writer does not panic")?;
-    }
+    write_until(&run, options, begin + options.duration).await?;
     let writing = begin.elapsed().as_secs_f64();
     let latency = run.recorder.borrow().latency();
     let expected = latency.count * options.watchers as u64;
@@ -202,6 +193,19 @@ async fn drive(options: &Options) -> Result<Report, BenchError> {
         failed_writes: run.failed.get(),
         servers: servers.map(|(before, after)| ServerReport::between(before, after, events)),
     })
+}
+
+async fn write_until(run: &Rc<Run>, options: &Options, end: Instant) -> Result<(), BenchError> {
+    let mut writers = JoinSet::new();
+    for number in 0..options.writers {
+        let endpoint = options.endpoints[number % options.endpoints.len()].clone();
+        let (run, options) = (Rc::clone(run), options.clone());
+        writers.spawn_local(write(run, options, endpoint, number as u64, end));
+    }
+    while let Some(ended) = writers.join_next().await {
+        ended.expect("a writer does not panic")?;
+    }
+    Ok(())
 }
 
 async fn open(options: &Options, number: usize) -> Result<(String, Connection), BenchError> {

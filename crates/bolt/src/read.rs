@@ -72,7 +72,7 @@ impl std::fmt::Display for ReadError {
             ReadError::Page { id, what } => {
                 write!(
                     f,
-                    "page {id} of the file is damaged ({what}); take another copy of the file"
+                    "page {id} of the file is corrupt ({what}); take another copy of the file"
                 )
             }
         }

@@ -147,7 +147,7 @@ fn page_cycles_and_invalid_page_numbers_are_errors() {
         let mut corrupted = file.clone();
         let at = page * PAGE_BYTES + at;
         corrupted[at..at + bytes.len()].copy_from_slice(bytes);
-        let error = read(&corrupted).expect_err("it is damaged");
+        let error = read(&corrupted).expect_err("it is corrupt");
         assert!(error.contains(what), "{what}: {error}");
     }
     assert!(read(&file[..file.len() / 2]).is_err(), "it is cut");

@@ -587,7 +587,7 @@ Example:
 Example:
   jangada log check default.etcd/wal
 
-Prints what recovery would do. The exit status is 1 if the log is damaged.")]
+Prints what recovery would do. The exit status is 1 if the log is corrupt.")]
     Check {
         /// Directory of the log, or of the data
         dir: PathBuf,

@@ -169,7 +169,10 @@ impl Hasher for Number {
 }
 
 impl Connection {
-    pub(crate) fn new(limits: Limits, ready: Arc<ReadyQueue>) -> Connection {
+    pub(crate) fn new(mut limits: Limits, ready: Arc<ReadyQueue>) -> Connection {
+        limits.stream_window_bytes = limits.stream_window_bytes.clamp(1, WINDOW_MAX);
+        limits.connection_window_bytes =
+            limits.connection_window_bytes.clamp(WINDOW_DEFAULT as u32, WINDOW_MAX);
         let mut out = Vec::with_capacity(64);
         let settings = [
             (setting::MAX_CONCURRENT_STREAMS, limits.streams_max),
@@ -178,7 +181,9 @@ impl Connection {
         ];
         frames::write_settings(&mut out, &settings);
         let more = limits.connection_window_bytes - WINDOW_DEFAULT as u32;
-        frames::write(&mut out, kind::WINDOW_UPDATE, 0, 0, &more.to_be_bytes());
+        if 0 < more {
+            frames::write(&mut out, kind::WINDOW_UPDATE, 0, 0, &more.to_be_bytes());
+        }
         Connection {
             decoder: RequestDecoder::new(limits.head_bytes_max as usize),
             encoder: ResponseEncoder::default(),

@@ -7,9 +7,9 @@ use std::time::Duration;
 pub struct Limits {
     /// The most concurrent streams.
     pub streams_max: u32,
-    /// A stream's window; at least 1.
+    /// A stream's window, clamped to 1..2^31.
     pub stream_window_bytes: u32,
-    /// The connection's window; at least 65,535.
+    /// The connection's window, clamped to 65,535..2^31.
     pub connection_window_bytes: u32,
     /// The largest header list (RFC 9113, section 6.5.2).
     pub head_bytes_max: u32,

@@ -70,6 +70,9 @@ thread_local! {
 /// As in grpc-go's server.
 const EARLY_PINGS_MAX: u32 = 2;
 
+/// Decades, which do not overflow an `Instant`.
+const PING_PAUSE_MAX: Duration = Duration::from_secs(1 << 30);
+
 /// No calls start while flow control holds back this much.
 const HELD_BYTES_MAX: usize = 16 << 20;
 
@@ -199,7 +202,8 @@ struct KeepAlive {
 
 impl KeepAlive {
     fn new(limits: &Limits) -> KeepAlive {
-        let (interval, timeout) = (limits.ping_interval, limits.ping_timeout);
+        let interval = limits.ping_interval.min(PING_PAUSE_MAX);
+        let timeout = limits.ping_timeout.min(PING_PAUSE_MAX);
         let timer = Box::pin(tokio::time::sleep(interval));
         KeepAlive { timer, interval, timeout, heard: false, ping_sent: false }
     }
@@ -241,7 +245,7 @@ impl EnforcementPolicy {
     /// Returns whether the client pings too often.
     fn is_lost(&mut self, pings: u32) -> bool {
         let now = Instant::now();
-        let is_early = self.last.replace(now).is_some_and(|last| now < last + self.interval_min);
+        let is_early = self.last.replace(now).is_some_and(|last| now - last < self.interval_min);
         if !is_early && pings == 1 {
             return false;
         }

@@ -55,11 +55,11 @@ pub use data::validate::{
     is_read_only, put_cost,
 };
 pub use data::versions::{CLUSTER_VERSION, COMMAND_VERSIONS, command_version_max};
-pub use engine::EngineError;
 pub use engine::file::{
     Replacement, ReplacementFile, in_smallest_pieces, open_file, rename_corrupt_file,
 };
 pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
+pub use engine::{EngineError, IoCause};
 pub use lease::LeaseChange;
 pub use machine::defragment::{DefragmentStatus, Defragmentation};
 pub use machine::export::Export;

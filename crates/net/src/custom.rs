@@ -210,10 +210,10 @@ impl CustomTransport {
     /// identity, advertised addresses and peers of `config` are used.
     ///
     /// # Errors
-    /// Those of [`PeerTransport::start`].
+    /// The interval is zero, or [`PeerTransport::start`] fails.
     ///
     /// # Panics
-    /// Outside a tokio `LocalSet` with time enabled, or if the interval is zero.
+    /// Outside a tokio `LocalSet` with time enabled.
     pub fn start(
         config: TransportConfig,
         mut transport: Box<dyn PeerTransport>,
@@ -221,6 +221,10 @@ impl CustomTransport {
         silence: Duration,
         sink: EventHandler,
     ) -> io::Result<CustomTransport> {
+        if ping_interval.is_zero() {
+            let sentence = "the ping interval is zero; choose a longer time";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, sentence));
+        }
         let TransportConfig { cluster, group, member, incarnation, level, .. } = config;
         let own = Own { cluster, group, member, incarnation, level };
         let (arrivals, mut arrived) = mpsc::channel(INBOX_MESSAGES_MAX);

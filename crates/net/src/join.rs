@@ -65,6 +65,7 @@ pub struct MemberInfo {
 
 /// Why a new server could not learn its member ID.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum MemberListError {
     /// No member sent a member list.
     Unreachable {

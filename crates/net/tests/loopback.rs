@@ -10,7 +10,8 @@ use std::time::Duration;
 use crate::common::{GROUP, append, heartbeat};
 use crate::member::{CLUSTER, Member, acquainted, config, downs, listener, pair, peer, run};
 use crate::proxy::Proxy;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use jangada_net::custom::{CustomTransport, Inbox, PeerTransport, QueueFull};
 use jangada_net::handshake::{
     Advertised, Identity, Known, NEWEST_VERSION, OLDEST_VERSION, RefusalCode, checksum_of,
 };
@@ -670,4 +671,22 @@ fn times_out_of_range_are_refused_at_the_start() {
             assert!(error.to_string().contains(name), "{error}");
         }
     });
+}
+
+#[test]
+fn a_custom_transport_rejects_a_ping_interval_of_zero() {
+    struct Silent;
+    impl PeerTransport for Silent {
+        fn start(&mut self, _: Inbox) -> std::io::Result<()> {
+            Ok(())
+        }
+
+        fn send(&mut self, _: &Peer, _: ConnectionClass, _: Bytes) -> Result<(), QueueFull> {
+            Ok(())
+        }
+    }
+    let (config, zero) = (config(1, Vec::new()), Duration::ZERO);
+    let started =
+        CustomTransport::start(config, Box::new(Silent), zero, zero, std::rc::Rc::new(|_| ()));
+    assert_eq!(started.expect_err("it is zero").kind(), std::io::ErrorKind::InvalidInput);
 }

@@ -139,7 +139,7 @@ impl std::fmt::Display for MetadataError {
             MetadataError::Version(version) => write!(
                 f,
                 "the node's metadata has version {version}, which this program does not support; \
-                 start a version of the program that is at least as new as the one that wrote it"
+                 start a program that is at least as new as the program that wrote it"
             ),
             MetadataError::Length(length) => {
                 write!(f, "the node's metadata has an impossible length of {length} bytes")

@@ -18,6 +18,7 @@ pub struct ApplyResult<R> {
 
 /// Where a state machine and its queries run.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+#[non_exhaustive]
 pub enum Placement {
     /// On its own thread, where it may take any time. Each batch costs two thread switches.
     #[default]

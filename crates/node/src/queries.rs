@@ -21,6 +21,7 @@ const QUERIES_MAX: usize = 1 << 16;
 
 /// How new the state that a query sees must be. It never sees uncommitted commands.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
 pub enum ReadLevel {
     /// The state includes every write that any member acknowledged before the read began (thesis
     /// section 6.4). Needs a leader and a quorum.

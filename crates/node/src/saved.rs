@@ -108,8 +108,7 @@ impl std::fmt::Display for SavedError {
             SavedError::Version { name, version } => write!(
                 f,
                 "the saved state in {name} has version {version}, which this program does not \
-                 support; start a version of the program that is at least as new as the one that \
-                 wrote it"
+                 support; start a program that is at least as new as the program that wrote it"
             ),
         }
     }

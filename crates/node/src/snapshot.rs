@@ -12,6 +12,7 @@ use jangada_raft::Index;
 
 /// Which snapshots a state machine supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum SnapshotSupport {
     /// The log is never purged. This suits state machines that are rebuilt at each start. A
     /// persistent one causes a [`crate::StartupWarning`].

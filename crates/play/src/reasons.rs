@@ -196,6 +196,12 @@ impl<'a> Explanation<'a> {
             }
             _ => {}
         }
+        self.receive_in_term(from, message);
+    }
+
+    fn receive_in_term(&mut self, from: NodeId, message: &Message) {
+        let (before, after) = (self.before, self.after);
+        let (term, own) = (message.term(), before.term());
         if after.leader() == Some(from) && (own < term || before.leader() != Some(from)) {
             say!(self, Detail, rules::FOLLOW, "follows {from}, the leader of term {term}.");
         }

@@ -202,7 +202,7 @@ impl Raft {
     /// committed one.
     ///
     /// The second case matters when the newest one removes this member and is not committed. This
-    /// member may be the only one that holds it, and then no other can win:
+    /// member alone may hold it, and then no other can win:
     ///
     /// ```text
     ///   1   J F     J = {2} leaving {1 2}, F = {2}: 1 appended F, crashed, and restarted

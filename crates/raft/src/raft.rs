@@ -43,7 +43,7 @@ impl Raft {
     ///
     /// # Panics
     /// If `start` is inconsistent: terms above the current one, a commit index or configuration
-    /// outside the log, an ill-formed range, or unsorted members.
+    /// outside the log, an ill-formed range, unsorted members, or an in-flight limit of 0.
     #[must_use]
     pub fn new(start: InitialState) -> Raft {
         let InitialState {

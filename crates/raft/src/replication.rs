@@ -6,7 +6,7 @@
 //! 2. A follower truncates only from the first entry that *differs*. A delayed or duplicate request
 //!    may end before the log does. Truncating there would drop entries that were acknowledged, and
 //!    perhaps committed.
-//! 3. No member drops a committed entry, nor one that the current leader is known to have.
+//! 3. No member drops a committed entry, nor an entry that the current leader is known to have.
 //! 4. A follower acknowledges entries that are durable *and* verified against the current leader.
 //! 5. A leader counts itself by its durable index, like any other voter. It may commit an entry
 //!    before its own disk has it, because durability on a quorum is enough (thesis §10.2.1).

@@ -119,7 +119,7 @@ fn corruption_is_repaired_and_every_member_recovers() {
     }
     assert_eq!(
         refused, 0,
-        "a member that has others to make up for the damage stays up: {corruption}"
+        "a member that has others to repair the corruption stays up: {corruption}"
     );
 }
 

@@ -61,7 +61,7 @@ const CLUSTER_CHECK_EVENTS: u64 = 4_096;
 /// The settings of a simulation.
 #[derive(Clone, Debug)]
 pub struct CoreOptions {
-    /// The number of initial voters.
+    /// The number of initial voters, raised to 1.
     pub members: u64,
     /// How many more members may join.
     pub joiners: u64,
@@ -208,12 +208,9 @@ pub fn run(
 
 impl CoreWorld {
     /// A cluster whose members are about to start.
-    ///
-    /// # Panics
-    /// If there is no member.
     #[must_use]
-    pub fn new(options: CoreOptions, mut choices: Choices) -> CoreWorld {
-        assert!(0 < options.members, "a cluster has members");
+    pub fn new(mut options: CoreOptions, mut choices: Choices) -> CoreWorld {
+        options.members = options.members.max(1);
         let configuration = Configuration::of_voters((1..=options.members).map(NodeId));
         let injector =
             FaultInjector::new(options.rates.clone(), options.suppressed.clone(), &choices);
@@ -375,54 +372,9 @@ impl CoreWorld {
                 }
                 self.takes(to, Input::Receive { from, message })
             }
-            CoreEvent::Timer { member, timer, life } => {
-                let node = self.node(member);
-                if node.life != life {
-                    return Ok(());
-                }
-                match node.look(timer, now_us) {
-                    Look::Stale => Ok(()),
-                    Look::Again(at_us) => {
-                        self.queue.push(at_us, CoreEvent::Timer { member, timer, life });
-                        Ok(())
-                    }
-                    Look::Fires if now_us < node.paused_until_us => {
-                        let at_us = node.paused_until_us;
-                        self.sets(member, timer, at_us);
-                        Ok(())
-                    }
-                    Look::Fires => self.takes(member, Input::Timer(timer)),
-                }
-            }
-            CoreEvent::Synced { member, life } => {
-                let node = self.node(member);
-                if node.life != life {
-                    return Ok(());
-                }
-                if now_us < node.paused_until_us {
-                    let at_us = node.paused_until_us;
-                    self.queue.push(at_us, CoreEvent::Synced { member, life });
-                    return Ok(());
-                }
-                let (write, last) = node.ends_sync();
-                let mut released = std::mem::take(&mut self.scratch.released);
-                self.node(member).release(write, &mut released);
-                self.scratch.released = released;
-                self.takes(member, Input::Persisted { write, last })
-            }
-            CoreEvent::Hint { member, peer, hint } => {
-                let paused_until_us = self.node(member).paused_until_us;
-                if now_us < paused_until_us {
-                    self.queue.push(paused_until_us, CoreEvent::Hint { member, peer, hint });
-                    return Ok(());
-                }
-                let input = match hint {
-                    Hint::Down => Input::PeerDown(peer),
-                    Hint::Up => Input::PeerUp(peer),
-                    Hint::Lost => Input::Unreachable(peer),
-                };
-                self.takes(member, input)
-            }
+            CoreEvent::Timer { member, timer, life } => self.timer_is_due(member, timer, life),
+            CoreEvent::Synced { member, life } => self.sync_completes(member, life),
+            CoreEvent::Hint { member, peer, hint } => self.hint_arrives(member, peer, hint),
             CoreEvent::Snapshot(transfer) => self.arrives(transfer),
             CoreEvent::SnapshotEnds { member, peer, life, last } => {
                 if self.node(member).life != life {
@@ -465,6 +417,60 @@ impl CoreWorld {
                 Ok(())
             }
         }
+    }
+
+    fn timer_is_due(&mut self, member: NodeId, timer: Timer, life: u32) -> Result<(), Violation> {
+        let now_us = self.queue.now_us();
+        let node = self.node(member);
+        if node.life != life {
+            return Ok(());
+        }
+        match node.look(timer, now_us) {
+            Look::Stale => Ok(()),
+            Look::Again(at_us) => {
+                self.queue.push(at_us, CoreEvent::Timer { member, timer, life });
+                Ok(())
+            }
+            Look::Fires if now_us < node.paused_until_us => {
+                let at_us = node.paused_until_us;
+                self.sets(member, timer, at_us);
+                Ok(())
+            }
+            Look::Fires => self.takes(member, Input::Timer(timer)),
+        }
+    }
+
+    fn sync_completes(&mut self, member: NodeId, life: u32) -> Result<(), Violation> {
+        let now_us = self.queue.now_us();
+        let node = self.node(member);
+        if node.life != life {
+            return Ok(());
+        }
+        if now_us < node.paused_until_us {
+            let at_us = node.paused_until_us;
+            self.queue.push(at_us, CoreEvent::Synced { member, life });
+            return Ok(());
+        }
+        let (write, last) = node.ends_sync();
+        let mut released = std::mem::take(&mut self.scratch.released);
+        self.node(member).release(write, &mut released);
+        self.scratch.released = released;
+        self.takes(member, Input::Persisted { write, last })
+    }
+
+    fn hint_arrives(&mut self, member: NodeId, peer: NodeId, hint: Hint) -> Result<(), Violation> {
+        let now_us = self.queue.now_us();
+        let paused_until_us = self.node(member).paused_until_us;
+        if now_us < paused_until_us {
+            self.queue.push(paused_until_us, CoreEvent::Hint { member, peer, hint });
+            return Ok(());
+        }
+        let input = match hint {
+            Hint::Down => Input::PeerDown(peer),
+            Hint::Up => Input::PeerUp(peer),
+            Hint::Lost => Input::Unreachable(peer),
+        };
+        self.takes(member, input)
     }
 
     fn asks(&mut self, next: CoreEvent, per_second: u64, input: Input) -> Result<(), Violation> {

@@ -67,13 +67,11 @@ impl std::fmt::Debug for Sandbox {
 }
 
 impl Sandbox {
-    /// Starts a cluster. The seed decides timeouts and delays.
-    ///
-    /// # Panics
-    /// Unless there are 1 to [`MEMBERS_MAX`] members.
+    /// Starts a cluster, clamped to 1 to [`MEMBERS_MAX`] members. The seed decides timeouts and
+    /// delays.
     #[must_use]
     pub fn new(members: u64, seed: u64) -> Sandbox {
-        assert!((1..=MEMBERS_MAX).contains(&members), "the number of members is within limits");
+        let members = members.clamp(1, MEMBERS_MAX);
         let founders: Vec<NodeId> = (1..=members).map(NodeId).collect();
         let configuration = Configuration::of_voters(founders.iter().copied());
         let joiners = (members + 1..=MEMBERS_MAX).map(NodeId);
@@ -198,17 +196,7 @@ impl Sandbox {
                 self.has_manual_timers = true;
                 self.ids().into_iter().for_each(|id| self.schedule(id));
             }
-            Action::RandomTimers => {
-                self.has_manual_timers = false;
-                for id in self.ids() {
-                    let after_us = self.choices.between(ELECTION_US, 2 * ELECTION_US);
-                    let due_us = self.now_us() + after_us;
-                    if let Some(running) = &mut self.host(id).node.running {
-                        *running.member.timer_deadline_mut(Timer::Election) = Some(due_us);
-                    }
-                    self.schedule(id);
-                }
-            }
+            Action::RandomTimers => self.randomise_timers(),
             Action::Batch(entries) => self.limit_appends(entries),
         }
         self.observe_conditions();
@@ -256,6 +244,18 @@ impl Sandbox {
             tag: ConfigurationTag::ANY,
         });
         Ok(())
+    }
+
+    fn randomise_timers(&mut self) {
+        self.has_manual_timers = false;
+        for id in self.ids() {
+            let after_us = self.choices.between(ELECTION_US, 2 * ELECTION_US);
+            let due_us = self.now_us() + after_us;
+            if let Some(running) = &mut self.host(id).node.running {
+                *running.member.timer_deadline_mut(Timer::Election) = Some(due_us);
+            }
+            self.schedule(id);
+        }
     }
 
     fn limit_appends(&mut self, entries: u64) {

@@ -74,7 +74,7 @@ pub const FAULT_PERIOD: u64 = 100_000;
 /// The settings of a world.
 #[derive(Clone, Debug)]
 pub struct WorldOptions {
-    /// The number of members.
+    /// The number of members, raised to 1.
     pub members: u64,
     /// The rate of each fault.
     pub rates: FaultRates,
@@ -161,7 +161,8 @@ impl<A: Application> std::fmt::Debug for World<A> {
 impl<A: Application> World<A> {
     /// Members start shortly after time 0.
     #[must_use]
-    pub fn new(application: A, options: WorldOptions, choices: Choices) -> World<A> {
+    pub fn new(application: A, mut options: WorldOptions, choices: Choices) -> World<A> {
+        options.members = options.members.max(1);
         let ids: Vec<NodeId> = (1..=options.members).map(NodeId).collect();
         let held_bytes_max = options.member.held_bytes_max;
         let ledger = Ledger::new(&ids);
@@ -418,7 +419,7 @@ impl<A: Application> World<A> {
                 None if self.calm.leaves_out(*member) == Some(LeftOut::Down) => {
                     "down, and left so".to_owned()
                 }
-                None if node.refused => "down for good: its log is damaged".to_owned(),
+                None if node.refused => "down for good: its log is corrupt".to_owned(),
                 None => "down".to_owned(),
             };
             lines.push_str(&format!("  member {member}: {state}\n"));

@@ -1,10 +1,14 @@
 //! Members on simulated disks and a simulated network.
 
+use jangada_raft::NodeId;
 use jangada_sim::application::tally::TallyApplication;
 use jangada_sim::clients::Clients;
 use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::FAULTS;
+use jangada_sim::run::plan::Plan;
+use jangada_sim::run::scenario::SCENARIOS;
 use jangada_sim::run::sweep::survivable;
+use jangada_sim::sandbox::{MEMBERS_MAX, Sandbox};
 use jangada_sim::world::World;
 use jangada_sim::{Choices, Failure, Fault, FaultCounts, FaultRates, Report, WorldOptions, run};
 
@@ -32,6 +36,17 @@ fn without_faults_requests_are_fast() {
     assert!(1_000 < clients.acknowledged(), "{} were acknowledged", clients.acknowledged());
     assert!(100 < clients.reads());
     assert_eq!(report.faults.total(), 0);
+}
+
+#[test]
+fn the_number_of_members_is_clamped() {
+    let plan = |members| Plan { members, duration_us: 1_000_000, ..Plan::default() };
+    for scenario in SCENARIOS {
+        let hash = |members| scenario.run(&plan(members)).expect("it holds").report.trace_hash;
+        assert_eq!(hash(0), hash(1));
+    }
+    assert!(Sandbox::new(0, 1).raft(NodeId(1)).is_some());
+    assert!(Sandbox::new(u64::MAX, 1).raft(NodeId(MEMBERS_MAX)).is_some());
 }
 
 #[test]

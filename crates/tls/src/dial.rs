@@ -20,6 +20,7 @@ use crate::verify::AnyServer;
 
 /// Which server certificates to trust.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Trust {
     /// Those signed by the CAs in this file.
     File(PathBuf),

@@ -13,6 +13,7 @@ use crate::error::TlsError;
 
 /// A version of TLS.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[non_exhaustive]
 pub enum TlsVersion {
     /// RFC 5246.
     Tls12,

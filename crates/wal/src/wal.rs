@@ -197,62 +197,20 @@ impl<D: Disk> Wal<D> {
     fn open_surveyed(
         disk: D,
         options: Options,
-        survey: Survey,
+        mut survey: Survey,
         last_applied: Option<&LastApplied>,
     ) -> Result<(Wal<D>, Recovered), OpenError> {
-        let Survey { identity, mut state, mut segments, newest, sequence, crc, .. } = survey;
-        let Survey { last_batch, last_is_faulty, leftovers, spare_number, mut report, .. } = survey;
-        let mut entries = Vec::new();
-        let end = segments.last().expect("there is a segment").end;
-        let behind = |start: LogId| SegmentChain {
-            number: newest.number + 1,
-            start,
-            previous_end: end,
-            sequence,
-            previous_crc: crc,
-        };
-        if last_is_faulty {
+        if survey.last_is_faulty {
             // It cannot be copied, so it must be durable in place.
-            disk.open(&segment_name(newest.number))?.sync()?;
+            disk.open(&segment_name(survey.newest.number))?.sync()?;
         }
+        let state = &survey.state;
         // A state machine that ends before the log's start has lost its state.
         let lost = |last_applied: &&LastApplied| last_applied.applied.index < state.base.index;
         let ahead = last_applied.filter(|m| !state.holds(m.applied) && !lost(m));
-        let beginning = match (ahead, last_batch, &newest.header) {
-            (Some(last_applied), _, _) => {
-                let LastApplied { applied, configuration } = last_applied;
-                state.reset(*applied, configuration.clone());
-                if state.hard_state.term < applied.term {
-                    state.hard_state = HardState { term: applied.term, vote: None };
-                }
-                report.reset = Some(*applied);
-                behind(*applied)
-            }
-            // The segment holds only this batch, so a copy replaces it.
-            (None, Some(last), Some(newest)) if last.lsn.offset == newest.opening_bytes() => {
-                entries = copy_of(&disk, &state, &last)?;
-                segments.pop();
-                SegmentChain {
-                    number: newest.number,
-                    start: newest.start,
-                    previous_end: newest.previous_end,
-                    sequence: newest.sequence,
-                    previous_crc: newest.previous_crc,
-                }
-            }
-            (None, Some(last), _) => {
-                entries = copy_of(&disk, &state, &last)?;
-                segments.last_mut().expect("there is a segment").end = last.lsn.offset;
-                SegmentChain {
-                    number: newest.number + 1,
-                    start: last.after,
-                    previous_end: last.lsn.offset,
-                    sequence: last.sequence,
-                    previous_crc: last.previous_crc,
-                }
-            }
-            (None, None, _) => behind(state.last_log_id()),
-        };
+        let (beginning, entries) = Wal::plan_next_segment(&disk, &mut survey, ahead)?;
+        let Survey { identity, mut state, segments, leftovers, spare_number, mut report, .. } =
+            survey;
         if leftovers.contains(&segment_name(beginning.number + 1)) {
             // The dropped segment must not count as missing.
             crate::newest::forget(&disk)?;
@@ -267,6 +225,59 @@ impl<D: Disk> Wal<D> {
         }
         let recovered = wal.found(report);
         Ok((wal, recovered))
+    }
+
+    fn plan_next_segment(
+        disk: &D,
+        survey: &mut Survey,
+        ahead: Option<&LastApplied>,
+    ) -> Result<(SegmentChain, Vec<Entry>), OpenError> {
+        let Survey { state, segments, newest, sequence, crc, last_batch, report, .. } = survey;
+        let mut entries = Vec::new();
+        let end = segments.last().expect("there is a segment").end;
+        let behind = |start: LogId| SegmentChain {
+            number: newest.number + 1,
+            start,
+            previous_end: end,
+            sequence: *sequence,
+            previous_crc: *crc,
+        };
+        let beginning = match (ahead, last_batch.as_ref(), &newest.header) {
+            (Some(last_applied), _, _) => {
+                let LastApplied { applied, configuration } = last_applied;
+                state.reset(*applied, configuration.clone());
+                if state.hard_state.term < applied.term {
+                    state.hard_state = HardState { term: applied.term, vote: None };
+                }
+                report.reset = Some(*applied);
+                behind(*applied)
+            }
+            // The segment holds only this batch, so a copy replaces it.
+            (None, Some(last), Some(newest)) if last.lsn.offset == newest.opening_bytes() => {
+                entries = copy_of(disk, state, last)?;
+                segments.pop();
+                SegmentChain {
+                    number: newest.number,
+                    start: newest.start,
+                    previous_end: newest.previous_end,
+                    sequence: newest.sequence,
+                    previous_crc: newest.previous_crc,
+                }
+            }
+            (None, Some(last), _) => {
+                entries = copy_of(disk, state, last)?;
+                segments.last_mut().expect("there is a segment").end = last.lsn.offset;
+                SegmentChain {
+                    number: newest.number + 1,
+                    start: last.after,
+                    previous_end: last.lsn.offset,
+                    sequence: last.sequence,
+                    previous_crc: last.previous_crc,
+                }
+            }
+            (None, None, _) => behind(state.last_log_id()),
+        };
+        Ok((beginning, entries))
     }
 
     fn found(&self, report: Report) -> Recovered {

@@ -133,7 +133,7 @@ mutants:
     after: let bytes = segment_bytes.max(needed);
 
 - name: old_log_is_released_before_the_new_one_is_durable
-  bug: The old log is released before the one that is reset to a snapshot is durable
+  bug: The old log is released before the log that is reset to a snapshot is durable
   seen: "etcd #10219"
   edits:
   - file: crates/wal/src/wal/reset.rs

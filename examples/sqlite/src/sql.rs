@@ -110,7 +110,7 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
     if is_allowed { Authorization::Allow } else { Authorization::Deny }
 }
 
-/// Opens a connection for queries, which runs next to the one that applies commands.
+/// Opens a connection for queries, which runs next to the connection that applies commands.
 pub fn open_reader(file: &Path) -> Result<Connection, Error> {
     let mut connection = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
     connection.authorizer(Some(authorize))?;

@@ -69,16 +69,16 @@ fn check(dir: &Path, json: bool) -> Result<(), Failure> {
     }
     match totals.corrupted {
         0 => Ok(()),
-        damaged => Err(Failure::Failed(format!(
-            "the log is damaged in {damaged} places; 'jangada log dump' shows them"
+        corrupted => Err(Failure::Failed(format!(
+            "the log is corrupt in {corrupted} places; 'jangada log dump' shows them"
         ))),
     }
 }
 
 fn totals_text(totals: &inspect::Totals) -> String {
     format!(
-        "the log ends at entry {} of term {}: {} segments, {} batches, {} entries, {} damaged places, \
-         {} more dropped{}",
+        "the log ends at entry {} of term {}: {} segments, {} batches, {} entries, {} corrupt \
+         places, {} more dropped{}",
         totals.last.index,
         totals.last.term,
         totals.segments,
@@ -116,9 +116,9 @@ fn finding_text(finding: &Finding) -> String {
         Finding::Segment(segment) => segment_text(segment),
         Finding::Batch(batch) => batch_text(batch),
         Finding::Entry(entry) => entry_text(entry),
-        Finding::Corruption(corruption) => format!("DAMAGED: {}", corruption_text(corruption)),
+        Finding::Corruption(corruption) => format!("CORRUPT: {}", corruption_text(corruption)),
         Finding::Dropped(corruption) => {
-            format!("damaged, and dropped by a later segment: {}", corruption_text(corruption))
+            format!("corrupt, and dropped by a later segment: {}", corruption_text(corruption))
         }
         Finding::End { lsn, end } => format!("  {}: {}", place_text(lsn), end_text(*end)),
         Finding::Spare { name } => format!("spare file {name}"),
@@ -160,7 +160,7 @@ fn batch_text(batch: &BatchFinding) -> String {
         batch.entries,
         batch.after.index,
         batch.metadata_bytes.map_or(String::new(), |bytes| format!(", metadata of {bytes} bytes")),
-        if batch.mirrored { "" } else { ", one of its two headers is damaged" }
+        if batch.mirrored { "" } else { ", one of its two headers is corrupt" }
     )
 }
 
@@ -178,7 +178,7 @@ fn entry_text(entry: &EntryFinding) -> String {
 fn corruption_text(corruption: &Corruption) -> String {
     match corruption {
         Corruption::SegmentHeader { number } => {
-            format!("segment {number}: both copies of its header are damaged")
+            format!("segment {number}: both copies of its header are corrupt")
         }
         Corruption::Format { number, found } => format!(
             "segment {number} is of format {found}, which this version does not know; read it \
@@ -191,10 +191,10 @@ fn corruption_text(corruption: &Corruption) -> String {
             format!("{}: no valid batch from here to byte {until}", place_text(lsn))
         }
         Corruption::Mirror { lsn } => {
-            format!("{}: one of the batch's two headers is damaged", place_text(lsn))
+            format!("{}: one of the batch's two headers is corrupt", place_text(lsn))
         }
         Corruption::Entry { lsn, log_id } => format!(
-            "{}: entry {} of term {} is damaged",
+            "{}: entry {} of term {} is corrupt",
             place_text(lsn),
             log_id.index,
             log_id.term

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use jangada_server::grpc::cluster::CATCH_UP_METADATA;
+use jangada_server::CATCH_UP_METADATA;
 use jangada_server::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 use pb::{Member, MemberListRequest, MemberListResponse, ResponseHeader};
@@ -103,7 +103,7 @@ fn named(members: &[Member], word: &str, id: Option<u64>) -> Result<u64, String>
             Err(format!("no member is called '{word}'; the members are {}{note}", describe(&all)))
         }
         (several, _) => Err(format!(
-            "'{word}' names {} members; give the id of the one that you mean: {}",
+            "'{word}' names {} members; give the id of the member that you mean: {}",
             several.len(),
             describe(several)
         )),
@@ -270,8 +270,8 @@ mod tests {
         assert_eq!(find("m1"), Ok(0xa1));
         assert_eq!(find("c3"), Ok(0xc3));
         assert_eq!(find("77"), Ok(0x77), "the cluster says that there is none");
-        let expected = "'default' names 2 members; give the id of the one that you mean: default (b2) \
-                        at http://b2:1, default (c3) at http://c3:1";
+        let expected = "'default' names 2 members; give the id of the member that you mean: \
+                        default (b2) at http://b2:1, default (c3) at http://c3:1";
         assert_eq!(find("default"), Err(expected.to_owned()));
         let unknown = find("m4").expect_err("no member has this name");
         assert!(unknown.starts_with("no member is called 'm4'; the members are m1 (a1) at"));

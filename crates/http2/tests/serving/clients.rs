@@ -116,6 +116,20 @@ async fn windows_hold_on_both_sides() {
 }
 
 #[tokio::test]
+async fn limits_out_of_range_are_clamped() {
+    let limits = Limits {
+        stream_window_bytes: u32::MAX,
+        connection_window_bytes: 0,
+        ping_interval: std::time::Duration::MAX,
+        ..LIMITS
+    };
+    let (socket, _server) = serve(limits, echo);
+    let mut client = connect(socket, &Builder::new()).await;
+    let response = ask(&mut client, Method::POST, &[5; 100_000]).await;
+    assert_eq!(read(response).await.1, [5; 100_000]);
+}
+
+#[tokio::test]
 async fn an_unread_request_body_blocks_no_other_request() {
     let service = async |head: Arc<Parts>, body: Incoming| match head.method {
         Method::POST => echo(head, body).await,

@@ -8,6 +8,7 @@ mod page_checksums;
 pub(crate) mod redb_engine;
 pub(crate) mod table_stats;
 
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -126,7 +127,7 @@ pub enum EngineError {
     /// The disk is full. Uncommitted changes are still in memory.
     NoSpace(String),
     /// Reading or writing failed.
-    Io(String),
+    Io(IoCause),
     /// The engine has not reopened since a failure.
     Unavailable,
     /// The engine's file is corrupt.
@@ -177,7 +178,7 @@ impl std::fmt::Display for EngineError {
             EngineError::NoSpace(error) => {
                 write!(f, "the store's disk is full ({error}); free some space")
             }
-            EngineError::Io(error) => {
+            EngineError::Io(IoCause(error)) => {
                 write!(
                     f,
                     "the store's file cannot be read or written ({error}); check the disk, and the \
@@ -209,7 +210,32 @@ impl std::fmt::Display for EngineError {
     }
 }
 
-impl std::error::Error for EngineError {}
+impl std::error::Error for EngineError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            EngineError::Io(IoCause(error)) => Some(&**error),
+            _ => None,
+        }
+    }
+}
+
+/// A shared [`io::Error`], compared by its text.
+#[derive(Clone, Debug)]
+pub struct IoCause(Arc<io::Error>);
+
+impl From<io::Error> for IoCause {
+    fn from(error: io::Error) -> IoCause {
+        IoCause(Arc::new(error))
+    }
+}
+
+impl PartialEq for IoCause {
+    fn eq(&self, other: &IoCause) -> bool {
+        self.0.to_string() == other.0.to_string()
+    }
+}
+
+impl Eq for IoCause {}
 
 pub(crate) struct Unavailable;
 

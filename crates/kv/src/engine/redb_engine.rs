@@ -113,7 +113,7 @@ impl RedbEngine {
     pub(crate) fn open_read_only(file: Arc<dyn StorageBackend>) -> Result<RedbEngine, EngineError> {
         guarded(|| {
             let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
-            let backend = Overlay::new(Arc::clone(&file)).map_err(|error| io_error(&error))?;
+            let backend = Overlay::new(Arc::clone(&file)).map_err(io_error)?;
             Ok(RedbEngine {
                 database: database(backend)?,
                 file,
@@ -162,7 +162,7 @@ impl RedbEngine {
 
 impl FileState {
     fn of(file: &dyn StorageBackend) -> Result<Arc<FileState>, EngineError> {
-        let size = AtomicU64::new(file.len().map_err(|error| io_error(&error))?);
+        let size = AtomicU64::new(file.len().map_err(io_error)?);
         Ok(Arc::new(FileState {
             size,
             is_discarded: false.into(),
@@ -292,7 +292,7 @@ impl Snapshot for RedbSnapshot {
                 let member = decode_sealed_member(bytes.value())
                     .filter(|member| member.id == id.value())
                     .ok_or_else(|| {
-                        EngineError::Meta(format!("member {:x} is damaged", id.value()))
+                        EngineError::Meta(format!("member {:x} is corrupt", id.value()))
                     })?;
                 meta.members.push(member);
             }
@@ -309,7 +309,7 @@ impl Snapshot for RedbSnapshot {
                 let (id, bytes) = row.map_err(storage_error)?;
                 let lease = decode_sealed_lease(id.value(), bytes.value());
                 meta.leases.push(lease.ok_or_else(|| {
-                    EngineError::Meta(format!("lease {:x} is damaged", id.value()))
+                    EngineError::Meta(format!("lease {:x} is corrupt", id.value()))
                 })?);
             }
             Ok(Some(meta))
@@ -325,7 +325,7 @@ impl RedbSnapshot {
             let (row_key, sealed) = row.map_err(storage_error)?;
             let row = unsealed(sealed.value());
             let row =
-                row.ok_or_else(|| EngineError::Meta("a row of users is damaged".to_owned()))?;
+                row.ok_or_else(|| EngineError::Meta("a row of users is corrupt".to_owned()))?;
             rows.push((row_key.value().to_vec(), row.to_vec()));
         }
         Auth::of_rows(rows).map_err(|error| EngineError::Meta(format!("a row of users: {error}")))
@@ -565,24 +565,24 @@ fn decode_sealed_lease(id: i64, sealed: &[u8]) -> Option<Lease> {
     Some(Lease { uid, ttl: number(8)? as i64, remaining: number(16)? as i64 })
 }
 
-pub(crate) fn io_error(error: &io::Error) -> EngineError {
+pub(crate) fn io_error(error: io::Error) -> EngineError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             EngineError::NoSpace(error.to_string())
         }
         // A page has changed, or the file is not redb's.
         io::ErrorKind::InvalidData => EngineError::Corrupted(error.to_string()),
-        _ if is_closed(error) => EngineError::Unavailable,
-        _ => EngineError::Io(error.to_string()),
+        _ if is_closed(&error) => EngineError::Unavailable,
+        _ => EngineError::Io(error.into()),
     }
 }
 
 fn storage_error(error: StorageError) -> EngineError {
     match error {
-        StorageError::Io(error) => io_error(&error),
+        StorageError::Io(error) => io_error(error),
         StorageError::Corrupted(what) => EngineError::Corrupted(what),
         StorageError::PreviousIo | StorageError::DatabaseClosed => EngineError::Unavailable,
-        other => EngineError::Io(other.to_string()),
+        other => EngineError::Io(io::Error::other(other).into()),
     }
 }
 
@@ -603,14 +603,14 @@ fn table_error(error: TableError) -> EngineError {
 fn transaction_error(error: TransactionError) -> EngineError {
     match error {
         TransactionError::Storage(error) => storage_error(error),
-        other => EngineError::Io(other.to_string()),
+        other => EngineError::Io(io::Error::other(other.to_string()).into()),
     }
 }
 
 fn commit_error(error: CommitError) -> EngineError {
     match error {
         CommitError::Storage(error) => storage_error(error),
-        other => EngineError::Io(other.to_string()),
+        other => EngineError::Io(io::Error::other(other).into()),
     }
 }
 

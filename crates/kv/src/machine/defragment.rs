@@ -267,7 +267,7 @@ impl EngineWriter {
         let file: Arc<dyn StorageBackend> = match self.replacement().create(bytes) {
             Ok(file) => Arc::from(file),
             Err(error) => {
-                self.end_defragmentation(serves, Some(io_error(&error)));
+                self.end_defragmentation(serves, Some(io_error(error)));
                 return Ok(());
             }
         };
@@ -296,7 +296,7 @@ impl EngineWriter {
 
     fn replace_file(&mut self) -> Result<(), EngineError> {
         // Invariant 3.
-        self.replacement().install().map_err(|error| io_error(&error))?;
+        self.replacement().install().map_err(io_error)?;
         let copy = self.defragmenter.copy.take().expect("defragment: a copy was completed");
         self.defragmenter.retired.push(Arc::clone(&self.engine));
         self.file = copy.file;

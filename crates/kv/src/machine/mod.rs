@@ -86,13 +86,11 @@ impl Options {
         evicted_value_bytes_min: 128,
     };
 
-    /// The defaults, scaled to `budget` bytes of memory. The key index is not included.
-    ///
-    /// # Panics
-    /// Below [`MEMORY_BUDGET_MIN`].
+    /// The defaults, scaled to `budget` bytes of memory. The key index is not included. The budget
+    /// is raised to [`MEMORY_BUDGET_MIN`].
     #[must_use]
     pub fn within(budget: u64) -> Options {
-        assert!(MEMORY_BUDGET_MIN <= budget, "the memory budget is too small");
+        let budget = budget.max(MEMORY_BUDGET_MIN);
         let engine_lag_bytes_max = (budget / LAG_PART).min(Options::DEFAULT.engine_lag_bytes_max);
         let others = engine_lag_bytes_max + EVENT_LOG_BYTES_MAX as u64 + ENGINE_BYTES;
         Options { engine_lag_bytes_max, value_cache_bytes: budget - others, ..Options::DEFAULT }

@@ -158,7 +158,7 @@ impl Run {
     }
 
     fn try_reopen(&mut self) -> Result<(), EngineError> {
-        let opened = (self.reopen)().map_err(|error| EngineError::Io(error.to_string()))?;
+        let opened = (self.reopen)().map_err(|error| EngineError::Io(error.into()))?;
         match self.writer.reopen(opened) {
             Err(EngineError::NoSpace(_)) => Ok(()),
             other => other,

@@ -32,6 +32,7 @@ const OLDER_MAX: usize = 8;
 
 /// Why events cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum WatchError {
     /// The engine's disk is full, or its file is corrupt.
     Store(KvError),

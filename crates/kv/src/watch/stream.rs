@@ -65,6 +65,19 @@ pub enum WatchRefusal {
     TooMany,
 }
 
+impl std::fmt::Display for WatchRefusal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            WatchRefusal::Negative => "the start revision is negative",
+            WatchRefusal::EmptyRange => "the watched range is empty",
+            WatchRefusal::DuplicateId => "the watcher ID is in use on this stream",
+            WatchRefusal::TooMany => "the stream has too many watchers; open another stream",
+        })
+    }
+}
+
+impl std::error::Error for WatchRefusal {}
+
 /// Bounds a step's matches of events to watchers. A revision is not split.
 const HITS_MAX: usize = 1 << 14;
 

@@ -414,7 +414,7 @@ fn a_corrupted_row_is_reported() {
     }
     let opened = WriteHandle::open(Disk::of(bytes).backend(), Options::default());
     let Err(error) = opened else {
-        panic!("a damaged row is not served");
+        panic!("a corrupt row is not served");
     };
     assert!(error.to_string().starts_with("the store's file is corrupt"), "{error}");
 }
@@ -459,6 +459,12 @@ fn a_file_of_something_else_is_refused() {
         WriteHandle::open(Disk::of(b"not a store".repeat(1000)).backend(), Options::default());
     let error = opened.expect_err("a text is no store");
     assert!(matches!(error, EngineError::Corrupted(_) | EngineError::Io(_)), "{error}");
+}
+
+#[test]
+fn an_io_error_is_the_source() {
+    let error = EngineError::Io(std::io::Error::other("no disk").into());
+    assert!(std::error::Error::source(&error).is_some_and(|source| source.is::<std::io::Error>()));
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn scrubbing_finds_corruption_while_the_member_runs() {
     for at in [101u32, 202, 303] {
         disk.corruption(&at.to_le_bytes().repeat(500));
     }
-    let error = round(&mut scrub).expect_err("a page is damaged");
+    let error = round(&mut scrub).expect_err("a page is corrupt");
     assert!(error.is_corruption(), "{error}");
     let error = round(&mut scrub).expect_err("the next round finds it, too");
     assert!(error.is_corruption(), "{error}");

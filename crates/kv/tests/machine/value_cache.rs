@@ -204,3 +204,8 @@ fn commands_read_evicted_values_while_the_disk_is_full() {
     assert_eq!(reader.range(&get(1)).1.expect("the file is readable").kvs[0].value, value(1));
     assert_eq!(slow.next(&reader).expect("it changes to the open engine")[2].value, value(2));
 }
+
+#[test]
+fn a_small_budget_is_raised_to_the_minimum() {
+    assert_eq!(Options::within(0), Options::within(jangada_kv::MEMORY_BUDGET_MIN));
+}

@@ -318,7 +318,7 @@ impl Mark {
         let rest = bytes.strip_prefix(&MARK_VERSION.to_le_bytes());
         let (applied, rest) = rest.and_then(<[u8]>::split_first_chunk::<8>).ok_or(
             "the state machine's mark is unreadable; return the bytes that `commit` has received, \
-             and run a program that is at least as new as the one that wrote them",
+             and run a program that is at least as new as the program that wrote them",
         )?;
         let applied = Index(u64::from_le_bytes(*applied));
         Ok(Mark { applied, applied_state: Bytes::copy_from_slice(rest) })

@@ -6,8 +6,8 @@
 //!
 //! # Lowering the term
 //!
-//! An impostor may have raised the term so far that no leader can be elected. [`reset_inflated_term`]
-//! then lowers it. Raft forbids that for two reasons, and neither applies:
+//! An impostor may have raised the term so far that no leader can be elected.
+//! [`reset_inflated_term`] then lowers it. Raft forbids that for two reasons, and neither applies:
 //!
 //! - *The member could vote twice in one term.* It is now the only voter, and any member that it
 //!   voted for counts as removed.

@@ -87,7 +87,7 @@ mod tests {
         let made = own(&disk).expect("a sound disk").public();
         assert_eq!(own(&disk).expect("a sound disk").public(), made);
         disk.open(OWN).expect("it was made").write_at(20, &[&[0; 8]]).expect("a sound disk");
-        let error = own(&disk).expect_err("it is damaged").to_string();
+        let error = own(&disk).expect_err("it is corrupt").to_string();
         assert!(error.contains("put it back"), "{error}");
     }
 

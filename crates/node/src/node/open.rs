@@ -101,33 +101,13 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         Some(store) => recover_store(&config, store, &disk, &applied_state)?,
         None => recover_wal(&config, &disk, &applied_state)?,
     };
-    if recovered.report.has_corrupt_entries() {
-        tracing::error!(found = %recovered.report, "found corruption in the log");
-    } else if recovered.recovering {
-        tracing::warn!("still recovering from corruption in the log; this member does not vote");
-    }
+    log_corruption(&recovered);
     let boot_id = random()?;
     let MemberMetadata { peer_incarnations, quarantine } =
         MemberMetadata::decode(&recovered.metadata)?;
     let clock = Clock::start();
     let boots = count_boot(&config, &disk, &clock)?;
-    let start = MemberStart {
-        id: config.id,
-        group: config.group,
-        boot_id,
-        hard_state: recovered.hard_state,
-        configuration: recovered.base_configuration.clone(),
-        configurations: recovered.configurations.clone(),
-        log: recovered.range.clone(),
-        time_ms,
-        metadata: recovered.metadata.clone(),
-        level: Versions::of::<M>().encode(),
-        faulty: recovered.faulty.clone(),
-        recovering: recovered.recovering,
-        saved,
-        options: config.options,
-        seed: random()?,
-    };
+    let start = member_start::<M>(&config, &recovered, boot_id, time_ms, saved)?;
     let member = Member::new(clock.now(), start, machine)?;
     if let Some(quarantine) = quarantine.filter(|_| member.quarantine().is_some()) {
         tell_quarantine(quarantine);
@@ -142,24 +122,11 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         Some(transport) => TransportSource::Custom(transport),
         None => TransportSource::Tcp(listen(&mut config)?),
     };
-    let peers = driver.member().peers();
-    let seeds = config.seed_addresses();
     let directory =
         Directory::new(config.id, config.initial_cluster_state, &config.members, own, newest);
-    let transport = TransportConfig {
-        cluster: config.cluster,
-        group: config.group,
-        member: config.id,
-        incarnation: recovered.identity.incarnation,
-        advertised: directory.advertised(),
-        seeds,
-        level: Versions::of::<M>().encode(),
-        boots: boots.map_or(0, |boots| boots.count),
-        peers: directory.peers(&peers),
-        limits: config.transport_limits,
-        security: config.security,
-        proof,
-    };
+    let incarnation = recovered.identity.incarnation;
+    let transport =
+        transport_config(&config, &directory, driver.member(), incarnation, boots, proof);
     let metrics = Arc::new(NodeMetrics::default());
     metrics.log_bytes.store(log.bytes(), Ordering::Relaxed);
     Ok(Opened {
@@ -177,6 +144,64 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
         recovered: recovered.report.to_string(),
         directory,
     })
+}
+
+fn log_corruption(recovered: &Recovered) {
+    if recovered.report.has_corrupt_entries() {
+        tracing::error!(found = %recovered.report, "found corruption in the log");
+    } else if recovered.recovering {
+        tracing::warn!("still recovering from corruption in the log; this member does not vote");
+    }
+}
+
+fn member_start<M: StateMachine>(
+    config: &Config,
+    recovered: &Recovered,
+    boot_id: u64,
+    time_ms: u64,
+    saved: Option<SavedState>,
+) -> Result<MemberStart, NodeError> {
+    Ok(MemberStart {
+        id: config.id,
+        group: config.group,
+        boot_id,
+        hard_state: recovered.hard_state,
+        configuration: recovered.base_configuration.clone(),
+        configurations: recovered.configurations.clone(),
+        log: recovered.range.clone(),
+        time_ms,
+        metadata: recovered.metadata.clone(),
+        level: Versions::of::<M>().encode(),
+        faulty: recovered.faulty.clone(),
+        recovering: recovered.recovering,
+        saved,
+        options: config.options,
+        seed: random()?,
+    })
+}
+
+fn transport_config<M: StateMachine>(
+    config: &Config,
+    directory: &Directory,
+    member: &Member<M>,
+    incarnation: u64,
+    boots: Option<Boots>,
+    proof: Option<Proof>,
+) -> TransportConfig {
+    TransportConfig {
+        cluster: config.cluster,
+        group: config.group,
+        member: config.id,
+        incarnation,
+        advertised: directory.advertised(),
+        seeds: config.seed_addresses(),
+        level: Versions::of::<M>().encode(),
+        boots: boots.map_or(0, |boots| boots.count),
+        peers: directory.peers(&member.peers()),
+        limits: config.transport_limits.clone(),
+        security: config.security.clone(),
+        proof,
+    }
 }
 
 struct RecoveredLog {

@@ -53,6 +53,7 @@ pub enum SessionReply<R> {
 
 /// Why a command was not applied.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
 pub enum SessionRefusal {
     /// The session has expired, was closed, or never existed.
     Unknown,

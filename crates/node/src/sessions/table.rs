@@ -359,7 +359,7 @@ impl std::fmt::Display for SessionsError {
             SessionsError::Version(version) => write!(
                 f,
                 "the stored sessions have version {version}, which this program does not support; \
-                 start a version of the program that is at least as new as the one that wrote them"
+                 start a program that is at least as new as the program that wrote them"
             ),
             SessionsError::Limits => f.write_str(
                 "the stored sessions have other limits; the limits cannot change during the life \

@@ -171,7 +171,7 @@ impl Facts {
                     let is_purged = goes_by.is_none();
                     assert!(
                         is_purged || newest.is_none_or(|(_, newest)| Some(newest) == goes_by),
-                        "the newest committed configuration is the one that is gone by"
+                        "the newest committed configuration is in effect"
                     );
                 }
                 Output::ReadQueued(round) => {

@@ -40,6 +40,7 @@ pub mod watch_checker;
 pub mod watchers;
 
 mod convergence;
+mod key_range;
 
 pub use clients::{Workload, WorkloadOptions};
 pub use coverage::Coverage;

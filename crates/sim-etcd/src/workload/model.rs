@@ -161,14 +161,6 @@ fn puts(txn: &pb::TxnRequest) -> bool {
     })
 }
 
-pub(super) fn contains(start: &Bytes, end: &Bytes, key: &Bytes) -> bool {
-    match end.as_ref() {
-        b"" => key == start,
-        b"\0" => start <= key,
-        _ => start <= key && key < end,
-    }
-}
-
 impl Default for Model {
     fn default() -> Model {
         Model::new()

@@ -378,6 +378,16 @@ impl Oracle {
             });
         };
         require(error.code() as i32 == refusal.code, || "an error with another's code".to_owned())?;
+        self.check_error(open, error, answered)?;
+        Ok(Learned::of(Outcome::Refused(error)))
+    }
+
+    fn check_error(
+        &mut self,
+        open: &Open,
+        error: ApiError,
+        answered: &Answered,
+    ) -> Result<(), Violation> {
         let kind = open.request.kind();
         match error {
             // A restarted member needs the leader's time for tokens.
@@ -419,6 +429,26 @@ impl Oracle {
                 require(kind.is_logged(), || "a read is refused as too much".to_owned())?;
                 self.never_happened(open)?;
             }
+            ApiError::Timeout => {}
+            ApiError::TimeoutWaitingApplied => {
+                require(answered.full.contains(&open.member), || "it has space".to_owned())?;
+            }
+            ApiError::TimeoutLeaderFailed => {
+                require(kind.is_logged(), || "a read in doubt".to_owned())?;
+            }
+            _ => self.check_auth_or_store_error(open, error, answered)?,
+        }
+        Ok(())
+    }
+
+    fn check_auth_or_store_error(
+        &mut self,
+        open: &Open,
+        error: ApiError,
+        answered: &Answered,
+    ) -> Result<(), Violation> {
+        let kind = open.request.kind();
+        match error {
             // Rejected early, according to the users that the member knew.
             ApiError::UserEmpty | ApiError::UserNotFound | ApiError::PermissionDenied
                 if open.proposal_id.is_none() && open.request.needs().is_some() =>
@@ -473,20 +503,13 @@ impl Oracle {
                 let changed = versions.collect::<BTreeSet<_>>().len() != 1;
                 require(changed, || "permissions did not change".to_owned())?;
             }
-            ApiError::Timeout => {}
-            ApiError::TimeoutWaitingApplied => {
-                require(answered.full.contains(&open.member), || "it has space".to_owned())?;
-            }
-            ApiError::TimeoutLeaderFailed => {
-                require(kind.is_logged(), || "a read in doubt".to_owned())?;
-            }
             _ => {
                 let is_call = !matches!(*open.request, Request::Unserved(_) | Request::Garbage(_));
                 require(is_call, || "an error that cannot be".to_owned())?;
                 self.refused_for_a_reason(open, error, answered)?;
             }
         }
-        Ok(Learned::of(Outcome::Refused(error)))
+        Ok(())
     }
 
     fn was(&self, since: Index, answered: &Answered, so: impl Fn(Moment) -> bool) -> bool {
@@ -676,7 +699,7 @@ impl Oracle {
         })
     }
 
-    /// The entry that a read must show. After a wait for the disk, it is the oldest permitted one
+    /// The entry that a read must show. After a wait for the disk, it is the oldest permitted entry
     /// that explains the response.
     fn entry_shown(&self, open: &Open, answered: &Answered, seen: &Expected) -> Index {
         let (resumed, last) = answered.applied;

@@ -23,13 +23,12 @@ use jangada_kv::{AlarmAction, AlarmKind, COMMAND_VERSION, Command};
 use jangada_raft::{Index, NodeId};
 use jangada_server::errors::ApiError;
 use jangada_server::machine::KvMachine;
-use jangada_server::member_api::Startup;
 use jangada_server::methods::Method;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_server::settings::{AuthSettings, TokenSettings};
 use jangada_server::{
     ApiService, LocalMember, LocalMemberOptions, MemberApi, Metrics, Settings, Space,
-    SpaceObservation, Timer, WatchResponseLimits,
+    SpaceObservation, Startup, Timer, WatchResponseLimits,
 };
 use jangada_sim::choices::{Choices, mix};
 use jangada_sim::world::{Happened, World};

@@ -13,7 +13,7 @@ use jangada_sim::choices::Choices;
 use prost::Message;
 
 use super::credentials::{Credential, Token};
-use super::model::contains;
+use super::key_range::contains;
 
 /// The administrator's user and role name.
 pub const ROOT: &str = "root";
@@ -273,10 +273,7 @@ impl Users {
         let changed = match change {
             Change::Enable if self.enabled => false,
             Change::Enable => {
-                let root = self.users.get(ROOT).ok_or(ApiError::RootUserNotExist)?;
-                known(root.roles.contains(ROOT), ApiError::RootRoleNotExist)?;
-                self.enabled = true;
-                self.uses += 1;
+                self.enable()?;
                 false
             }
             Change::Disable => std::mem::take(&mut self.enabled),
@@ -337,6 +334,16 @@ impl Users {
             }
         };
         self.revision += u64::from(changed);
+        Ok(())
+    }
+
+    fn enable(&mut self) -> Result<(), ApiError> {
+        let root = self.users.get(ROOT).ok_or(ApiError::RootUserNotExist)?;
+        if !root.roles.contains(ROOT) {
+            return Err(ApiError::RootRoleNotExist);
+        }
+        self.enabled = true;
+        self.uses += 1;
         Ok(())
     }
 }

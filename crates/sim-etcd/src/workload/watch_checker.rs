@@ -23,7 +23,8 @@ use prost::Message;
 
 use super::credentials::Credential;
 use super::events::{Event, EventPosition, Events};
-use super::model::{Model, Moment, contains};
+use super::key_range::contains;
+use super::model::{Model, Moment};
 use super::service::{CLUSTER_ID, CallId};
 
 const NAME: &str = "watchers receive every event once and in order";

@@ -293,9 +293,14 @@ impl Bounds {
         }
     }
 
-    pub(crate) fn spendable(&self) -> Spent {
-        assert!(self.members().len() <= MEMBERS_MAX, "there are at most {MEMBERS_MAX} members");
-        let limits = [
+    pub(crate) fn is_in_range(&self) -> bool {
+        (1..=MEMBERS_MAX).contains(&self.members().len())
+            && 0 < self.window_max
+            && self.counts().iter().all(|(_, count)| *count <= COUNT_MAX)
+    }
+
+    fn counts(&self) -> [(Cost, u64); 24] {
+        [
             (Cost::Election, self.elections_max),
             (Cost::ElectionSoon, self.elections_soon_max),
             (Cost::Quiet, self.quiets_max),
@@ -320,8 +325,11 @@ impl Bounds {
             (Cost::Corruption, self.corruptions_max),
             (Cost::Rollback, self.rollbacks_max),
             (Cost::Lie, self.lies_max),
-        ];
-        limits.iter().fold(Spent::default(), |spent, (cost, limit)| {
+        ]
+    }
+
+    pub(crate) fn spendable(&self) -> Spent {
+        self.counts().iter().fold(Spent::default(), |spent, (cost, limit)| {
             assert!(*limit <= COUNT_MAX, "at most {COUNT_MAX} of anything is counted");
             Spent(spent.0 | u128::from(*limit) << (4 * *cost as u32))
         })

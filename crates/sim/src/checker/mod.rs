@@ -171,15 +171,20 @@ impl std::error::Error for Counterexample {}
 /// Explores every event sequence within the bounds. `progress` may stop the search.
 ///
 /// # Errors
-/// The first violation found.
-///
-/// # Panics
-/// If a bound exceeds [`COUNT_MAX`] or [`MEMBERS_MAX`].
+/// The first violation found, or a bound is out of range ([`COUNT_MAX`], [`MEMBERS_MAX`]).
 pub fn check(
     options: &Options,
     progress: impl FnMut(&Progress) -> Next,
 ) -> Result<Report, Box<Counterexample>> {
     let bounds = &options.bounds;
+    if !bounds.is_in_range() {
+        let ranges = format!(
+            "use 1 to {MEMBERS_MAX} members, counts up to {COUNT_MAX}, and a window of at least 1"
+        );
+        let violation = Violation::new("the bounds are in range", ranges);
+        let (script, progress) = (String::new(), Progress::default());
+        return Err(Box::new(Counterexample { violation, script, events: 0, progress }));
+    }
     let members = bounds.members();
     let ground = Ground::new(bounds, Numbering::Canonical, options.refinement);
     let permutations = match options.symmetry {

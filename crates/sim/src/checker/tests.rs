@@ -200,6 +200,17 @@ fn a_learner_is_searched_too() {
     assert!(100 < searched(&bounds, Symmetry::Reduced, 1).states);
 }
 
+#[test]
+fn bounds_out_of_range_are_an_error() {
+    let of = Bounds::of_voters;
+    for bounds in
+        [of(0), of(6), Bounds { reads_max: 8, ..of(3) }, Bounds { window_max: 0, ..of(3) }]
+    {
+        let error = check(&Options::new(bounds), |_| Next::Go).expect_err("it is out of range");
+        assert_eq!(error.violation.invariant, "the bounds are in range");
+    }
+}
+
 /// Deliberately wrong.
 const NEVER_NEW: &[ClusterInvariant] = &[ClusterInvariant {
     number: 999,

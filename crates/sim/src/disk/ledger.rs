@@ -332,7 +332,7 @@ impl Ledger {
         let known: Vec<String> = corruptions.iter().map(ToString::to_string).collect();
         Err(Violation {
             invariant,
-            seen: format!("member {member}: {upset}; damage: [{}]", known.join("; ")),
+            seen: format!("member {member}: {upset}; corruption: [{}]", known.join("; ")),
         })
     }
 }
@@ -404,13 +404,13 @@ mod tests {
 
     #[test]
     fn only_corruption_of_the_reported_part_excuses_an_error() {
-        let engine = || ExitReason::Io(std::io::Error::other("damaged"));
+        let engine = || ExitReason::Io(std::io::Error::other("corrupt"));
         let mut ledger = of(3);
-        assert!(ledger.refuses(ONE, &corrupted()).is_err(), "no damage");
+        assert!(ledger.refuses(ONE, &corrupted()).is_err(), "no corruption");
         ledger.enter(ONE, corruption(Part::Engine, None));
-        assert!(ledger.refuses(ONE, &corrupted()).is_err(), "damage elsewhere");
+        assert!(ledger.refuses(ONE, &corrupted()).is_err(), "corruption elsewhere");
         assert!(ledger.stops(ONE, &engine()).is_ok());
-        assert!(ledger.stops(NodeId(2), &engine()).is_err(), "another's damage");
+        assert!(ledger.stops(NodeId(2), &engine()).is_err(), "another's corruption");
         ledger.enter(ONE, corruption(Part::Log, Some(Side::Above)));
         assert!(ledger.refuses(ONE, &corrupted()).is_ok());
         let counts = ledger.counts();

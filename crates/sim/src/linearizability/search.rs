@@ -117,6 +117,53 @@ struct Step {
 }
 
 impl Step {
+    fn of(
+        id: usize,
+        operation: &Operation,
+        hint: (i64, u8),
+        slots: &BTreeMap<&Bytes, usize>,
+        mut number: impl FnMut(Option<&Bytes>) -> Value,
+    ) -> Step {
+        let mut step = Step {
+            id,
+            invoked: operation.invoked,
+            returned: Some(operation.returned),
+            hint,
+            reads: Vec::new(),
+            guards: Vec::new(),
+            writes: Vec::new(),
+            answer: None,
+        };
+        match (&operation.action, &operation.outcome) {
+            (Action::Read { keys, .. }, Outcome::Read { found, .. }) => {
+                step.reads = keys
+                    .iter()
+                    .zip(found)
+                    .map(|(key, found)| {
+                        (slots[key], number(found.as_ref().map(|found| &found.value)))
+                    })
+                    .collect();
+            }
+            (Action::Write { guards, puts, deletes }, outcome) => {
+                step.guards = guards
+                    .iter()
+                    .map(|guard| (slots[&guard.key], number(guard.expected.as_ref())))
+                    .collect();
+                let deletes = deletes.iter().map(|key| (slots[key], 0));
+                let puts = puts.iter().map(|(key, value)| (slots[key], number(Some(value))));
+                step.writes = deletes.chain(puts).collect();
+                match outcome {
+                    Outcome::Written { succeeded, deleted, .. } => {
+                        step.answer = Some((*succeeded, *deleted));
+                    }
+                    _ => step.returned = None,
+                }
+            }
+            _ => step.returned = None,
+        }
+        step
+    }
+
     fn keys(&self) -> impl Iterator<Item = usize> + '_ {
         self.reads.iter().chain(&self.guards).chain(&self.writes).map(|(key, _)| *key)
     }
@@ -178,45 +225,8 @@ impl Search {
             .iter()
             .map(|id| {
                 let operation = &history.operations[*id];
-                let mut step = Step {
-                    id: *id,
-                    invoked: operation.invoked,
-                    returned: Some(operation.returned),
-                    hint: hints.get(id).copied().unwrap_or_else(|| hint(operation)),
-                    reads: Vec::new(),
-                    guards: Vec::new(),
-                    writes: Vec::new(),
-                    answer: None,
-                };
-                match (&operation.action, &operation.outcome) {
-                    (Action::Read { keys, .. }, Outcome::Read { found, .. }) => {
-                        step.reads = keys
-                            .iter()
-                            .zip(found)
-                            .map(|(key, found)| {
-                                (slots[key], number(found.as_ref().map(|found| &found.value)))
-                            })
-                            .collect();
-                    }
-                    (Action::Write { guards, puts, deletes }, outcome) => {
-                        step.guards = guards
-                            .iter()
-                            .map(|guard| (slots[&guard.key], number(guard.expected.as_ref())))
-                            .collect();
-                        let deletes = deletes.iter().map(|key| (slots[key], 0));
-                        let puts =
-                            puts.iter().map(|(key, value)| (slots[key], number(Some(value))));
-                        step.writes = deletes.chain(puts).collect();
-                        match outcome {
-                            Outcome::Written { succeeded, deleted, .. } => {
-                                step.answer = Some((*succeeded, *deleted));
-                            }
-                            _ => step.returned = None,
-                        }
-                    }
-                    _ => step.returned = None,
-                }
-                step
+                let hint = hints.get(id).copied().unwrap_or_else(|| hint(operation));
+                Step::of(*id, operation, hint, &slots, &mut number)
             })
             .collect();
         let last = steps.iter().filter_map(|step| step.returned.max(Some(step.invoked))).max();

@@ -35,7 +35,7 @@ pub struct FaultPlan {
 pub struct Plan {
     /// The seed.
     pub seed: Seed,
-    /// The number of members.
+    /// The number of members, raised to 1.
     pub members: u64,
     /// `None` for the scenario's default.
     pub clients: Option<u64>,

@@ -75,7 +75,7 @@ fn only_what_the_failure_needs_is_left() {
 }
 
 #[test]
-fn an_occurrence_in_the_middle_can_be_the_one_that_is_left_out() {
+fn an_occurrence_in_the_middle_can_be_left_out() {
     struct NeedsLater;
     impl Scenario for NeedsLater {
         fn name(&self) -> &'static str {

@@ -15,7 +15,8 @@ use jangada::{
 use jangada_net::handshake::NEWEST_VERSION;
 use jangada_raft::{Configuration, HardState, Index, LogIdRange, NodeId, RoleKind, Term};
 use jangada_wal::{
-    Identity, LastApplied, OpenError, Options, Preallocation, Report, Space, Wal, WalError,
+    Identity, LastApplied, OpenError, Options, Preallocation, Recovered, Report, Space, Wal,
+    WalError,
 };
 
 use crate::application::{Application, Seen, Witness};
@@ -106,6 +107,15 @@ pub(crate) struct Opened {
     pub(crate) hard_state: HardState,
     pub(crate) log: LogIdRange,
     pub(crate) decides: Written,
+}
+
+struct RecoveredLog {
+    wal: Wal<DiskHandle>,
+    recovered: Recovered,
+    own: OwnAddresses,
+    /// Like `log`, from before any entry that the start appends.
+    hard_state: HardState,
+    log: LogIdRange,
 }
 
 pub(crate) struct Running<A: Application> {
@@ -242,34 +252,8 @@ impl<A: Application> SimNode<A> {
             }
             None => AppliedState::default(),
         };
-        if let Some(aim) = self.aim.take() {
-            self.flipped = aim.flip(&self.disk, applied_state.applied.index);
-        }
-        let machine_holds = LastApplied {
-            applied: applied_state.applied,
-            configuration: match applied_state.membership.configuration() {
-                none if *none == Configuration::default() => self.first(members),
-                known => known.clone(),
-            },
-        };
-        let (mut wal, mut recovered) = self.open_log(&handle, &machine_holds, members, seed)?;
-        let (hard_state, log) = (recovered.hard_state, recovered.range.clone());
-        let at = [self.address.clone()];
-        if self.forces || recovered.configuration.voters == [self.id] {
-            let decides = Written::alone(self.id, hard_state, log.last_log_id());
-            self.opened = Some(Opened { hard_state, log: log.clone(), decides });
-        }
-        if self.forces {
-            force_single_member(
-                self.id,
-                &at,
-                &mut wal,
-                &mut recovered,
-                &applied_state,
-                |_| Ok(()),
-            )?;
-        }
-        let own = own_list_entry(self.id, &at, &handle, &mut wal, &mut recovered, &applied_state)?;
+        let RecoveredLog { wal, recovered, own, hard_state, log } =
+            self.recover_log(&handle, &applied_state, members, seed)?;
         let decided = Written::since(log.last_log_id(), &recovered);
         let time_ms = last_time_ms(&wal, &recovered)?;
         self.peers = KnownPeers::default();
@@ -280,23 +264,7 @@ impl<A: Application> SimNode<A> {
         let directory =
             Directory::new(self.id, self.initial_cluster_state(), &self.given(), own, newest);
         let (moves, replaces) = (Moves::new(self.id), directory.advertised().replaces);
-        let start = MemberStart {
-            id: self.id,
-            group: 0,
-            boot_id,
-            hard_state: recovered.hard_state,
-            configuration: recovered.base_configuration,
-            configurations: recovered.configurations,
-            log: recovered.range.clone(),
-            time_ms,
-            metadata: recovered.metadata,
-            level: self.program.level,
-            faulty: recovered.faulty,
-            recovering: recovered.recovering,
-            saved,
-            options,
-            seed,
-        };
+        let start = self.member_start(&recovered, time_ms, saved, options, seed);
         let (machine, seen) = Witness::new(machine, application, self.id);
         let member = Member::new(now, start, machine).map_err(|error| match error {
             StartError::Removed(id) => ExitReason::Removed(id),
@@ -333,6 +301,64 @@ impl<A: Application> SimNode<A> {
         })
     }
 
+    fn recover_log(
+        &mut self,
+        handle: &DiskHandle,
+        applied_state: &AppliedState,
+        members: &[NodeId],
+        seed: u64,
+    ) -> Result<RecoveredLog, ExitReason> {
+        if let Some(aim) = self.aim.take() {
+            self.flipped = aim.flip(&self.disk, applied_state.applied.index);
+        }
+        let machine_holds = LastApplied {
+            applied: applied_state.applied,
+            configuration: match applied_state.membership.configuration() {
+                none if *none == Configuration::default() => self.first(members),
+                known => known.clone(),
+            },
+        };
+        let (mut wal, mut recovered) = self.open_log(handle, &machine_holds, members, seed)?;
+        let (hard_state, log) = (recovered.hard_state, recovered.range.clone());
+        let at = [self.address.clone()];
+        if self.forces || recovered.configuration.voters == [self.id] {
+            let decides = Written::alone(self.id, hard_state, log.last_log_id());
+            self.opened = Some(Opened { hard_state, log: log.clone(), decides });
+        }
+        if self.forces {
+            force_single_member(self.id, &at, &mut wal, &mut recovered, applied_state, |_| Ok(()))?;
+        }
+        let own = own_list_entry(self.id, &at, handle, &mut wal, &mut recovered, applied_state)?;
+        Ok(RecoveredLog { wal, recovered, own, hard_state, log })
+    }
+
+    fn member_start(
+        &self,
+        recovered: &Recovered,
+        time_ms: u64,
+        saved: Option<SavedState>,
+        options: jangada::Options,
+        seed: u64,
+    ) -> MemberStart {
+        MemberStart {
+            id: self.id,
+            group: 0,
+            boot_id: self.next_process(),
+            hard_state: recovered.hard_state,
+            configuration: recovered.base_configuration.clone(),
+            configurations: recovered.configurations.clone(),
+            log: recovered.range.clone(),
+            time_ms,
+            metadata: recovered.metadata.clone(),
+            level: self.program.level,
+            faulty: recovered.faulty.clone(),
+            recovering: recovered.recovering,
+            saved,
+            options,
+            seed,
+        }
+    }
+
     fn initial_cluster_state(&self) -> InitialClusterState {
         match self.origin {
             MemberOrigin::Founds => InitialClusterState::Bootstrap,
@@ -358,7 +384,7 @@ impl<A: Application> SimNode<A> {
         machine: &LastApplied,
         members: &[NodeId],
         seed: u64,
-    ) -> Result<(Wal<DiskHandle>, jangada_wal::Recovered), ExitReason> {
+    ) -> Result<(Wal<DiskHandle>, Recovered), ExitReason> {
         let (segment_bytes_min, segment_bytes_max) = SEGMENT_BYTES;
         let options = Options {
             segment_bytes_min,

@@ -59,8 +59,8 @@ impl<A: Application> World<A> {
             self.counts.count(Fault::BitFlipped);
             self.corrupted(member, flipped);
         }
-        let mut running = match started {
-            Ok(running) => running,
+        match started {
+            Ok(running) => self.finish_start(member, running),
             Err(upset) => {
                 // It may have made itself the only voter before crashing.
                 if let Some(Opened { hard_state, log, decides }) = opened {
@@ -70,9 +70,12 @@ impl<A: Application> World<A> {
                     self.invariants.recovers(member, hard_state, &log)?;
                     self.invariants.writes(member, decides);
                 }
-                return self.failed_to_start(member, upset);
+                self.failed_to_start(member, upset)
             }
-        };
+        }
+    }
+
+    fn finish_start(&mut self, member: NodeId, mut running: Running<A>) -> Result<(), Violation> {
         if self.options.placement.unwrap_or(running.machine().placement()) == Placement::Worker {
             running.member.use_worker();
             running.machine_worker = Some(SimWorker::new());
@@ -268,8 +271,8 @@ impl<A: Application> World<A> {
     }
 
     pub(crate) fn corrupted(&mut self, member: NodeId, corruption: Corruption) {
-        self.note(format_args!("{member}'s disk is damaged, {corruption}"));
-        self.tell(Who::Member(member), format_args!("has a damaged disk: {corruption}"));
+        self.note(format_args!("{member}'s disk is corrupt, {corruption}"));
+        self.tell(Who::Member(member), format_args!("has a corrupt disk: {corruption}"));
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         node.is_miscounted |= corruption.file == copies::BOOTS_FILE;
         self.ledger.enter(member, corruption);

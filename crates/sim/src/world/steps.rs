@@ -126,14 +126,7 @@ impl<A: Application> World<A> {
         member: NodeId,
         effect: Effect<<A::StateMachine as StateMachine>::Reply>,
     ) -> Result<(), Violation> {
-        let now_us = self.queue.now_us();
-        self.trace.chain(
-            |into| {
-                (now_us, member).hash(into);
-                fingerprint::effect(&effect, into);
-            },
-            format_args!("{now_us} {member} -> {effect:?}"),
-        );
+        self.trace_effect(member, &effect);
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         let running = node.running.as_mut().expect("it has just been stepped");
         let boot_id = running.boot_id;
@@ -150,46 +143,12 @@ impl<A: Application> World<A> {
                 running.jobs.push_back(Job::Snapshot(may_work(member, quarantine, work)?));
             }
             Effect::SaveState(state) => running.jobs.push_back(Job::Save(state.write())),
-            Effect::Send { to, message } => {
-                self.observe_send(member, to, &message);
-                match &message {
-                    PeerMessage::Raft(message) => self.invariants.says(member, to, message)?,
-                    PeerMessage::Snapshot(message) => self.says_of_snapshot(member, to, message),
-                    _ => {}
-                }
-                if self.nodes[&member].running.is_none() {
-                    return Ok(());
-                }
-                let to = self.reached(member, to, message.class());
-                let way = (member, to, message.class());
-                let repeat = repeat_of(&message);
-                let message = self.carried(member, to, message);
-                self.with_network(|network, weather| network.send(weather, way, message, repeat));
-            }
+            Effect::Send { to, message } => self.send_to_peer(member, to, message)?,
             Effect::Reply { sequence, reply } => {
-                let proposal_id = ProposalId { boot_id, sequence };
-                self.timeline.answered(now_us, member, proposal_id, format_args!("{reply:?}"));
-                self.invariants.acknowledged(proposal_id)?;
-                // The command took effect, but the reply of a diverged state machine does not
-                // count.
-                let reason = ProposeError::InDoubt;
-                self.happened.push_back(match self.has_diverged(member) {
-                    true => Happened::Refused { proposal_id, reason },
-                    false => Happened::Replied { proposal_id, reply },
-                });
+                self.reply_to_proposal(member, ProposalId { boot_id, sequence }, reply)?;
             }
             Effect::Reject { sequence, reason } => {
-                let proposal_id = ProposalId { boot_id, sequence };
-                self.timeline.answered(
-                    now_us,
-                    member,
-                    proposal_id,
-                    format_args!("refused: {reason}"),
-                );
-                if !matches!(reason, ProposeError::InDoubt | ProposeError::Stopped) {
-                    self.invariants.refused(proposal_id)?;
-                }
-                self.happened.push_back(Happened::Refused { proposal_id, reason });
+                self.reject_proposal(member, ProposalId { boot_id, sequence }, reason)?;
             }
             Effect::InDoubt { sequence_max } => {
                 self.happened.push_back(Happened::Doubtful { boot_id, sequence_max });
@@ -223,6 +182,77 @@ impl<A: Application> World<A> {
                 });
             }
         }
+        Ok(())
+    }
+
+    fn trace_effect(
+        &mut self,
+        member: NodeId,
+        effect: &Effect<<A::StateMachine as StateMachine>::Reply>,
+    ) {
+        let now_us = self.queue.now_us();
+        self.trace.chain(
+            |into| {
+                (now_us, member).hash(into);
+                fingerprint::effect(effect, into);
+            },
+            format_args!("{now_us} {member} -> {effect:?}"),
+        );
+    }
+
+    fn send_to_peer(
+        &mut self,
+        member: NodeId,
+        to: NodeId,
+        message: PeerMessage,
+    ) -> Result<(), Violation> {
+        self.observe_send(member, to, &message);
+        match &message {
+            PeerMessage::Raft(message) => self.invariants.says(member, to, message)?,
+            PeerMessage::Snapshot(message) => self.says_of_snapshot(member, to, message),
+            _ => {}
+        }
+        if self.nodes[&member].running.is_none() {
+            return Ok(());
+        }
+        let to = self.reached(member, to, message.class());
+        let way = (member, to, message.class());
+        let repeat = repeat_of(&message);
+        let message = self.carried(member, to, message);
+        self.with_network(|network, weather| network.send(weather, way, message, repeat));
+        Ok(())
+    }
+
+    fn reply_to_proposal(
+        &mut self,
+        member: NodeId,
+        proposal_id: ProposalId,
+        reply: <A::StateMachine as StateMachine>::Reply,
+    ) -> Result<(), Violation> {
+        let now_us = self.queue.now_us();
+        self.timeline.answered(now_us, member, proposal_id, format_args!("{reply:?}"));
+        self.invariants.acknowledged(proposal_id)?;
+        // The command took effect, but the reply of a diverged state machine does not count.
+        let reason = ProposeError::InDoubt;
+        self.happened.push_back(match self.has_diverged(member) {
+            true => Happened::Refused { proposal_id, reason },
+            false => Happened::Replied { proposal_id, reply },
+        });
+        Ok(())
+    }
+
+    fn reject_proposal(
+        &mut self,
+        member: NodeId,
+        proposal_id: ProposalId,
+        reason: ProposeError,
+    ) -> Result<(), Violation> {
+        let now_us = self.queue.now_us();
+        self.timeline.answered(now_us, member, proposal_id, format_args!("refused: {reason}"));
+        if !matches!(reason, ProposeError::InDoubt | ProposeError::Stopped) {
+            self.invariants.refused(proposal_id)?;
+        }
+        self.happened.push_back(Happened::Refused { proposal_id, reason });
         Ok(())
     }
 }

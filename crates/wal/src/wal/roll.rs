@@ -47,18 +47,7 @@ impl<D: Disk> Wal<D> {
         let salt = entropy.draw()?;
         let segment_bytes = sectors(options.segment_bytes_min.max(SECTOR as u64));
         let mut header = segment_header(&state, identity, salt, beginning);
-        let mut batch = BatchHeader {
-            salt,
-            lsn: Lsn { segment: beginning.number, offset: header.opening_bytes() },
-            sequence: beginning.sequence,
-            previous_crc: beginning.previous_crc,
-            crc: 0,
-            durable: Lsn { segment: beginning.number, offset: 0 },
-            hard_state: state.hard_state,
-            after: beginning.start,
-            metadata: None,
-            entries: entries.iter().map(Summary::of).collect(),
-        };
+        let mut batch = first_batch(&header, entries);
         let needed = header.opening_bytes() + batch.batch_bytes();
         let (mut recycled, leftovers): (Vec<_>, Vec<_>) =
             leftovers.into_iter().partition(|name| is_spare(name));
@@ -174,6 +163,21 @@ impl<D: Disk> Wal<D> {
             Ok(()) => WalError::Full,
             Err(error) => self.poison(error),
         }
+    }
+}
+
+fn first_batch(segment: &SegmentHeader, entries: &[Entry]) -> BatchHeader {
+    BatchHeader {
+        salt: segment.salt,
+        lsn: Lsn { segment: segment.number, offset: segment.opening_bytes() },
+        sequence: segment.sequence,
+        previous_crc: segment.previous_crc,
+        crc: 0,
+        durable: Lsn { segment: segment.number, offset: 0 },
+        hard_state: segment.hard_state,
+        after: segment.start,
+        metadata: None,
+        entries: entries.iter().map(Summary::of).collect(),
     }
 }
 

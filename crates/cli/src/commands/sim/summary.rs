@@ -102,7 +102,7 @@ impl Summary<'_> {
         let mut out = io::stdout().lock();
         writeln!(out, "calm: {}", progress.rest)?;
         writeln!(out, "highest: {}", progress.bounds)?;
-        writeln!(out, "damage: {}", progress.corruption)?;
+        writeln!(out, "corruption: {}", progress.corruption)?;
         writeln!(out, "deeds: {}", progress.deeds)?;
         writeln!(out, "trace hash: {:016x}", progress.trace_hash)
     }

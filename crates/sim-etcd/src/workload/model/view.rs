@@ -8,7 +8,8 @@ use jangada_server::proto::etcdserverpb as pb;
 use jangada_server::proto::mvccpb::KeyValue;
 use pb::request_op::Request as Op;
 
-use super::{Version, contains, header};
+use super::{Version, header};
+use crate::workload::key_range::contains;
 
 #[derive(Clone, Copy)]
 pub(super) struct View<'a> {

@@ -6,8 +6,8 @@
 
 use http::{HeaderMap, HeaderValue};
 use jangada_raft::{Index, NodeId};
+use jangada_server::Startup;
 use jangada_server::errors::ApiError;
-use jangada_server::member_api::Startup;
 use jangada_server::methods::Method;
 use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::invariants::Violation;

@@ -12,8 +12,7 @@ use std::time::Duration;
 use jangada_entry::{EntryBuilder, ProposalId};
 use jangada_kv::{COMMAND_VERSION, Command, LeaseCommand};
 use jangada_raft::{NodeId, Term};
-use jangada_server::lease::Lessor;
-use jangada_server::{BackgroundTask, LessorDriver, LocalMember, Metrics};
+use jangada_server::{BackgroundTask, Lessor, LessorDriver, LocalMember, Metrics};
 use jangada_sim::choices::{Choices, mix};
 use jangada_sim::world::World;
 
