@@ -22,7 +22,7 @@ mutants:
 
 - name: clone_unnoticed
   bug: Two machines run as one member, and no member notices
-  find: JANGADA_OPERATOR_SEED=3 cargo test --workspace --test operator
+  find: "JANGADA_OPERATOR_SEED=3 cargo test --workspace --test binary operator::"
   prints: or its clone ends
   edits:
   - file: crates/net/src/handshake/boots.rs
@@ -79,7 +79,7 @@ mutants:
 
 - name: moved_members_do_not_meet
   bug: After all members have got new addresses, there is never a leader again
-  find: JANGADA_OPERATOR_SEED=2 cargo test --workspace --test operator
+  find: "JANGADA_OPERATOR_SEED=2 cargo test --workspace --test binary operator::"
   prints: complete no write
   edits:
   - file: crates/net/src/transport/probe.rs
@@ -109,7 +109,7 @@ mutants:
 
 - name: refused_start_leaves_a_log
   bug: A refused start leaves a log, so that the server cannot be added again
-  find: JANGADA_OPERATOR_SEED=6 cargo test --workspace --test operator
+  find: "JANGADA_OPERATOR_SEED=6 cargo test --workspace --test binary operator::"
   prints: joins under its new ID
   edits:
   - file: crates/node/src/node/open.rs

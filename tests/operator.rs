@@ -8,8 +8,8 @@
 //! 4. Every response is correct (`clients.rs`).
 //!
 //! ```text
-//! JANGADA_OPERATOR_SEED=7 cargo test --test operator -- --nocapture       the actions of one seed
-//! JANGADA_OPERATOR_MINUTES=20 cargo test --test operator -- --nocapture   fresh seeds
+//! JANGADA_OPERATOR_SEED=7 cargo test --workspace --test binary operator:: -- --nocapture
+//! JANGADA_OPERATOR_MINUTES=20 cargo test --workspace --test binary operator:: -- --nocapture
 //! ```
 
 mod actions;

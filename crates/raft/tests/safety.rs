@@ -3,8 +3,8 @@
 //! A failure prints its seed. For a longer run, or a single seed:
 //!
 //! ```text
-//! SEEDS=0..100000 cargo test --release -p jangada-raft --test safety
-//! SEEDS=32132..32133 cargo test -p jangada-raft --test safety three
+//! SEEDS=0..100000 cargo test --release -p jangada-raft --test raft safety::
+//! SEEDS=32132..32133 cargo test -p jangada-raft --test raft safety::three
 //! ```
 
 use std::collections::BTreeSet;

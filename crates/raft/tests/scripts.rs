@@ -4,7 +4,7 @@
 //! comment. The other lines are the expected output. To rewrite them:
 //!
 //! ```text
-//! REWRITE=1 cargo test -p jangada-raft --test scripts
+//! REWRITE=1 cargo test -p jangada-raft --test raft scripts::
 //! ```
 //!
 //! # Commands
