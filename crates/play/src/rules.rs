@@ -45,7 +45,7 @@ rules! {
     BECOME_LEADER: "§5.2, §8", "role.rs/become_leader";
     FOLLOW: "§5.2", "election.rs/hear_leader";
     CHECK_QUORUM: "thesis §6.2", "election.rs/check_quorum";
-    PERSISTED: "figure 2", "election.rs/persisted";
+    PERSISTED: "figure 2", "replication.rs/persisted";
     PROPOSE: "§5.3", "replication.rs/propose";
     APPEND: "§5.3", "replication.rs/handle_append_request";
     CONFLICT: "§5.3", "replication.rs/reject_append";

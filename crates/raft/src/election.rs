@@ -51,8 +51,8 @@
 //! nothing. Votes and acknowledgements wait.
 
 use crate::contract::{
-    Index, LogId, Message, NodeId, Output, PreVoteRequest, PreVoteResponse, Term, Timer,
-    VoteRequest, VoteResponse, WriteNumber,
+    LogId, Message, NodeId, Output, PreVoteRequest, PreVoteResponse, Term, Timer, VoteRequest,
+    VoteResponse, WriteNumber,
 };
 use crate::quorum::VoteResult;
 use crate::raft::Raft;
@@ -394,16 +394,5 @@ impl Raft {
         } else {
             Output::SendAfter { after, to, message }
         });
-    }
-}
-
-impl Raft {
-    pub(crate) fn persisted(&mut self, write: WriteNumber, last: LogId, out: &mut Vec<Output>) {
-        let before: Index = self.stable.durable_index();
-        self.stable.persisted(write, last, &self.log);
-        self.count_own_vote(out);
-        if before < self.stable.durable_index() {
-            self.advance_commit(out);
-        }
     }
 }

@@ -31,6 +31,7 @@
 use crate::contract::{
     AppendOutcome, AppendRequest, AppendResponse, Configuration, Heartbeat, HeartbeatResponse,
     Index, LogId, LogIdRange, Message, NodeId, Output, ReadRound, RejectReason, SendCredit,
+    WriteNumber,
 };
 use crate::raft::Raft;
 use crate::role::{Leader, PendingAck, Role};
@@ -182,6 +183,15 @@ impl Raft {
         progress.answer(start, last);
         progress.confirm(round);
         self.advance_reads(out);
+    }
+
+    pub(crate) fn persisted(&mut self, write: WriteNumber, last: LogId, out: &mut Vec<Output>) {
+        let before = self.stable.durable_index();
+        self.stable.persisted(write, last, &self.log);
+        self.count_own_vote(out);
+        if before < self.stable.durable_index() {
+            self.advance_commit(out);
+        }
     }
 
     /// Raises the commit index to the last entry that is durable on a quorum.

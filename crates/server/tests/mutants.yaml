@@ -7,8 +7,8 @@ mutants:
   seen: etcd, classic
   edits:
   - file: crates/server/src/lease/lessor.rs
-    before: leading.count(now_us, lease.uid.id, lease.remaining, self.election_timeout_us);
-    after: leading.count(now_us, lease.uid.id, 0, self.election_timeout_us);
+    before: leading.set_deadline(now_us, lease.uid.id, lease.remaining, self.election_timeout_us);
+    after: leading.set_deadline(now_us, lease.uid.id, 0, self.election_timeout_us);
 
 - name: ending_lease_is_renewed
   bug: A lease is renewed while its expiry is in flight

@@ -20,7 +20,7 @@ impl Store {
                 let uid = LeaseUid { id, granted: entry.index };
                 self.grant(Lease { uid, ttl, remaining: ttl })?
             }
-            LeaseCommand::Revoke { id } => self.revoke_known(changes, id)?,
+            LeaseCommand::Revoke { id } => self.revoke_by_id(changes, id)?,
             LeaseCommand::Expire { term, leases } => {
                 let due = if self.in_term(term, entry) { leases } else { Default::default() };
                 let ended = due.into_iter().filter(|uid| self.revoke_lease(changes, *uid)).count();
@@ -62,7 +62,7 @@ impl Store {
         Ok(LeaseResponse::Granted(lease))
     }
 
-    fn revoke_known(&mut self, changes: &mut Changes, id: i64) -> Result<LeaseResponse, KvError> {
+    fn revoke_by_id(&mut self, changes: &mut Changes, id: i64) -> Result<LeaseResponse, KvError> {
         let lease = self.leases().get(id).ok_or(KvError::LeaseNotFound)?;
         self.revoke_lease(changes, lease.uid);
         Ok(LeaseResponse::Revoked)

@@ -1,4 +1,4 @@
-//! Since when this member is connected to each peer. Consensus never acts on this.
+//! Connections to peers: since when they are up, and what follows when they break.
 //!
 //! A hung process keeps its connections open, so a leader counts a peer only while it answers
 //! heartbeats.

@@ -402,7 +402,7 @@ impl<M: StateMachine> Member<M> {
             Output::TransferAborted(aborted) => self.transfers.aborted.push(aborted),
             Output::Recovered => self.effects.push(Effect::Repair(RepairCommand::EndRecovering)),
             Output::SendSnapshot { peer, at_least } => self.snapshot_asked_for(peer, at_least),
-            Output::ProposalRejected(refused) => self.refuse(refused),
+            Output::ProposalRejected(refused) => self.forward_hold_or_reject(refused),
             Output::ReadQueued(_) | Output::ReadRejected(_) => self.reads.outcome = Some(output),
             Output::ReadsReady { round, index } => {
                 for (peer, number) in self.reads.confirmed(round, index) {

@@ -226,7 +226,7 @@ impl<M: StateMachine> Member<M> {
             return;
         }
         if self.is_repairing() {
-            return self.refuse(RejectReason::NotLeader(None));
+            return self.forward_hold_or_reject(RejectReason::NotLeader(None));
         }
         let entries = self.proposals.submissions.len() as u64;
         let bytes = self.proposals.submissions.iter().map(Submission::bytes).sum();
@@ -316,7 +316,7 @@ impl<M: StateMachine> Member<M> {
         self.send_refusals(refused_to, refusal);
     }
 
-    pub(super) fn refuse(&mut self, refused: RejectReason) {
+    pub(super) fn forward_hold_or_reject(&mut self, refused: RejectReason) {
         let mut submissions = std::mem::take(&mut self.proposals.submissions);
         let (reason, refusal) = match refused {
             RejectReason::Busy => (ProposeError::Busy, ForwardRefusal::Busy),

@@ -144,7 +144,7 @@ impl<M: StateMachine> LogThread<M> {
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
             };
-            match self.without_space(job) {
+            match self.run_unless_it_needs_space(job) {
                 None | Some(Job::Read(_)) => {}
                 Some(Job::Write(batch)) => self.write(&batch),
                 Some(Job::Purge(purge)) => {
@@ -170,7 +170,7 @@ impl<M: StateMachine> LogThread<M> {
         thread.join().expect("the background thread does not panic");
     }
 
-    fn without_space(&mut self, job: Job) -> Option<Job> {
+    fn run_unless_it_needs_space(&mut self, job: Job) -> Option<Job> {
         match job {
             Job::Read(read) => {
                 let entries = self.log.as_log().read(&read).unwrap_or_else(|e| broken(&e));
@@ -236,7 +236,7 @@ impl<M: StateMachine> LogThread<M> {
                 }
                 match self.jobs.recv_timeout(STOP_POLL) {
                     Ok(job) => {
-                        let job = self.without_space(job);
+                        let job = self.run_unless_it_needs_space(job);
                         self.postponed.extend(job);
                     }
                     Err(RecvTimeoutError::Timeout) => {}

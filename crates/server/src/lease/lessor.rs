@@ -76,7 +76,7 @@ struct Leading {
     due: BTreeSet<(u64, i64)>,
     checkpoints: BTreeSet<(u64, i64)>,
     /// Leases whose renewal waits for a checkpoint of the full TTL.
-    short: BTreeSet<i64>,
+    awaiting_full_ttl: BTreeSet<i64>,
     expiries_in_flight: InFlight,
     checkpoints_in_flight: InFlight,
 }
@@ -143,8 +143,10 @@ impl Lessor {
         }
         let Some(leading) = &mut self.leading else { return };
         match store.lease_changes() {
-            Some(changes) => changes.into_iter().for_each(|change| leading.take(now_us, change)),
-            None => leading.look_again(now_us, store.subscribe_to_leases()),
+            Some(changes) => {
+                changes.into_iter().for_each(|change| leading.apply_change(now_us, change))
+            }
+            None => leading.resync(now_us, store.subscribe_to_leases()),
         }
         if let Some(proposal) = leading.propose_expiries(now_us, self.last_proposal + 1, store) {
             self.last_proposal += 1;
@@ -195,10 +197,10 @@ impl Lessor {
         }
         let ttl = counted.lease.ttl;
         if counted.lease.remaining < ttl || counted.checkpoint_in_flight.is_some() {
-            leading.short.insert(id); // invariant 3
+            leading.awaiting_full_ttl.insert(id); // invariant 3
             return Renewal::Wait;
         }
-        leading.count(now_us, id, ttl, 0);
+        leading.set_deadline(now_us, id, ttl, 0);
         Renewal::Renewed(ttl)
     }
 
@@ -228,13 +230,13 @@ impl Lessor {
             leases: BTreeMap::new(),
             due: BTreeSet::new(),
             checkpoints: BTreeSet::new(),
-            short: BTreeSet::new(),
+            awaiting_full_ttl: BTreeSet::new(),
             expiries_in_flight: InFlight::default(),
             checkpoints_in_flight: InFlight::default(),
         };
         for lease in store.subscribe_to_leases() {
             leading.add(lease);
-            leading.count(now_us, lease.uid.id, lease.remaining, self.election_timeout_us);
+            leading.set_deadline(now_us, lease.uid.id, lease.remaining, self.election_timeout_us);
         }
         self.leading = Some(leading);
     }
@@ -252,7 +254,7 @@ impl Leading {
         self.leases.insert(lease.uid.id, counted);
     }
 
-    fn count(&mut self, now_us: u64, id: i64, seconds: i64, more_us: u64) {
+    fn set_deadline(&mut self, now_us: u64, id: i64, seconds: i64, more_us: u64) {
         let Some(counted) = self.leases.get_mut(&id) else { return };
         self.due.remove(&(counted.deadline_us, id));
         let seconds = u64::try_from(seconds).unwrap_or_default();
@@ -274,7 +276,7 @@ impl Leading {
         }
     }
 
-    fn take(&mut self, now_us: u64, change: LeaseChange) {
+    fn apply_change(&mut self, now_us: u64, change: LeaseChange) {
         match change {
             LeaseChange::Removed(lease) => {
                 if self.knows(lease.uid) {
@@ -288,7 +290,7 @@ impl Leading {
             LeaseChange::Updated(lease) => {
                 self.remove(lease.uid.id);
                 self.add(lease);
-                self.count(now_us, lease.uid.id, lease.ttl, 0);
+                self.set_deadline(now_us, lease.uid.id, lease.ttl, 0);
             }
         }
     }
@@ -304,15 +306,15 @@ impl Leading {
                 self.checkpoints.remove(&(at_us, id));
             }
         }
-        self.short.remove(&id);
+        self.awaiting_full_ttl.remove(&id);
     }
 
-    fn look_again(&mut self, now_us: u64, leases: Vec<Lease>) {
+    fn resync(&mut self, now_us: u64, leases: Vec<Lease>) {
         let there: BTreeSet<LeaseUid> = leases.iter().map(|lease| lease.uid).collect();
         let known = self.leases.values().map(|counted| counted.lease.uid);
         let gone: Vec<i64> = known.filter(|uid| !there.contains(uid)).map(|uid| uid.id).collect();
         gone.into_iter().for_each(|id| self.remove(id));
-        leases.into_iter().for_each(|lease| self.take(now_us, LeaseChange::Updated(lease)));
+        leases.into_iter().for_each(|lease| self.apply_change(now_us, LeaseChange::Updated(lease)));
     }
 
     fn propose_expiries(
@@ -359,7 +361,7 @@ impl Leading {
         }
         let mut leases = Vec::new();
         while leases.len() < CHECKPOINTS_MAX
-            && let Some(id) = self.short.pop_first()
+            && let Some(id) = self.awaiting_full_ttl.pop_first()
         {
             let counted = self.leases.get_mut(&id).expect("a removed lease is not in the queue");
             // An earlier checkpoint may have written the full TTL already.

@@ -244,7 +244,7 @@ impl<T: Timer> LocalMember<T> {
         }
     }
 
-    async fn proposed(&self, buffer: BytesMut) -> Result<Reply, RequestError> {
+    async fn propose_and_wait(&self, buffer: BytesMut) -> Result<Reply, RequestError> {
         let Inner { member, timer, counts, .. } = &*self.inner;
         let LocalMemberOptions { handle, request_timeout, .. } = member;
         if self.is_cut_off() {
@@ -577,14 +577,14 @@ impl<T: Timer> MemberApi for LocalMember<T> {
     async fn propose(&self, command: Command) -> Result<Reply, RequestError> {
         let mut buffer = EntryBuilder::buffer(0);
         command.encode_into(&mut buffer);
-        self.proposed(buffer).await
+        self.propose_and_wait(buffer).await
     }
 
     fn propose_encoded(
         &self,
         buffer: BytesMut,
     ) -> impl Future<Output = Result<Reply, RequestError>> + Send {
-        self.proposed(buffer)
+        self.propose_and_wait(buffer)
     }
 
     async fn read_barrier(&self) -> Result<(), RequestError> {
