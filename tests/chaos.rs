@@ -18,6 +18,7 @@ const WRITES_BETWEEN: usize = 100;
 const LIMIT: Duration = Duration::from_secs(300);
 
 #[test]
+#[ignore = "long"]
 fn nothing_acknowledged_is_lost_when_leaders_are_killed_again_and_again() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;

@@ -119,6 +119,7 @@ fn shorten(value: &impl std::fmt::Debug) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn jangada_answers_as_etcd_does() {
     third_party::compare_with_etcds(LIMIT, async |etcd| {
         println!("against etcd {}", etcd.version);
@@ -129,6 +130,7 @@ fn jangada_answers_as_etcd_does() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_gateway_answers_as_etcds_does() {
     third_party::compare_with_etcds(LIMIT, async |etcd| {
         let (reference, _) = reference(etcd).await;

@@ -188,6 +188,15 @@ fn each_published_crate_has_its_readme_licences_and_metadata() {
     }
 }
 
+#[test]
+fn no_assertion_needs_debug_assertions_which_most_packages_are_built_without() {
+    let sources = crates().flat_map(|(_, sources)| shipped(&sources));
+    let macros = ["debug_assert", "debug_assert_eq", "debug_assert_ne"];
+    let found = sources.filter(|(_, code)| identifiers(code).any(|name| macros.contains(&name)));
+    let found: Vec<PathBuf> = found.map(|(path, _)| path).collect();
+    assert!(found.is_empty(), "use assert! in {found:?}");
+}
+
 const WORDS: [(&str, &str); 18] = [
     ("whoever", "client, leader, member"),
     ("somebody", "a client, another member"),

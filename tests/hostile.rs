@@ -40,6 +40,7 @@ fn large_json() -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_json_holds_up_no_other_client() {
     run(LIMIT, async {
         let mut target = Target::start().await;

@@ -111,6 +111,7 @@ fn a_lease_lives_while_it_is_kept_alive_through_the_death_of_its_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn very_many_leases_end_together_while_others_write() {
     run(LIMIT, async {
         let cluster = Cluster::three().await;

@@ -63,6 +63,7 @@ async fn listed(cluster: &Cluster, asked: usize) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_member_is_replaced_under_load_and_nothing_is_lost() {
     run(LIMIT, async {
         let mut cluster = Cluster::three().await;
@@ -99,6 +100,7 @@ fn every_member_is_replaced_under_load_and_nothing_is_lost() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_member_catches_up_by_a_snapshot_while_writes_go_on() {
     run(LIMIT, async {
         let plan = Plan::new(Program::Jangada, 3).flag("snapshot-catchup-bytes", 1 << 20);

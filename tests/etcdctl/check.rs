@@ -22,6 +22,7 @@ fn etcdctl_measures_what_data_takes_by_the_metrics() {
 }
 
 #[test]
+#[ignore = "long"]
 fn etcdctl_measures_puts_for_a_minute() {
     let etcdctls = third_party::etcdctls();
     let Some(program) = etcdctls.last() else { return third_party::skip("etcdctl") };

@@ -62,6 +62,9 @@ impl Copy {
         command.args(words.next()).envs(variables);
         if is_release && program == Some("cargo") {
             command.arg("--release");
+        } else if program == Some("cargo") {
+            // The tests' profile leaves it unoptimised, which would slow down the searches.
+            command.args(["--config", "profile.dev.package.jangada.opt-level=1"]);
         }
         command
             .args(more)

@@ -5,6 +5,9 @@
 //!
 //! Marks exist only with debug assertions.
 
+/// Whether this build records marks.
+pub const ARE_RECORDED: bool = cfg!(debug_assertions);
+
 #[cfg(debug_assertions)]
 thread_local! {
     static REACHED: std::cell::RefCell<std::collections::BTreeSet<&'static str>> =

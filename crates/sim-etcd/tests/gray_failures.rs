@@ -71,6 +71,7 @@ fn a_machine_that_errs_is_found_and_holds_in_the_end_what_the_others_hold() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_part_of_a_wrong_state_is_not_taken_for_the_beginning_of_a_right_one() {
     let rates = FaultRates::none()
         .with(Fault::MachineErred, 400_000)

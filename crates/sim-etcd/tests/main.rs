@@ -6,3 +6,4 @@ mod operations;
 mod regressions;
 mod store;
 mod workload;
+mod worlds;

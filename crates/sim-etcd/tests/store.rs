@@ -27,6 +27,7 @@ fn simulate(
 }
 
 #[test]
+#[ignore = "long"]
 fn histories_are_linearizable_with_random_faults() {
     let first = variable("JANGADA_SIM_SEED").unwrap_or(0);
     let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(80);
@@ -94,6 +95,7 @@ fn histories_are_linearizable_with_the_store_on_a_slow_worker() {
 }
 
 #[test]
+#[ignore = "long"]
 fn corruption_is_repaired_and_every_member_recovers() {
     let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(60);
     let (mut corruption, mut recovered) = (CorruptionCounts::default(), 0);

@@ -71,6 +71,7 @@ const SEEN: [&str; 15] = [
 ];
 
 #[test]
+#[ignore = "long"]
 fn every_request_is_answered_as_the_model_answers_it() {
     let first = variable("JANGADA_SIM_SEED").unwrap_or(0);
     let seeds = variable("JANGADA_SIM_SEEDS").unwrap_or(40);

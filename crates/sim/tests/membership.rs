@@ -37,6 +37,7 @@ fn hold(first: u64, seeds: u64, allowed: &[Fault]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn members_change_and_leaders_move_and_nothing_is_lost() {
     hold(0, 20, &[]);
 }

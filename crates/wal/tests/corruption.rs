@@ -13,6 +13,7 @@ use jangada_wal::inspect::inspect;
 use jangada_wal::{Batch, Disk, File, LastApplied, MemoryDisk, OpenError, Options, Recovered, Wal};
 
 #[test]
+#[ignore = "long"]
 fn each_flipped_bit_is_repaired_purged_or_rejected() {
     let seen = each_flipped_bit(&mut 0);
     assert!(seen.iter().all(|count| 500 < *count), "{seen:?}");

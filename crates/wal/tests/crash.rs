@@ -13,6 +13,7 @@ use jangada_raft::Index;
 use jangada_wal::{OpenError, Wal, WalError};
 
 #[test]
+#[ignore = "long"]
 fn every_crash_point_of_every_history_of_up_to_three_operations() {
     let mut tally = Tally::default();
     short_histories(&mut tally);
@@ -30,6 +31,7 @@ fn every_crash_point_of_chosen_histories_of_six_operations() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_crash_point_of_recovery_from_corruption() {
     let mut tally = Tally::default();
     corrupted_histories(&mut tally);

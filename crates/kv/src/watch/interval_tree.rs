@@ -67,7 +67,7 @@ impl IntervalTree {
     }
 
     pub(super) fn find(&self, key: &[u8], hit: &mut impl FnMut(usize)) {
-        debug_assert!(self.is_sorted, "spans: a search comes after the sort");
+        assert!(self.is_sorted, "spans: a search comes after the sort");
         self.search(0, self.spans.len(), key, hit);
     }
 

@@ -44,7 +44,7 @@ pub(crate) fn put_in_version(version: u16, head: &mut [u8]) {
     if version == NEXT_VERSION {
         next::turn(head);
     }
-    debug_assert!(HEADER_BYTES <= head.len() && 0 < version, "a head of some version");
+    assert!(HEADER_BYTES <= head.len() && 0 < version, "a head of some version");
 }
 
 pub(crate) fn take_from_version(version: u16, message: &mut [u8]) -> Result<(), DecodeError> {
@@ -52,7 +52,7 @@ pub(crate) fn take_from_version(version: u16, message: &mut [u8]) -> Result<(), 
     if version == NEXT_VERSION {
         return next::take(message);
     }
-    debug_assert!(0 < version && HEADER_BYTES <= message.len(), "a message of some version");
+    assert!(0 < version && HEADER_BYTES <= message.len(), "a message of some version");
     Ok(())
 }
 

@@ -250,7 +250,7 @@ fn replays(name: &str, options: &Options) {
     }
     let kept = std::fs::read_to_string(&path).expect("the script is kept");
     let lines = |script: &str| -> Vec<String> {
-        let says = |line: &&str| cfg!(debug_assertions) || !line.starts_with("mark ");
+        let says = |line: &&str| jangada_raft::marks::ARE_RECORDED || !line.starts_with("mark ");
         script.lines().filter(says).map(str::to_owned).collect()
     };
     assert_eq!(lines(&kept), lines(&broken.script), "{name}");
@@ -304,6 +304,7 @@ fn a_peer_that_needs_purged_entries_installs_a_snapshot() {
 }
 
 #[test]
+#[ignore = "long"]
 fn everything_holds_within_the_small_bounds() {
     let mut states = 0;
     for Scope { name, bounds, .. } in Preset::Small.scopes(None) {

@@ -67,7 +67,10 @@ fn seeds_hold_and_reach_every_fault_and_mark() {
         CORE_FAULTS.into_iter().filter(|fault| faults.of(*fault) == 0).collect();
     assert_eq!(absent, [], "{faults}");
     let missing: Vec<_> = DEMANDED.iter().filter(|mark| !marks.contains(**mark)).collect();
-    assert!(!cfg!(debug_assertions) || missing.is_empty(), "no seed reaches {missing:?}");
+    assert!(
+        !jangada_raft::marks::ARE_RECORDED || missing.is_empty(),
+        "no seed reaches {missing:?}"
+    );
 }
 
 const CHANGES_DEMANDED: [&str; 8] = [
@@ -99,7 +102,10 @@ fn memberships_that_change_hold_and_come_to_rest() {
         marks.extend(report.marks);
     }
     let missing: Vec<_> = CHANGES_DEMANDED.iter().filter(|it| !marks.contains(**it)).collect();
-    assert!(!cfg!(debug_assertions) || missing.is_empty(), "no seed reaches {missing:?}");
+    assert!(
+        !jangada_raft::marks::ARE_RECORDED || missing.is_empty(),
+        "no seed reaches {missing:?}"
+    );
 }
 
 #[test]
