@@ -450,12 +450,14 @@ fn a_new_member_that_moves_before_it_has_received_entries_is_found() {
         let mut cluster = Plan::new(Program::Jangada, 2).start().await;
         let new = cluster.lay_out();
         let urls = [cluster.members[new].peer_url.clone()];
-        until(async || cluster.client(0).member_add(&urls, true).await.ok()).await;
+        let added = until(async || cluster.client(0).member_add(&urls, true).await.ok()).await;
+        let id = added.member.expect("the response names the member").id;
         cluster.kill(1).await;
         cluster.process(0).logged("writes are refused").await;
         cluster.claim(new, &everyone(&cluster));
         cluster.start(new);
-        until(async || has_met_peers(&cluster, 0, 2).then_some(())).await;
+        // Only then does the first member know its incarnation, and can recognise it elsewhere.
+        cluster.process(0).logged(&format!(r#""peer became active","peer":"{id:x}""#)).await;
         cluster.kill(new).await;
 
         cluster.members[new].peer_url = format!("http://127.0.0.1:{}", free_port());
@@ -477,11 +479,6 @@ fn a_new_member_that_moves_before_it_has_received_entries_is_found() {
 fn everyone(cluster: &Cluster) -> String {
     let members = cluster.members.iter().map(|it| format!("{}={}", it.name, it.peer_url));
     members.collect::<Vec<_>>().join(",")
-}
-
-fn has_met_peers(cluster: &Cluster, member: usize, count: usize) -> bool {
-    let known = std::fs::read_to_string(cluster.members[member].data.join("wal/known-peers"));
-    known.is_ok_and(|known| known.lines().skip(1).count() == count)
 }
 
 /// The second member cannot recognise the loss, since it has never met the third.
