@@ -106,7 +106,6 @@ impl Cluster for OpenRaft {
     }
 }
 
-
 struct Network {
     nodes: Nodes,
 }
@@ -177,7 +176,6 @@ impl RaftNetworkV2<Types> for Connection {
 fn lost<E: std::error::Error + 'static>(error: E) -> RPCError<Types> {
     RPCError::Network(NetworkError::new(&error))
 }
-
 
 #[derive(Clone, Default)]
 struct Log {
@@ -261,7 +259,6 @@ impl RaftLogStorage<Types> for Log {
         unreachable!("without snapshots nothing is purged")
     }
 }
-
 
 #[derive(Default)]
 struct StoreMachine {
