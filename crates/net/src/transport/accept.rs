@@ -84,6 +84,10 @@ async fn serve(shared: Rc<Shared>, mut stream: impl Duplex, address: SocketAddr,
         Ok(Some(peer_identity)) => peer_identity,
         Ok(None) | Err(_) => return shared.turned_away(number),
     };
+    // If it has moved since it was met, the awaited connection needs its new addresses.
+    if shared.is_only_unanswerable(&peer_identity) && !socket::is_closed_by_peer(&stream) {
+        shared.shown(peer_identity.member, advertised.clone());
+    }
     // New connections may displace those that wait here.
     if let Err(refusal) = shared.until_met(&peer_identity).await {
         shared.refused(Some(peer_identity.member), By::Us, &refusal, || {

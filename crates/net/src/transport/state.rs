@@ -322,6 +322,13 @@ impl Shared {
         }
     }
 
+    /// Whether the dialer is a known peer that lacks only this member's connection for entries.
+    pub(super) fn is_only_unanswerable(&self, peer_identity: &PeerIdentity) -> bool {
+        let met = |peer: &PeerState| peer.met.incarnation().is_some();
+        self.state.borrow().peers.get(&peer_identity.member).is_some_and(met)
+            && matches!(self.is_met(peer_identity), Ok(false))
+    }
+
     fn is_met(&self, peer_identity: &PeerIdentity) -> Result<bool, Refusal> {
         let state = self.state.borrow();
         let peer = state.peers.get(&peer_identity.member);

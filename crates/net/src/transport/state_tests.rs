@@ -80,6 +80,7 @@ fn a_new_peer_is_heard_once_it_can_be_answered() {
             boots: 0,
             key: None,
         };
+        assert!(!shared.is_only_unanswerable(&peer_identity(ConnectionClass::Control)), "not met");
         let mut heard = Vec::new();
         for class in
             [ConnectionClass::Snapshots, ConnectionClass::Control, ConnectionClass::Entries]
@@ -91,6 +92,9 @@ fn a_new_peer_is_heard_once_it_can_be_answered() {
             heard.push(
                 shared.is_met(&peer_identity(ConnectionClass::Entries)).expect("it is the same"),
             );
+            let (same, is_heard) = (peer_identity(class), class == ConnectionClass::Entries);
+            assert_eq!(shared.is_only_unanswerable(&same), !is_heard, "its addresses count");
+            assert!(!shared.is_only_unanswerable(&PeerIdentity { incarnation: 8, ..same }));
         }
         assert_eq!(heard, [false, false, true]);
     });
