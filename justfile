@@ -16,6 +16,7 @@ lint:
 # All tests that this machine has the programs for.
 test:
     cargo test --workspace
+    cargo test --workspace --tests -- --ignored --skip benchmark
 
 # Documentation, without warnings.
 doc:
