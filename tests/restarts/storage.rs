@@ -1,6 +1,6 @@
 //! The store's file on a real disk.
 
-use jangada_server::proto::etcdserverpb as pb;
+use jangada_api::proto::etcdserverpb as pb;
 
 use super::LIMIT;
 use crate::support::client::Client;
@@ -84,7 +84,7 @@ async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
     value.and_then(|value| value.parse().ok()).expect("the member has this metric")
 }
 
-/// The smallest budget leaves 20 MiB for values, and the keys have 32 MB.
+/// The smallest budget leaves 16 MiB for values, and the keys have 32 MB.
 #[test]
 fn values_beyond_the_memory_budget_are_served_from_the_file() {
     const KEYS: usize = 80;
@@ -116,7 +116,7 @@ fn values_beyond_the_memory_budget_are_served_from_the_file() {
                 let previous = client.put(put).await.expect("it serves").prev_kv;
                 assert!(previous.is_some_and(|kv| kv.value == value));
             }
-            assert!(metric(&cluster, 0, "jangada_value_cache_bytes").await <= 20 << 20);
+            assert!(metric(&cluster, 0, "jangada_value_cache_bytes").await <= 16 << 20);
             cluster.kill(0).await;
             cluster.start_all().await;
         }

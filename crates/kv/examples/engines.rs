@@ -19,7 +19,7 @@ const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 
 /// The store's settings.
 const COMMIT_BYTES: usize = 2 << 20;
-const CACHE_BYTES: usize = 4 << 20;
+const CACHE_BYTES: usize = 6 << 20;
 
 /// A Kubernetes key, revisions and a checksum.
 const ROW_BYTES: usize = 80;

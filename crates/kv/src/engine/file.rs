@@ -112,14 +112,22 @@ fn open_as_it_is(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     Ok(Box::new(InPieces::new(backend, PIECE_BYTES_MAX)))
 }
 
-/// The target duration of one sync. The log's syncs queue behind it, so a longer one would delay
-/// every client.
+/// The target time for the bytes of one sync. The log's syncs queue behind it, so a longer one
+/// would delay every client.
 const PIECE_TIME: Duration = Duration::from_millis(4);
 
 /// Each sync also costs CPU time.
 const PIECE_BYTES_MIN: u64 = 256 << 10;
 
 const PIECE_BYTES_MAX: u64 = 4 << 20;
+
+/// A sync of less shows the disk's latency.
+const SMALL_SYNC_BYTES: u64 = 16 << 10;
+
+/// Smaller pieces do not shorten the latency. It is an estimate, so it may only explain so much.
+fn transfer_time(took: Duration, latency: Duration) -> Duration {
+    took.saturating_sub(latency).max(took / 4)
+}
 
 /// Rises at once but falls slowly: a sync also seems slow if its thread was descheduled.
 fn next_piece_bytes(piece_bytes: u64, bytes: u64, took: Duration) -> u64 {
@@ -138,6 +146,7 @@ struct InPieces<B> {
     unsynced: AtomicU64,
     piece_bytes: AtomicU64,
     piece_bytes_max: u64,
+    latency_us: AtomicU64,
 }
 
 impl<B> InPieces<B> {
@@ -147,6 +156,7 @@ impl<B> InPieces<B> {
             unsynced: 0.into(),
             piece_bytes: PIECE_BYTES_MIN.into(),
             piece_bytes_max,
+            latency_us: 0.into(),
         }
     }
 }
@@ -168,10 +178,13 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
         #[expect(clippy::disallowed_methods, reason = "it paces a real file, and changes no state")]
         let (bytes, began) = (self.unsynced.swap(0, Ordering::Relaxed), Instant::now());
         self.backend.sync_data()?;
-        // A smaller sync says little about the disk's rate.
-        if PIECE_BYTES_MIN <= bytes {
+        let took = began.elapsed();
+        let latency = Duration::from_micros(self.latency_us.load(Ordering::Relaxed));
+        if bytes <= SMALL_SYNC_BYTES {
+            self.latency_us.store(((7 * latency + took) / 8).as_micros() as u64, Ordering::Relaxed);
+        } else if PIECE_BYTES_MIN <= bytes {
             let piece_bytes = self.piece_bytes.load(Ordering::Relaxed);
-            let next = next_piece_bytes(piece_bytes, bytes, began.elapsed());
+            let next = next_piece_bytes(piece_bytes, bytes, transfer_time(took, latency));
             self.piece_bytes.store(next.min(self.piece_bytes_max), Ordering::Relaxed);
         }
         Ok(())
@@ -259,6 +272,15 @@ mod tests {
         let slow = |piece, _| next_piece_bytes(piece, piece, 10 * PIECE_TIME);
         assert!(3 * PIECE_BYTES_MIN < slow(piece, 0), "one slow sync changes little");
         assert_eq!((0..50).fold(piece, slow), PIECE_BYTES_MIN);
+    }
+
+    #[test]
+    fn the_latency_of_a_disk_does_not_shrink_the_pieces() {
+        assert_eq!(transfer_time(3 * PIECE_TIME, 2 * PIECE_TIME), PIECE_TIME);
+        assert_eq!(transfer_time(8 * PIECE_TIME, 20 * PIECE_TIME), 2 * PIECE_TIME);
+        let file = InPieces::new(Syncs::default(), PIECE_BYTES_MAX);
+        file.sync_data().expect("it is synced");
+        assert!(0 < file.latency_us.load(Ordering::Relaxed), "a small sync measures it");
     }
 
     #[test]

@@ -27,8 +27,9 @@ use crate::data::row::{ROW_CRC_BYTES, RowKey};
 
 pub(crate) const FORMAT_VERSION: u64 = 2;
 
-/// Few pages are hot: current values are in memory, and rows are only appended.
-const CACHE_BYTES: usize = 4 << 20;
+/// Few pages are hot, since rows are only appended. Half of it must hold a commit's pages, or redb
+/// writes them twice.
+const CACHE_BYTES: usize = 6 << 20;
 
 const KEY: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("key");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");

@@ -51,7 +51,7 @@ const FORGET_KEYS: usize = 1024;
 pub const MEMORY_BUDGET_MIN: u64 = 64 << 20;
 
 /// The engine's cache and open transaction, and the same for a defragmentation.
-const ENGINE_BYTES: u64 = 12 << 20;
+const ENGINE_BYTES: u64 = 16 << 20;
 
 const LAG_PART: u64 = 4;
 

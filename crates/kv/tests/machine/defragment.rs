@@ -216,7 +216,7 @@ fn a_corrupted_row_is_not_copied() {
     let directory = Directory::default();
     let mut subject = open(&directory, LARGE);
     // Exceeds the engine's cache.
-    (0..150).for_each(|at| subject.put(&format!("key {at}"), &[at; 60_000]));
+    (0..225).for_each(|at| subject.put(&format!("key {at}"), &[at; 60_000]));
     subject.settle();
     for at in [1, 2, 3] {
         directory.file().corruption(&[at + 100; 50_000]);

@@ -312,7 +312,7 @@ fn an_export_from_a_full_disk_is_complete_and_delays_the_writer() {
     let mut subject = Subject::open(Some(&disk));
     subject.put("persisted", b"before the disk is full");
     subject.settle();
-    (0..1_000).for_each(|at| subject.put(&format!("key {at}"), &[at as u8; 10_000]));
+    (0..1_500).for_each(|at| subject.put(&format!("key {at}"), &[at as u8; 10_000]));
     disk.set_bytes_max(Some(disk.bytes().len() as u64));
     subject.machine.log_durable(subject.index);
     let mut writer = subject.machine.take_writer().expect("the machine has an engine");

@@ -10,7 +10,7 @@ use crate::harness::disk::Disk;
 use crate::harness::{OPTIONS, Subject};
 
 const KEYS: usize = 1_200;
-const VALUE_BYTES: usize = 6_000;
+const VALUE_BYTES: usize = 9_000;
 
 /// Room for a twelfth of the values. The file is larger than the engine's own cache.
 const SMALL: Options = Options {
