@@ -129,9 +129,13 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
 
+/// The CRC-32C of all but bytes 4 to 7, in one pass: from a zero state, leading zeros change
+/// nothing, and inverting the first four bytes equals the usual initial state.
 fn header_crc(header: &[u8]) -> u32 {
-    let crc = crc32c::crc32c(&header[0..4]);
-    crc32c::crc32c_append(crc, &header[8..HEADER_BYTES])
+    let mut words = [0; HEADER_BYTES];
+    words[..8].copy_from_slice(&(u64::from(!u32_at(header, 0)) << 32).to_le_bytes());
+    words[8..].copy_from_slice(&header[8..HEADER_BYTES]);
+    crc32c::crc32c_append(u32::MAX, &words)
 }
 
 impl EntryType {
@@ -188,6 +192,7 @@ impl Header {
 
     #[inline]
     fn read(bytes: &[u8], kind: EntryType) -> Header {
+        let bytes = &bytes[..HEADER_BYTES];
         Header {
             length: u32_at(bytes, 0),
             payload_crc: u32_at(bytes, 8),

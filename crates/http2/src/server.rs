@@ -477,9 +477,10 @@ where
             let place = self.free.last().copied().unwrap_or(self.slots.len());
             let Some(request) = self.connection.next_request(place) else { return false };
             let has_body = request.head.method != Method::HEAD;
-            let call = (self.service)(request.head, request.body);
             let mut work = self.spares.pop().unwrap_or_else(|| Box::pin(None));
-            work.as_mut().set(Some(call));
+            // With nothing to drop, the large future is built in place.
+            assert!(work.is_none(), "a spare is empty");
+            work.set(Some((self.service)(request.head, request.body)));
             let state = State::Working { work, has_body };
             if place == self.slots.len() {
                 let bell = CallWaker::new(place, &self.notices);

@@ -202,8 +202,9 @@ impl MemberList {
         if !rest.is_empty() || (!listed.is_empty() && listed.len() != members.len()) {
             return None;
         }
-        let keys = members.iter().zip(listed).filter(|(_, key)| **key != [0; 32]);
-        let keys = keys.map(|(member, key)| (member.id, PublicKey(*key))).collect();
+        let known = members.iter().zip(listed).filter(|(_, key)| **key != [0; 32]);
+        let mut keys = BTreeMap::new();
+        keys.extend(known.map(|(member, key)| (member.id, PublicKey(*key))));
         Some(MemberList { cluster, version, member, members, keys })
     }
 }

@@ -94,14 +94,15 @@ impl EntryCache {
 
     /// Entries up to `releasable` must be durable here.
     pub(crate) fn shrink(&mut self, bytes_max: u64, releasable: Index) {
-        while bytes_max < self.bytes {
-            let Some(front) = self.entries.front() else { return };
-            if releasable < front.log_id().index {
-                return; // entry cache invariant 2
-            }
+        // entry cache invariant 2
+        while bytes_max < self.bytes && self.before.index < releasable {
+            let Some(front) = self.entries.pop_front() else { return };
             self.bytes -= front.bytes().len() as u64;
-            self.before = front.log_id();
-            self.entries.pop_front();
+            self.before.index = self.before.index.next();
+            // Reading an old entry misses the CPU cache, so only the last one is read.
+            if self.bytes <= bytes_max || self.before.index == releasable {
+                self.before = front.log_id();
+            }
         }
     }
 }

@@ -314,7 +314,9 @@ impl<M: StateMachine> Handle<M> {
             drop(inner); // before the query, which may own a future of this member
             return ReadBarrier { batch, place: None, span: RequestSpan::default() };
         }
-        lock(&batch.state).queries.extend(query);
+        if let Some(query) = query {
+            lock(&batch.state).queries.push(query);
+        }
         let is_alone = inner.in_flight.len() == 1;
         self.shared.go_on(inner, is_alone);
         ReadBarrier { batch, place: None, span: RequestSpan::default() }

@@ -55,7 +55,7 @@ impl Configuration {
             outgoing: list(&self.outgoing),
             learners: list(&self.learners),
             pending_voters: list(&self.pending_voters),
-            addresses: self.addresses.iter().map(|(id, at)| (name(*id), at.clone())).collect(),
+            addresses: renamed_keys(&self.addresses, name),
             forced: self.forced,
         }
     }
@@ -72,12 +72,10 @@ impl Role {
             Role::PreCandidate(campaign) => Role::PreCandidate(campaign.renamed(name)),
             Role::Candidate(campaign) => Role::Candidate(campaign.renamed(name)),
             Role::Leader(leader) => {
-                let peers: BTreeMap<_, _> =
-                    leader.peers.iter().map(|(id, peer)| (name(*id), peer.clone())).collect();
-                let departing = leader.departing.iter().map(|(id, left)| (name(*id), *left));
+                let peers = renamed_keys(&leader.peers, name);
+                let departing = renamed_keys(&leader.departing, name);
                 let transfer = leader.transfer;
                 let transfer = transfer.map(|it| Transfer { to: name(it.to), ..it });
-                let departing = departing.collect();
                 Role::Leader(Leader { peers, departing, transfer, ..leader.clone() })
             }
         }
@@ -87,7 +85,7 @@ impl Role {
 impl Campaign {
     fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Campaign {
         Campaign {
-            votes: self.votes.iter().map(|(id, vote)| (name(*id), *vote)).collect(),
+            votes: renamed_keys(&self.votes, name),
             fast_election: self.fast_election.map(|election| election.renamed(name)),
             failed_campaigns: self.failed_campaigns,
         }
@@ -98,6 +96,15 @@ impl FastElection {
     fn renamed(self, name: &dyn Fn(NodeId) -> NodeId) -> FastElection {
         FastElection { suspect: name(self.suspect), ..self }
     }
+}
+
+fn renamed_keys<V: Clone>(
+    map: &BTreeMap<NodeId, V>,
+    name: &dyn Fn(NodeId) -> NodeId,
+) -> BTreeMap<NodeId, V> {
+    let mut renamed = BTreeMap::new();
+    renamed.extend(map.iter().map(|(id, value)| (name(*id), value.clone())));
+    renamed
 }
 
 #[cfg(test)]

@@ -133,8 +133,11 @@ fn are_addresses(addresses: &[String]) -> bool {
 
 fn retain_members(configuration: &mut Configuration) {
     let addresses: BTreeMap<_, _> = std::mem::take(&mut configuration.addresses);
-    let of_members = addresses.into_iter().filter(|(id, _)| configuration.is_member(*id));
-    configuration.addresses = of_members.collect();
+    for (id, addresses) in addresses {
+        if configuration.is_member(id) {
+            configuration.addresses.insert(id, addresses);
+        }
+    }
 }
 
 #[cfg(test)]

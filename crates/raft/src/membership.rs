@@ -417,7 +417,9 @@ pub(crate) fn peers_of(
     next: Index,
 ) -> BTreeMap<NodeId, Progress> {
     let others = current.members().filter(|member| *member != id);
-    others.map(|member| (member, Progress::new(next))).collect()
+    let mut peers = BTreeMap::new();
+    peers.extend(others.map(|member| (member, Progress::new(next))));
+    peers
 }
 
 #[cfg(test)]

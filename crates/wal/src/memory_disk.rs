@@ -36,7 +36,8 @@ impl MemoryDisk {
     #[must_use]
     pub fn snapshot(&self) -> MemoryDisk {
         let copy = |contents: &Contents| Arc::new(Mutex::new(lock(contents).clone()));
-        let files = lock(&self.files).iter().map(|(name, c)| (name.clone(), copy(c))).collect();
+        let mut files = BTreeMap::new();
+        files.extend(lock(&self.files).iter().map(|(name, c)| (name.clone(), copy(c))));
         MemoryDisk { files: Arc::new(Mutex::new(files)) }
     }
 }

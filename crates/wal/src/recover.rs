@@ -176,7 +176,8 @@ pub(crate) const SEGMENT_BYTES_LEAST: u64 = 4 * SECTOR as u64;
 const FOREIGN: [&str; 3] = ["member", "snap", "wal"];
 
 pub(crate) fn segment_numbers(names: &[String]) -> Result<BTreeSet<u64>, OpenError> {
-    let numbers: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
+    let mut numbers: BTreeSet<u64> = BTreeSet::new();
+    numbers.extend(names.iter().filter_map(|name| segment_number(name)));
     let is_foreign = |name: &&String| FOREIGN.contains(&name.as_str()) || name.ends_with(".wal");
     match names.iter().find(is_foreign) {
         Some(name) if numbers.is_empty() => Err(OpenError::Foreign { name: name.clone() }),

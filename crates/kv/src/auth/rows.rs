@@ -3,6 +3,8 @@
 //! Invariants:
 //! 1. A row decodes to what was encoded. Invalid bytes are rejected.
 
+use std::collections::BTreeSet;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{Auth, Role, User};
@@ -101,8 +103,10 @@ impl AuthRow {
                 let no_password = reader.bits(NO_PASSWORD)? != 0;
                 let generation = reader.unsigned()?;
                 let password = PasswordHash(reader.field()?);
-                let count = reader.count()?;
-                let roles = (0..count).map(|_| reader.text()).collect::<Result<_, _>>()?;
+                let mut roles = BTreeSet::new();
+                for _ in 0..reader.count()? {
+                    roles.insert(reader.text()?);
+                }
                 AuthRow::User(name, User { password, no_password, generation, roles })
             }
             ROLE => {

@@ -196,8 +196,7 @@ impl<'a> Written<'a> {
     fn absorb(&mut self, txn: &'a TxnRequest) -> Result<(), KvError> {
         let success = Written::of(&txn.success)?;
         let failure = Written::of(&txn.failure)?;
-        let either: BTreeSet<&Bytes> = success.puts.union(&failure.puts).copied().collect();
-        for key in either {
+        for &key in success.puts.union(&failure.puts) {
             self.put(key)?;
         }
         self.deletes.absorb(success.deletes);

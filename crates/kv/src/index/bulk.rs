@@ -72,10 +72,11 @@ fn order(rows: &[KeyIndex]) -> Vec<usize> {
         let skip = words.iter().fold(first.len(), |skip, &(_, at)| {
             known + shared(&first[known..skip], &key(at)[known..])
         });
+        let by_key = |a: &(u64, u32), b: &(u64, u32)| {
+            key(a.1)[skip..].cmp(&key(b.1)[skip..]).then(a.1.cmp(&b.1))
+        };
         if words.len() <= SHORT_RUN {
-            words.sort_unstable_by(|a, b| {
-                key(a.1)[skip..].cmp(&key(b.1)[skip..]).then(a.1.cmp(&b.1))
-            });
+            words.sort_unstable_by(by_key);
             continue;
         }
         for (of_key, at) in words.iter_mut() {
@@ -88,9 +89,7 @@ fn order(rows: &[KeyIndex]) -> Vec<usize> {
             start += length;
             // A short key can tie with a key that continues with zeros.
             if tied.iter().any(|&(_, at)| key(at).len() < skip + size_of::<u64>()) {
-                tied.sort_unstable_by(|a, b| {
-                    key(a.1)[skip..].cmp(&key(b.1)[skip..]).then(a.1.cmp(&b.1))
-                });
+                tied.sort_unstable_by(by_key);
             } else if 1 < length {
                 let from = run.start + from;
                 runs.push((from..from + length, skip + size_of::<u64>()));

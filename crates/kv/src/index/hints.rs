@@ -19,10 +19,10 @@ pub(crate) struct Hints {
 
 pub(crate) fn word(key: &[u8], skip: usize) -> u64 {
     let rest = &key[skip..];
-    let mut bytes = [0; 8];
-    let length = rest.len().min(8);
-    bytes[..length].copy_from_slice(&rest[..length]);
-    u64::from_be_bytes(bytes)
+    match rest.first_chunk() {
+        Some(bytes) => u64::from_be_bytes(*bytes),
+        None => rest.iter().rfold(0, |word, byte| word >> 8 | u64::from(*byte) << 56),
+    }
 }
 
 /// Unlike in a binary search, the loads of each pass are independent, so their cache misses

@@ -139,14 +139,18 @@ impl KeyIndex {
 
     /// Returns the superseded content, without an evicted value.
     pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> Content {
-        let newest = self.newest();
-        assert!(newest.revision < version_id.revision, "record invariant 1");
         let (create, version, lease) = (self.create, self.version, self.lease());
         let mut value = std::mem::take(&mut self.pair);
         value.advance(if self.is_evicted() { value.len() } else { self.key_bytes as usize });
+        self.overwrite(version_id, row);
+        Content { create, version, value, lease }
+    }
+
+    pub(crate) fn overwrite(&mut self, version_id: VersionId, row: &RowView<'_>) {
+        let newest = self.newest();
+        assert!(newest.revision < version_id.revision, "record invariant 1");
         self.cold.push(newest);
         self.replace(version_id, row);
-        Content { create, version, value, lease }
     }
 
     pub(crate) fn delete(&mut self, version_id: VersionId) -> Content {
@@ -174,7 +178,13 @@ impl KeyIndex {
         self.sub = pack_sub(version_id);
         self.create = row.create;
         self.version = row.version;
-        self.pair = [row.key, row.value].concat().into();
+        self.pair = match std::mem::take(&mut self.pair).try_into_mut() {
+            Ok(mut unshared) if unshared.len() == row.key.len() + row.value.len() => {
+                unshared[row.key.len()..].copy_from_slice(row.value);
+                unshared.freeze()
+            }
+            _ => [row.key, row.value].concat().into(),
+        };
         self.key_bytes =
             i32::try_from(row.key.len()).expect("a key is shorter than a request").cast_unsigned();
         self.cold.set_lease(row.lease);

@@ -24,7 +24,8 @@ struct Held {
 impl Leases {
     pub(crate) fn restored(leases: &[Lease]) -> Leases {
         let held = |lease: &Lease| Held { lease: *lease, keys: LeaseKeys::new() };
-        let by_id = leases.iter().map(|lease| (lease.uid.id, held(lease))).collect();
+        let mut by_id = BTreeMap::new();
+        by_id.extend(leases.iter().map(|lease| (lease.uid.id, held(lease))));
         Leases { by_id, changefeed: LeaseChangefeed::Idle }
     }
 

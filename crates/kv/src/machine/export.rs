@@ -110,9 +110,12 @@ impl ReadHandle {
 fn advance(meta: &mut Meta, batches: &[Arc<Batch>]) {
     let Some(last) = batches.last() else { return };
     (meta.applied, meta.record, meta.revision) = (last.applied, last.record.clone(), last.revision);
-    let mut members: BTreeMap<_, _> = meta.members.drain(..).map(|it| (it.id, it)).collect();
-    let mut leases: BTreeMap<_, _> = meta.leases.drain(..).map(|it| (it.uid.id, it)).collect();
-    let mut alarms: BTreeSet<_> = meta.alarms.drain(..).collect();
+    let mut members: BTreeMap<u64, MemberAttributes> = BTreeMap::new();
+    let mut leases: BTreeMap<i64, Lease> = BTreeMap::new();
+    let mut alarms: BTreeSet<Alarm> = BTreeSet::new();
+    members.extend(meta.members.drain(..).map(|it| (it.id, it)));
+    leases.extend(meta.leases.drain(..).map(|it| (it.uid.id, it)));
+    alarms.extend(meta.alarms.drain(..));
     for change in batches.iter().flat_map(|batch| &batch.metadata_changes) {
         match change {
             MetadataChange::Member(member) => _ = members.insert(member.id, member.clone()),

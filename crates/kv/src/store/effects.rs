@@ -59,6 +59,11 @@ struct Entry {
 }
 
 impl Batch {
+    pub(crate) fn empty_of_same_size(&self) -> Batch {
+        let capacity = self.rows.len().next_power_of_two().min(2 * JOIN_BYTES_MAX);
+        Batch { rows: Vec::with_capacity(capacity), ..Batch::default() }
+    }
+
     /// Returns the row's checksum and size.
     pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> (u32, u64) {
         if let Some(last) = self.entries.last() {

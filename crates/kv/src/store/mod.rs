@@ -271,27 +271,34 @@ impl Store {
                 return None;
             }
         };
-        let (was, was_evicted, before, holds) = keys.change(cursor, |record| {
-            let was = record.newest();
+        let is_before_wanted = prev_kv || interest.prev_kv || history.engine().is_none();
+        let (was, loaded_bytes, before) = keys.change(cursor, |record| {
+            let (was, held) = (record.newest(), record.lease());
+            let loaded_bytes = record.value().map(<[u8]>::len);
             let (create, version) =
                 if was.tombstone { (main, 1) } else { (record.create(), record.version() + 1) };
-            let lease = lease.unwrap_or_else(|| record.lease());
+            let lease = lease.unwrap_or(held);
             let kept = if value.is_none() { record.content().value } else { Bytes::new() };
             let value = value.unwrap_or(&kept);
             let row = RowView { key, create, main, version, value, lease };
             add_row(&row);
-            (was, record.is_evicted(), record.push(version_id, &row), lease)
+            if held != lease {
+                leases.moved(key, held, lease);
+            }
+            if is_before_wanted {
+                return (was, loaded_bytes, Some(record.push(version_id, &row)));
+            }
+            record.overwrite(version_id, &row);
+            (was, loaded_bytes, None)
         });
-        if before.lease != holds {
-            leases.moved(key, before.lease, holds);
-        }
         if was.tombstone {
             return None;
         }
-        cache.bytes -= cache.weight(before.value.len());
+        cache.bytes -= cache.weight(loaded_bytes.unwrap_or(0));
+        let before = before?;
         history.keep(was.revision, &before);
         // Watchers read an evicted value themselves, on another thread.
-        if interest.prev_kv && was.revision.main < main && !was_evicted {
+        if interest.prev_kv && was.revision.main < main && loaded_bytes.is_some() {
             open.keep_replaced(was.revision.main, before.clone());
         }
         prev_kv.then(|| before.key_value(Bytes::copy_from_slice(key), was.revision.main))
@@ -389,7 +396,8 @@ impl Store {
             back.join(&mut self.open);
             return (back.bytes() - before) as u64;
         }
-        let batch = std::mem::take(&mut self.open);
+        let next = queue.back().map_or_else(Batch::default, |back| back.empty_of_same_size());
+        let batch = std::mem::replace(&mut self.open, next);
         let bytes = batch.bytes() as u64;
         queue.push_back(Arc::new(batch));
         bytes
@@ -502,8 +510,10 @@ impl Store {
             self.revision = self.revision.max(compacted);
         }
         self.last_closed = self.revision;
-        self.members = meta.members.iter().map(|member| (member.id, member.clone())).collect();
-        self.alarms = meta.alarms.iter().copied().collect();
+        self.members.clear();
+        self.members.extend(meta.members.iter().map(|member| (member.id, member.clone())));
+        self.alarms.clear();
+        self.alarms.extend(&meta.alarms);
         self.leases = Leases::restored(&meta.leases);
         for record in self.keys.iter() {
             let lease = record.lease();

@@ -373,8 +373,8 @@ pub(crate) fn sort(range: &RangeRequest, kvs: &mut [KeyValue]) {
             SortTarget::Value => a.value.cmp(&b.value),
         }
     };
-    match range.sort_order {
-        SortOrder::None | SortOrder::Ascend => kvs.sort_by(compare),
-        SortOrder::Descend => kvs.sort_by(|a, b| compare(b, a)),
-    }
+    kvs.sort_by(|a, b| match range.sort_order {
+        SortOrder::None | SortOrder::Ascend => compare(a, b),
+        SortOrder::Descend => compare(b, a),
+    });
 }

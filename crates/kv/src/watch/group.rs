@@ -75,11 +75,12 @@ impl WatcherGroup {
 
     pub(super) fn remove(&mut self, removed: &BTreeMap<usize, Watched>) {
         self.len -= removed.len();
-        let ones = removed.values().filter_map(|watched| match watched {
+        let mut ones: BTreeSet<&Bytes> = BTreeSet::new();
+        ones.extend(removed.values().filter_map(|watched| match watched {
             Watched::One(key) => Some(key),
             Watched::Span(..) => None,
-        });
-        for key in ones.collect::<BTreeSet<_>>() {
+        }));
+        for key in ones {
             let watchers = self.ones.get_mut(key).expect("group: a watcher stands in its own");
             watchers.retain(|watcher| !removed.contains_key(watcher));
             if watchers.is_empty() {

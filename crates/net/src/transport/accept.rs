@@ -48,7 +48,7 @@ async fn open(
         return shared.turned_away(number);
     }
     match (secured, shared.security.clone()) {
-        (false, _) => serve(shared, stream, address, number).await,
+        (false, _) => serve(shared, Box::new(stream), address, number).await,
         (true, Some(security)) => {
             let shaking = security.accept(stream, address);
             match timeout(shared.limits.handshake_timeout, shaking).await {
@@ -73,7 +73,7 @@ fn insecure(shared: &Shared, address: SocketAddr, why: &str) {
     shared.refused(None, By::Us, &refusal, || refusal.sentence.clone());
 }
 
-async fn serve(shared: Rc<Shared>, mut stream: impl Duplex, address: SocketAddr, number: u64) {
+async fn serve(shared: Rc<Shared>, mut stream: Box<dyn Duplex>, address: SocketAddr, number: u64) {
     let mut session = Incoming::accept(shared.identity, shared.group);
     if let Some(key) = &shared.key {
         session = session.proving(Arc::clone(key));

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::dial::{open, write_all};
 use super::link::Link;
 use super::refusals::By;
-use super::state::Shared;
+use super::state::{Shared, Task};
 use crate::handshake::{PublicKey, RECORD_BYTES_MAX, Refusal, RefusalCode, Reply};
 use crate::session::SendQueue;
 use crate::{MemberList, join};
@@ -24,19 +24,19 @@ pub(super) async fn probe_addresses(shared: Rc<Shared>) {
         let mut probes = JoinSet::new();
         for address in shared.to_probe() {
             let shared = Rc::clone(&shared);
-            probes.spawn_local(async move {
+            probes.spawn_local::<Task>(Box::pin(async move {
                 if let Ok(Some(answer)) = timeout(limit, probe(&shared, &address)).await {
                     check_reply(&shared, &address, &answer);
                 }
-            });
+            }));
         }
         for address in shared.to_ask() {
             let shared = Rc::clone(&shared);
-            probes.spawn_local(async move {
+            probes.spawn_local::<Task>(Box::pin(async move {
                 if let Ok(Some(member_list)) = timeout(limit, ask(&shared, &address)).await {
                     shared.introduced(member_list);
                 }
-            });
+            }));
         }
         while probes.join_next().await.is_some() {}
         shared.forget_strangers();

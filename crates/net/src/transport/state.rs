@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -185,7 +186,7 @@ impl Shared {
     }
 
     pub(super) fn add_task(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
-        let task = tokio::task::spawn_local(task).abort_handle();
+        let task = spawn(Box::pin(task));
         self.state.borrow_mut().tasks.push(task);
     }
 
@@ -200,7 +201,7 @@ impl Shared {
         {
             let mut state = self.state.borrow_mut();
             let State { peers: known, .. } = &mut *state;
-            let named: BTreeSet<NodeId> = peers.iter().map(|peer| peer.id).collect();
+            let named: Vec<NodeId> = peers.iter().map(|peer| peer.id).collect();
             let stays = |id: &NodeId, peer: &PeerState| {
                 named.contains(id)
                     || (peer.standing == PeerStanding::Guest && !removed.contains(id))
@@ -224,7 +225,8 @@ impl Shared {
                     known.poke.notify_waiters();
                 }
             }
-            state.removed = removed.into_iter().collect();
+            state.removed.clear();
+            state.removed.extend(removed);
             let State { expected, keys, have_keys_changed, removed, .. } = &mut *state;
             expected.retain(|id, _| !removed.contains(id));
             let known = keys.len();
@@ -244,10 +246,10 @@ impl Shared {
         let mut member_list = state.member_list.as_ref()?.for_requester(addresses);
         if join::wants_keys(addresses) {
             let own = self.key.iter().map(|key| (self.identity.member, key.public()));
-            member_list.keys = state.keys.iter().map(|(id, key)| (*id, *key)).chain(own).collect();
-            member_list
-                .keys
-                .retain(|id, _| member_list.members.iter().any(|member| member.id == *id));
+            let known = state.keys.iter().map(|(id, key)| (*id, *key)).chain(own);
+            let MemberList { members, keys, .. } = &mut member_list;
+            keys.clear();
+            keys.extend(known.filter(|(id, _)| members.iter().any(|member| member.id == *id)));
         }
         Some(member_list)
     }
@@ -501,7 +503,7 @@ impl Shared {
         let tasks = ConnectionClass::ALL
             .into_iter()
             .map(|class| dial::keep_connection(Rc::clone(self), peer.id, class))
-            .map(|task| tokio::task::spawn_local(task).abort_handle())
+            .map(|task| spawn(Box::pin(task)))
             .collect();
         let known = PeerState {
             addresses: peer.addresses.into(),
@@ -825,7 +827,7 @@ impl Shared {
         let mut state = self.state.borrow_mut();
         state.connections += 1;
         let State { connections: number, peers, pending, .. } = &mut *state;
-        let task = tokio::task::spawn_local(task(*number)).abort_handle();
+        let task = spawn(Box::pin(task(*number)));
         let address = site(address);
         let is_of_peer = peers.values().any(|peer| peer.is_at(address));
         let connection = Connection { number: *number, task };
@@ -972,6 +974,14 @@ impl Shared {
     pub(super) fn stats(&self) -> Vec<PeerStats> {
         self.state.borrow().peers.values().map(PeerState::stats).collect()
     }
+}
+
+/// Boxed, so that tokio's task code is compiled once.
+pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
+
+#[inline(never)]
+fn spawn(task: Task) -> AbortHandle {
+    tokio::task::spawn_local(task).abort_handle()
 }
 
 impl State {

@@ -79,7 +79,8 @@ impl Connections {
 
     fn publish(&mut self) {
         let answering = self.open.iter().filter(|(_, connection)| connection.answers);
-        let connected = answering.map(|(peer, connection)| (*peer, connection.since_us)).collect();
+        let mut connected = BTreeMap::new();
+        connected.extend(answering.map(|(peer, connection)| (*peer, connection.since_us)));
         self.connected = Arc::new(connected);
     }
 }

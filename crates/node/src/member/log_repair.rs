@@ -119,9 +119,9 @@ impl<M: StateMachine> Member<M> {
         }
         let InitialState { configuration, configurations, .. } = &repair.start;
         let members = configurations.last().map_or(configuration, |(_, newest)| newest);
-        let peers = members.voters.iter().chain(&members.outgoing).chain(&members.learners);
-        let peers = peers.chain(&repair.leaders).copied();
-        let peers: BTreeSet<NodeId> = peers.filter(|peer| *peer != self.id).collect();
+        let listed = members.voters.iter().chain(&members.outgoing).chain(&members.learners);
+        let mut peers: BTreeSet<NodeId> = BTreeSet::new();
+        peers.extend(listed.chain(&repair.leaders).copied().filter(|peer| *peer != self.id));
         let anonymous = peers.iter().all(|peer| repair.without.contains(peer));
         let late = repair.progress_us + GIVE_UP_US <= now_us && !repair.without.is_empty();
         let is_purged = repair.purged && PURGED_REQUESTS_MAX * peers.len() <= repair.asks;

@@ -23,7 +23,7 @@
 //! operator's change.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
@@ -69,10 +69,11 @@ pub struct OwnAddresses {
 }
 
 fn is_same(one: &[String], other: &[String]) -> bool {
-    let ports = |all: &[String]| -> BTreeSet<(String, bool)> {
-        all.iter().map(|address| (host_port(address).to_owned(), is_secured(address))).collect()
+    let is_among = |address: &str, all: &[String]| {
+        all.iter()
+            .any(|it| host_port(it) == host_port(address) && is_secured(it) == is_secured(address))
     };
-    ports(one) == ports(other)
+    one.iter().all(|it| is_among(it, other)) && other.iter().all(|it| is_among(it, one))
 }
 
 fn overlaps(one: &[String], other: &[String]) -> bool {
@@ -292,9 +293,9 @@ impl Moves {
     fn due(&self, leader: NodeId, configuration: &Configuration) -> Corrections {
         let members = self.members.borrow();
         let list = &configuration.addresses;
-        let due = members.iter().filter(|(member, moved)| moved.is_due(**member, list));
-        let mut due: Corrections =
-            due.map(|(member, moved)| (*member, moved.addresses.clone())).collect();
+        let moves = members.iter().filter(|(member, moved)| moved.is_due(**member, list));
+        let mut due = Corrections::new();
+        due.extend(moves.map(|(member, moved)| (*member, moved.addresses.clone())));
         if leader != self.own {
             return due;
         }

@@ -1,6 +1,6 @@
 //! The configuration of a networked member.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,12 @@ pub struct MemberAddress {
     pub id: NodeId,
     /// Its addresses, each `host:port`, tried in order.
     pub addresses: Vec<String>,
+}
+
+pub(super) fn addresses_by_id(members: &[MemberAddress]) -> BTreeMap<NodeId, Vec<String>> {
+    let mut by_id = BTreeMap::new();
+    by_id.extend(members.iter().map(|member| (member.id, member.addresses.clone())));
+    by_id
 }
 
 /// How a member without a log starts.
@@ -214,14 +220,16 @@ impl Config {
         let given = self.members.iter().filter(|member| member.id != self.id);
         let given = given.flat_map(|member| &member.addresses).chain(&self.seeds);
         let is_own = |seed: &String| own.iter().any(|own| host_port(own) == host_port(seed));
-        let seeds: BTreeSet<&String> = given.filter(|seed| !is_own(seed)).collect();
-        seeds.into_iter().cloned().collect()
+        let mut seeds: Vec<String> = given.filter(|seed| !is_own(seed)).cloned().collect();
+        seeds.sort_unstable();
+        seeds.dedup();
+        seeds
     }
 
     pub(super) fn first_configuration(&self) -> Configuration {
         match self.initial_cluster_state {
             InitialClusterState::Bootstrap => Configuration {
-                addresses: self.members.iter().map(|m| (m.id, m.addresses.clone())).collect(),
+                addresses: addresses_by_id(&self.members),
                 ..Configuration::of_voters(self.members.iter().map(|m| m.id))
             },
             InitialClusterState::Join => Configuration::default(),

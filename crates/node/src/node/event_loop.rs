@@ -119,7 +119,7 @@ async fn run_loop<M: StateMachine>(
 ) -> Option<StopReason> {
     let mut armed = clock.instant(driver.member().next_step_us());
     let mut alarm = pin!(tokio::time::sleep_until(armed.into()));
-    let mut metrics_at = Instant::now();
+    let mut metrics_due_us = clock.monotonic_us() + METRICS_INTERVAL_US;
     loop {
         io.transport.set_accepted_term_max(driver.member().raft().accepted_term_max());
         // Most iterations postpone the deadline, so the alarm is only moved earlier.
@@ -145,7 +145,8 @@ async fn run_loop<M: StateMachine>(
                 continue;
             }
         }
-        if driver.step(clock.now(), &mut io) {
+        let now = clock.now();
+        if driver.step(now, &mut io) {
             others_first().await;
         }
         io.transport.flush();
@@ -167,8 +168,8 @@ async fn run_loop<M: StateMachine>(
             return Some(stop_reason);
         }
         io.events.borrow_mut().drain(..).for_each(|event| driver.push(event));
-        if METRICS_INTERVAL <= metrics_at.elapsed() {
-            metrics_at = Instant::now();
+        if metrics_due_us <= now.monotonic_us {
+            metrics_due_us = now.monotonic_us + METRICS_INTERVAL_US;
             metrics.set_peers(io.transport.stats());
         }
     }
@@ -196,7 +197,7 @@ async fn others_first() {
 /// How long a stopping member stays to tell its peers the reason.
 const FAREWELL: Duration = Duration::from_millis(500);
 
-const METRICS_INTERVAL: Duration = Duration::from_secs(1);
+const METRICS_INTERVAL_US: u64 = 1_000_000;
 
 fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: TransportEvent) {
     match event {

@@ -14,7 +14,6 @@
 //! - *Two entries could get the same log ID.* The log gets a new incarnation ID, so this member and
 //!   the former ones reject one another.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jangada_entry::{
@@ -142,9 +141,11 @@ impl Others<'_> {
     ) -> Result<(), ForceError> {
         let listed = known.addresses.get(&NodeId(identity.member)).into_iter().flatten();
         let ours: Vec<&str> = listed.chain(own).map(|address| host_port(address)).collect();
-        let all: BTreeSet<&String> =
-            known.addresses.values().flatten().chain(&self.seeds).collect();
-        for address in all.into_iter().filter(|it| !ours.contains(&host_port(it))).cloned() {
+        let mut all: Vec<String> =
+            known.addresses.values().flatten().chain(&self.seeds).cloned().collect();
+        all.sort_unstable();
+        all.dedup();
+        for address in all.into_iter().filter(|it| !ours.contains(&host_port(it))) {
             match presence(&address, self.security, PATIENCE) {
                 Presence::Member(cluster) if cluster == identity.cluster => {
                     return Err(ForceError::OthersRun { address });

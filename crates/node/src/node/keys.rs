@@ -59,7 +59,9 @@ pub(super) fn load<D: Disk>(disk: &D) -> BTreeMap<NodeId, PublicKey> {
         let (id, key) = line.split_once(' ')?;
         Some((NodeId(u64::from_str_radix(id, 16).ok()?), key.parse().ok()?))
     };
-    lines::load(disk, PEERS, HEADER).into_iter().filter_map(peer).collect()
+    let mut keys = BTreeMap::new();
+    keys.extend(lines::load(disk, PEERS, HEADER).into_iter().filter_map(peer));
+    keys
 }
 
 pub(crate) fn save<D: Disk>(disk: &D, keys: &BTreeMap<NodeId, PublicKey>) -> io::Result<()> {

@@ -8,6 +8,7 @@ use jangada_net::{MemberInfo, MemberList, Peer};
 use jangada_raft::{Index, NodeId};
 
 use super::addresses::{Move, OwnAddresses};
+use super::config::addresses_by_id;
 use super::{InitialClusterState, MemberAddress};
 use crate::applied_state::{Membership, members_of};
 use crate::member::Peers;
@@ -49,7 +50,7 @@ impl Directory {
         own: OwnAddresses,
         newest: Index,
     ) -> Directory {
-        let given = members.iter().map(|m| (m.id, m.addresses.clone())).collect();
+        let given = addresses_by_id(members);
         Directory { id, given, initial_cluster_state, own, newest, membership: Arc::default() }
     }
 
