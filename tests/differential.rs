@@ -22,7 +22,7 @@ use crate::support::http::Http;
 use crate::support::third_party::{self, Etcd};
 use answers::{ComparableResponse, ask};
 use generator::{Generator, Request};
-use jangada_server::proto::etcdserverpb::RangeRequest;
+use jangada_api::proto::etcdserverpb::RangeRequest;
 
 const REQUESTS: usize = 10_000;
 

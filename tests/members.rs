@@ -10,7 +10,7 @@ use crate::support::cluster::{Cluster, Plan, Program, get_http};
 use crate::support::ports::free_port;
 use crate::support::process::Process;
 use crate::support::{run, until};
-use jangada_server::proto::etcdserverpb::{PutRequest, RangeRequest};
+use jangada_api::proto::etcdserverpb::{PutRequest, RangeRequest};
 use rustix::process::Signal;
 use tokio::net::UnixDatagram;
 use tonic::{Code, Status};

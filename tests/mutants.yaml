@@ -46,7 +46,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults member-restarted=0.01
   prints: a new token is accepted
   edits:
-  - file: crates/server/src/auth/mod.rs
+  - file: crates/api/src/auth/mod.rs
     before: Ok(api.know_time().await?)
     after: Ok(())
 
@@ -55,7 +55,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults disk-filled=0.001 --seconds 40
   prints: writes succeed while a quorum is healthy and connected is violated
   edits:
-  - file: crates/server/src/member/disks.rs
+  - file: crates/api/src/member/disks.rs
     before: observed.configuration.is_quorum(is_there) && !observed.configuration.is_quorum(has_space)
     after: "!self.full.is_empty()"
 
@@ -91,10 +91,10 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults member-stopped=0.002,member-restarted=0.01
   prints: a new or cleanly stopped member serves serializable reads
   edits:
-  - file: crates/server/src/grpc/mod.rs
+  - file: crates/api/src/grpc/mod.rs
     before: status.applied_index == 0
     after: "false"
-  - file: crates/server/src/grpc/mod.rs
+  - file: crates/api/src/grpc/mod.rs
     before: matches!(method, M::Watch | M::LeaseKeepAlive | M::Observe)
     after: "true"
 
@@ -124,13 +124,13 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults membership-requested=0.02,member-stopped=0.003
   prints: leaves a quorum that runs
   edits:
-  - file: crates/server/src/member/local_member.rs
+  - file: crates/api/src/member/local_member.rs
     before: self.status().leader.is_some()
     after: "false"
-  - file: crates/server/src/membership/connectivity.rs
+  - file: crates/api/src/membership/connectivity.rs
     before: self.0.get(&id)
     after: self.0.get(&id).filter(|lasted| HEALTHY_AFTER <= **lasted)
-  - file: crates/server/src/member/local_member.rs
+  - file: crates/api/src/member/local_member.rs
     before: "!membership::keeps_quorum(&before, &steps, &connectivity)"
     after: "false"
 
@@ -139,7 +139,7 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults process-killed=0.01
   prints: no member shows a lower revision than before
   edits:
-  - file: crates/server/src/grpc/mod.rs
+  - file: crates/api/src/grpc/mod.rs
     before: waits_for_leader(status, method)?
     after: "false"
 
@@ -148,6 +148,6 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults member-stopped=0.002
   prints: a member without a leader refuses a watch that requires one
   edits:
-  - file: crates/server/src/grpc/mod.rs
-    before: wants_leader(metadata) && status.leader.is_none()
-    after: wants_leader(metadata) && status.leader.is_none() && method != Method::Watch
+  - file: crates/api/src/grpc/mod.rs
+    before: status.leader.is_none() && wants_leader(metadata)
+    after: status.leader.is_none() && wants_leader(metadata) && method != Method::Watch

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use jangada_api::fuzz::{Method, Request, change_answer, range_answer, read_message, request};
+use jangada_api::proto::etcdserverpb as pb;
 use jangada_kv::{COMMAND_VERSION, CommittedCommand, Options, WriteHandle};
-use jangada_server::fuzz::{Method, Request, change_answer, range_answer, read_message, request};
-use jangada_server::proto::etcdserverpb as pb;
 use prost::Message;
 
 use crate::Input;

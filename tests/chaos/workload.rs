@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fastrand::Rng;
-use jangada_server::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use jangada_server::proto::etcdserverpb::{
+use jangada_api::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use jangada_api::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
     request_op, response_op,
 };
-use jangada_server::proto::mvccpb::KeyValue;
+use jangada_api::proto::mvccpb::KeyValue;
 use jangada_sim::history::{
     Action, Change, Consistency, Contents, Found, Guard, History, OperationId, Outcome,
 };

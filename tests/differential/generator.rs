@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use fastrand::Rng;
-use jangada_server::proto::etcdserverpb::compare::TargetUnion;
-use jangada_server::proto::etcdserverpb::request_op;
-use jangada_server::proto::etcdserverpb::{
+use jangada_api::proto::etcdserverpb::compare::TargetUnion;
+use jangada_api::proto::etcdserverpb::request_op;
+use jangada_api::proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 

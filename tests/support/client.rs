@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use jangada_server::proto::etcdserverpb::cluster_client::ClusterClient;
-use jangada_server::proto::etcdserverpb::kv_client::KvClient;
-use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_server::proto::etcdserverpb::{
+use jangada_api::proto::etcdserverpb::cluster_client::ClusterClient;
+use jangada_api::proto::etcdserverpb::kv_client::KvClient;
+use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_api::proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DefragmentRequest,
     DeleteRangeRequest, DeleteRangeResponse, HashKvRequest, HashKvResponse, MemberAddRequest,
     MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,

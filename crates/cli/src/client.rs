@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb::auth_client::AuthClient;
+use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_api::proto::etcdserverpb::{AuthenticateRequest, StatusRequest};
 use jangada_server::config::Url;
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb::auth_client::AuthClient;
-use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_server::proto::etcdserverpb::{AuthenticateRequest, StatusRequest};
 use jangada_tls::Dialer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};

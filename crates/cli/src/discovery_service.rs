@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
+use jangada_api::proto::etcdserverpb::kv_client::KvClient;
+use jangada_api::proto::etcdserverpb::{PutRequest, RangeRequest};
+use jangada_api::proto::mvccpb::KeyValue;
 use jangada_server::config::{Config, DiscoveryService};
-use jangada_server::proto::etcdserverpb::kv_client::KvClient;
-use jangada_server::proto::etcdserverpb::{PutRequest, RangeRequest};
-use jangada_server::proto::mvccpb::KeyValue;
 
 use crate::arguments::{self, Login, Tls};
 use crate::client::{Client, is_refusal};

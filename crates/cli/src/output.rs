@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use comfy_table::{ContentArrangement, Table, presets};
-use jangada_server::proto::etcdserverpb::ResponseHeader;
-use jangada_server::proto::mvccpb::KeyValue;
+use jangada_api::proto::etcdserverpb::ResponseHeader;
+use jangada_api::proto::mvccpb::KeyValue;
 use serde_json::{Map, Value, json};
 
 /// Like `eprintln!`, but does not panic if standard error is closed.

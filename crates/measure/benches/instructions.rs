@@ -23,11 +23,11 @@ use comfy_table::{CellAlignment, Table, presets};
 use jangada::entry::{EntryBuilder, EntryType, ProposalId};
 use jangada::wal::{self, Batch, Identity, MemoryDisk, Wal};
 use jangada::{Configuration, Entry, NodeId};
+use jangada_api::proto::etcdserverpb::PutRequest;
 use jangada_kv::{
     COMMAND_VERSION, CommittedCommand, PutFlags, RangeRequest, WriteHandle, encode_put,
 };
 use jangada_raft::{HardState, Index, LogId, Term};
-use jangada_server::proto::etcdserverpb::PutRequest;
 use parts::leader::Leader;
 use serde::{Deserialize, Serialize};
 

@@ -4,12 +4,12 @@ use std::io;
 
 use bytes::{Bytes, BytesMut};
 use jangada::{Bound, Overshoot};
+use jangada_api::machine::KvMachine;
 use jangada_kv::{
     COMMAND_VERSION, Command, EngineError, EngineWriter, Options, ReadHandle, Replacement,
     StepResult, StorageBackend, WriteHandle, in_smallest_pieces,
 };
 use jangada_raft::NodeId;
-use jangada_server::machine::KvMachine;
 use jangada_sim::disk::DiskHandle;
 use jangada_sim::{Application, Choices};
 use jangada_wal::Disk;

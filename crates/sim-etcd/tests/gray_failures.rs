@@ -1,6 +1,6 @@
 //! Simulates gray failures: stalled, full or corrupt disks, and faulty state machines.
 
-use jangada_server::errors::ApiError;
+use jangada_api::errors::ApiError;
 use jangada_sim::application::tally::TallyApplication;
 use jangada_sim::clients::tally::TallyClients;
 use jangada_sim::faults::Fault;

@@ -1,6 +1,6 @@
 //! Compares the whole API of the server with a model.
 
-use jangada_server::errors::ApiError;
+use jangada_api::errors::ApiError;
 use jangada_sim::faults::FAULTS;
 use jangada_sim::{Choices, Clients, Failure, FaultRates, Report, WorldOptions, run};
 use jangada_sim_etcd::store::StoreApplication;

@@ -1,6 +1,6 @@
 //! Adds remedies to etcd's error messages.
 
-use jangada_server::errors::ApiError;
+use jangada_api::errors::ApiError;
 
 use crate::failure::Failure;
 

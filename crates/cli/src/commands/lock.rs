@@ -11,15 +11,15 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jangada_server::proto::etcdserverpb::lease_client::LeaseClient;
-use jangada_server::proto::etcdserverpb::watch_create_request::FilterType;
-use jangada_server::proto::etcdserverpb::{
+use jangada_api::proto::etcdserverpb::lease_client::LeaseClient;
+use jangada_api::proto::etcdserverpb::watch_create_request::FilterType;
+use jangada_api::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, WatchCreateRequest,
 };
-use jangada_server::proto::v3electionpb::election_client::ElectionClient;
-use jangada_server::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
-use jangada_server::proto::v3lockpb::LockRequest;
-use jangada_server::proto::v3lockpb::lock_client::LockClient;
+use jangada_api::proto::v3electionpb::election_client::ElectionClient;
+use jangada_api::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
+use jangada_api::proto::v3lockpb::LockRequest;
+use jangada_api::proto::v3lockpb::lock_client::LockClient;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::time::Instant;

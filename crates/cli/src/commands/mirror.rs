@@ -13,9 +13,9 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::mvccpb::{Event, event::EventType};
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb as pb;
+use jangada_api::proto::mvccpb::{Event, event::EventType};
 use pb::request_op::Request;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};

@@ -8,11 +8,11 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_api::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use jangada_server::Restoration;
 use jangada_server::config::Invocation;
 use jangada_server::etcd_file::{self, SnapshotFileError, SnapshotStatus};
-use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_server::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use serde_json::json;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};

@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb::cluster_client::ClusterClient;
-use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use jangada_server::proto::etcdserverpb::{
-    Member, MemberListRequest, StatusRequest, StatusResponse,
-};
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb::cluster_client::ClusterClient;
+use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_api::proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use serde_json::{Value, json};
 
 use super::{endpoint, member};

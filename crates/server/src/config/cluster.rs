@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs;
 
 use super::error::ConfigError;
-use super::ids::{ClusterId, MemberId};
-use super::url::Url;
+use super::{ClusterId, MemberId, Url};
 
 /// An initial member.
 #[derive(Clone, PartialEq, Eq, Debug)]

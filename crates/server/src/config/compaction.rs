@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use jangada_api::parse_duration;
+
 use super::error::ConfigError;
 use super::settings::Settings;
-use crate::duration::parse_duration;
 
 /// How much history automatic compaction keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

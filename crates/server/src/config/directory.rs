@@ -16,7 +16,6 @@ pub(crate) const RESTORING: &str = "restoring";
 /// A member's directories, locked until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Directories {
-    /// The log's directory.
     pub(crate) log: FileDisk,
     _data: FileDisk,
 }

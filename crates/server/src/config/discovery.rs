@@ -1,19 +1,9 @@
 //! Discovery through DNS SRV records (RFC 2782), as in etcd.
 
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::str::FromStr;
-use std::time::Duration;
 
-use domain::base::iana::Rcode;
-use domain::base::{Name, Question, Rtype};
-use domain::rdata::Srv;
-use domain::resolv::StubResolver;
-use domain::resolv::stub::conf::{ResolvConf, ServerConf, Transport};
-
+use crate::config::dns::{Resolver, SrvRecord};
 use crate::config::{Scheme, Url};
-
-/// Allows the system's resolver two queries per server.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 const RECORDS_MAX: usize = 256;
 
@@ -79,13 +69,6 @@ impl std::fmt::Display for DiscoveryError {
 
 impl std::error::Error for DiscoveryError {}
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct SrvRecord {
-    priority: u16,
-    host: String,
-    port: u16,
-}
-
 impl SrvRecord {
     fn url(&self, scheme: &str) -> String {
         format!("{scheme}://{}:{}", self.host, self.port)
@@ -95,9 +78,6 @@ impl SrvRecord {
 impl Discovery {
     /// The initial members in the form of `--initial-cluster`. This member is named `own`, and the
     /// others are numbered.
-    ///
-    /// # Errors
-    /// See [`DiscoveryError`].
     pub(crate) fn members(&self, own: &str, advertised: &[Url]) -> Result<String, DiscoveryError> {
         let found = self.srv_records(&[("etcd-server-ssl", "https"), ("etcd-server", "http")])?;
         cluster(own, advertised, &found)
@@ -116,21 +96,13 @@ impl Discovery {
         &self,
         services: &[(&str, &'static str)],
     ) -> Result<Vec<(&'static str, SrvRecord)>, DiscoveryError> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .expect("a runtime of one thread needs nothing that can be missing");
         let (mut srv_records, mut queried) = (Vec::new(), Vec::new());
         for (service, scheme) in services {
             let name = match self.name.as_str() {
                 "" => format!("_{service}._tcp.{}", self.domain),
                 suffix => format!("_{service}-{suffix}._tcp.{}", self.domain),
             };
-            let answer = runtime.block_on(async {
-                let answer = tokio::time::timeout(ANSWER_TIMEOUT, self.lookup(&name)).await;
-                answer.unwrap_or_else(|_| Err("no answer".to_owned()))
-            });
-            match answer {
+            match self.lookup(&name) {
                 Ok(found) if found.is_empty() => queried.push(format!("{name}: no records")),
                 Ok(found) => srv_records.extend(found.into_iter().map(|record| (*scheme, record))),
                 Err(problem) => queried.push(format!("{name}: {problem}")),
@@ -143,41 +115,12 @@ impl Discovery {
         }
     }
 
-    async fn lookup(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
-        let name = Name::<Vec<u8>>::from_str(name).map_err(|error| error.to_string())?;
-        let resolver = match self.resolver {
-            None => StubResolver::new(),
-            Some(address) => {
-                let mut settings = ResolvConf::new();
-                settings.servers.push(ServerConf::new(address, Transport::UdpTcp));
-                settings.finalize();
-                StubResolver::from_conf(settings)
-            }
-        };
-        let response = resolver.query(Question::new_in(name, Rtype::SRV)).await;
-        let response = response.map_err(|error| error.to_string())?;
-        match response.header().rcode() {
-            Rcode::NOERROR => {}
-            Rcode::NXDOMAIN => return Err("no such host".to_owned()),
-            other => return Err(format!("the resolver returned {other}")),
-        }
-        let records = response.answer().map_err(|error| error.to_string())?;
-        let mut srv_records: Vec<SrvRecord> = records
-            .limit_to_in::<Srv<_>>()
-            .filter_map(Result::ok)
-            .take(RECORDS_MAX)
-            .map(|record| SrvRecord {
-                priority: record.data().priority(),
-                host: record.data().target().to_string(),
-                port: record.data().port(),
-            })
-            // `.` means no such service (RFC 2782).
-            .filter(|record| !record.host.is_empty() && record.host != ".")
-            .collect();
-        srv_records.iter_mut().for_each(|record| {
-            let length = record.host.trim_end_matches('.').len();
-            record.host.truncate(length);
-        });
+    fn lookup(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
+        let resolver = self.resolver.map_or_else(Resolver::of_system, Resolver::at);
+        let mut srv_records = resolver.lookup(name)?;
+        srv_records.truncate(RECORDS_MAX);
+        // The root means no such service (RFC 2782).
+        srv_records.retain(|record| !record.host.is_empty());
         // All members must give the others the same numbers.
         srv_records.sort();
         Ok(srv_records)

@@ -10,14 +10,12 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::Config;
 use super::error::ConfigError;
-use super::url::{Scheme, Url};
+use super::{Scheme, Url};
 
 const BACKLOG: i32 = 4096;
 
-/// A listening socket and its URL.
 #[derive(Debug)]
 pub(crate) struct Listener {
-    /// The configured URL.
     pub(crate) url: Url,
     /// The socket, non-blocking.
     pub(crate) socket: Socket,
@@ -31,25 +29,17 @@ impl From<Listener> for PeerListener {
     }
 }
 
-/// All listening sockets of a member.
 #[derive(Debug)]
 pub(crate) struct Listeners {
-    /// For peers.
     pub(crate) peer: Vec<Listener>,
-    /// For clients.
     pub(crate) client: Vec<Listener>,
     /// For clients, without gRPC.
     pub(crate) http: Vec<Listener>,
-    /// Only for metrics and health.
     pub(crate) metrics: Vec<Listener>,
 }
 
 impl Config {
     /// Opens all sockets of the configuration, or none.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError::Listen`].
     pub(crate) fn listen(&self) -> Result<Listeners, ConfigError> {
         let open = |name, urls: &[Url]| {
             urls.iter().map(|url| self.open(name, url)).collect::<Result<Vec<Listener>, _>>()

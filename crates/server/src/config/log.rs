@@ -11,6 +11,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
+use jangada_api::{FATAL_TARGET, names, timestamp};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -21,8 +22,6 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 
 use super::error::ConfigError;
 use super::settings::Settings;
-use super::timestamp;
-use crate::names;
 
 /// The minimum level.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -207,9 +206,6 @@ fn format_line(format: LogFormat, level: &str, caller: &str, fields: &Fields, li
     }
     line.push('\n');
 }
-
-/// Target of events logged as "fatal", which start scripts wait for. `tracing` has no such level.
-pub const FATAL_TARGET: &str = "jangada::fatal";
 
 fn level_name(metadata: &Metadata<'_>) -> &'static str {
     match *metadata.level() {

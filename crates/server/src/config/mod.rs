@@ -11,12 +11,12 @@ mod compaction;
 mod directory;
 pub mod discovery;
 mod discovery_service;
+mod dns;
 mod environment;
 mod error;
 mod feature_gates;
 mod file;
 mod help;
-mod ids;
 mod listen;
 mod log;
 mod setting;
@@ -24,9 +24,7 @@ mod settings;
 mod source;
 mod suggest;
 pub mod table;
-pub(crate) mod timestamp;
 mod tls;
-mod url;
 mod value;
 mod warning;
 
@@ -38,26 +36,26 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use jangada_api::Jwt;
+use jangada_api::settings::{AuthSettings, TokenSettings, UiMode};
+
 pub use cluster::{InitialCluster, Member};
 pub use compaction::AutoCompaction;
 pub(crate) use directory::{Directories, RESTORING, real};
 pub use discovery_service::DiscoveryService;
 pub use environment::variable_of;
 pub use error::ConfigError;
-pub use ids::{ClusterId, MemberId};
+pub use jangada_api::{ClusterId, FATAL_TARGET, MemberId, Scheme, Url, UrlError};
 pub(crate) use listen::{Listener, Listeners};
-pub use log::{FATAL_TARGET, LogConfig, LogFormat, LogLevel, install_log};
+pub use log::{LogConfig, LogFormat, LogLevel, install_log};
 pub use setting::{Kind, Setting, State};
 use settings::Settings;
 pub use source::Source;
 pub use tls::{Tls, TlsSide};
-pub use url::{Scheme, Url, UrlError};
 pub use value::Value;
 pub use warning::Warning;
 
 use crate::config::discovery::Discovery;
-use crate::jwt::Jwt;
-use crate::settings::{AuthSettings, TokenSettings, UiMode};
 
 /// etcd's maximum.
 const ELECTION_MS_MAX: u64 = 50_000;
@@ -220,11 +218,6 @@ pub struct Config {
 }
 
 impl Config {
-    /// Validates the settings.
-    ///
-    /// # Errors
-    ///
-    /// The first error.
     pub(crate) fn from_settings(settings: &Settings) -> Result<Config, ConfigError> {
         let name = settings.text("name").to_owned();
         let data_dir = settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into());
@@ -324,10 +317,6 @@ impl Config {
     }
 
     /// Finds the initial members through DNS if `--discovery-srv` is set. Blocks.
-    ///
-    /// # Errors
-    ///
-    /// [`ConfigError::Discovery`] or [`ConfigError::InitialCluster`].
     pub(crate) fn discover(&mut self) -> Result<(), ConfigError> {
         let Some(discovery) = &self.discovery else { return Ok(()) };
         let members = discovery.members(&self.name, &self.advertise_peer_urls);

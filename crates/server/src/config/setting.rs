@@ -55,7 +55,6 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// A supported setting.
     #[must_use]
     pub(crate) const fn supported(
         name: &'static str,
@@ -66,7 +65,6 @@ impl Setting {
         Setting { name, kind, default, meaning, state: State::Supported }
     }
 
-    /// An ignored setting.
     #[must_use]
     pub(crate) const fn ignored(
         name: &'static str,
@@ -77,7 +75,6 @@ impl Setting {
         Setting { name, kind, default, meaning: why, state: State::Ignored(why) }
     }
 
-    /// A rejected setting.
     #[must_use]
     pub(crate) const fn rejected(
         name: &'static str,
@@ -92,8 +89,6 @@ impl Setting {
 /// A section of the help text.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Group {
-    /// The heading.
     pub(crate) title: &'static str,
-    /// The settings.
     pub(crate) settings: &'static [Setting],
 }

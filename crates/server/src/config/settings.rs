@@ -9,6 +9,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::Url;
 use super::arguments::{self, Arguments};
 use super::environment::{self, Environment};
 use super::error::ConfigError;
@@ -16,7 +17,6 @@ use super::file;
 use super::setting::{Kind, Setting, State};
 use super::source::Source;
 use super::table;
-use super::url::Url;
 use super::value::Value;
 use super::warning::Warning;
 
@@ -30,10 +30,6 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// Merges the command line, the environment and the configuration file.
-    ///
-    /// # Errors
-    ///
-    /// The first error.
     pub(crate) fn gather(
         words: impl IntoIterator<Item = OsString>,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -156,7 +152,6 @@ impl Settings {
         self.action
     }
 
-    /// The source of a setting's value.
     #[must_use]
     pub(crate) fn source(&self, name: &str) -> Source {
         self.values.get(name).expect("settings invariant 1").1

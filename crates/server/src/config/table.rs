@@ -23,7 +23,6 @@ const NO_SNAPSHOT: &str = "the log is purged by size; see --snapshot-catchup-byt
 const PACED: &str = "compaction paces itself";
 const FIXED_TIMEOUT: &str = "heartbeats monitor peer connections";
 
-/// All settings, in groups.
 pub(crate) const GROUPS: &[Group] = &[
     Group { title: "Member", settings: MEMBER },
     Group { title: "Clustering", settings: CLUSTERING },

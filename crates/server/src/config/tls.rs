@@ -7,8 +7,8 @@ use jangada_tls::{KeyPair, Protocol, TlsError, TlsVersion, is_weak_suite};
 
 use super::error::ConfigError;
 use super::settings::Settings;
-use super::url::{Scheme, Url};
 use super::warning::Warning;
+use super::{Scheme, Url};
 
 /// TLS settings.
 #[derive(Clone, Debug)]

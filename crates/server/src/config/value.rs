@@ -1,10 +1,10 @@
 //! Parses values of settings as Go does.
 
-use crate::duration::parse_duration;
 use std::time::Duration;
 
+use jangada_api::{Url, UrlError, parse_duration};
+
 use super::setting::Kind;
-use super::url::{self, Url};
 
 /// A valid value of a setting.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,7 +49,7 @@ impl Value {
                     .map(str::to_owned)
                     .collect(),
             )),
-            Kind::Urls => url::parse_list(text).map(Value::Urls).map_err(|error| error.to_string()),
+            Kind::Urls => parse_urls(text).map(Value::Urls).map_err(|error| error.to_string()),
             Kind::Choice(words) => words
                 .contains(&text)
                 .then(|| Value::Text(text.to_owned()))
@@ -96,6 +96,16 @@ fn parse_integer(text: &str) -> Option<i64> {
     .ok()
     .filter(|magnitude| *magnitude >= 0)?;
     i64::try_from(if negative { -magnitude } else { magnitude }).ok()
+}
+
+fn parse_urls(text: &str) -> Result<Vec<Url>, UrlError> {
+    if text.trim().is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut urls: Vec<Url> =
+        text.split(',').map(|part| part.trim().parse()).collect::<Result<_, _>>()?;
+    urls.sort();
+    Ok(urls)
 }
 
 #[cfg(test)]

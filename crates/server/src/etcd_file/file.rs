@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use jangada_api::etcd_file::MalformedEntry;
 use jangada_bolt::{ReadError, Reader, Source};
 use jangada_kv::ImportError;
 use ring::digest::{Context, SHA256};
@@ -105,6 +106,12 @@ impl std::error::Error for SnapshotFileError {
 impl From<ReadError> for SnapshotFileError {
     fn from(error: ReadError) -> SnapshotFileError {
         SnapshotFileError::Read(error)
+    }
+}
+
+impl From<MalformedEntry> for SnapshotFileError {
+    fn from(MalformedEntry { bucket, problem }: MalformedEntry) -> SnapshotFileError {
+        SnapshotFileError::Entry { bucket, problem }
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use jangada_api::etcd_file::buckets::{KEY, revision_of};
 use jangada_bolt::{Item, WalkError};
 
-use super::buckets::{KEY, revision_of};
 use super::file::{Check, SnapshotFile, SnapshotFileError};
 
 /// The status of a snapshot file.

@@ -10,9 +10,10 @@ use std::io;
 use std::path::Path;
 
 use jangada::InitialClusterState;
+use jangada_api::machine::STORE_FILE;
 
+use super::Start;
 use super::restore::{Restoration, fill};
-use super::{STORE_FILE, Start};
 use crate::config::{Config, ConfigError, real};
 use crate::etcd_file::file::{Check, SnapshotFile};
 use crate::etcd_file::log::{EtcdLog, files, is_segment};

@@ -11,8 +11,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use jangada::raft::LogId;
-
-use crate::member_api::Startup;
+use jangada_api::Startup;
 
 /// Contains the applied index and its term, as text.
 const NAME: &str = "clean-shutdown";

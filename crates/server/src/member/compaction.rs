@@ -10,11 +10,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use jangada_api::{LocalMember, MemberApi};
 use jangada_kv::{Command, KvError};
 
-use super::local_member::LocalMember;
 use crate::config::AutoCompaction;
-use crate::member_api::MemberApi;
 
 const INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 

@@ -1,20 +1,20 @@
 //! Opens the store of a running member.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use jangada_kv::{EngineError, EngineThread, Options, WriteHandle};
-
-use super::directories::GuardedReplacement;
-pub(super) use crate::machine::KvMachine;
-use crate::prometheus::Histogram;
-
-pub(crate) const STORE_FILE: &str = "db";
+use jangada::wal::FileDisk;
+use jangada_api::machine::{KvMachine, STORE_FILE};
+use jangada_api::{Metrics, broken};
+use jangada_kv::{
+    EngineError, EngineThread, Options, Replacement, ReplacementFile, StorageBackend, WriteHandle,
+};
 
 /// Only for a member with a log: the store is created first.
 pub(super) fn report_if_lost(directory: &Path) {
     let path = directory.join(STORE_FILE);
-    let is_missing = |error: std::io::Error| error.kind() == std::io::ErrorKind::NotFound;
+    let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
     if path.metadata().map_or_else(is_missing, |file| file.len() == 0) {
         tracing::error!(
             path = %path.display(),
@@ -29,10 +29,10 @@ pub(super) fn report_if_lost(directory: &Path) {
 pub(super) fn open(
     directory: &Path,
     options: Options,
-    commits: Arc<Histogram>,
+    metrics: Arc<Metrics>,
     others: impl FnOnce() -> bool,
 ) -> Result<(KvMachine, EngineThread), EngineError> {
-    let io = |error: std::io::Error| EngineError::Io(error.into());
+    let io = |error: io::Error| EngineError::Io(error.into());
     let path: Arc<Path> = directory.join(STORE_FILE).into();
     let mut machine = match open_machine(&path, options) {
         Err(error) if error.is_corruption() && others() => {
@@ -48,15 +48,54 @@ pub(super) fn open(
     };
     machine.set_replacement(Box::new(GuardedReplacement::of(directory).map_err(io)?));
     let reopen = Box::new(move || jangada_kv::open_file(&path));
-    let committed = move |took| commits.observe(took);
-    let failed = |error: &EngineError| super::broken(error);
+    let committed = move |took| metrics.note_commit(took);
+    let failed = |error: &EngineError| broken(error);
     let thread = EngineThread::start(&mut machine, reopen, committed, failed);
     let thread = thread.map_err(io)?.expect("a machine with an engine has its writer once");
     Ok((KvMachine::new(machine), thread))
 }
 
 fn open_machine(path: &Path, options: Options) -> Result<WriteHandle, EngineError> {
-    let io = |error: std::io::Error| EngineError::Io(error.into());
+    let io = |error: io::Error| EngineError::Io(error.into());
     let api = jangada_kv::open_file(path).map_err(io)?;
     WriteHandle::open(Some(api), options)
+}
+
+/// Keeps a defragmentation from replacing another directory's store at the same path.
+struct GuardedReplacement {
+    directory: FileDisk,
+    file: ReplacementFile,
+}
+
+impl GuardedReplacement {
+    fn of(directory: &Path) -> io::Result<GuardedReplacement> {
+        let file = ReplacementFile::of(&directory.join(STORE_FILE));
+        Ok(GuardedReplacement { directory: FileDisk::read_only(directory)?, file })
+    }
+
+    /// On `StorageFull`, the store keeps its open file.
+    fn check(&self) -> io::Result<()> {
+        match self.directory.is_displaced() {
+            true => {
+                Err(io::Error::new(io::ErrorKind::StorageFull, "the data was deleted or moved"))
+            }
+            false => Ok(()),
+        }
+    }
+}
+
+impl Replacement for GuardedReplacement {
+    fn create(&mut self, bytes: u64) -> io::Result<Box<dyn StorageBackend>> {
+        self.check().and_then(|()| self.file.create(bytes))
+    }
+
+    fn install(&mut self) -> io::Result<()> {
+        self.check().and_then(|()| self.file.install())
+    }
+
+    fn remove(&mut self) {
+        if self.check().is_ok() {
+            self.file.remove();
+        }
+    }
 }

@@ -6,31 +6,19 @@
 //! One thread runs the event loop, peers and clients (`docs/adr/007-threads.md`).
 
 mod adopt;
-mod certificates;
-mod checks;
 mod clean_shutdown;
-mod clock;
 mod compaction;
-mod directories;
-mod disks;
 mod forced;
 mod join;
 mod joined_members;
-mod lessor_driver;
-mod local_member;
 mod machine;
-mod membership_log;
-mod probe;
-mod quorum;
-mod reporter;
-mod reports;
 mod restore;
 mod security;
 mod serve;
-mod slow_disk;
-mod space;
 mod start;
-mod transfers;
+
+#[cfg(test)]
+mod restore_tests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,24 +27,21 @@ use jangada::net::{PeerListener, Security, TransportLimits};
 use jangada::raft::NodeId;
 use jangada::wal::{FileDisk, OpenError};
 use jangada::{NodeError, Options};
+use jangada_api::machine::{BeforeChange, KvMachine};
+use jangada_api::serving::Server;
+use jangada_api::settings::Versions;
+use jangada_api::{
+    LocalMember, LocalMemberOptions, Metrics, Settings, Startup, TokioTimer, broken, names,
+    raise_open_files_limit,
+};
 use jangada_kv::{EngineError, ReadHandle};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::oneshot;
 
-use crate::config::{ClusterState, Config, ConfigError, FATAL_TARGET, Url};
-use crate::machine::{BeforeChange, KvMachine};
-use crate::member_api::Startup;
-use crate::names;
-use crate::rlimit::raise_open_files_limit;
-use crate::settings::Versions;
-use crate::slow::SlowRequests;
-use crate::{ApiService, Metrics, Settings};
+use crate::config::{ClusterState, Config, ConfigError, Url, table};
 pub(crate) use clean_shutdown::CleanShutdown;
 use join::JoinError;
-pub use lessor_driver::{BackgroundTask, LessorDriver};
-pub use local_member::{LocalMember, LocalMemberOptions, Timer, TokioTimer};
-pub(crate) use machine::STORE_FILE;
 pub use restore::{Restoration, Restored, restore};
-pub use space::{Space, SpaceObservation};
 pub(crate) use start::Start;
 pub use start::has_data;
 
@@ -143,12 +128,6 @@ impl From<std::io::Error> for RunError {
     }
 }
 
-fn broken<T>(error: &dyn std::fmt::Display) -> T {
-    tracing::error!(target: FATAL_TARGET, "{error}");
-    eprintln!("jangada: {error}");
-    std::process::abort()
-}
-
 /// Runs a member until SIGTERM, SIGINT or its removal from the cluster.
 ///
 /// # Errors
@@ -176,12 +155,12 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let start = find_start(&config, &disk, has_log, &*peer_security)?;
     let engine_options = engine_options(&config);
     let metrics = Arc::new(new_metrics(&config));
-    let commits = metrics.backend_commit.clone();
     let others = || !config.force_new_cluster && start::others_hold_the_state(&disk, start.member);
     if has_log {
         machine::report_if_lost(&config.data_dir);
     }
-    let (machine, engine) = machine::open(&config.data_dir, engine_options, commits, others)?;
+    let (machine, engine) =
+        machine::open(&config.data_dir, engine_options, metrics.clone(), others)?;
     let machine = machine.reporting(Arc::clone(&metrics));
     let store = machine.reader().clone();
     start::check_restore(&config, &start, &store)?;
@@ -189,12 +168,12 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let clean_shutdown = CleanShutdown::in_directory(&config.data_dir);
     let machine = machine.before_change(removal_of(clean_shutdown.clone()));
     names::learn(config.initial.members.iter().map(|member| (member.id.0, &*member.name)));
-    reports::learn_names(&store);
+    names::learn(store.read().members().iter().map(|member| (member.id, &*member.name)));
     let peer_listeners = listeners.peer.drain(..).map(PeerListener::from).collect();
     let ids = (start.cluster, start.member);
     let security = Arc::clone(&peer_security);
     let node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
-    let opened = jangada::open(node, machine)?;
+    let opened = jangada_runtime::open(node, machine)?;
     forced.record()?;
     tracing::info!(found = opened.recovered(), "opened the log");
     let applied = opened.handle().status().applied_state.applied;
@@ -202,26 +181,19 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     warn_of_crash(startup);
     let member = member_options(&config, &opened, store, ids, startup);
     let api = LocalMember::new(member, TokioTimer);
-    let service = ApiService::new(api.clone(), settings(&config), Arc::clone(&metrics));
-    let accepting = accepting_runtime()?;
-    let outside = serve::ServeResources {
-        listeners,
-        acceptor,
-        security,
-        accepting: accepting.handle().clone(),
-        clean_shutdown,
-    };
+    let server = Server::new(api.clone(), settings(&config), metrics);
+    let (_is_running, stop) = oneshot::channel();
+    let accepting = accepting_runtime(stop)?;
+    let outside =
+        serve::ServeResources { listeners, acceptor, security, accepting, clean_shutdown };
     let runtime = member_runtime()?;
-    let local = tokio::task::LocalSet::new();
-    // As a separate task, it is not polled whenever another wakes.
-    let serving =
-        local.spawn_local(serve::serve(config, opened, engine, api, service, metrics, outside));
-    let ended = local.block_on(&runtime, serving).map_err(std::io::Error::other)?;
+    let (report, ended) = std::sync::mpsc::channel();
+    let serving = serve::serve(config, opened, engine, api, server, outside);
+    let main = Box::pin(async move { drop(report.send(serving.await)) });
+    jangada_runtime::block_on(&runtime, main)?;
     // Does not wait for blocking work, such as a DNS lookup.
-    drop(local);
-    accepting.shutdown_background();
     runtime.shutdown_background();
-    ended
+    ended.recv().map_err(std::io::Error::other)?
 }
 
 fn find_start(
@@ -240,7 +212,7 @@ fn find_start(
 }
 
 fn engine_options(config: &Config) -> jangada_kv::Options {
-    let memory_budget = config.memory_budget.unwrap_or_else(crate::memory::default_budget);
+    let memory_budget = config.memory_budget.unwrap_or_else(jangada_api::default_memory_budget);
     let options = jangada_kv::Options::within(memory_budget);
     let value_cache_bytes = options.value_cache_bytes;
     tracing::info!(memory_budget, value_cache_bytes, "limited the store's memory");
@@ -248,10 +220,7 @@ fn engine_options(config: &Config) -> jangada_kv::Options {
 }
 
 fn new_metrics(config: &Config) -> Metrics {
-    let metrics = Metrics {
-        slow: SlowRequests::new(config.warning_unary_request, config.warning_apply),
-        ..Metrics::default()
-    };
+    let metrics = Metrics::new(config.warning_unary_request, config.warning_apply);
     if config.metrics_extensive { metrics.extensive() } else { metrics }
 }
 
@@ -286,13 +255,22 @@ fn member_options(
         request_timeout: request_timeout(config),
         quota_bytes: config.limits.quota_backend_bytes.unwrap_or(0),
         retry_bytes_max: RETRY_BYTES_MAX,
-        lease_ttl_min: crate::lease::ttl_min(config.heartbeat_interval, config.election_timeout),
+        lease_ttl_min: jangada_api::lease_ttl_min(
+            config.heartbeat_interval,
+            config.election_timeout,
+        ),
     }
 }
 
 /// Keeps the normal priority, or clients would wait while the processors are busy.
-fn accepting_runtime() -> std::io::Result<Runtime> {
-    Builder::new_multi_thread().worker_threads(1).thread_name("jangada-accept").enable_all().build()
+fn accepting_runtime(stop: oneshot::Receiver<()>) -> std::io::Result<Handle> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new().name("jangada-accept".to_owned()).spawn(move || {
+        drop(jangada_runtime::block_on(&runtime, Box::pin(async { drop(stop.await) })));
+        runtime.shutdown_background();
+    })?;
+    Ok(handle)
 }
 
 fn member_runtime() -> std::io::Result<Runtime> {
@@ -324,11 +302,10 @@ fn node_config(
     disk: FileDisk,
     listeners: Vec<PeerListener>,
     security: Arc<dyn Security>,
-    metrics: &Metrics,
+    metrics: &Arc<Metrics>,
 ) -> jangada::Config {
     let micros = |duration: Duration| u64::try_from(duration.as_micros()).expect("bounded by etcd");
-    let (fsync, written) = (metrics.wal_fsync.clone(), metrics.wal_written_bytes.clone());
-    let slow_syncs = metrics.slow_syncs.clone();
+    let metrics = Arc::clone(metrics);
     jangada::Config {
         cluster: start.cluster,
         group: 0,
@@ -343,11 +320,7 @@ fn node_config(
         log_disk: Some(disk),
         log_store: None,
         transport: None,
-        sync_observer: Some(Box::new(move |took, bytes| {
-            fsync.observe(took);
-            slow_syncs.note(took);
-            written.add(bytes);
-        })),
+        sync_observer: Some(Box::new(move |took, bytes| metrics.note_sync(took, bytes))),
         listeners,
         security: Some(security),
         peer_keys: start.peer_keys,
@@ -367,7 +340,9 @@ fn node_config(
 fn settings(config: &Config) -> Settings {
     let limits = &config.limits;
     let defaults = Settings::default();
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
     Settings {
+        command_line: table::without_secrets(words),
         version: Versions::compatible_with(&config.reported_version),
         max_request_bytes: limits.request_bytes_max,
         max_txn_ops: limits.transaction_operations_max,

@@ -14,17 +14,18 @@ use std::sync::Arc;
 use jangada::raft::{Configuration, HardState, Index, LogId, Term};
 use jangada::wal::{Identity, LogReset, Options, Wal};
 use jangada::{AppliedState, Membership};
+use jangada_api::etcd_file::AuthReader;
+use jangada_api::etcd_file::buckets::{
+    AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LeaseRow, META, ROLES, SCHEDULED, USERS,
+    revision_of,
+};
+use jangada_api::machine::STORE_FILE;
 use jangada_bolt::{Item, WalkError};
 use jangada_kv::{Import, ImportMetadata, Imported};
 use prost::Message;
 
-use super::{CleanShutdown, STORE_FILE, Start};
+use super::{CleanShutdown, Start};
 use crate::config::{ClusterId, Config, Directories, RESTORING, real};
-use crate::etcd_file::auth::Found;
-use crate::etcd_file::buckets::{
-    AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LeaseRow, META, ROLES, SCHEDULED, USERS,
-    revision_of,
-};
 use crate::etcd_file::file::{Check, SnapshotFile, SnapshotFileError};
 use crate::etcd_file::log::EtcdLog;
 
@@ -64,7 +65,7 @@ struct StoreMetadata {
     consistent_index: u64,
     compacted: Option<i64>,
     leases: Vec<(i64, i64, i64)>,
-    auth: Found,
+    auth: AuthReader,
 }
 
 /// Restores a snapshot into the data directory.

@@ -28,7 +28,7 @@ fn fixtures(config: &Config, name: &str) -> PathBuf {
     config.data_dir.join(FIXTURES).join(name)
 }
 
-pub(super) fn self_signed_certificate(config: &Config, name: &str) -> PathBuf {
+fn self_signed_certificate(config: &Config, name: &str) -> PathBuf {
     fixtures(config, name).join(jangada_tls::SELF_SIGNED_CERTIFICATE)
 }
 
@@ -158,4 +158,18 @@ pub(super) fn of_peers(config: &Config) -> Result<Arc<dyn Security>, ConfigError
 
 fn has_one_certificate(side: &TlsSide) -> bool {
     side.own.is_some() && (side.dialling.is_none() || side.dialling == side.own)
+}
+
+pub(super) fn certificate_files(config: &Config) -> Vec<PathBuf> {
+    let mut files: Vec<PathBuf> = Vec::new();
+    for (side, name) in [(&config.tls.client, "client"), (&config.tls.peer, "peer")] {
+        let own = side.own.iter().chain(&side.dialling).map(|pair| pair.certificate.clone());
+        files.extend(own.chain(side.trusted.clone()));
+        if side.own.is_none() && side.is_self_signed {
+            files.push(self_signed_certificate(config, name));
+        }
+    }
+    files.sort();
+    files.dedup();
+    files
 }

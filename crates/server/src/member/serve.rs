@@ -13,25 +13,18 @@ use std::time::Duration;
 use jangada::net::Security as PeerSecurity;
 use jangada::wal::FileDisk;
 use jangada::{Handle, NodeError, StopReason};
+use jangada_api::machine::KvMachine;
+use jangada_api::serving::{Security, Server, Traffic};
+use jangada_api::{LocalMember, MemberApi, Monitored, Startup, spawn_monitors};
 use jangada_kv::{Command, EngineThread};
 use jangada_tls::Handshakes;
 use tokio::runtime::Handle as Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_local};
 
-use super::lessor_driver::LessorDriver;
-use super::local_member::{LocalMember, TokioTimer};
-use super::machine::KvMachine;
-use super::reports::Reports;
-use super::{
-    CleanShutdown, RunError, certificates, checks, compaction, directories, membership_log, probe,
-    reporter, texts,
-};
+use super::security::certificate_files;
+use super::{CleanShutdown, RunError, compaction, texts};
 use crate::config::{Config, Listener, Listeners, MemberId, Scheme};
-use crate::connection::{ClientListener, Security, serve_secured};
-use crate::lease::Lessor;
-use crate::member_api::{MemberApi, Startup};
-use crate::{ApiService, Metrics};
 
 const STOPPED_AT_ONCE: i32 = 1;
 
@@ -48,25 +41,23 @@ pub(super) async fn serve(
     opened: jangada::Opened<KvMachine>,
     engine: EngineThread,
     api: LocalMember,
-    service: ApiService<LocalMember>,
-    metrics: Arc<Metrics>,
+    mut server: Server,
     outside: ServeResources,
 ) -> Result<(), RunError> {
     let handle = opened.handle();
-    let served = api.clone();
     let election_timeout = config.election_timeout;
-    let (stop, stopping) = tokio::sync::watch::channel(false);
-    let ServeResources { listeners, acceptor, security, accepting: runtime, clean_shutdown } =
-        outside;
-    let accepting = accept_clients(listeners, &service, &acceptor, &runtime, &stopping)?;
+    let ServeResources { listeners, acceptor, security, accepting, clean_shutdown } = outside;
+    accept_clients(&mut server, listeners, &acceptor, &accepting)?;
     let ids = api.status();
     tracing::info!(
         local_member_id = %MemberId(ids.member_id),
         cluster_id = %format!("{:x}", ids.cluster_id),
         "started the member"
     );
-    let Tasks { mut member, background } =
-        spawn_tasks(config, opened, api, &service, metrics, security)?;
+    let lessor = server.spawn_lessor();
+    let mut member = jangada_runtime::spawn_node(opened);
+    let mut background = spawn_tasks(config, &api, &server, security)?;
+    background.push(lessor);
     let mut signals = Signals::open()?;
     let ended = tokio::select! {
         () = signals.stop() => None,
@@ -78,10 +69,7 @@ pub(super) async fn serve(
             transfer_leadership(&handle, election_timeout).await;
         }
         background.iter().for_each(JoinHandle::abort);
-        stop.send_replace(true);
-        for accepting in accepting {
-            accepting.await.map_err(std::io::Error::other)?;
-        }
+        server.stop().await?;
         let ended = match ended {
             Some(ended) => ended,
             None => {
@@ -93,7 +81,7 @@ pub(super) async fn serve(
         // This thread must still receive signals while a slow disk delays the stop.
         let stopped = tokio::task::spawn_blocking(|| engine.stop()).await;
         stopped.map_err(std::io::Error::other)??;
-        record_clean_shutdown(&clean_shutdown, &handle, &served);
+        record_clean_shutdown(&clean_shutdown, &handle, &api);
         run_result(ended)
     };
     tokio::select! {
@@ -106,70 +94,40 @@ pub(super) async fn serve(
 }
 
 fn accept_clients(
+    server: &mut Server,
     listeners: Listeners,
-    service: &ApiService<LocalMember>,
     acceptor: &Option<Arc<Handshakes>>,
-    runtime: &Runtime,
-    stopping: &tokio::sync::watch::Receiver<bool>,
-) -> io::Result<Vec<JoinHandle<()>>> {
-    let mut accepting = Vec::new();
-    for (listeners, service, what) in [
-        (listeners.client, service.clone(), "client requests"),
-        (listeners.http, service.without_grpc(), "HTTP requests"),
-        (listeners.metrics, service.for_metrics(), "metrics"),
+    accepting: &Runtime,
+) -> io::Result<()> {
+    for (listeners, traffic, what) in [
+        (listeners.client, Traffic::All, "client requests"),
+        (listeners.http, Traffic::Http, "HTTP requests"),
+        (listeners.metrics, Traffic::Metrics, "metrics"),
     ] {
         for listener in listeners {
             tracing::info!("listening for {what} on {}", listener.url.authority());
             let security = security_of(&listener, acceptor.clone())?;
-            let (calls, stopped) = (Runtime::current(), stopped(stopping.clone()));
-            let _entered = runtime.enter();
-            let listener = ClientListener::new(listener.socket)?;
-            let serving = serve_secured(service.clone(), listener, security, calls, stopped);
-            accepting.push(runtime.spawn(serving));
+            server.listen(listener.socket, traffic, security, accepting)?;
         }
     }
-    Ok(accepting)
-}
-
-struct Tasks {
-    member: JoinHandle<Result<(), NodeError>>,
-    background: Vec<JoinHandle<()>>,
+    Ok(())
 }
 
 fn spawn_tasks(
     config: Config,
-    opened: jangada::Opened<KvMachine>,
-    api: LocalMember,
-    service: &ApiService<LocalMember>,
-    metrics: Arc<Metrics>,
+    api: &LocalMember,
+    server: &Server,
     security: Arc<dyn PeerSecurity>,
-) -> io::Result<Tasks> {
-    let (node_metrics, shutdown) = (opened.metrics(), service.shutdown().clone());
-    let election_timeout = config.election_timeout;
-    let probing = probe::probe(api.clone(), security, Arc::clone(&metrics));
-    let probing = tokio::task::spawn_local(probing);
-    let spawn = |other| drop(tokio::task::spawn_local(other));
-    let certificates = certificates::watch(certificates::files(&config), Arc::clone(&metrics));
-    let certificates = tokio::task::spawn_local(certificates);
-    let reporter = reporter::run(api.clone(), Arc::clone(&metrics));
-    let reporter = service.settings().has_page().then(|| tokio::task::spawn_local(reporter));
-    let reports = Reports::new(election_timeout, Arc::clone(&metrics));
-    let lessor = Lessor::new(election_timeout);
-    let lessor = LessorDriver::new(&api, metrics, lessor, TokioTimer, Box::new(spawn));
-    let lessor = tokio::task::spawn_local(lessor.run());
-    let member = tokio::task::spawn_local(opened.run());
-    let compacting = config
-        .auto_compaction
-        .map(|settings| tokio::task::spawn_local(compaction::tick(settings, api.clone())));
-    let logging = tokio::task::spawn_local(membership_log::follow(api.clone()));
+) -> io::Result<Vec<JoinHandle<()>>> {
     let (data, log) =
         (FileDisk::read_only(&config.data_dir)?, FileDisk::read_only(&config.wal_dir)?);
-    let files = tokio::task::spawn_local(directories::watch(data, log, api.clone()));
-    let publishing = tokio::task::spawn_local(publish(api.clone(), config));
-    let watching = tokio::task::spawn_local(checks::run(node_metrics, api, shutdown, reports));
-    let mut background = vec![publishing, logging, watching, probing, files, certificates];
-    background.extend([compacting, reporter, Some(lessor)].into_iter().flatten());
-    Ok(Tasks { member, background })
+    let monitored = Monitored { data, log, certificates: certificate_files(&config), security };
+    let mut tasks = spawn_monitors(server.service(), monitored);
+    if let Some(settings) = config.auto_compaction {
+        tasks.push(spawn_local(compaction::tick(settings, api.clone())));
+    }
+    tasks.push(spawn_local(publish(api.clone(), config)));
+    Ok(tasks)
 }
 
 fn record_clean_shutdown(
@@ -257,10 +215,6 @@ fn run_result(ended: Result<(), NodeError>) -> Result<(), RunError> {
         }
         Err(error) => Err(error.into()),
     }
-}
-
-async fn stopped(mut stopping: tokio::sync::watch::Receiver<bool>) {
-    let _ = stopping.wait_for(|stop| *stop).await;
 }
 
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);

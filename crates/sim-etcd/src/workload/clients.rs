@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use jangada_api::errors::ApiError;
 use jangada_raft::{Configuration, Index, NodeId, RoleKind};
-use jangada_server::errors::ApiError;
 use jangada_sim::choices::Choices;
 use jangada_sim::clients::Clients;
 use jangada_sim::faults::{FAULTS, Fault, FaultCounts};

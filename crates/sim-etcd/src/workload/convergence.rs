@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use jangada_api::errors::ApiError;
+use jangada_api::proto::mvccpb::KeyValue;
 use jangada_kv::auth::{Auth, Permission};
 use jangada_kv::{KvError, Lease, RangeRequest, ReadHandle};
 use jangada_raft::Index;
-use jangada_server::errors::ApiError;
-use jangada_server::proto::mvccpb::KeyValue;
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::World;
 

@@ -3,8 +3,8 @@
 //! Options are drawn independently, so that all combinations occur.
 
 use bytes::Bytes;
-use jangada_server::methods::Method;
-use jangada_server::proto::etcdserverpb as pb;
+use jangada_api::methods::Method;
+use jangada_api::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;

@@ -11,11 +11,11 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb as pb;
+use jangada_api::proto::mvccpb::KeyValue;
 use jangada_kv::{LeaseCommand, LeaseUid};
 use jangada_raft::Index;
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::mvccpb::KeyValue;
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 

@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use jangada_api::methods::Method;
+use jangada_api::proto::etcdserverpb as pb;
 use jangada_entry::ProposalId;
 use jangada_kv::{Command, MemberAttributes, RangeRequest};
 use jangada_raft::{Index, NodeId};
-use jangada_server::methods::Method;
-use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use jangada_sim::clients::Clients;
 use jangada_sim::faults::Fault;

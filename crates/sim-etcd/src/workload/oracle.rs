@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb as pb;
 use jangada_entry::ProposalId;
 use jangada_raft::{Index, NodeId};
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::invariants::{AppliedCommand, Violation};
 
 use super::coverage::{Features, Outcome};

@@ -1,8 +1,8 @@
 //! Tests of the oracle.
 
+use jangada_api::methods::Method;
+use jangada_api::proto::mvccpb::KeyValue;
 use jangada_raft::{LogId, Term};
-use jangada_server::methods::Method;
-use jangada_server::proto::mvccpb::KeyValue;
 use prost::Message;
 
 use super::*;

@@ -1,8 +1,8 @@
 //! Every request that the server supports.
 
 use bytes::Bytes;
-use jangada_server::methods::Method;
-use jangada_server::proto::etcdserverpb as pb;
+use jangada_api::methods::Method;
+use jangada_api::proto::etcdserverpb as pb;
 use prost::Message;
 
 use super::users::{Change, Look, Needs};

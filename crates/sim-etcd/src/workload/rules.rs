@@ -1,8 +1,8 @@
 //! etcd's checks of requests, in its order. No code is shared with the server.
 
 use bytes::Bytes;
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb as pb;
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 
 use super::request::{Request, is_read_only};

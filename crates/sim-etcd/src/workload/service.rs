@@ -17,19 +17,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use jangada::{Effect, Event, NodeMetrics, PendingRequests};
+use jangada_api::errors::ApiError;
+use jangada_api::machine::KvMachine;
+use jangada_api::methods::Method;
+use jangada_api::proto::etcdserverpb as pb;
+use jangada_api::settings::{AuthSettings, TokenSettings};
+use jangada_api::{
+    ApiService, LocalMember, LocalMemberOptions, MemberApi, Metrics, Settings, Space,
+    SpaceObservation, Startup, Timer, WatchResponseLimits,
+};
 use jangada_entry::ProposalId;
 use jangada_kv::auth::RequestHeader;
 use jangada_kv::{AlarmAction, AlarmKind, COMMAND_VERSION, Command};
 use jangada_raft::{Index, NodeId};
-use jangada_server::errors::ApiError;
-use jangada_server::machine::KvMachine;
-use jangada_server::methods::Method;
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::settings::{AuthSettings, TokenSettings};
-use jangada_server::{
-    ApiService, LocalMember, LocalMemberOptions, MemberApi, Metrics, Settings, Space,
-    SpaceObservation, Startup, Timer, WatchResponseLimits,
-};
 use jangada_sim::choices::{Choices, mix};
 use jangada_sim::world::{Happened, World};
 use prost::Message;

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use jangada_server::errors::ApiError;
-use jangada_server::methods::Method;
-use jangada_server::proto::authpb;
-use jangada_server::proto::etcdserverpb as pb;
+use jangada_api::errors::ApiError;
+use jangada_api::methods::Method;
+use jangada_api::proto::authpb;
+use jangada_api::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use prost::Message;
 

@@ -13,10 +13,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use jangada_api::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE, status_text};
+use jangada_api::proto::etcdserverpb as pb;
+use jangada_api::proto::mvccpb;
 use jangada_raft::{Index, NodeId};
-use jangada_server::errors::{ApiError, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE, status_text};
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::mvccpb;
 use jangada_sim::invariants::Violation;
 use pb::watch_create_request::FilterType;
 use prost::Message;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
+use jangada_api::errors::ApiError;
+use jangada_api::methods::Method;
+use jangada_api::proto::etcdserverpb as pb;
 use jangada_raft::{Index, NodeId};
-use jangada_server::errors::ApiError;
-use jangada_server::methods::Method;
-use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::choices::Choices;
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::World;

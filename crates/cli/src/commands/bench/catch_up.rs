@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb::MemberAddRequest;
+use jangada_api::proto::etcdserverpb::cluster_client::ClusterClient;
 use jangada_bench::Access;
 use jangada_bench::load::{self, Busy, KeyOrder, Operation, Report, Stop};
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb::MemberAddRequest;
-use jangada_server::proto::etcdserverpb::cluster_client::ClusterClient;
 use serde::Serialize;
 use serde_json::json;
 

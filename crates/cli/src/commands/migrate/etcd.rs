@@ -9,9 +9,9 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures_util::stream;
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::jangadapb::{Change, Revision};
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb as pb;
+use jangada_api::proto::jangadapb::{Change, Revision};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 

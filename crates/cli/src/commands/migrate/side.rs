@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb as pb;
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb as pb;
 use pb::alarm_request::AlarmAction;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;

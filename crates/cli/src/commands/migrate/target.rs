@@ -1,10 +1,10 @@
 //! Writes to the target: a standby or an etcd.
 
-use jangada_server::errors::ApiError;
-use jangada_server::proto::etcdserverpb as pb;
-use jangada_server::proto::jangadapb::standby_client::StandbyClient;
-use jangada_server::proto::jangadapb::step_request::Step;
-use jangada_server::proto::jangadapb::{
+use jangada_api::errors::ApiError;
+use jangada_api::proto::etcdserverpb as pb;
+use jangada_api::proto::jangadapb::standby_client::StandbyClient;
+use jangada_api::proto::jangadapb::step_request::Step;
+use jangada_api::proto::jangadapb::{
     Fence, Lease, Open, Replay, Revision, SetLeases, StepRequest, StepResponse,
 };
 

@@ -15,8 +15,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use jangada_server::proto::etcdserverpb::StatusRequest;
-use jangada_server::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use jangada_api::proto::etcdserverpb::StatusRequest;
+use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use serde_json::{Map, Value, json};
 
 use super::{alarm, member, status};

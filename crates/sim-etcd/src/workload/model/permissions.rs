@@ -1,9 +1,9 @@
 //! The model's permission checks.
 
 use bytes::Bytes;
-use jangada_server::errors::ApiError;
-use jangada_server::proto::authpb;
-use jangada_server::proto::etcdserverpb as pb;
+use jangada_api::errors::ApiError;
+use jangada_api::proto::authpb;
+use jangada_api::proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 
 use super::view::View;

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{env, fs, io, process};
 
 use jangada::AppliedState;
+use jangada_api::etcd_file::{self, Exported};
+use jangada_api::machine::KvMachine;
 use jangada_raft::{Index, NodeId};
 use jangada_server::Restoration;
 use jangada_server::config::{Config, Invocation};
-use jangada_server::etcd_file::{self, Exported};
-use jangada_server::machine::KvMachine;
 use jangada_sim::disk::SimDisk;
 use jangada_sim::world::restored::RestoredServer;
 use jangada_wal::{Disk, File};

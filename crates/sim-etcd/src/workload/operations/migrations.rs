@@ -3,11 +3,11 @@
 //! 1. A bulk load is refused only after it has waited for the disks.
 //! 2. The alarm ends once the operator disarms it.
 
+use jangada_api::errors::ApiError;
+use jangada_api::methods::Method;
+use jangada_api::proto::etcdserverpb as pb;
 use jangada_kv::{AlarmAction, AlarmKind, Command};
 use jangada_raft::NodeId;
-use jangada_server::errors::ApiError;
-use jangada_server::methods::Method;
-use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::faults::Fault;
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::World;

@@ -3,10 +3,10 @@
 //! Idle periods outlast a token, to catch a member that takes the time only from the log.
 
 use bytes::Bytes;
+use jangada_api::errors::ApiError;
+use jangada_api::methods::Method;
+use jangada_api::proto::etcdserverpb as pb;
 use jangada_raft::NodeId;
-use jangada_server::errors::ApiError;
-use jangada_server::methods::Method;
-use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::faults::Fault;
 use jangada_sim::invariants::Violation;
 use jangada_sim::world::World;

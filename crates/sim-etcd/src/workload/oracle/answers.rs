@@ -1,8 +1,8 @@
 //! Decodes and checks responses.
 
 use bytes::Bytes;
+use jangada_api::proto::etcdserverpb as pb;
 use jangada_raft::NodeId;
-use jangada_server::proto::etcdserverpb as pb;
 use jangada_sim::invariants::Violation;
 use prost::Message;
 

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
+use jangada_api::{BackgroundTask, Lessor, LessorDriver, LocalMember, Metrics};
 use jangada_entry::{EntryBuilder, ProposalId};
 use jangada_kv::{COMMAND_VERSION, Command, LeaseCommand};
 use jangada_raft::{NodeId, Term};
-use jangada_server::{BackgroundTask, Lessor, LessorDriver, LocalMember, Metrics};
 use jangada_sim::choices::{Choices, mix};
 use jangada_sim::world::World;
 

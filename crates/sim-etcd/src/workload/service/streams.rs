@@ -12,9 +12,9 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Body, Frame};
+use jangada_api::StreamBody;
+use jangada_api::methods::Method;
 use jangada_raft::{Index, NodeId};
-use jangada_server::StreamBody;
-use jangada_server::methods::Method;
 use jangada_sim::world::World;
 
 use super::{CallId, CallWaker, REPORTED_US, Refusal, Service, lock};

@@ -1,0 +1,216 @@
+//! Dispatches requests to gRPC or HTTP.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderMap, Request, Response, header};
+use jangada_http2::{Budget, Incoming, ServerResponse};
+use tonic::Status;
+
+use crate::admission::{Admission, Share};
+use crate::auth::{Credentials, Guard};
+use crate::connection_slots::ConnectionSlots;
+use crate::context::{Context, Rare, Remote, Transport};
+use crate::gateway;
+use crate::grpc;
+use crate::grpc::body::{Body, RequestBody, StreamBody};
+use crate::http_api::{self, Scope};
+use crate::http_common::HttpBody;
+use crate::member_api::MemberApi;
+use crate::methods::Method;
+use crate::metrics::Metrics;
+use crate::settings::Settings;
+use crate::shutdown::ShutdownSignal;
+use crate::ui;
+
+/// The API of one member. Clones share the same state.
+#[derive(Clone, Debug)]
+pub struct ApiService<B> {
+    inner: Arc<Inner<B>>,
+}
+
+#[derive(Clone, Debug)]
+struct Inner<B> {
+    context: Context<B>,
+    scope: Scope,
+    calls: bool,
+    slots: Arc<ConnectionSlots>,
+    admission: Admission,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Client {
+    pub(crate) transport: Transport,
+    pub(crate) common_name: Option<Arc<str>>,
+    pub(crate) remote: Option<SocketAddr>,
+}
+
+/// Separate slots, so that API clients cannot lock out a scraper.
+const METRICS_CONNECTIONS_MAX: usize = 32;
+
+fn client_threads() -> usize {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    (processors / 2).max(1)
+}
+
+impl<B: MemberApi> ApiService<B> {
+    /// Creates the API of a member.
+    #[must_use]
+    pub fn new(api: B, settings: Settings, metrics: Arc<Metrics>) -> ApiService<B> {
+        let guard = Arc::new(Guard::new(&settings.auth));
+        let (shutdown, backlog) = Default::default();
+        let settings = Arc::new(settings);
+        let admission = Admission::new(&settings, client_threads());
+        let share = admission.connection(None);
+        let rare = Rare {
+            call: grpc::dispatch_rare,
+            summary: |context, name, head| Box::pin(ui::summary(context, name, head)),
+            descriptors: gateway::descriptors,
+        };
+        let context = Context { api, settings, metrics, guard, shutdown, backlog, share, rare };
+        let scope = Scope::All;
+        let slots = ConnectionSlots::new(context.settings.connections_max);
+        ApiService { inner: Arc::new(Inner { context, scope, calls: true, slots, admission }) }
+    }
+
+    /// The service for `--listen-metrics-urls`: only metrics and health, without authentication.
+    #[must_use]
+    pub(crate) fn for_metrics(&self) -> ApiService<B> {
+        let context = &self.inner.context;
+        let settings =
+            Settings { host_whitelist: Vec::new(), ..Settings::clone(&context.settings) };
+        let context = Context { settings: Arc::new(settings), ..context.clone() };
+        let scope = Scope::MetricsAndHealth;
+        let slots = ConnectionSlots::new(METRICS_CONNECTIONS_MAX);
+        let admission = self.inner.admission.clone();
+        ApiService { inner: Arc::new(Inner { context, scope, calls: false, slots, admission }) }
+    }
+
+    pub(crate) fn without_grpc(&self) -> ApiService<B> {
+        ApiService { inner: Arc::new(Inner { calls: false, ..Inner::clone(&self.inner) }) }
+    }
+
+    pub(crate) fn for_connection(&self, remote: Option<&SocketAddr>) -> ApiService<B> {
+        let Inner { context, scope, calls, slots, admission } = &*self.inner;
+        let share = admission.connection(remote);
+        if !context.api.store().is_auth_enabled() {
+            share.budget().trust();
+        }
+        let backlog = context.backlog.of_another(share.unread());
+        let context = Context { backlog, share, ..context.clone() };
+        let (scope, slots, admission) = (*scope, Arc::clone(slots), admission.clone());
+        ApiService { inner: Arc::new(Inner { context, scope, calls: *calls, slots, admission }) }
+    }
+
+    pub(crate) fn context(&self) -> &Context<B> {
+        &self.inner.context
+    }
+
+    pub(crate) fn share(&self) -> &Share {
+        &self.inner.context.share
+    }
+
+    pub(crate) fn budget(&self) -> &Budget {
+        self.share().budget()
+    }
+
+    pub(crate) fn slots(&self) -> &Arc<ConnectionSlots> {
+        &self.inner.slots
+    }
+
+    /// Signals when the member stops serving.
+    #[must_use]
+    pub(crate) fn shutdown(&self) -> &ShutdownSignal {
+        &self.inner.context.shutdown
+    }
+
+    #[must_use]
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.inner.context.settings
+    }
+
+    /// Handles one unary gRPC call without a connection or a runtime.
+    ///
+    /// # Errors
+    /// The status that the client would get.
+    pub async fn answer_message(
+        &self,
+        method: Method,
+        metadata: &HeaderMap,
+        message: Bytes,
+    ) -> Result<Bytes, Status> {
+        let credentials = Credentials::of_metadata(metadata);
+        grpc::answer_message(&self.inner.context, method, credentials, message).await
+    }
+
+    /// As [`ApiService::answer_message`], for a client whose certificate has this common name.
+    ///
+    /// # Errors
+    /// The status that the client would get.
+    pub async fn answer_message_of(
+        &self,
+        common_name: &str,
+        method: Method,
+        metadata: &HeaderMap,
+        message: Bytes,
+    ) -> Result<Bytes, Status> {
+        let credentials = Credentials::of_certificate(metadata, common_name);
+        grpc::answer_message(&self.inner.context, method, credentials, message).await
+    }
+
+    /// Handles a streaming call without a connection or a runtime. Requests and responses are gRPC
+    /// frames; the status comes last.
+    ///
+    /// # Errors
+    /// The status that the client would get before any response.
+    ///
+    /// # Panics
+    /// If `method` is not a streaming method.
+    pub async fn answer_stream<R>(
+        &self,
+        method: Method,
+        metadata: &HeaderMap,
+        requests: R,
+    ) -> Result<StreamBody, Status>
+    where
+        R: http_body::Body<Data = Bytes, Error: std::fmt::Display> + Send + Unpin + 'static,
+    {
+        grpc::answer_stream(&self.inner.context, method, metadata, requests).await
+    }
+
+    pub(crate) async fn answer(
+        &self,
+        head: Arc<Parts>,
+        body: Incoming,
+        client: &Client,
+    ) -> ServerResponse<Body> {
+        let body = RequestBody::Wire(body);
+        if self.inner.calls && is_grpc(&head.headers) {
+            let credentials = Credentials::new(&head.headers, client.common_name.as_deref());
+            let credentials = credentials.from(client.remote.as_ref());
+            return grpc::answer(&self.inner.context, head.uri.path(), credentials, body).await;
+        }
+        let request = Request::from_parts(Parts::clone(&head), HttpBody::new(body));
+        // Boxed, so that this rare case does not enlarge every call's future.
+        ServerResponse::Http(Box::pin(self.answer_http(request, client)).await)
+    }
+
+    pub(crate) async fn answer_http(
+        &self,
+        mut request: Request<HttpBody>,
+        client: &Client,
+    ) -> Response<Body> {
+        let Inner { context, scope, .. } = &*self.inner;
+        if let Some(remote) = client.remote {
+            request.extensions_mut().insert(Remote(remote));
+        }
+        http_api::answer(context, *scope, client.transport, request).await
+    }
+}
+
+fn is_grpc(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(header::CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}

@@ -1,0 +1,239 @@
+//! The content of etcd's buckets, in the file's order.
+
+use jangada_kv::{Alarm, AlarmKind, EngineError, Lease};
+use prost::Message;
+use serde_json::{Value, json};
+
+use super::{Exported, auth};
+use crate::membership::Member;
+use crate::proto::etcdserverpb as pb;
+
+/// Rows.
+pub const KEY: &[u8] = b"key";
+/// Metadata.
+pub const META: &[u8] = b"meta";
+/// Leases.
+pub const LEASE: &[u8] = b"lease";
+/// Auth settings.
+pub const AUTH: &[u8] = b"auth";
+/// Roles.
+pub const ROLES: &[u8] = b"authRoles";
+/// Users.
+pub const USERS: &[u8] = b"authUsers";
+
+/// The requested compaction.
+pub const SCHEDULED: &[u8] = b"scheduledCompactRev";
+/// The finished compaction.
+pub const FINISHED: &[u8] = b"finishedCompactRev";
+/// The applied index.
+pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";
+const TERM: &[u8] = b"term";
+const CONF_STATE: &[u8] = b"confState";
+const STORAGE_VERSION: &[u8] = b"storageVersion";
+
+/// The oldest versioned schema. etcd rejects a schema that is newer than itself.
+const SCHEMA: &[u8] = b"3.6.0";
+
+pub(crate) trait Buckets<E> {
+    fn bucket(&mut self, name: &[u8]) -> Result<(), E>;
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), E>;
+}
+
+impl<E> Buckets<E> for jangada_bolt::Content<'_, E> {
+    fn bucket(&mut self, name: &[u8]) -> Result<(), E> {
+        jangada_bolt::Content::bucket(self, name)
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), E> {
+        jangada_bolt::Content::put(self, key, value)
+    }
+}
+
+/// etcd's lease message.
+#[derive(Clone, PartialEq, Message)]
+pub struct LeaseRow {
+    /// The ID.
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    /// In seconds.
+    #[prost(int64, tag = "2")]
+    pub ttl: i64,
+    /// In seconds; 0 for the whole TTL.
+    #[prost(int64, tag = "3")]
+    pub remaining: i64,
+}
+
+pub(crate) fn fill<E: From<EngineError>>(
+    exported: &Exported,
+    out: &mut dyn Buckets<E>,
+) -> Result<(), E> {
+    let Exported { state, term, members, removed } = exported;
+    out.bucket(b"alarm")?;
+    for alarm in alarms(state.alarms()) {
+        out.put(&alarm, &[])?;
+    }
+    let users = state.auth();
+    let of_auth =
+        [(AUTH, auth::settings(users)), (ROLES, auth::roles(users)), (USERS, auth::users(users))];
+    for (name, entries) in of_auth {
+        out.bucket(name)?;
+        entries.iter().try_for_each(|(key, value)| out.put(key, value))?;
+    }
+    out.bucket(b"cluster")?;
+    out.bucket(KEY)?;
+    let mut last = 0;
+    state.rows(&mut |row_key, message| {
+        last = revision_of(row_key).unwrap_or_default();
+        out.put(row_key, message)
+    })?;
+    out.bucket(LEASE)?;
+    for (key, lease) in leases(state.leases()) {
+        out.put(&key, &lease)?;
+    }
+    out.bucket(b"members")?;
+    for (name, json) in named(members) {
+        out.put(&name, json.as_bytes())?;
+    }
+    out.bucket(b"members_removed")?;
+    let mut gone: Vec<_> = removed.iter().map(|id| name_of(*id)).collect();
+    gone.sort_unstable();
+    for name in gone {
+        out.put(&name, b"removed")?;
+    }
+    out.bucket(META)?;
+    out.put(CONF_STATE, conf_state(members).to_string().as_bytes())?;
+    out.put(CONSISTENT_INDEX, &state.applied().to_be_bytes())?;
+    if let Some((revision, finished)) = state.compaction() {
+        // Without a finished compaction after the last row, etcd before 3.5.16 takes the last row's
+        // revision for the current one.
+        if finished || last < revision {
+            out.put(FINISHED, &revision_bytes(revision))?;
+        }
+        out.put(SCHEDULED, &revision_bytes(revision))?;
+    }
+    out.put(STORAGE_VERSION, SCHEMA)?;
+    out.put(TERM, &term.to_be_bytes())
+}
+
+/// As etcd's `Hash`, which skips the entries that differ between members.
+pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
+    struct Hasher {
+        hash: u32,
+        in_meta: bool,
+    }
+    impl Buckets<EngineError> for Hasher {
+        fn bucket(&mut self, name: &[u8]) -> Result<(), EngineError> {
+            self.in_meta = name == META;
+            self.hash = crc32c::crc32c_append(self.hash, name);
+            Ok(())
+        }
+
+        fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+            if !self.in_meta || ![CONSISTENT_INDEX, STORAGE_VERSION, TERM].contains(&key) {
+                self.hash = crc32c::crc32c_append(self.hash, key);
+                self.hash = crc32c::crc32c_append(self.hash, value);
+            }
+            Ok(())
+        }
+    }
+    let mut hasher = Hasher { hash: 0, in_meta: false };
+    fill(exported, &mut hasher)?;
+    Ok(hasher.hash)
+}
+
+/// Keys have no leading zeros, so their order is not numeric.
+fn named(members: &[Member]) -> Vec<(Vec<u8>, String)> {
+    let entry = |member: &Member| (name_of(member.id), member_json(member).to_string());
+    let mut entries: Vec<_> = members.iter().map(entry).collect();
+    entries.sort_unstable();
+    entries
+}
+
+fn alarms(alarms: &[Alarm]) -> Vec<Vec<u8>> {
+    let message = |alarm: &Alarm| {
+        let kind = match alarm.kind {
+            AlarmKind::NoSpace => pb::AlarmType::Nospace,
+            AlarmKind::Corrupt => pb::AlarmType::Corrupt,
+            AlarmKind::Standby => unreachable!("a standby's mark is not listed"),
+        };
+        pb::AlarmMember { member_id: alarm.member, alarm: kind.into() }.encode_to_vec()
+    };
+    let mut keys: Vec<Vec<u8>> = alarms.iter().map(message).collect();
+    keys.sort_unstable();
+    keys
+}
+
+/// IDs are signed and sorted by their encoding.
+fn leases(leases: &[Lease]) -> Vec<([u8; 8], Vec<u8>)> {
+    let entry = |lease: &Lease| {
+        let Lease { uid, ttl, remaining } = *lease;
+        // As in etcd, 0 means the full TTL.
+        let remaining = if remaining == ttl { 0 } else { remaining };
+        (uid.id.to_be_bytes(), LeaseRow { id: uid.id, ttl, remaining }.encode_to_vec())
+    };
+    let mut entries: Vec<_> = leases.iter().map(entry).collect();
+    entries.sort_unstable();
+    entries
+}
+
+fn name_of(id: u64) -> Vec<u8> {
+    format!("{id:x}").into_bytes()
+}
+
+fn member_json(member: &Member) -> Value {
+    let mut value = json!({"id": member.id, "peerURLs": member.peer_urls});
+    if member.is_learner {
+        value["isLearner"] = json!(true);
+    }
+    if !member.name.is_empty() {
+        value["name"] = json!(member.name);
+    }
+    if !member.client_urls.is_empty() {
+        value["clientURLs"] = json!(member.client_urls);
+    }
+    value
+}
+
+fn conf_state(members: &[Member]) -> Value {
+    let ids = |learners: bool| -> Vec<u64> {
+        let of = members.iter().filter(|member| member.is_learner == learners);
+        of.map(|member| member.id).collect()
+    };
+    let mut value = json!({"voters": ids(false), "auto_leave": false});
+    let learners = ids(true);
+    if !learners.is_empty() {
+        value["learners"] = json!(learners);
+    }
+    value
+}
+
+fn revision_bytes(revision: i64) -> Vec<u8> {
+    [revision.to_be_bytes().as_slice(), b"_", &0_u64.to_be_bytes()].concat()
+}
+
+/// A row's main revision.
+#[must_use]
+pub fn revision_of(row_key: &[u8]) -> Option<i64> {
+    row_key.first_chunk().map(|main| i64::from_be_bytes(*main))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_in_the_order_of_their_names_however_long_these_are() {
+        let member = |id| Member {
+            id,
+            name: String::new(),
+            peer_urls: Vec::new(),
+            client_urls: Vec::new(),
+            is_learner: false,
+            connection: crate::membership::Connection::default(),
+        };
+        let members = [0x0901_7aa3_bbec_8181, 0x1231_b920_f913_7579, 0xce91_44d0_f4b1_b8a7];
+        let names: Vec<_> = named(&members.map(member)).into_iter().map(|(name, _)| name).collect();
+        let expected = ["1231b920f9137579", "9017aa3bbec8181", "ce9144d0f4b1b8a7"];
+        assert_eq!(names, expected.map(|name| name.as_bytes().to_vec()));
+    }
+}

@@ -1,0 +1,194 @@
+//! The JSON gateway: each gRPC method as an HTTP path.
+//!
+//! The format is etcd's. Each request becomes a gRPC call, so a new method needs only a row in
+//! [`paths::PATHS`].
+
+mod answer;
+mod errors;
+mod json;
+mod paths;
+mod request;
+mod timeout;
+mod translate;
+mod websocket;
+
+use http::{HeaderMap, HeaderValue, Method as HttpMethod, Request, StatusCode, header};
+use prost_reflect::MethodDescriptor;
+use tonic::{Code, Status};
+
+use crate::auth::Credentials;
+use crate::context::{Context, Remote};
+use crate::grpc;
+use crate::grpc::body::{Body, RequestBody};
+use crate::http_common::{self, HttpBody, HttpResponse};
+use crate::member_api::MemberApi;
+use crate::methods::{Flow, Method};
+use crate::settings::MESSAGE_OVERHEAD_BYTES;
+use errors::{ErrorFormat, status_of};
+pub(crate) use json::descriptors;
+pub(crate) use paths::method_of;
+use request::{JsonMessages, Refused, Rest};
+use timeout::Deadline;
+use translate::Translator;
+
+type Described = MethodDescriptor;
+
+const METADATA_PREFIX: &str = "grpc-metadata-";
+
+pub(crate) async fn answer<B: MemberApi>(
+    context: &Context<B>,
+    request: Request<HttpBody>,
+) -> HttpResponse {
+    let errors = ErrorFormat::of(&context.settings.version);
+    let Some(method) = method_of(request.uri().path()) else {
+        return errors.not_found();
+    };
+    if !http_common::origin_may_call(&request, &context.settings.cors) {
+        let sentence = "the page is of an origin that --cors does not name; add the origin to it";
+        return http_common::text(StatusCode::FORBIDDEN, sentence);
+    }
+    if websocket::is_asked_for(request.headers()) {
+        return websocket::open(context, method, request);
+    }
+    if request.method() != HttpMethod::POST {
+        return errors.wrong_method();
+    }
+    let (head, body) = request.into_parts();
+    let deadline = match timeout::of(&head.headers) {
+        Ok(deadline) => deadline,
+        Err(status) => return errors.response(&status),
+    };
+    let sender =
+        Sender { metadata: metadata(&head.headers), remote: head.extensions.get().copied() };
+    answer_post(context, method, sender, deadline, body, Rest::Read).await
+}
+
+pub(crate) fn error<B>(context: &Context<B>, status: &Status) -> HttpResponse {
+    ErrorFormat::of(&context.settings.version).response(status)
+}
+
+struct Sender {
+    metadata: HeaderMap,
+    remote: Option<Remote>,
+}
+
+async fn answer_post<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    sender: Sender,
+    deadline: Deadline,
+    body: HttpBody,
+    rest: Rest,
+) -> HttpResponse {
+    let errors = ErrorFormat::of(&context.settings.version);
+    let described = json::described(method, context.rare.descriptors);
+    // A watch continues after its last request; other streams end with theirs.
+    let refused = if method == Method::Watch { Refused::Break } else { Refused::End };
+    let limit = message_bytes_max(context);
+    let translator = Translator::new(context);
+    let budget = context.share.budget().clone();
+    let kind = described.input();
+    let mut messages = JsonMessages::new(body, kind, limit, refused, translator.clone(), budget);
+    let remote = sender.remote.as_ref().map(|remote| &remote.0);
+    let credentials = Credentials::of_metadata(&sender.metadata).from(remote);
+    let flow = method.description().flow;
+    let begun = async {
+        let is_small = messages.begin().await?;
+        // Before the conversion, which takes far longer.
+        grpc::check_sender(context, method, credentials, is_small).await?;
+        match flow {
+            Flow::Unary | Flow::ServerStream => messages.only(rest).await,
+            Flow::Bidirectional => messages.first().await.map(|()| None),
+        }
+    };
+    let _memory = match begun.await {
+        Ok(memory) => memory,
+        Err(status) => {
+            if rest == Rest::Read {
+                messages.discard().await;
+            }
+            return errors.response(&status);
+        }
+    };
+    if flow == Flow::Bidirectional {
+        messages.set_limit(context.stream_limit(credentials, limit));
+    }
+    let refusal = messages.refusal();
+    let answering = call_grpc(context, method, credentials, messages);
+    if flow == Flow::Unary {
+        let answered = timeout::within(deadline, async {
+            answer::only(&translator, &context.backlog, answering.await?, &described).await
+        });
+        return match answered.await {
+            Ok(text) => with_json(StatusCode::OK, context.backlog.count_text(text)),
+            Err(status) => errors.response(&status),
+        };
+    }
+    let begun = match answering.await {
+        Ok(body) => {
+            let (backlog, kind) = (context.backlog.clone(), described.output());
+            let are_shared = method == Method::Watch;
+            let writer = answer::LineWriter { translator, backlog, kind, are_shared };
+            answer::Lines::begin(body, writer, deadline, refusal, errors).await
+        }
+        Err(status) => Err(status),
+    };
+    match begun {
+        Ok(lines) => with_json(StatusCode::OK, HttpBody::new(lines)),
+        Err(status) => with_json(status_of(status.code()), errors.line(&status)),
+    }
+}
+
+async fn call_grpc<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    credentials: Credentials<'_>,
+    messages: JsonMessages,
+) -> Result<Body, Status> {
+    let row = method.description();
+    let path = format!("/{}/{}", row.service, row.name);
+    let messages = RequestBody::Local(Box::pin(messages));
+    let answer = grpc::answer(context, &path, credentials, messages).await;
+    let response = grpc::framing::response(answer);
+    match Status::from_header_map(response.headers()) {
+        Some(status) if status.code() != Code::Ok => Err(status),
+        _ => Ok(response.into_body()),
+    }
+}
+
+/// Twice the limit: base64 adds a third, and so do field names.
+fn message_bytes_max<B>(context: &Context<B>) -> usize {
+    context.settings.max_request_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES).saturating_mul(2)
+}
+
+/// As in etcd, a client's certificate does not identify a user here.
+fn metadata(headers: &HeaderMap) -> HeaderMap {
+    let mut metadata = HeaderMap::new();
+    for (name, value) in headers {
+        if let Some(name) = name.as_str().strip_prefix(METADATA_PREFIX)
+            && let Ok(name) = http::HeaderName::try_from(name)
+        {
+            metadata.append(name, value.clone());
+        }
+    }
+    if let Some(token) = headers.get(header::AUTHORIZATION) {
+        let bytes = token.as_bytes();
+        let bare = bytes.strip_prefix(b"Bearer ").unwrap_or(bytes);
+        let bare = HeaderValue::from_bytes(bare).expect("part of a value is a value");
+        metadata.insert("token", bare.clone());
+        metadata.insert(header::AUTHORIZATION, bare);
+    }
+    metadata
+}
+
+fn too_late() -> Status {
+    Status::deadline_exceeded("context deadline exceeded")
+}
+
+fn with_json(status: StatusCode, body: impl Into<HttpBody>) -> HttpResponse {
+    let mut answer = HttpResponse::new(body.into());
+    *answer.status_mut() = status;
+    let kind = HeaderValue::from_static("application/json");
+    answer.headers_mut().insert(header::CONTENT_TYPE, kind);
+    answer
+}

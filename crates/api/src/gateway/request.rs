@@ -1,0 +1,472 @@
+//! Converts a request's JSON body into the messages of a call.
+//!
+//! Invariants:
+//! 1. The buffer for one message never exceeds the limit, and no byte is scanned twice.
+//! 2. A method with a single request gets exactly one, which is empty if the body is.
+//! 3. Nothing is converted before [`JsonMessages::begin`] returns, so that the sender can be
+//!    authenticated first.
+
+use std::pin::{Pin, pin};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use http_body::{Body, Frame};
+use http_body_util::BodyExt;
+use jangada_http2::{Budget, Taken};
+use prost_reflect::MessageDescriptor;
+use tokio::time::Sleep;
+use tonic::Status;
+
+use super::translate::{Pending, Translator};
+use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
+use crate::context::INLINE_BYTES_MAX;
+use crate::grpc::body::BodyError;
+use crate::grpc::{framing, not_in_time};
+use crate::http_common::HttpBody;
+
+/// The error of an invalid request on a stream. It replaces the call's status.
+#[derive(Clone, Default)]
+pub(super) struct Refusal(Arc<OnceLock<Status>>);
+
+impl Refusal {
+    pub(super) fn get(&self) -> Option<&Status> {
+        self.0.get()
+    }
+
+    fn set(&self, status: Status) {
+        let _ = self.0.set(status);
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refused {
+    /// Completes the earlier requests.
+    End,
+    /// Cancels the call.
+    Break,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rest {
+    /// Discards the rest of the body, so that the connection can be reused.
+    Read,
+    /// Leaves it unread, because the client may keep its side open.
+    Leave,
+}
+
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The scan yields after this much, about 0.1 ms.
+const SCANNED_BYTES_MAX: usize = 64 << 10;
+
+pub(super) struct JsonMessages {
+    body: HttpBody,
+    kind: MessageDescriptor,
+    limit: usize,
+    gathered: BytesMut,
+    extent: Extent,
+    has_yielded: bool,
+    value: Option<Bytes>,
+    translator: Translator,
+    pending: Pending,
+    ready: Option<Bytes>,
+    budget: Budget,
+    taken: Option<Taken>,
+    reservation: Option<Pin<Box<dyn Future<Output = Taken> + Send>>>,
+    deadline: Option<Pin<Box<Sleep>>>,
+    is_over: bool,
+    refused: Refused,
+    refusal: Refusal,
+}
+
+impl JsonMessages {
+    pub(super) fn new(
+        body: HttpBody,
+        kind: MessageDescriptor,
+        limit: usize,
+        refused: Refused,
+        translator: Translator,
+        budget: Budget,
+    ) -> Self {
+        JsonMessages {
+            body,
+            kind,
+            limit,
+            gathered: BytesMut::new(),
+            extent: Extent::default(),
+            has_yielded: false,
+            value: None,
+            translator,
+            pending: Pending::default(),
+            ready: None,
+            budget,
+            taken: None,
+            reservation: None,
+            deadline: None,
+            is_over: false,
+            refused,
+            refusal: Refusal::default(),
+        }
+    }
+
+    pub(super) fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+    }
+
+    pub(super) fn refusal(&self) -> Refusal {
+        self.refusal.clone()
+    }
+
+    /// Starts reading the first value. Returns whether it is small enough to convert inline.
+    pub(super) async fn begin(&mut self) -> Result<bool, Status> {
+        while self.value.is_none() && !self.is_over && self.gathered.len() <= INLINE_BYTES_MAX {
+            self.value = match self.next_value(More::May) {
+                Some(value) => Some(value),
+                None if self.more().await? => None,
+                None => self.last_value()?,
+            };
+        }
+        let bytes = self.value.as_ref().map_or(self.gathered.len(), Bytes::len);
+        Ok(bytes <= INLINE_BYTES_MAX)
+    }
+
+    /// Reads a call's single request. The call must keep the returned budget as long as the
+    /// message.
+    pub(super) async fn only(&mut self, rest: Rest) -> Result<Option<Taken>, Status> {
+        let first = self.first_value().await?;
+        self.is_over = true;
+        let message = match first {
+            Some(value) => self.translator.read(&self.kind, value).await?,
+            None => Bytes::new(),
+        };
+        let taken = self.taken.take();
+        self.push(&message)?;
+        if rest == Rest::Read {
+            self.gathered = BytesMut::new();
+            let skipped = tokio::time::timeout(MESSAGE_TIMEOUT, self.skip_rest()).await;
+            skipped.map_err(|_| not_in_time())??;
+        }
+        Ok(taken)
+    }
+
+    /// Keeps nothing, because these bytes are outside the budget.
+    async fn skip_rest(&mut self) -> Result<(), Status> {
+        let mut left = self.limit;
+        while let Some(frame) = self.body.frame().await {
+            self.take(frame)?;
+            let bytes = std::mem::take(&mut self.gathered).len();
+            left = left.checked_sub(bytes).ok_or(crate::errors::ApiError::RequestTooLarge)?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn first(&mut self) -> Result<(), Status> {
+        let first = self.first_value().await?;
+        let value = first.ok_or_else(|| {
+            Status::invalid_argument("the request has no message; send a JSON object")
+        })?;
+        let message = self.translator.read(&self.kind, value).await?;
+        self.push(&message)
+    }
+
+    /// Closing while the client still sends resets the connection, which may lose the response.
+    pub(super) async fn discard(mut self) {
+        (self.gathered, self.value) = (BytesMut::new(), None);
+        let mut left = self.limit;
+        let discarding = async {
+            while let Some(Ok(response)) = self.body.frame().await {
+                let bytes = response.data_ref().map_or(0, Bytes::len);
+                let Some(rest) = left.checked_sub(bytes) else { break };
+                left = rest;
+            }
+        };
+        let _ = tokio::time::timeout(DISCARD_TIMEOUT, discarding).await;
+    }
+
+    /// `None` if there is only white space.
+    async fn first_value(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.value.is_some() || self.is_over {
+            return Ok(self.value.take());
+        }
+        loop {
+            if let Some(value) = self.next_value(More::May) {
+                return Ok(Some(value));
+            }
+            if !self.more().await? {
+                return self.last_value();
+            }
+        }
+    }
+
+    async fn more(&mut self) -> Result<bool, Status> {
+        std::future::poll_fn(|context| self.poll_more(context)).await
+    }
+
+    fn poll_more(&mut self, context: &mut Context<'_>) -> Poll<Result<bool, Status>> {
+        if self.extent.looked_at < self.gathered.len() {
+            self.has_yielded = !self.has_yielded;
+            if self.has_yielded {
+                // Wakes this task after the runtime has polled all others.
+                let _ = pin!(tokio::task::yield_now()).poll(context);
+                return Poll::Pending;
+            }
+            return Poll::Ready(Ok(true));
+        }
+        if self.extent.has_begun() || self.taken.is_some() {
+            let deadline = &mut self.deadline;
+            let deadline =
+                deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT)));
+            if deadline.as_mut().poll(context).is_ready() {
+                return Poll::Ready(Err(not_in_time()));
+            }
+        }
+        if UNCHECKED_BYTES_MAX < self.gathered.len() && self.taken.is_none() {
+            let (budget, limit) = (&self.budget, self.limit);
+            let reservation = self.reservation.get_or_insert_with(|| {
+                let budget = budget.clone();
+                Box::pin(async move { budget.take(limit).await })
+            });
+            self.taken = Some(ready!(reservation.as_mut().poll(context)));
+            self.reservation = None;
+        }
+        match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+            Some(response) => Poll::Ready(self.take(response).map(|()| true)),
+            None => Poll::Ready(Ok(false)),
+        }
+    }
+
+    fn take(&mut self, response: Result<Frame<Bytes>, BodyError>) -> Result<(), Status> {
+        let broke = |error| Status::cancelled(format!("cannot read the request: {error}"));
+        if let Ok(data) = response.map_err(broke)?.into_data() {
+            self.gathered.extend_from_slice(&data);
+        }
+        if self.limit < self.gathered.len() {
+            return Err(crate::errors::ApiError::RequestTooLarge.into());
+        }
+        Ok(())
+    }
+
+    fn next_value(&mut self, more: More) -> Option<Bytes> {
+        let end = self.extent.find_end(&self.gathered, more)?;
+        self.extent = Extent::default();
+        let value = self.gathered.split_to(end).freeze();
+        if self.gathered.len() <= end {
+            // The rest would keep the value's memory alive.
+            self.gathered = BytesMut::from(&self.gathered[..]);
+        }
+        Some(value)
+    }
+
+    fn last_value(&mut self) -> Result<Option<Bytes>, Status> {
+        self.is_over = true;
+        match self.next_value(More::None) {
+            None if self.gathered.iter().all(u8::is_ascii_whitespace) => Ok(None),
+            None => {
+                Err(Status::invalid_argument("the request's JSON is cut short; send whole objects"))
+            }
+            value => Ok(value),
+        }
+    }
+
+    fn push(&mut self, message: &[u8]) -> Result<(), Status> {
+        let mut framed = BytesMut::with_capacity(framing::PREFIX_BYTES + message.len());
+        framed.put_slice(&framing::prefix(message.len())?);
+        framed.put_slice(message);
+        self.ready = Some(framed.freeze());
+        (self.taken, self.deadline) = (None, None);
+        Ok(())
+    }
+
+    fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        loop {
+            if let Some(message) = ready!(self.pending.poll(context)) {
+                self.push(&message?)?;
+            }
+            if self.ready.is_some() || self.is_over {
+                return Poll::Ready(Ok(()));
+            }
+            let value = match self.next_value(More::May) {
+                Some(value) => Some(value),
+                None if ready!(self.poll_more(context))? => None,
+                None => self.last_value()?,
+            };
+            if let Some(value) = value {
+                self.pending.begin(self.translator.read(&self.kind, value));
+            }
+        }
+    }
+}
+
+impl Body for JsonMessages {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        if let Err(status) = ready!(self.poll_message(context)) {
+            self.is_over = true;
+            let sentence = status.message().to_owned();
+            self.refusal.set(status);
+            return Poll::Ready((self.refused == Refused::Break).then(|| Err(sentence.into())));
+        }
+        Poll::Ready(self.ready.take().map(|message| Ok(Frame::data(message))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.ready.is_none() && self.pending.is_empty() && self.is_over
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum More {
+    May,
+    None,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Extent {
+    looked_at: usize,
+    state: ScanState,
+    depth: usize,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum ScanState {
+    #[default]
+    Before,
+    Bare,
+    Brackets,
+    Text,
+    Escape,
+}
+
+impl Extent {
+    fn has_begun(&self) -> bool {
+        self.state != ScanState::Before
+    }
+
+    fn find_end(&mut self, bytes: &[u8], more: More) -> Option<usize> {
+        let most = self.looked_at + SCANNED_BYTES_MAX;
+        while self.looked_at < most
+            && let Some(byte) = bytes.get(self.looked_at)
+        {
+            self.looked_at += 1;
+            let is_space = byte.is_ascii_whitespace();
+            self.state = match (self.state, byte) {
+                (ScanState::Before, _) if is_space => ScanState::Before,
+                (ScanState::Bare, _) if is_space => return Some(self.looked_at),
+                (ScanState::Before | ScanState::Brackets, b'{' | b'[') => {
+                    self.depth += 1;
+                    ScanState::Brackets
+                }
+                (ScanState::Before | ScanState::Bare, _) => ScanState::Bare,
+                (ScanState::Brackets, b'}' | b']') => {
+                    self.depth -= 1;
+                    if self.depth == 0 {
+                        return Some(self.looked_at);
+                    }
+                    ScanState::Brackets
+                }
+                (ScanState::Brackets, b'"') => ScanState::Text,
+                (ScanState::Text, b'"') => ScanState::Brackets,
+                (ScanState::Text, b'\\') => ScanState::Escape,
+                (ScanState::Text | ScanState::Escape, _) => ScanState::Text,
+                (ScanState::Brackets, _) => ScanState::Brackets,
+            };
+        }
+        (more == More::None && self.state == ScanState::Bare).then_some(self.looked_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use prost::Message;
+
+    use super::*;
+    use crate::gateway::json::{described, descriptors};
+    use crate::methods::Method;
+    use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
+
+    struct Pieces(VecDeque<Bytes>);
+
+    impl Body for Pieces {
+        type Data = Bytes;
+        type Error = std::convert::Infallible;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+            Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece))))
+        }
+    }
+
+    fn messages(text: &'static str, piece_bytes: usize) -> JsonMessages {
+        let pieces = text.as_bytes().chunks(piece_bytes).map(Bytes::from_static).collect();
+        let kind = described(Method::LeaseKeepAlive, descriptors).input();
+        let body = HttpBody::new(Pieces(pieces));
+        let budget = Budget::new(1 << 20, 1 << 20);
+        JsonMessages::new(body, kind, 64, Refused::End, Translator::inline(), budget)
+    }
+
+    async fn ids(mut messages: JsonMessages) -> (Vec<i64>, Option<String>) {
+        if let Err(status) = messages.first().await {
+            return (Vec::new(), Some(status.message().to_owned()));
+        }
+        let mut ids = Vec::new();
+        while let Some(response) = messages.frame().await {
+            let data = response.expect("it does not break").into_data().expect("data alone");
+            let message = data.slice(framing::PREFIX_BYTES..);
+            ids.push(LeaseKeepAliveRequest::decode(message).expect("it is one").id);
+        }
+        (ids, messages.refusal().get().map(|status| status.message().to_owned()))
+    }
+
+    #[tokio::test]
+    async fn consecutive_json_values_are_messages_across_any_fragments() {
+        for piece_bytes in 1..40 {
+            let text = "{\"ID\": \"1\"}\n{\"ID\": 22} {} \n{\"}\\\"{\": [{}]}null";
+            let found = ids(messages(text, piece_bytes)).await;
+            assert_eq!(found, (vec![1, 22, 0, 0, 0], None));
+        }
+    }
+
+    #[tokio::test]
+    async fn malformed_and_oversized_json_is_rejected_after_valid_messages() {
+        let long = "{\"ID\": 1, \"a\": [1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1]}";
+        for (text, good, expect) in [
+            ("", 0, "no message"),
+            ("{\"ID\": ", 0, "cut short"),
+            ("{,}", 0, "key must be a string"),
+            ("x", 0, "expected value"),
+            ("{\"ID\": 1}{\"ID\": \"x\"}", 1, "invalid"),
+            ("{\"ID\": 1}]", 1, "expected value"),
+            ("{\"ID\": 1} {", 1, "cut short"),
+            (long, 0, "too large"),
+        ] {
+            let (ids, error) = ids(messages(text, 5)).await;
+            let error = error.expect("it is refused");
+            assert!(ids.len() == good && error.contains(expect), "{text}: {ids:?} {error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_method_with_one_request_takes_the_first_value_or_none() {
+        for (text, expect) in [("{\"ID\": 7} x", 7), ("", 0), (" \n", 0), ("null", 0)] {
+            let mut messages = messages(text, 3);
+            assert!(messages.begin().await.expect("it is JSON"), "it is small");
+            messages.only(Rest::Read).await.expect("it is one");
+            let response =
+                messages.frame().await.expect("there is one").expect("it does not break");
+            let message = response.into_data().expect("data alone").slice(framing::PREFIX_BYTES..);
+            assert_eq!(LeaseKeepAliveRequest::decode(message).expect("it is one").id, expect);
+            assert!(messages.frame().await.is_none() && messages.is_end_stream());
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! gzip for calls. As in grpc-go, a compressed request gets a compressed response.
+//!
+//! A request can grow a thousandfold, so all limits apply to its decompressed size.
+
+use std::io::{Read, Write};
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::bufread::GzDecoder;
+use flate2::write::GzEncoder;
+use futures_util::stream::{BoxStream, StreamExt, try_unfold};
+use http::{HeaderMap, HeaderName, HeaderValue, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
+use jangada_http2::{Incoming, Taken};
+use tonic::Status;
+
+use super::framing::{self, PREFIX_BYTES};
+use super::messages::WireMessages;
+use super::{message_bytes_max, not_in_time};
+use crate::admission::{MESSAGE_TIMEOUT, UNCHECKED_BYTES_MAX};
+use crate::auth::Credentials;
+use crate::context::Context;
+use crate::grpc::body::{Body, BodyError};
+use crate::member_api::MemberApi;
+use crate::methods::{Flow, Method};
+
+const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+
+const COMPRESSED: u8 = 1;
+
+const STEP_BYTES: usize = 256 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Encoding {
+    Identity,
+    Gzip,
+}
+
+impl Encoding {
+    pub(super) fn of(metadata: &HeaderMap) -> Result<Encoding, Status> {
+        match super::first_value(metadata, "grpc-encoding") {
+            None | Some(b"" | b"identity") => Ok(Encoding::Identity),
+            Some(b"gzip") => Ok(Encoding::Gzip),
+            Some(other) => Err(Status::unimplemented(format!(
+                "grpc: Decompressor is not installed for grpc-encoding {:?}",
+                String::from_utf8_lossy(other)
+            ))),
+        }
+    }
+}
+
+pub(super) fn requests<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    credentials: Credentials<'_>,
+    body: Incoming,
+) -> BoxStream<'static, Result<Bytes, Status>> {
+    let state = (context.clone(), credentials.into_owned(), WireMessages::new(context, body));
+    let next = try_unfold(state, move |(context, credentials, mut wire)| async move {
+        let Some((flag, length)) = wire.prefix().await? else { return Ok(None) };
+        framing::check_prefix(flag & !COMPRESSED, length, message_bytes_max(&context))?;
+        check_sender(&context, method, credentials.borrow(), length).await?;
+        let mut message = if flag == COMPRESSED {
+            let _permit = context.share.compressed_message().await;
+            decompress(&context, method, credentials.borrow(), wire.rest(length).await?).await?
+        } else {
+            wire.rest(length).await?
+        };
+        // Copied, because watchers keep parts of their requests, which must not hold the budget.
+        if method.description().flow == Flow::Bidirectional {
+            message = Bytes::copy_from_slice(&message);
+        }
+        Ok(Some((message, (context, credentials, wire))))
+    });
+    next.fuse().boxed()
+}
+
+pub(super) async fn request<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    credentials: Credentials<'_>,
+    body: Incoming,
+) -> Result<Bytes, Status> {
+    let mut messages = requests(context, method, credentials, body);
+    let receiving = async {
+        let message = messages.next().await.ok_or_else(framing::no_message)??;
+        match messages.next().await {
+            None => Ok(message),
+            Some(_) => Err(framing::several()),
+        }
+    };
+    tokio::select! {
+        biased;
+        received = receiving => received,
+        () = context.api.pause(MESSAGE_TIMEOUT) => Err(not_in_time()),
+    }
+}
+
+async fn check_sender<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    credentials: Credentials<'_>,
+    bytes: usize,
+) -> Result<(), Status> {
+    if UNCHECKED_BYTES_MAX < bytes {
+        context.guard.check_sender(&context.api, method, credentials, false).await?;
+    }
+    Ok(())
+}
+
+struct Decompressed {
+    message: Vec<u8>,
+    _budget: Taken,
+}
+
+impl AsRef<[u8]> for Decompressed {
+    fn as_ref(&self) -> &[u8] {
+        &self.message
+    }
+}
+
+async fn decompress<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    credentials: Credentials<'_>,
+    compressed: Bytes,
+) -> Result<Bytes, Status> {
+    // ISIZE, the last field (RFC 1952 §2.3.1).
+    let length = compressed.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
+    let limit = message_bytes_max(context);
+    if limit < length {
+        return Err(Status::resource_exhausted(format!(
+            "grpc: received message after decompression larger than max {limit}"
+        )));
+    }
+    check_sender(context, method, credentials, length).await?;
+    let _budget = context.share.budget().take(length + compressed.len()).await;
+    // Even a short message can take milliseconds to inflate.
+    let inflate = context.share.charged(move || inflate(&compressed, length));
+    let message = context.work_offloaded(inflate).await?;
+    Ok(Bytes::from_owner(Decompressed { message, _budget }))
+}
+
+/// The client may have lied about `length`.
+fn inflate(mut compressed: &[u8], length: usize) -> Result<Vec<u8>, Status> {
+    let mut message = Vec::with_capacity(length + 1);
+    let read = GzDecoder::new(&mut compressed).take(length as u64 + 1).read_to_end(&mut message);
+    match read {
+        Ok(read) if read == length && compressed.is_empty() => Ok(message),
+        _ => Err(Status::internal("grpc: failed to decompress the message: invalid gzip data")),
+    }
+}
+
+pub(super) fn response<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    mut response: Response<Body>,
+) -> Response<Body> {
+    if matches!(response.body(), Body::Empty) {
+        return response;
+    }
+    response.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
+    response.map(|body| {
+        let frames = try_unfold((context.clone(), body), move |(context, mut body)| async move {
+            let frame = match body.frame().await.transpose()?.map(Frame::into_data) {
+                None => return Ok::<_, BodyError>(None),
+                Some(Ok(first)) => Frame::data(compress(&context, method, first, &mut body).await?),
+                Some(Err(trailers)) => trailers,
+            };
+            Ok(Some((frame, (context, body))))
+        });
+        Body::Stream(StreamBody::new(frames).boxed_unsync())
+    })
+}
+
+async fn compress<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    mut piece: Bytes,
+    body: &mut Body,
+) -> Result<Bytes, BodyError> {
+    let prefix = piece.split_to(PREFIX_BYTES);
+    let mut left = framing::message_bytes(&prefix).expect("the prefix is complete");
+    // Only watches reserve. Other responses count already, and must not wait for themselves.
+    let _copy = if method == Method::Watch { context.backlog.reserve(left).await } else { None };
+    // Created lazily, so that a waiting response holds no tables.
+    let mut encoder = None;
+    while 0 < left {
+        if piece.is_empty() {
+            let frame = body.frame().await.transpose()?;
+            piece = frame.and_then(|frame| frame.into_data().ok()).ok_or("incomplete message")?;
+        }
+        let step = piece.split_to(piece.len().min(STEP_BYTES));
+        left -= step.len();
+        let written = context.work_on(step.len(), move || {
+            let new = || GzEncoder::new(vec![0; PREFIX_BYTES], Compression::fast());
+            let mut encoder = encoder.unwrap_or_else(new);
+            encoder.write_all(&step).map(|()| encoder)
+        });
+        encoder = Some(written.await?);
+    }
+    let Some(encoder) = encoder else { return Ok(prefix) };
+    let mut message = encoder.finish()?;
+    let prefix = framing::prefix(message.len() - PREFIX_BYTES)?;
+    message[..PREFIX_BYTES].copy_from_slice(&prefix);
+    message[0] = COMPRESSED;
+    Ok(context.backlog.count_text(message.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_must_have_the_length_that_it_declares() {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(&[7; 1000]).expect("a vector grows");
+        let compressed = encoder.finish().expect("a vector grows");
+        assert_eq!(inflate(&compressed, 1000).expect("it is valid"), [7; 1000]);
+        for length in [0, 999, 1001] {
+            inflate(&compressed, length).expect_err("the length is wrong");
+        }
+        inflate(&compressed[..compressed.len() - 1], 1000).expect_err("it is truncated");
+        inflate(&compressed.repeat(2), 1000).expect_err("a second part would be lost");
+    }
+}

@@ -1,0 +1,241 @@
+//! The Lease service, with etcd's order of checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use jangada_kv::auth::{Access, AuthInfo};
+use jangada_kv::{
+    Command, CommandResponse, KvError, LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResponse, LeaseUid,
+};
+use tonic::Status;
+
+use super::header::header;
+use super::messages::Requests;
+use super::streams::{Inbound, Outbound};
+use super::{Received, framing, kv, standby};
+use crate::auth::{Credentials, OwnedCredentials};
+use crate::context::Context;
+use crate::errors::ApiError;
+use crate::lease::LEASES_ASKED_MAX;
+use crate::member_api::MemberApi;
+use crate::proto::etcdserverpb as pb;
+
+const KEEP_ALIVES_MAX: usize = 256;
+
+const IDS_TRIED_MAX: usize = 8;
+
+const GONE: i64 = -1;
+
+pub(crate) async fn grant<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::LeaseGrantRequest>,
+) -> Result<Bytes, Status> {
+    let pb::LeaseGrantRequest { ttl, id } = request.message;
+    let (revision, lease) = granted(context, credentials, id, ttl).await?;
+    framing::encode(&pb::LeaseGrantResponse {
+        header: Some(header(&context.api, revision)),
+        id: lease.uid.id,
+        ttl: lease.ttl,
+        error: String::new(),
+    })
+}
+
+/// An `id` of 0 picks a new one. Also returns the revision.
+pub(super) async fn granted<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    id: i64,
+    ttl: i64,
+) -> Result<(i64, Lease), ApiError> {
+    if LEASE_TTL_MAX < ttl {
+        return Err(ApiError::LeaseTtlTooLarge);
+    }
+    let ttl = ttl.max(context.api.lease_ttl_min());
+    let mut tried = 0;
+    loop {
+        tried += 1;
+        let own = if id == 0 { context.api.new_lease_id() } else { id };
+        let command = Command::Lease(LeaseCommand::Grant { id: own, ttl });
+        match kv::propose_for(context, credentials, command).await {
+            Ok((revision, CommandResponse::Lease(LeaseResponse::Granted(lease)))) => {
+                context.metrics.leases.granted.increment();
+                let seconds = u64::try_from(lease.ttl).unwrap_or_default();
+                context.metrics.leases.ttl.observe(std::time::Duration::from_secs(seconds));
+                return Ok((revision, lease));
+            }
+            Ok(other) => panic!("a grant is answered as a grant, not by {other:?}"),
+            Err(ApiError::LeaseExists) if id == 0 && tried < IDS_TRIED_MAX => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+pub(crate) async fn revoke<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::LeaseRevokeRequest>,
+) -> Result<Bytes, Status> {
+    let command = LeaseCommand::Revoke { id: request.message.id };
+    let (revision, response) =
+        kv::propose_for(context, credentials, Command::Lease(command)).await?;
+    assert!(
+        response == CommandResponse::Lease(LeaseResponse::Revoked),
+        "the end of a lease is answered as one"
+    );
+    context.metrics.leases.revoked.increment();
+    framing::encode(&pb::LeaseRevokeResponse { header: Some(header(&context.api, revision)) })
+}
+
+pub(crate) async fn time_to_live<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    request: Received<pb::LeaseTimeToLiveRequest>,
+) -> Result<Bytes, Status> {
+    let pb::LeaseTimeToLiveRequest { id, keys } = request.message;
+    let api = &context.api;
+    kv::barrier(context).await?;
+    standby::refuse(context)?;
+    if keys {
+        let held = api.store().read().lease_keys(id).map_or(0, |held| held.len());
+        kv::wait_to_scan(context, held as u64).await;
+    }
+    let access = if keys { Access::LeaseRead(id) } else { Access::Known };
+    let authorized = context.guard.authorize(api, credentials, access).await?;
+    let mut response =
+        pb::LeaseTimeToLiveResponse { id, ttl: GONE, ..pb::LeaseTimeToLiveResponse::default() };
+    let known = {
+        let guard = api.store().read();
+        response.header = Some(header(api, guard.revision()));
+        if keys && let Some(held) = guard.lease_keys(id) {
+            response.keys = held.cloned().collect();
+        }
+        guard.lease(id)
+    };
+    authorized.still_holds(api.store())?;
+    if let Some(lease) = known {
+        let remaining = api.leases_remaining(vec![id]).await.map_err(ApiError::from)?;
+        // The ID may have been reused meanwhile.
+        kv::barrier(context).await?;
+        let now = api.store().read().lease(id);
+        let same = now.is_some_and(|now| now.uid == lease.uid);
+        match remaining.first().copied().flatten().filter(|_| same) {
+            Some(seconds) => (response.ttl, response.granted_ttl) = (seconds, lease.ttl),
+            None => response.keys.clear(),
+        }
+    }
+    kv::room_for(context, response.keys.iter().map(Bytes::len).sum()).await;
+    framing::encode(&response)
+}
+
+/// Sorted by remaining time, as by etcd's leader.
+pub(crate) async fn leases<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    _: Received<pb::LeaseLeasesRequest>,
+) -> Result<Bytes, Status> {
+    kv::barrier(context).await?;
+    let count = context.api.store().read().lease_count();
+    kv::wait_to_scan(context, count as u64).await;
+    context.guard.authorize(&context.api, credentials, Access::Known).await?;
+    let remaining = remaining_times(context).await;
+    let authorized = context.guard.authorize(&context.api, credentials, Access::Leases).await?;
+    let (revision, mut leases) = {
+        let guard = context.api.store().read();
+        (guard.revision(), guard.leases())
+    };
+    authorized.still_holds(context.api.store())?;
+    leases.sort_by_cached_key(|Lease { uid, ttl, .. }| {
+        (remaining.get(uid).copied().unwrap_or(*ttl), uid.granted)
+    });
+    let leases = leases.into_iter().map(|lease| pb::LeaseStatus { id: lease.uid.id });
+    framing::encode(&pb::LeaseLeasesResponse {
+        header: Some(header(&context.api, revision)),
+        leases: leases.collect(),
+    })
+}
+
+/// In seconds.
+async fn remaining_times<B: MemberApi>(context: &Context<B>) -> BTreeMap<LeaseUid, i64> {
+    let mut remaining = BTreeMap::new();
+    let leases = context.api.store().read().leases();
+    if leases.len() < 2 || standby::refuse(context).is_err() {
+        return remaining;
+    }
+    for leases in leases.chunks(LEASES_ASKED_MAX) {
+        let ids = leases.iter().map(|lease| lease.uid.id).collect();
+        let Ok(seconds) = context.api.leases_remaining(ids).await else { break };
+        let known = leases.iter().zip(seconds);
+        remaining.extend(known.filter_map(|(lease, seconds)| Some((lease.uid, seconds?))));
+    }
+    remaining
+}
+
+/// Responds in order. Requests that arrive together share one leader call.
+pub(crate) async fn keep_alive<B: MemberApi>(
+    context: Context<B>,
+    credentials: OwnedCredentials,
+    mut inbound: Inbound<impl Requests>,
+    outbound: Outbound,
+) -> Result<(), Status> {
+    while let Some(pb::LeaseKeepAliveRequest { id }) = inbound.next().await? {
+        let mut ids = vec![id];
+        while ids.len() < KEEP_ALIVES_MAX
+            && let Some(pb::LeaseKeepAliveRequest { id }) = inbound.now().await?
+        {
+            ids.push(id);
+        }
+        let api = &context.api;
+        if standby::refuse(&context).is_err() {
+            // The standby may have been opened a moment ago.
+            kv::barrier(&context).await?;
+            standby::refuse(&context)?;
+        }
+        // Once for all requests, because verifying a signature is slow.
+        let denied = match context.guard.caller(api, credentials.borrow()).await? {
+            Some(auth_info) => denied(&context, &auth_info, &ids).await?,
+            None => BTreeSet::new(),
+        };
+        // Created before the renewal, as in etcd.
+        let header = header(api, api.store().read().revision());
+        let permitted = ids.iter().copied().filter(|id| !denied.contains(id)).collect();
+        let renewed = api.renew_leases(permitted).await.map_err(ApiError::from)?;
+        let mut renewed = renewed.into_iter();
+        for id in ids {
+            let ttl = if denied.contains(&id) { None } else { renewed.next().flatten() };
+            let ttl = ttl.unwrap_or_default();
+            outbound.send(&pb::LeaseKeepAliveResponse { header: Some(header), id, ttl }).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The leases whose keys the user may not write. They are reported as missing, since an error would
+/// end the stream.
+async fn denied<B: MemberApi>(
+    context: &Context<B>,
+    auth_info: &AuthInfo,
+    ids: &[i64],
+) -> Result<BTreeSet<i64>, ApiError> {
+    let store = context.api.store();
+    let permission_for = |id: i64| store.read().permit(auth_info, Access::LeaseWrite(id));
+    let (mut denied, mut is_up_to_date) = (BTreeSet::new(), false);
+    let mut distinct = BTreeSet::<i64>::new();
+    distinct.extend(ids);
+    for id in distinct {
+        let mut verdict = permission_for(id);
+        if verdict.is_err() && !is_up_to_date {
+            // This member may not have applied a recent grant yet.
+            kv::barrier(context).await?;
+            is_up_to_date = true;
+            verdict = permission_for(id);
+        }
+        match verdict {
+            Ok(()) => {}
+            Err(KvError::PermissionDenied) => drop(denied.insert(id)),
+            Err(error) => return Err(error.into()),
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(denied)
+}

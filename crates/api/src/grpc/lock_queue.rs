@@ -1,0 +1,285 @@
+//! The queue behind locks and elections.
+//!
+//! Each client writes a leased key under a common prefix, and the oldest key holds the lock. The
+//! layout is that of etcd's `concurrency` package, so that its clients share the queue:
+//!
+//! ```text
+//!   NAME/LEASE   the lease's id in hexadecimal; ordered by create revision
+//! ```
+//!
+//! The create revision of the holder's key is a fencing token.
+
+use std::task::Poll;
+
+use bytes::Bytes;
+use jangada_kv::auth::Access;
+use jangada_kv::{
+    Command, CommandResponse, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue,
+    PutRequest, RangeRequest, RequestOp, ResponseOp, SortOrder, SortTarget, TxnRequest,
+    TxnResponse,
+};
+use tonic::Status;
+
+use super::{kv, lease};
+use crate::auth::{Credentials, OpenCall};
+use crate::context::{Context, spawn};
+use crate::errors::ApiError;
+use crate::member_api::MemberApi;
+
+/// In seconds, for clients that bring no lease. It is never renewed.
+const SESSION_TTL: i64 = 60;
+
+#[derive(Clone, Debug)]
+pub(super) struct LockWaiter {
+    pub(super) prefix: Bytes,
+    pub(super) key: Bytes,
+    pub(super) created: i64,
+    pub(super) lease: i64,
+    pub(super) revision: i64,
+}
+
+pub(super) fn prefix_of(name: &[u8]) -> Bytes {
+    [name, b"/"].concat().into()
+}
+
+pub(super) async fn session<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    lease: i64,
+) -> Result<i64, ApiError> {
+    if lease != 0 {
+        return Ok(lease);
+    }
+    // When applied, a grant requires only an authenticated user.
+    context.guard.authorize(&context.api, credentials, Access::Known).await?;
+    let (_, granted) = lease::granted(context, credentials, 0, SESSION_TTL).await?;
+    Ok(granted.uid.id)
+}
+
+/// Writes the client's key, or returns the existing one.
+pub(super) async fn take<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    name: &[u8],
+    lease: i64,
+    value: Bytes,
+) -> Result<(LockWaiter, Option<KeyValue>), ApiError> {
+    let prefix = prefix_of(name);
+    let key: Bytes = [&prefix[..], hexadecimal(lease).as_bytes()].concat().into();
+    let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
+    let known = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+    let transaction = TxnRequest {
+        compare: vec![created_at(&key, 0)],
+        success: vec![RequestOp::Put(put)],
+        failure: vec![RequestOp::Range(known)],
+    };
+    // Waiting reveals other clients' keys, so it needs read permission.
+    let access = Access::Read(&prefix, &end_of(&prefix));
+    context.guard.authorize(&context.api, credentials, access).await?;
+    let (revision, answer) = transact(context, credentials, transaction).await?;
+    let mut waiter = LockWaiter { prefix, key, created: revision, lease, revision };
+    if answer.succeeded {
+        return Ok((waiter, None));
+    }
+    let Some(ResponseOp::Range(range)) = answer.responses.into_iter().next() else {
+        panic!("a range is answered as a range")
+    };
+    let known = range.kvs.into_iter().next().expect("a key that was created is there");
+    waiter.created = known.create_revision;
+    Ok((waiter, Some(known)))
+}
+
+pub(super) async fn transact<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    transaction: TxnRequest,
+) -> Result<(i64, TxnResponse), ApiError> {
+    let command = Command::Txn(transaction);
+    match kv::propose_for(context, credentials, command).await? {
+        (revision, CommandResponse::Txn(response)) => Ok((revision, response)),
+        (_, other) => panic!("a transaction is answered as one, not by {other:?}"),
+    }
+}
+
+pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        result: CompareResult::Equal,
+        target: CompareTarget::Create(revision),
+        key: key.clone(),
+        range_end: Bytes::new(),
+    }
+}
+
+pub(super) async fn begin<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    prefix: &Bytes,
+) -> Result<OpenCall, ApiError> {
+    let access = Access::Read(prefix, &end_of(prefix));
+    OpenCall::begin(&context.guard, &context.api, credentials, access).await
+}
+
+pub(super) fn check<B: MemberApi>(
+    context: &Context<B>,
+    user: &mut OpenCall,
+    prefix: &Bytes,
+) -> Result<(), Status> {
+    let access = Access::Read(prefix, &end_of(prefix));
+    user.check(&context.guard, &context.api, access)
+}
+
+/// Also returns the revision.
+async fn find<B: MemberApi>(
+    context: &Context<B>,
+    range: &RangeRequest,
+) -> Result<(i64, Option<KeyValue>), ApiError> {
+    let store = context.api.store();
+    let reach = store.read().keys_examined_by(range);
+    kv::wait_to_scan(context, reach).await;
+    let (revision, response) = store.range(range);
+    Ok((revision, response?.kvs.into_iter().next()))
+}
+
+pub(super) async fn first<B: MemberApi>(
+    context: &Context<B>,
+    prefix: &Bytes,
+) -> Result<(i64, Option<KeyValue>), ApiError> {
+    let range = RangeRequest {
+        key: prefix.clone(),
+        range_end: end_of(prefix),
+        limit: 1,
+        sort_order: SortOrder::Ascend,
+        sort_target: SortTarget::Create,
+        ..RangeRequest::default()
+    };
+    find(context, &range).await
+}
+
+/// Returns false if the client's key is deleted. Each client watches the key before its own, so
+/// that a release wakes only one.
+pub(super) async fn wait<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    waiter: &LockWaiter,
+) -> Result<bool, Status> {
+    let store = context.api.store();
+    let mut user = begin(context, credentials, &waiter.prefix).await?;
+    loop {
+        check(context, &mut user, &waiter.prefix)?;
+        // Applied state is committed, so a missing key was deleted.
+        let own = RangeRequest { key: waiter.key.clone(), ..RangeRequest::default() };
+        let (revision, own) = store.range(&own);
+        let own = own.map_err(ApiError::from)?;
+        if own.kvs.first().is_none_or(|kv| kv.create_revision != waiter.created) {
+            return Ok(false);
+        }
+        let older = RangeRequest {
+            key: waiter.prefix.clone(),
+            range_end: end_of(&waiter.prefix),
+            max_create_revision: waiter.created - 1,
+            keys_only: true,
+            limit: 1,
+            sort_target: SortTarget::Create,
+            sort_order: SortOrder::Descend,
+            ..RangeRequest::default()
+        };
+        let (_, older) = find(context, &older).await?;
+        let Some(before) = older else {
+            return Ok(true);
+        };
+        Changes::of_keys(context, [&waiter.key, &before.key]).after(revision, &user).await?;
+    }
+}
+
+pub(super) struct Changes<'a, B> {
+    context: &'a Context<B>,
+    of: Vec<jangada_kv::RangeWatch>,
+}
+
+impl<'a, B: MemberApi> Changes<'a, B> {
+    pub(super) fn under(context: &'a Context<B>, prefix: &Bytes) -> Changes<'a, B> {
+        let store = context.api.store();
+        Changes { context, of: vec![jangada_kv::RangeWatch::new(store, prefix, &end_of(prefix))] }
+    }
+
+    fn of_keys<const N: usize>(context: &'a Context<B>, keys: [&Bytes; N]) -> Changes<'a, B> {
+        let store = context.api.store();
+        let of = keys.map(|key| {
+            let behind = [key, &b"\0"[..]].concat().into();
+            jangada_kv::RangeWatch::new(store, key, &behind)
+        });
+        Changes { context, of: of.into() }
+    }
+
+    pub(super) async fn after(&self, seen: i64, user: &OpenCall) -> Result<(), ApiError> {
+        let store = self.context.api.store();
+        let mut ended = self.context.shutdown.watch();
+        let mut slept = false;
+        std::future::poll_fn(|task| {
+            if let Poll::Ready(reason) = ended.poll(task) {
+                return Poll::Ready(Err(reason));
+            }
+            let woken = std::mem::replace(&mut slept, true);
+            self.of.iter().for_each(|changes| changes.arm(task.waker()));
+            if woken || store.read().revision() != seen || !user.is_judged(store) {
+                Poll::Ready(Ok(()))
+            } else {
+                Poll::Pending
+            }
+        })
+        .await
+    }
+}
+
+fn giving_up(waiter: &LockWaiter) -> Command {
+    let delete = DeleteRangeRequest { key: waiter.key.clone(), ..DeleteRangeRequest::default() };
+    Command::Txn(TxnRequest {
+        compare: vec![created_at(&waiter.key, waiter.created)],
+        success: vec![RequestOp::DeleteRange(delete)],
+        failure: Vec::new(),
+    })
+}
+
+pub(super) struct QueuePosition<'a, B: MemberApi> {
+    context: &'a Context<B>,
+    credentials: Credentials<'a>,
+    waiter: Option<LockWaiter>,
+}
+
+impl<'a, B: MemberApi> QueuePosition<'a, B> {
+    pub(super) fn new(
+        context: &'a Context<B>,
+        credentials: Credentials<'a>,
+        waiter: &LockWaiter,
+    ) -> QueuePosition<'a, B> {
+        QueuePosition { context, credentials, waiter: Some(waiter.clone()) }
+    }
+
+    pub(super) fn keep(mut self) {
+        self.waiter = None;
+    }
+}
+
+impl<B: MemberApi> Drop for QueuePosition<'_, B> {
+    fn drop(&mut self) {
+        if let Some(waiter) = self.waiter.take() {
+            let (context, credentials) = (self.context.clone(), self.credentials.into_owned());
+            // If the proposal is lost, the key expires with its lease.
+            spawn(async move {
+                let _ = kv::propose_for(&context, credentials.borrow(), giving_up(&waiter)).await;
+            });
+        }
+    }
+}
+
+/// Hexadecimal with a sign, as Go formats it.
+pub(crate) fn hexadecimal(lease: i64) -> String {
+    let sign = if lease < 0 { "-" } else { "" };
+    format!("{sign}{:x}", lease.unsigned_abs())
+}
+
+fn end_of(prefix: &Bytes) -> Bytes {
+    let mut end = prefix.to_vec();
+    *end.last_mut().expect("a prefix ends in a slash") = b'/' + 1;
+    end.into()
+}

@@ -1,0 +1,209 @@
+//! Logs slow unary calls.
+//!
+//! Invariant: the log line contains no values, passwords or tokens.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use jangada_kv::{RequestOp, TxnRequest};
+use prost::Message;
+use tonic::Status;
+
+use super::{EncodedResponse, framing};
+use crate::auth::Credentials;
+use crate::methods::Method;
+use crate::proto::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
+use crate::slow::{SlowCall, SlowRequests};
+use crate::{convert, request_text};
+
+const KEY_BYTES_MAX: usize = 256;
+
+pub(super) struct TimedCall<'a> {
+    slow: &'a SlowRequests,
+    method: Method,
+    remote: Option<&'a SocketAddr>,
+    began: Instant,
+    request_bytes: usize,
+    request: Kept,
+    has_ended: bool,
+}
+
+enum Kept {
+    /// The whole message would keep the connection's receive buffer alive.
+    PutKey(Box<[u8]>),
+    Whole(Bytes),
+}
+
+impl<'a> TimedCall<'a> {
+    pub(super) fn begin(
+        slow: &'a SlowRequests,
+        method: Method,
+        credentials: Credentials<'a>,
+        message: &Bytes,
+    ) -> TimedCall<'a> {
+        let request = match method {
+            Method::Put => Kept::PutKey(first_field(message).into()),
+            _ => Kept::Whole(message.clone()),
+        };
+        let (remote, request_bytes) = (credentials.remote, message.len());
+        let began = Instant::now();
+        TimedCall { slow, method, remote, began, request_bytes, request, has_ended: false }
+    }
+
+    pub(super) fn end(mut self, answered: &Result<EncodedResponse, Status>) -> Duration {
+        self.has_ended = true;
+        let took = self.began.elapsed();
+        let response = answered.as_ref().map(EncodedResponse::message_bytes);
+        self.report(took, response.map_err(Status::message));
+        took
+    }
+
+    fn report(&self, took: Duration, response: Result<usize, &str>) {
+        let (is_slow_call, is_slow_apply) =
+            (self.slow.is_slow_call(took), self.slow.is_slow_apply(took));
+        if !is_slow_call && !is_slow_apply {
+            return;
+        }
+        let Described { text, read } = match &self.request {
+            Kept::PutKey(key) => request_text::of_keys(key, &[]).into(),
+            Kept::Whole(message) => describe(self.method, message),
+        };
+        // Commands are measured where they are applied.
+        if let Some(prefix) = read.filter(|_| is_slow_apply) {
+            self.slow.report_apply(took, prefix, &text, response.err().unwrap_or_default());
+        }
+        if is_slow_call {
+            let row = self.method.description();
+            self.slow.report_call(&SlowCall {
+                path: format!("/{}/{}", row.service, row.name),
+                remote: self.remote.copied(),
+                took,
+                request: &text,
+                request_bytes: self.request_bytes,
+                response,
+            });
+        }
+    }
+}
+
+impl Drop for TimedCall<'_> {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.report(self.began.elapsed(), Err("context canceled"));
+        }
+    }
+}
+
+/// The start of field 1, which every client encodes first.
+fn first_field(message: &[u8]) -> &[u8] {
+    const TAG: u8 = 1 << 3 | 2;
+    let Some(mut rest) = message.strip_prefix(&[TAG]) else { return &[] };
+    let Ok(length) = prost::decode_length_delimiter(&mut rest) else { return &[] };
+    rest.get(..length.min(KEY_BYTES_MAX)).unwrap_or_default()
+}
+
+struct Described {
+    text: String,
+    /// etcd's name for a read; `None` for a command.
+    read: Option<&'static str>,
+}
+
+impl From<String> for Described {
+    fn from(text: String) -> Described {
+        Described { text, read: None }
+    }
+}
+
+fn describe(method: Method, message: &Bytes) -> Described {
+    fn read<M: Message + Default>(message: &Bytes) -> M {
+        // A message that is malformed or slow to decode is shown as empty.
+        framing::decode_soon(message.clone()).ok().and_then(Result::ok).unwrap_or_default()
+    }
+    let name = |name: String| request_text::of_name("name", &name);
+    let role = |role: String| request_text::of_name("role", &role);
+    let id = |id: i64| format!("ID:{id}");
+    let text = match method {
+        Method::Range => {
+            let range = convert::range(read(message)).unwrap_or_default();
+            let text = request_text::of_operation(&RequestOp::Range(range));
+            return Described { text, read: Some("read-only range ") };
+        }
+        Method::DeleteRange => {
+            let delete = convert::delete(read(message)).unwrap_or_default();
+            request_text::of_operation(&RequestOp::DeleteRange(delete))
+        }
+        Method::Txn => {
+            let txn: TxnRequest = convert::txn(read(message), usize::MAX).unwrap_or_default();
+            let read = jangada_kv::is_read_only(&txn).then_some("read-only txn ");
+            return Described { text: request_text::of_operation(&RequestOp::Txn(txn)), read };
+        }
+        Method::Compact => format!("revision:{}", read::<pb::CompactionRequest>(message).revision),
+        Method::LeaseGrant => {
+            let pb::LeaseGrantRequest { ttl, id } = read(message);
+            format!("ID:{id} TTL:{ttl}")
+        }
+        Method::LeaseRevoke => id(read::<pb::LeaseRevokeRequest>(message).id),
+        Method::LeaseTimeToLive => id(read::<pb::LeaseTimeToLiveRequest>(message).id),
+        Method::Lock => request_text::of_keys(&read::<lock::LockRequest>(message).name, &[]),
+        Method::Unlock => request_text::of_keys(&read::<lock::UnlockRequest>(message).key, &[]),
+        Method::Campaign => {
+            request_text::of_keys(&read::<election::CampaignRequest>(message).name, &[])
+        }
+        Method::Leader => {
+            request_text::of_keys(&read::<election::LeaderRequest>(message).name, &[])
+        }
+        Method::UserAdd => name(read::<pb::AuthUserAddRequest>(message).name),
+        Method::UserGet => name(read::<pb::AuthUserGetRequest>(message).name),
+        Method::UserDelete => name(read::<pb::AuthUserDeleteRequest>(message).name),
+        Method::UserChangePassword => name(read::<pb::AuthUserChangePasswordRequest>(message).name),
+        Method::UserGrantRole => name(read::<pb::AuthUserGrantRoleRequest>(message).user),
+        Method::UserRevokeRole => name(read::<pb::AuthUserRevokeRoleRequest>(message).name),
+        Method::RoleAdd => role(read::<pb::AuthRoleAddRequest>(message).name),
+        Method::RoleGet => role(read::<pb::AuthRoleGetRequest>(message).role),
+        Method::RoleDelete => role(read::<pb::AuthRoleDeleteRequest>(message).role),
+        Method::RoleGrantPermission => {
+            role(read::<pb::AuthRoleGrantPermissionRequest>(message).name)
+        }
+        Method::RoleRevokePermission => {
+            role(read::<pb::AuthRoleRevokePermissionRequest>(message).role)
+        }
+        // The user name of a login may be a mistyped password.
+        _ => String::new(),
+    };
+    text.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_of_a_put_is_found_without_its_value() {
+        let put = |key: &str| pb::PutRequest {
+            key: key.to_owned().into(),
+            value: "secret".into(),
+            ..pb::PutRequest::default()
+        };
+        assert_eq!(first_field(&put("key").encode_to_vec()), b"key");
+        assert_eq!(
+            first_field(&put(&"k".repeat(1000)).encode_to_vec()),
+            "k".repeat(256).as_bytes()
+        );
+        assert_eq!(first_field(&put("").encode_to_vec()), b"");
+        assert_eq!(first_field(b"\x0a\xff\xff\xff\xff\x7f"), b"");
+    }
+
+    #[test]
+    fn passwords_are_not_shown() {
+        let request = pb::AuthUserAddRequest {
+            name: "ada".to_owned(),
+            password: "secret".to_owned(),
+            ..pb::AuthUserAddRequest::default()
+        };
+        let shown = describe(Method::UserAdd, &request.encode_to_vec().into());
+        assert_eq!(shown.text, "name:\"ada\"");
+        let login = pb::AuthenticateRequest { name: "secret".to_owned(), password: String::new() };
+        assert_eq!(describe(Method::Authenticate, &login.encode_to_vec().into()).text, "");
+    }
+}

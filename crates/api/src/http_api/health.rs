@@ -1,0 +1,201 @@
+//! `/health`, `/livez` and `/readyz`, with etcd's bodies and reasons.
+
+use http::{Method, StatusCode, Uri};
+use jangada_kv::{AlarmKind, RangeRequest};
+use serde::Serialize;
+
+use super::{HttpResponse, method_not_allowed, not_found, text, with_type};
+use crate::context::Context;
+use crate::errors::ApiError;
+use crate::member_api::{MemberApi, Startup};
+use crate::metrics::HEALTH_CHECKS;
+
+#[derive(Serialize)]
+struct HealthAnswer {
+    health: &'static str,
+    reason: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Read {
+    Linearizable,
+    Serializable,
+    /// Of any age: a restart would not make the member's state newer.
+    Any,
+}
+
+pub(super) async fn health<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    uri: Uri,
+) -> HttpResponse {
+    if method != Method::GET {
+        return method_not_allowed();
+    }
+    let query = Query::of(&uri);
+    let read = if query.values("serializable").any(|value| value == "true") {
+        Read::Serializable
+    } else {
+        Read::Linearizable
+    };
+    let result = check_health(context, &query, read).await;
+    let health = if result.is_ok() { "true" } else { "false" };
+    let answer = HealthAnswer { health, reason: result.err().unwrap_or_default() };
+    let body = serde_json::to_string(&answer).expect("two strings can be written as JSON");
+    if answer.health == "true" {
+        context.metrics.health_success.increment();
+        with_type("text/plain; charset=utf-8", body)
+    } else {
+        context.metrics.health_failures.increment();
+        text(StatusCode::SERVICE_UNAVAILABLE, &body)
+    }
+}
+
+async fn check_health<B: MemberApi>(
+    context: &Context<B>,
+    query: &Query<'_>,
+    read: Read,
+) -> Result<(), String> {
+    let status = context.api.status();
+    if status.startup == Startup::Crashed {
+        // Alarms must not be reported from a stale state either.
+        if read == Read::Linearizable && status.leader.is_none() {
+            return Err("RAFT NO LEADER".to_owned());
+        }
+        check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))?;
+    }
+    let raised = context.api.store().read().alarms().into_iter().map(|alarm| alarm.kind);
+    // A full disk is no reason to restart the other members.
+    let disk = context.api.is_disk_full().then_some(AlarmKind::NoSpace);
+    for kind in raised.chain(disk) {
+        let name = alarm_name(kind);
+        if !query.values("exclude").any(|excluded| excluded == name) {
+            return Err(format!("ALARM {name}"));
+        }
+    }
+    if read == Read::Linearizable && context.api.status().leader.is_none() {
+        return Err("RAFT NO LEADER".to_owned());
+    }
+    check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))
+}
+
+pub(super) async fn checks<B: MemberApi>(
+    context: &Context<B>,
+    method: Method,
+    uri: Uri,
+    endpoint: &str,
+) -> HttpResponse {
+    if method != Method::GET {
+        return method_not_allowed();
+    }
+    let query = Query::of(&uri);
+    let path = uri.path();
+    let only = path.trim_start_matches('/').strip_prefix(endpoint).unwrap_or_default();
+    let only = only.trim_start_matches('/');
+    let mut report = String::new();
+    let (mut found, mut failed) = (false, false);
+    for (place, (kind, name)) in HEALTH_CHECKS.into_iter().enumerate() {
+        if kind != endpoint || (!only.is_empty() && only != name) {
+            continue;
+        }
+        found = true;
+        if only.is_empty() && query.values("exclude").any(|excluded| excluded == name) {
+            continue;
+        }
+        let result = check(context, endpoint, name).await;
+        let counts = &context.metrics.checks[place];
+        match result {
+            Ok(()) => {
+                counts.last.set(1);
+                counts.success.increment();
+                report.push_str(&format!("[+]{name} ok\n"));
+            }
+            Err(error) => {
+                failed = true;
+                counts.last.set(0);
+                counts.error.increment();
+                report.push_str(&format!("[-]{name} failed: {error}\n"));
+            }
+        }
+    }
+    match (found, failed) {
+        (false, _) => not_found(),
+        (true, true) => text(StatusCode::SERVICE_UNAVAILABLE, &report),
+        (true, false) if query.has("verbose") => text(StatusCode::OK, &format!("{report}ok")),
+        (true, false) => text(StatusCode::OK, "ok"),
+    }
+}
+
+async fn check<B: MemberApi>(
+    context: &Context<B>,
+    endpoint: &str,
+    name: &str,
+) -> Result<(), String> {
+    let range_error = |error: ApiError| format!("range error: {error}");
+    match name {
+        "data_corruption" if context.api.status().startup == Startup::Crashed => {
+            Err(ApiError::Crashed.to_string())
+        }
+        "data_corruption" => {
+            let alarms = context.api.store().read().alarms();
+            match alarms.iter().find(|alarm| alarm.kind == AlarmKind::Corrupt) {
+                Some(alarm) => Err(format!("alarm activated: {}", alarm_name(alarm.kind))),
+                None => Ok(()),
+            }
+        }
+        "serializable_read" if endpoint == "livez" => {
+            check_read(context, Read::Any).await.map_err(range_error)
+        }
+        "serializable_read" => check_read(context, Read::Serializable).await.map_err(range_error),
+        "linearizable_read" => check_read(context, Read::Linearizable).await.map_err(range_error),
+        "non_learner" if context.api.status().is_learner => {
+            Err("the member is a learner; promote it first".to_owned())
+        }
+        "non_learner" => Ok(()),
+        other => panic!("the health check {other} is listed but not written"),
+    }
+}
+
+async fn check_read<B: MemberApi>(context: &Context<B>, read: Read) -> Result<(), ApiError> {
+    match read {
+        Read::Linearizable => context.api.read_barrier().await?,
+        Read::Serializable if context.api.status().startup == Startup::Crashed => {
+            return Err(ApiError::Crashed);
+        }
+        Read::Serializable | Read::Any => {}
+    }
+    let range = RangeRequest {
+        key: bytes::Bytes::from_static(b"health"),
+        keys_only: true,
+        limit: 1,
+        ..RangeRequest::default()
+    };
+    let (_, response) = context.api.store().range(&range);
+    response?;
+    Ok(())
+}
+
+fn alarm_name(kind: AlarmKind) -> &'static str {
+    match kind {
+        AlarmKind::NoSpace => "NOSPACE",
+        AlarmKind::Corrupt => "CORRUPT",
+        AlarmKind::Standby => unreachable!("a standby's mark is not listed"),
+    }
+}
+
+struct Query<'a>(&'a str);
+
+impl<'a> Query<'a> {
+    fn of(uri: &'a Uri) -> Query<'a> {
+        Query(uri.query().unwrap_or_default())
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.values(name).next().is_some()
+    }
+
+    fn values(&self, name: &str) -> impl Iterator<Item = &'a str> {
+        let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        pairs.filter(move |pair| pair.0 == name).map(|pair| pair.1)
+    }
+}

@@ -1,0 +1,214 @@
+//! The HTTP API: health, metrics, version, the JSON gateway and the web page.
+
+mod health;
+
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, ready};
+use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http_body::Body as _;
+use serde::Serialize;
+
+use crate::context::{Context, Transport};
+use crate::gateway;
+use crate::grpc::body::Body;
+use crate::http_common::{
+    HttpBody, HttpResponse, allowed_origin, method_not_allowed, not_found, text, with_type,
+};
+use crate::member_api::MemberApi;
+use crate::metrics;
+use crate::settings::Settings;
+use crate::ui;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Scope {
+    All,
+    MetricsAndHealth,
+}
+
+pub(crate) async fn answer<B: MemberApi>(
+    context: &Context<B>,
+    scope: Scope,
+    transport: Transport,
+    request: Request<HttpBody>,
+) -> Response<Body> {
+    let settings = &context.settings;
+    if !host_is_allowed(&request, transport, &settings.host_whitelist) {
+        let sentence = "the request is for a host that --host-whitelist does not name; add the \
+                        host to it, or ask by a name that it has";
+        return text(StatusCode::MISDIRECTED_REQUEST, sentence).map(Body::Http);
+    }
+    let origin = allowed_origin(&request, &settings.cors);
+    let mut response = if request.method() == Method::OPTIONS {
+        Response::new(HttpBody::empty())
+    } else {
+        let method = request.method().clone();
+        framed(&method, route(context, scope, request).await)
+    };
+    if let Some(origin) = origin {
+        let headers = response.headers_mut();
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        headers.insert(
+            header::ACCESS_CONTROL_ALLOW_METHODS,
+            HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
+        );
+        headers.insert(
+            header::ACCESS_CONTROL_ALLOW_HEADERS,
+            HeaderValue::from_static("accept, content-type, authorization"),
+        );
+    }
+    response.map(Body::Http)
+}
+
+fn route<B: MemberApi>(
+    context: &Context<B>,
+    scope: Scope,
+    request: Request<HttpBody>,
+) -> BoxFuture<'_, HttpResponse> {
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let path = uri.path();
+    let below = |prefix: &str| path.strip_prefix(prefix).filter(|rest| !rest.is_empty());
+    let is_check = |prefix: &str| below(prefix).is_some_and(|check| !check.contains('/'));
+    let is_gateway = below("/v3/").or(below("/v3beta/")).is_some();
+    let is_page = path == "/" || below("/ui/").is_some();
+    match path {
+        "/metrics" => Box::pin(exposition(context)),
+        "/health" => Box::pin(health::health(context, method, uri)),
+        _ if path == "/livez" || is_check("/livez/") => {
+            Box::pin(health::checks(context, method, uri, "livez"))
+        }
+        _ if path == "/readyz" || is_check("/readyz/") => {
+            Box::pin(health::checks(context, method, uri, "readyz"))
+        }
+        _ if scope == Scope::MetricsAndHealth => Box::pin(ready(not_found())),
+        "/version" => Box::pin(ready(version(&context.settings, &method))),
+        "/debug/vars" => Box::pin(ready(variables(&context.settings, &method))),
+        _ if is_gateway && context.settings.grpc_gateway => {
+            Box::pin(gateway::answer(context, request))
+        }
+        _ if is_page && context.settings.has_page() => Box::pin(ui::answer(context, request)),
+        _ => Box::pin(ready(not_found())),
+    }
+}
+
+/// RFC 9110 §9.3: HEAD gets the length without the body, and a successful CONNECT gets neither.
+fn framed(method: &Method, mut response: HttpResponse) -> HttpResponse {
+    if method == Method::CONNECT && response.status().is_success() {
+        return response.map(|_| HttpBody::empty());
+    }
+    if let Some(length) = response.body().size_hint().exact() {
+        response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(length));
+    }
+    if method == Method::HEAD {
+        *response.body_mut() = HttpBody::empty();
+    }
+    response
+}
+
+#[derive(Serialize)]
+struct VersionAnswer<'a> {
+    etcdserver: &'a str,
+    etcdcluster: &'a str,
+    storage: &'a str,
+}
+
+fn version(settings: &Settings, method: &Method) -> HttpResponse {
+    if method != Method::GET {
+        return method_not_allowed();
+    }
+    let version = &settings.version;
+    let answer = VersionAnswer {
+        etcdserver: &version.server,
+        etcdcluster: &version.cluster,
+        storage: &version.storage,
+    };
+    let body = serde_json::to_string(&answer).expect("three strings can be written as JSON");
+    with_type("application/json", body)
+}
+
+/// Go's `expvar`, which monitoring agents read.
+fn variables(settings: &Settings, method: &Method) -> HttpResponse {
+    if method != Method::GET {
+        return method_not_allowed();
+    }
+    let variables = metrics::variables(&settings.command_line);
+    with_type("application/json; charset=utf-8", variables.to_string())
+}
+
+/// Rendering runs on the member's thread: a low-priority thread could hold a lock that the member
+/// waits for.
+const EXPOSITION_TIME: Duration = Duration::from_millis(1);
+
+async fn exposition<B: MemberApi>(context: &Context<B>) -> HttpResponse {
+    let Context { share, backlog, .. } = context;
+    loop {
+        backlog.room().await;
+        share.may_block(EXPOSITION_TIME, |time| context.api.pause(time)).await;
+        // Earlier requests may have filled the backlog meanwhile.
+        if !backlog.is_full() {
+            break;
+        }
+    }
+    let body = context.metrics.render(&context.api, &context.settings);
+    with_type(crate::prometheus::CONTENT_TYPE, backlog.counted(body.into()))
+}
+
+/// Prevents DNS rebinding (CVE-2018-5702). Over TLS, the browser checks the certificate.
+fn host_is_allowed<T>(request: &Request<T>, transport: Transport, list: &[String]) -> bool {
+    if transport == Transport::Tls || list.is_empty() || list.iter().any(|host| host == "*") {
+        return true;
+    }
+    let header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = match (request.uri().host(), header) {
+        (Some(host), _) => host,
+        (None, Some(host)) => without_port(host),
+        (None, None) => return false,
+    };
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    list.iter().any(|allowed| allowed == host)
+}
+
+fn without_port(host: &str) -> &str {
+    match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(uri: &str, headers: &[(&str, &str)]) -> Request<()> {
+        let mut request = Request::builder().uri(uri);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        request.body(()).expect("the request is well formed")
+    }
+
+    #[test]
+    fn a_host_is_known_by_its_name_alone() {
+        let list = ["db.example".to_owned(), "::1".to_owned()];
+        let plain = |request, list| host_is_allowed(&request, Transport::Plain, list);
+        let allowed = |host| plain(request("/health", &[("host", host)]), &list[..]);
+        assert!(allowed("db.example"));
+        assert!(allowed("db.example:2379"));
+        assert!(allowed("[::1]:2379"));
+        assert!(!allowed("evil.example:2379"));
+        assert!(!plain(request("/health", &[]), &list));
+        assert!(plain(request("http://db.example:2379/health", &[]), &list));
+        assert!(plain(request("/health", &[]), &["*".to_owned()]));
+        let evil = request("/health", &[("host", "evil.example")]);
+        assert!(host_is_allowed(&evil, Transport::Tls, &list));
+    }
+
+    #[test]
+    fn an_origin_is_echoed_only_if_it_is_on_the_list() {
+        let list = ["https://a.example".to_owned()];
+        let allowed = |origin| allowed_origin(&request("/", &[("origin", origin)]), &list);
+        assert_eq!(allowed("https://a.example").expect("it is on the list"), "https://a.example");
+        assert_eq!(allowed("https://b.example"), None);
+        assert_eq!(allowed_origin(&request("/", &[]), &["*".to_owned()]).expect("all are"), "*");
+    }
+}

@@ -1,0 +1,103 @@
+//! Plain HTTP responses and origin checks.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::{BodyExt, Full};
+
+pub(crate) type BodyError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A streaming response body.
+pub type StreamBody = http_body_util::combinators::UnsyncBoxBody<Bytes, BodyError>;
+
+pub(crate) type HttpResponse = Response<HttpBody>;
+
+#[derive(Debug)]
+pub(crate) struct HttpBody(StreamBody);
+
+impl HttpBody {
+    pub(crate) fn new<T>(body: T) -> HttpBody
+    where
+        T: Body<Data = Bytes, Error: Into<BodyError>> + Send + 'static,
+    {
+        HttpBody(body.map_err(Into::<BodyError>::into).boxed_unsync())
+    }
+
+    pub(crate) fn empty() -> HttpBody {
+        HttpBody::from(Bytes::new())
+    }
+}
+
+impl<T: Into<Bytes>> From<T> for HttpBody {
+    fn from(bytes: T) -> HttpBody {
+        HttpBody::new(Full::<Bytes>::new(bytes.into()))
+    }
+}
+
+impl Body for HttpBody {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        Pin::new(&mut self.0).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
+
+pub(crate) fn allowed_origin<T>(request: &Request<T>, list: &[String]) -> Option<HeaderValue> {
+    if list.iter().any(|origin| origin == "*") {
+        return Some(HeaderValue::from_static("*"));
+    }
+    let origin = request.headers().get(header::ORIGIN)?;
+    list.iter().any(|allowed| allowed.as_bytes() == origin.as_bytes()).then(|| origin.clone())
+}
+
+/// CORS is not enough: a browser lets any page send a POST or open a WebSocket.
+pub(crate) fn origin_may_call<T>(request: &Request<T>, list: &[String]) -> bool {
+    let text = |name: &str| request.headers().get(name).and_then(|value| value.to_str().ok());
+    let host = request.uri().authority().map(|host| host.as_str()).or(text("host"));
+    let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, of)| Some(of) == host);
+    !request.headers().contains_key(header::ORIGIN)
+        || allowed_origin(request, list).is_some()
+        || text("origin").is_some_and(is_own)
+        // Behind a proxy that changes the host.
+        || text("sec-fetch-site") == Some("same-origin")
+}
+
+pub(crate) fn with_type(content_type: &'static str, body: impl Into<HttpBody>) -> HttpResponse {
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+pub(crate) fn text(status: StatusCode, line: &str) -> HttpResponse {
+    let mut response = with_type("text/plain; charset=utf-8", format!("{line}\n"));
+    *response.status_mut() = status;
+    response
+        .headers_mut()
+        .insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+pub(crate) fn method_not_allowed() -> HttpResponse {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+    response
+}
+
+pub(crate) fn not_found() -> HttpResponse {
+    text(StatusCode::NOT_FOUND, "404 page not found")
+}

@@ -1,0 +1,112 @@
+//! Encoding of leader calls about leases and time (`docs/wire-format.md`).
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+/// The most leases in one request: 32 KiB.
+pub(crate) const LEASES_ASKED_MAX: usize = 4096;
+
+const TAG_RENEW: u8 = 1;
+const TAG_REMAINING: u8 = 2;
+const TAG_TIME: u8 = 3;
+
+/// Encodes a lease that does not exist.
+const GONE: i64 = -1;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum LeaseInternalRequest {
+    /// Renews these leases, and returns their full TTLs.
+    Renew(Vec<i64>),
+    /// Asks for the remaining TTL of these leases.
+    Remaining(Vec<i64>),
+    /// Asks for the cluster's time, in Unix milliseconds.
+    Time,
+}
+
+/// Seconds for each requested lease, in order; `None` if it does not exist.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct LeaseInternalResponse(pub(crate) Vec<Option<i64>>);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Malformed;
+
+impl LeaseInternalRequest {
+    #[must_use]
+    pub(crate) fn encode(&self) -> Bytes {
+        let (tag, ids) = match self {
+            LeaseInternalRequest::Renew(ids) => (TAG_RENEW, ids.as_slice()),
+            LeaseInternalRequest::Remaining(ids) => (TAG_REMAINING, ids.as_slice()),
+            LeaseInternalRequest::Time => (TAG_TIME, [].as_slice()),
+        };
+        let mut bytes = BytesMut::with_capacity(1 + 8 * ids.len());
+        bytes.put_u8(tag);
+        ids.iter().for_each(|id| bytes.put_i64_le(*id));
+        bytes.freeze()
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Result<LeaseInternalRequest, Malformed> {
+        let (tag, rest) = bytes.split_first().ok_or(Malformed)?;
+        let ids = numbers(rest)?;
+        if LEASES_ASKED_MAX < ids.len() {
+            return Err(Malformed);
+        }
+        match *tag {
+            TAG_RENEW => Ok(LeaseInternalRequest::Renew(ids)),
+            TAG_REMAINING => Ok(LeaseInternalRequest::Remaining(ids)),
+            TAG_TIME if ids.is_empty() => Ok(LeaseInternalRequest::Time),
+            _ => Err(Malformed),
+        }
+    }
+}
+
+impl LeaseInternalResponse {
+    #[must_use]
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(8 * self.0.len());
+        self.0.iter().for_each(|seconds| bytes.put_i64_le(seconds.unwrap_or(GONE)));
+        bytes.freeze()
+    }
+
+    /// Decodes the response about `count` leases.
+    pub(crate) fn decode(bytes: &[u8], count: usize) -> Result<LeaseInternalResponse, Malformed> {
+        let seconds = numbers(bytes)?;
+        if seconds.len() != count || seconds.iter().any(|seconds| *seconds < GONE) {
+            return Err(Malformed);
+        }
+        let known = |seconds: i64| Some(seconds).filter(|seconds| *seconds != GONE);
+        Ok(LeaseInternalResponse(seconds.into_iter().map(known).collect()))
+    }
+}
+
+fn numbers(bytes: &[u8]) -> Result<Vec<i64>, Malformed> {
+    let (numbers, rest) = bytes.as_chunks::<8>();
+    if !rest.is_empty() {
+        return Err(Malformed);
+    }
+    Ok(numbers.iter().map(|bytes| i64::from_le_bytes(*bytes)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoded_requests_decode_to_themselves_and_malformed_ones_are_rejected() {
+        for request in [
+            LeaseInternalRequest::Renew(vec![1, -5, i64::MAX]),
+            LeaseInternalRequest::Remaining(vec![]),
+            LeaseInternalRequest::Time,
+        ] {
+            let bytes = request.encode();
+            assert_eq!(LeaseInternalRequest::decode(&bytes), Ok(request));
+            assert_eq!(LeaseInternalRequest::decode(&[&bytes[..], &[0]].concat()), Err(Malformed));
+        }
+        assert_eq!(LeaseInternalRequest::decode(&[]), Err(Malformed));
+        assert_eq!(LeaseInternalRequest::decode(&[4]), Err(Malformed));
+        let long = LeaseInternalRequest::Renew(vec![7; LEASES_ASKED_MAX + 1]).encode();
+        assert_eq!(LeaseInternalRequest::decode(&long), Err(Malformed));
+        let response = LeaseInternalResponse(vec![Some(0), None, Some(60)]);
+        assert_eq!(LeaseInternalResponse::decode(&response.encode(), 3), Ok(response.clone()));
+        assert_eq!(LeaseInternalResponse::decode(&response.encode(), 2), Err(Malformed));
+        assert_eq!(LeaseInternalResponse::decode(&(-2_i64).to_le_bytes(), 1), Err(Malformed));
+    }
+}

@@ -1,0 +1,404 @@
+//! Counts down leases while this member leads, as a sans-I/O component.
+//!
+//! A new leader counts from the remaining TTL in the store plus one election timeout, during which
+//! the previous leader may have confirmed renewals.
+//!
+//! Invariants:
+//! 1. The lessor counts only after applying an entry of its own term. Until then, its store may
+//!    lack the last checkpoint.
+//! 2. A renewal waits once the lease's expiry has been proposed.
+//! 3. A renewal writes no log entry if the store has the lease's full TTL and no checkpoint in
+//!    flight would reduce that.
+//! 4. At most one batch of expiries and one batch of checkpoints are in flight.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use jangada_kv::{Lease, LeaseChange, LeaseCommand, LeaseUid, ReadHandle};
+
+/// The most leases that one entry revokes, which bounds the delay for other writes.
+const LEASES_ENDED_MAX: usize = 512;
+
+/// A batch takes no further lease once it deletes this many keys.
+const KEYS_ENDED_MAX: usize = 2048;
+
+/// How often remaining TTLs are checkpointed, as in etcd. A leader change extends a lease by at
+/// most this much.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
+
+/// The most leases in one checkpoint entry.
+const CHECKPOINTS_MAX: usize = 1024;
+
+const AGAIN_AFTER_US: u64 = 500_000;
+
+const SECOND_US: u64 = 1_000_000;
+
+/// A command for the driver to propose.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct LeaseProposal {
+    /// Identifies the proposal in [`Lessor::done`].
+    pub(crate) number: u64,
+    /// The only term in which it may enter the log.
+    pub(crate) term: u64,
+    pub(crate) command: LeaseCommand,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Renewal {
+    /// The lease has this many seconds left.
+    Renewed(i64),
+    Gone,
+    /// A command is in flight; retry after the next step.
+    Wait,
+    /// This member does not lead, or has applied no entry of its term.
+    NotLeading,
+}
+
+/// The lessor of one member.
+#[derive(Debug)]
+pub struct Lessor {
+    election_timeout_us: u64,
+    checkpoint_interval_us: u64,
+    leading: Option<Leading>,
+    last_proposal: u64,
+    expired: u64,
+}
+
+#[derive(Debug)]
+struct Leading {
+    term: u64,
+    checkpoint_interval_us: u64,
+    leases: BTreeMap<i64, CountedLease>,
+    /// Deadlines whose expiry is not proposed yet.
+    due: BTreeSet<(u64, i64)>,
+    checkpoints: BTreeSet<(u64, i64)>,
+    /// Leases whose renewal waits for a checkpoint of the full TTL.
+    awaiting_full_ttl: BTreeSet<i64>,
+    expiries_in_flight: InFlight,
+    checkpoints_in_flight: InFlight,
+}
+
+#[derive(Clone, Debug)]
+struct CountedLease {
+    lease: Lease,
+    deadline_us: u64,
+    checkpoint_us: Option<u64>,
+    ending: bool,
+    /// The number of a checkpoint proposal with an unknown outcome.
+    checkpoint_in_flight: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+struct InFlight {
+    proposal: Option<(u64, Vec<i64>)>,
+    not_before_us: u64,
+}
+
+impl InFlight {
+    fn may_propose(&self, now_us: u64) -> bool {
+        self.proposal.is_none() && self.not_before_us <= now_us
+    }
+}
+
+impl Lessor {
+    /// Creates an idle lessor.
+    #[must_use]
+    pub fn new(election_timeout: Duration) -> Lessor {
+        Lessor {
+            election_timeout_us: micros(election_timeout),
+            checkpoint_interval_us: micros(CHECKPOINT_INTERVAL),
+            leading: None,
+            last_proposal: 0,
+            expired: 0,
+        }
+    }
+
+    /// Overrides how often remaining TTLs are checkpointed.
+    #[must_use]
+    pub fn checkpoint_every(mut self, interval: Duration) -> Lessor {
+        self.checkpoint_interval_us = micros(interval);
+        self
+    }
+
+    /// Expiries since the member started.
+    #[must_use]
+    pub(crate) fn expired(&self) -> u64 {
+        self.expired
+    }
+
+    /// Appends the commands that are due to `proposals`. `now_us` is monotonic. `leads_in` is this
+    /// member's term as leader, once it has applied an entry of that term.
+    pub(crate) fn step(
+        &mut self,
+        now_us: u64,
+        leads_in: Option<u64>,
+        store: &ReadHandle,
+        proposals: &mut Vec<LeaseProposal>,
+    ) {
+        if self.leading.as_ref().map(|leading| leading.term) != leads_in {
+            self.lead(now_us, leads_in, store);
+        }
+        let Some(leading) = &mut self.leading else { return };
+        match store.lease_changes() {
+            Some(changes) => {
+                changes.into_iter().for_each(|change| leading.apply_change(now_us, change))
+            }
+            None => leading.resync(now_us, store.subscribe_to_leases()),
+        }
+        if let Some(proposal) = leading.propose_expiries(now_us, self.last_proposal + 1, store) {
+            self.last_proposal += 1;
+            proposals.push(proposal);
+        }
+        if let Some(proposal) = leading.propose_checkpoints(now_us, self.last_proposal + 1) {
+            self.last_proposal += 1;
+            proposals.push(proposal);
+        }
+    }
+
+    /// Reports a proposal's outcome. `applied` is false if it failed or is in doubt.
+    pub(crate) fn done(&mut self, now_us: u64, number: u64, applied: bool) {
+        let Some(leading) = &mut self.leading else { return };
+        let not_before_us = if applied { now_us } else { now_us + AGAIN_AFTER_US };
+        if let Some((_, ids)) =
+            leading.expiries_in_flight.proposal.take_if(|(in_flight, _)| *in_flight == number)
+        {
+            leading.expiries_in_flight.not_before_us = not_before_us;
+            if applied {
+                self.expired += ids.len() as u64;
+            }
+            for id in ids {
+                leading.requeue_expiry(id);
+            }
+        }
+        if let Some((_, ids)) =
+            leading.checkpoints_in_flight.proposal.take_if(|(in_flight, _)| *in_flight == number)
+        {
+            leading.checkpoints_in_flight.not_before_us = not_before_us;
+            for id in ids.iter().filter(|_| applied) {
+                if let Some(counted) = leading.leases.get_mut(id) {
+                    counted
+                        .checkpoint_in_flight
+                        .take_if(|checkpoint_in_flight| *checkpoint_in_flight == number);
+                }
+            }
+        }
+    }
+
+    /// Renews a lease. Since the request arrived, the caller must have confirmed this member's
+    /// leadership, applied everything committed by then, and called [`Lessor::step`].
+    pub(crate) fn renew(&mut self, now_us: u64, id: i64) -> Renewal {
+        let Some(leading) = &mut self.leading else { return Renewal::NotLeading };
+        let Some(counted) = leading.leases.get_mut(&id) else { return Renewal::Gone };
+        if counted.ending {
+            return Renewal::Wait; // invariant 2
+        }
+        let ttl = counted.lease.ttl;
+        if counted.lease.remaining < ttl || counted.checkpoint_in_flight.is_some() {
+            leading.awaiting_full_ttl.insert(id); // invariant 3
+            return Renewal::Wait;
+        }
+        leading.set_deadline(now_us, id, ttl, 0);
+        Renewal::Renewed(ttl)
+    }
+
+    /// The remaining seconds; `None` for an unknown lease, or if this member does not lead.
+    #[must_use]
+    pub(crate) fn remaining(&self, now_us: u64, id: i64) -> Option<i64> {
+        let counted = self.leading.as_ref()?.leases.get(&id)?;
+        let left = counted.deadline_us.saturating_sub(now_us) / SECOND_US;
+        Some(i64::try_from(left).unwrap_or(i64::MAX).min(counted.lease.ttl))
+    }
+
+    /// The term in which the lessor counts.
+    #[must_use]
+    pub(crate) fn leads_in(&self) -> Option<u64> {
+        self.leading.as_ref().map(|leading| leading.term)
+    }
+
+    fn lead(&mut self, now_us: u64, leads_in: Option<u64>, store: &ReadHandle) {
+        let Some(term) = leads_in else {
+            self.leading = None;
+            store.unsubscribe_from_leases();
+            return;
+        };
+        let mut leading = Leading {
+            term,
+            checkpoint_interval_us: self.checkpoint_interval_us,
+            leases: BTreeMap::new(),
+            due: BTreeSet::new(),
+            checkpoints: BTreeSet::new(),
+            awaiting_full_ttl: BTreeSet::new(),
+            expiries_in_flight: InFlight::default(),
+            checkpoints_in_flight: InFlight::default(),
+        };
+        for lease in store.subscribe_to_leases() {
+            leading.add(lease);
+            leading.set_deadline(now_us, lease.uid.id, lease.remaining, self.election_timeout_us);
+        }
+        self.leading = Some(leading);
+    }
+}
+
+impl Leading {
+    fn add(&mut self, lease: Lease) {
+        let counted = CountedLease {
+            lease,
+            deadline_us: 0,
+            checkpoint_us: None,
+            ending: false,
+            checkpoint_in_flight: None,
+        };
+        self.leases.insert(lease.uid.id, counted);
+    }
+
+    fn set_deadline(&mut self, now_us: u64, id: i64, seconds: i64, more_us: u64) {
+        let Some(counted) = self.leases.get_mut(&id) else { return };
+        self.due.remove(&(counted.deadline_us, id));
+        let seconds = u64::try_from(seconds).unwrap_or_default();
+        let left_us = seconds.saturating_mul(SECOND_US).saturating_add(more_us);
+        counted.deadline_us = now_us.saturating_add(left_us);
+        self.due.insert((counted.deadline_us, id));
+        self.plan_checkpoint(now_us, id);
+    }
+
+    fn plan_checkpoint(&mut self, now_us: u64, id: i64) {
+        let Some(counted) = self.leases.get_mut(&id) else { return };
+        if let Some(at_us) = counted.checkpoint_us.take() {
+            self.checkpoints.remove(&(at_us, id));
+        }
+        let at_us = now_us + self.checkpoint_interval_us;
+        if at_us < counted.deadline_us {
+            counted.checkpoint_us = Some(at_us);
+            self.checkpoints.insert((at_us, id));
+        }
+    }
+
+    fn apply_change(&mut self, now_us: u64, change: LeaseChange) {
+        match change {
+            LeaseChange::Removed(lease) => {
+                if self.knows(lease.uid) {
+                    self.remove(lease.uid.id);
+                }
+            }
+            LeaseChange::Updated(lease) if self.knows(lease.uid) => {
+                let counted = self.leases.get_mut(&lease.uid.id);
+                counted.expect("it was just seen").lease = lease;
+            }
+            LeaseChange::Updated(lease) => {
+                self.remove(lease.uid.id);
+                self.add(lease);
+                self.set_deadline(now_us, lease.uid.id, lease.ttl, 0);
+            }
+        }
+    }
+
+    fn knows(&self, uid: LeaseUid) -> bool {
+        self.leases.get(&uid.id).is_some_and(|counted| counted.lease.uid == uid)
+    }
+
+    fn remove(&mut self, id: i64) {
+        if let Some(counted) = self.leases.remove(&id) {
+            self.due.remove(&(counted.deadline_us, id));
+            if let Some(at_us) = counted.checkpoint_us {
+                self.checkpoints.remove(&(at_us, id));
+            }
+        }
+        self.awaiting_full_ttl.remove(&id);
+    }
+
+    fn resync(&mut self, now_us: u64, leases: Vec<Lease>) {
+        let there: BTreeSet<LeaseUid> = leases.iter().map(|lease| lease.uid).collect();
+        let known = self.leases.values().map(|counted| counted.lease.uid);
+        let gone: Vec<i64> = known.filter(|uid| !there.contains(uid)).map(|uid| uid.id).collect();
+        gone.into_iter().for_each(|id| self.remove(id));
+        leases.into_iter().for_each(|lease| self.apply_change(now_us, LeaseChange::Updated(lease)));
+    }
+
+    fn propose_expiries(
+        &mut self,
+        now_us: u64,
+        number: u64,
+        store: &ReadHandle,
+    ) -> Option<LeaseProposal> {
+        let over = self.due.first().is_some_and(|(deadline_us, _)| *deadline_us <= now_us);
+        if !over || !self.expiries_in_flight.may_propose(now_us) {
+            return None;
+        }
+        let guard = store.read();
+        let (mut leases, mut keys) = (Vec::new(), 0);
+        while leases.len() < LEASES_ENDED_MAX && keys < KEYS_ENDED_MAX {
+            let Some((deadline_us, id)) = self.due.first().copied() else { break };
+            if now_us < deadline_us {
+                break;
+            }
+            self.due.pop_first();
+            let counted = self.leases.get_mut(&id).expect("what is due is counted");
+            counted.ending = true;
+            keys += guard.lease_keys(id).map_or(0, |keys| keys.len());
+            leases.push(counted.lease.uid);
+        }
+        let ids = leases.iter().map(|uid| uid.id).collect();
+        self.expiries_in_flight.proposal = Some((number, ids));
+        let term = self.term;
+        Some(LeaseProposal { number, term, command: LeaseCommand::Expire { term, leases } })
+    }
+
+    /// The lease stays non-renewable: the first proposal may still take effect.
+    fn requeue_expiry(&mut self, id: i64) {
+        if let Some(counted) = self.leases.get(&id)
+            && counted.ending
+        {
+            self.due.insert((counted.deadline_us, id));
+        }
+    }
+
+    fn propose_checkpoints(&mut self, now_us: u64, number: u64) -> Option<LeaseProposal> {
+        if !self.checkpoints_in_flight.may_propose(now_us) {
+            return None;
+        }
+        let mut leases = Vec::new();
+        while leases.len() < CHECKPOINTS_MAX
+            && let Some(id) = self.awaiting_full_ttl.pop_first()
+        {
+            let counted = self.leases.get_mut(&id).expect("a removed lease is not in the queue");
+            // An earlier checkpoint may have written the full TTL already.
+            let is_full = counted.lease.remaining == counted.lease.ttl
+                && counted.checkpoint_in_flight.is_none();
+            if !counted.ending && !is_full {
+                counted.checkpoint_in_flight = Some(number);
+                leases.push((counted.lease.uid, counted.lease.ttl));
+            }
+        }
+        while leases.len() < CHECKPOINTS_MAX
+            && let Some((at_us, id)) = self.checkpoints.first().copied()
+            && at_us <= now_us
+        {
+            self.checkpoints.pop_first();
+            let counted = self.leases.get_mut(&id).expect("a scheduled lease is counted");
+            counted.checkpoint_us = None;
+            if counted.ending || counted.checkpoint_in_flight == Some(number) {
+                continue;
+            }
+            let left = counted.deadline_us.saturating_sub(now_us).div_ceil(SECOND_US);
+            let left = i64::try_from(left).unwrap_or(i64::MAX).clamp(1, counted.lease.ttl);
+            counted.checkpoint_in_flight = Some(number);
+            leases.push((counted.lease.uid, left));
+            self.plan_checkpoint(now_us, id);
+        }
+        if leases.is_empty() {
+            return None;
+        }
+        let ids = leases.iter().map(|(uid, _)| uid.id).collect();
+        self.checkpoints_in_flight.proposal = Some((number, ids));
+        let term = self.term;
+        Some(LeaseProposal { number, term, command: LeaseCommand::Checkpoint { term, leases } })
+    }
+}
+
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+#[path = "lessor_tests.rs"]
+mod tests;

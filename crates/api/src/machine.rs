@@ -1,0 +1,180 @@
+//! The key-value store as the node's state machine.
+
+mod reports;
+mod snapshots;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use jangada::{
+    ApplyResult, Entry, Index, Placement, SnapshotError, SnapshotReader, SnapshotStage,
+    SnapshotSupport, StateMachine, StateView,
+};
+use jangada_kv::{
+    Command, CommittedCommand, LeaseCommand, ReadHandle, Reply, RequestOp, StandbyCommand,
+    TxnRequest, WriteHandle,
+};
+
+use crate::metrics::Metrics;
+use reports::Timing;
+
+/// The store's file in the data directory.
+pub const STORE_FILE: &str = "db";
+
+/// The replicated key-value store.
+pub struct KvMachine {
+    machine: WriteHandle,
+    reader: ReadHandle,
+    before_change: Option<BeforeChange>,
+    metrics: Option<Arc<Metrics>>,
+}
+
+impl std::fmt::Debug for KvMachine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KvMachine").finish_non_exhaustive()
+    }
+}
+
+/// See [`KvMachine::before_change`].
+pub type BeforeChange = Box<dyn FnOnce() + Send>;
+
+impl KvMachine {
+    /// Wraps the store. Take out its background writer first.
+    #[must_use]
+    pub fn new(machine: WriteHandle) -> KvMachine {
+        let reader = machine.reader();
+        KvMachine { machine, reader, before_change: None, metrics: None }
+    }
+
+    /// Runs a callback once, before the first entry or snapshot changes the state.
+    #[must_use]
+    pub fn before_change(self, before_change: BeforeChange) -> KvMachine {
+        KvMachine { before_change: Some(before_change), ..self }
+    }
+
+    fn changes(&mut self) {
+        if let Some(before_change) = self.before_change.take() {
+            before_change();
+        }
+    }
+
+    /// Logs slow commands and auth changes.
+    #[must_use]
+    pub fn reporting(self, metrics: Arc<Metrics>) -> KvMachine {
+        KvMachine { metrics: Some(metrics), ..self }
+    }
+
+    /// A handle for reads.
+    #[must_use]
+    pub fn reader(&self) -> &ReadHandle {
+        &self.reader
+    }
+}
+
+fn puts(transaction: &TxnRequest) -> bool {
+    transaction.success.iter().chain(&transaction.failure).any(|operation| match operation {
+        RequestOp::Put(_) => true,
+        RequestOp::Txn(nested) => puts(nested),
+        RequestOp::Range(_) | RequestOp::DeleteRange(_) => false,
+    })
+}
+
+impl StateMachine for KvMachine {
+    type Reply = Reply;
+
+    /// Commands take microseconds, and reads use the store's own handle.
+    fn placement(&self) -> Placement {
+        Placement::Inline
+    }
+
+    /// Panics on an unknown command: skipping it would make this member diverge.
+    fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Reply>>) {
+        self.changes();
+        let mut timing = self.metrics.as_ref().map(|metrics| Timing::begin(&metrics.slow));
+        let entries = commands.iter().map(|entry| {
+            if let Some(timing) = &mut timing {
+                timing.next();
+            }
+            let (header, payload) = (entry.header(), entry.payload());
+            CommittedCommand {
+                index: header.log_id.index.0,
+                term: header.log_id.term.0,
+                time_ms: header.time_ms,
+                version: header.version,
+                payload,
+            }
+        });
+        let had_auth = self.reader.is_auth_enabled();
+        let applied = self.machine.apply(entries).unwrap_or_else(|error| panic!("{error}"));
+        if let Some(timing) = timing {
+            timing.report(commands, &applied);
+            reports::report_auth_changes(commands, &applied, had_auth);
+        }
+        let result = |o: jangada_kv::ApplyResult| ApplyResult { reply: o.reply, digest: o.digest };
+        results.extend(applied.into_iter().map(result));
+    }
+
+    /// Essential commands are accepted while disk space is low.
+    fn is_essential(&self, version: u16, command: &[u8]) -> bool {
+        let command = match Command::decode(&Bytes::copy_from_slice(command), version) {
+            Ok(Command::Authenticated(_, command)) => *command,
+            Ok(command) => command,
+            Err(_) => return false,
+        };
+        match command {
+            Command::Put(_) | Command::Lease(LeaseCommand::Grant { .. }) => false,
+            Command::Standby(StandbyCommand::Replay { .. }) => false,
+            Command::Txn(transaction) => !puts(&transaction),
+            _ => true,
+        }
+    }
+
+    fn recovered(&self) -> Option<Bytes> {
+        self.machine.recovered()
+    }
+
+    fn end_batch(&mut self, applied: Index, record: Bytes) {
+        self.machine.end_batch(applied.0, record);
+    }
+
+    fn log_durable(&mut self, index: Index) {
+        self.machine.log_durable(index.0);
+    }
+
+    fn is_write_stalled(&self) -> bool {
+        self.machine.is_write_stalled()
+    }
+
+    fn durable_index(&self) -> Index {
+        Index(self.machine.durable_index())
+    }
+
+    fn snapshots(&self) -> SnapshotSupport {
+        if self.machine.has_engine() { SnapshotSupport::Streamed } else { SnapshotSupport::Whole }
+    }
+
+    fn view(&self) -> Option<StateView> {
+        Some(snapshots::view(&self.machine))
+    }
+
+    fn load(&mut self, state: &[u8]) -> Result<(), SnapshotError> {
+        self.changes();
+        snapshots::load(&mut self.machine, state)
+    }
+
+    fn snapshot(
+        &mut self,
+        resume: Option<&[u8]>,
+    ) -> Result<Box<dyn SnapshotReader>, SnapshotError> {
+        snapshots::read(&self.machine, resume)
+    }
+
+    fn stage(&mut self) -> Result<Box<dyn SnapshotStage>, SnapshotError> {
+        self.changes();
+        Ok(Box::new(snapshots::Stage::new(self.machine.restore())))
+    }
+
+    fn installed(&mut self) {
+        self.machine.installed();
+    }
+}

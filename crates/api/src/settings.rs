@@ -1,0 +1,236 @@
+//! The API's settings, with the defaults of etcd 3.6.
+
+use std::time::Duration;
+
+use crate::jwt::Jwt;
+
+/// Bytes that the transport accepts beyond the request limit, as in etcd.
+pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// The versions that the API reports.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Versions {
+    /// The compatible etcd version, as `major.minor.patch`.
+    pub server: String,
+    /// The cluster version, as `major.minor.0`.
+    pub cluster: String,
+    /// The storage version, as `major.minor.0`.
+    pub storage: String,
+}
+
+/// How watch events are split into responses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WatchResponseLimits {
+    /// A response of several revisions ends at this size, because some clients accept only four
+    /// megabytes.
+    pub response_bytes: usize,
+    /// The largest fragment with several events; `None` for the largest message.
+    pub fragment_bytes: Option<usize>,
+}
+
+impl Default for WatchResponseLimits {
+    fn default() -> WatchResponseLimits {
+        WatchResponseLimits { response_bytes: 1 << 20, fragment_bytes: None }
+    }
+}
+
+/// What the member's web page may do (`--ui`).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UiMode {
+    /// No page, and no samples for it.
+    Off,
+    /// The page changes nothing.
+    Read,
+    /// The page can also write and delete keys, and revoke leases.
+    Write,
+}
+
+/// The API's settings.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Settings {
+    /// The reported versions.
+    pub version: Versions,
+    /// For `/debug/vars`, without secrets.
+    pub command_line: Vec<String>,
+    /// `--max-request-bytes`.
+    pub max_request_bytes: usize,
+    /// `--max-txn-ops`.
+    pub max_txn_ops: usize,
+    /// `--max-concurrent-streams`, per connection.
+    pub max_concurrent_streams: u32,
+    /// `--grpc-keepalive-interval`.
+    pub keepalive_interval: Duration,
+    /// `--grpc-keepalive-timeout`.
+    pub keepalive_timeout: Duration,
+    /// `--grpc-keepalive-min-time`; zero for no limit.
+    pub keepalive_interval_min: Duration,
+    /// `--watch-progress-notify-interval`.
+    pub watch_progress_interval: Duration,
+    /// Sizes of watch responses.
+    pub watch_response_limits: WatchResponseLimits,
+    /// `--election-timeout`.
+    pub election_timeout: Duration,
+    /// The most open connections.
+    pub connections_max: usize,
+    /// How long a graceful shutdown waits for requests in flight.
+    pub stop_timeout: Duration,
+    /// `--strict-reconfig-check`.
+    pub strict_reconfig: bool,
+    /// `--max-learners`.
+    pub learners_max: usize,
+    /// `--enable-grpc-gateway`.
+    pub grpc_gateway: bool,
+    /// `--ui`. The page needs the gateway.
+    pub ui: UiMode,
+    /// `--cors`; `*` for all origins.
+    pub cors: Vec<String>,
+    /// `--host-whitelist`; `*` for all hosts.
+    pub host_whitelist: Vec<String>,
+    /// Authentication: tokens and passwords.
+    pub auth: AuthSettings,
+}
+
+impl Versions {
+    /// Derives the versions from `major.minor.patch`.
+    #[must_use]
+    pub fn compatible_with(server: &str) -> Versions {
+        let minor = minor_of(server);
+        Versions {
+            server: server.to_owned(),
+            cluster: format!("{minor}.0"),
+            storage: format!("{minor}.0"),
+        }
+    }
+
+    pub(crate) fn is_before(&self, major: u32, minor: u32) -> bool {
+        self.server.split('.').map_while(|part| part.parse::<u32>().ok()).lt([major, minor])
+    }
+
+    /// The cluster version as `major.minor`.
+    #[must_use]
+    pub(crate) fn cluster_minor(&self) -> String {
+        minor_of(&self.cluster).to_owned()
+    }
+}
+
+fn minor_of(version: &str) -> &str {
+    version.rsplit_once('.').map_or(version, |(minor, _)| minor)
+}
+
+impl Default for Versions {
+    fn default() -> Versions {
+        Versions::compatible_with("3.6.0")
+    }
+}
+
+impl Settings {
+    /// With the gateway disabled, the page would reopen the API to browsers.
+    pub(crate) fn has_page(&self) -> bool {
+        self.grpc_gateway && self.ui != UiMode::Off
+    }
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            version: Versions::default(),
+            command_line: Vec::new(),
+            max_request_bytes: 3 << 19,
+            max_txn_ops: 128,
+            max_concurrent_streams: u32::MAX,
+            keepalive_interval: Duration::from_secs(2 * 60 * 60),
+            keepalive_timeout: Duration::from_secs(20),
+            keepalive_interval_min: Duration::from_secs(5),
+            watch_progress_interval: Duration::from_secs(10 * 60),
+            watch_response_limits: WatchResponseLimits::default(),
+            election_timeout: Duration::from_secs(1),
+            connections_max: connections_max(),
+            stop_timeout: Duration::from_secs(1),
+            strict_reconfig: true,
+            learners_max: 1,
+            grpc_gateway: true,
+            ui: UiMode::Read,
+            cors: vec!["*".to_owned()],
+            host_whitelist: vec!["*".to_owned()],
+            auth: AuthSettings::default(),
+        }
+    }
+}
+
+/// Reserved for the log, the storage engine and peers; etcd's value.
+const FILES_RESERVED: usize = 150;
+
+/// Memory that a connection may use outside its client's budget.
+const CONNECTION_BYTES_MAX: u64 = 128 << 10;
+
+/// Connections must fit into the open files, and into half the memory.
+fn connections_max() -> usize {
+    let files = crate::rlimit::open_files_limit().map_or(usize::MAX, |limit| limit as usize);
+    connections_within(files, crate::memory::memory_limit().unwrap_or(u64::MAX))
+}
+
+fn connections_within(files: usize, memory_bytes: u64) -> usize {
+    let fitting = usize::try_from(memory_bytes / 2 / CONNECTION_BYTES_MAX).unwrap_or(usize::MAX);
+    files.saturating_sub(FILES_RESERVED).min(fitting).clamp(64, 1 << 20)
+}
+
+/// The type of auth token.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum TokenSettings {
+    /// Signed with a key in the replicated state (`--auth-token simple`).
+    Simple {
+        /// How long a token is valid after its last use (`--auth-token-ttl`).
+        ttl: Duration,
+    },
+    /// JSON Web Tokens, signed with the operator's key (`--auth-token jwt,...`).
+    Jwt(Jwt),
+}
+
+/// Settings for authentication.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AuthSettings {
+    /// The type of token.
+    pub tokens: TokenSettings,
+    /// `--bcrypt-cost`.
+    pub bcrypt_cost: u32,
+    /// The most concurrent password hashes.
+    pub hashes_at_once: usize,
+    /// Whether a certificate's common name identifies the user of a request without a token
+    /// (`--client-cert-auth`).
+    pub certificates: bool,
+}
+
+impl Default for AuthSettings {
+    fn default() -> AuthSettings {
+        let tokens = TokenSettings::Simple { ttl: Duration::from_secs(300) };
+        AuthSettings {
+            tokens,
+            bcrypt_cost: BCRYPT_COST_DEFAULT,
+            hashes_at_once: hashes_at_once(),
+            certificates: false,
+        }
+    }
+}
+
+const BCRYPT_COST_DEFAULT: u32 = 10;
+
+/// A flood of logins must leave processors to other requests.
+const HASHES_AT_ONCE_MAX: usize = 4;
+
+fn hashes_at_once() -> usize {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    (processors / 2).clamp(1, HASHES_AT_ONCE_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_keep_within_files_and_memory() {
+        assert_eq!(connections_within(1024, 8 << 30), 874);
+        assert_eq!(connections_within(1 << 20, 4 << 30), 16 << 10);
+        assert_eq!(connections_within(usize::MAX, u64::MAX), 1 << 20);
+        assert_eq!(connections_within(100, 1 << 20), 64);
+    }
+}

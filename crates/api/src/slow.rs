@@ -1,0 +1,164 @@
+//! Rate-limited log lines about slow requests, in etcd's format.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use crate::prometheus::Counter;
+use crate::timestamp;
+
+/// A stalled disk makes thousands of requests slow at once.
+const LINES_AT_ONCE: u64 = 100;
+
+/// Keeps a client from filling the disk.
+const LINES_PER_SECOND: u64 = 10;
+
+#[derive(Debug)]
+pub(crate) struct SlowRequests {
+    call_limit: Duration,
+    apply_limit: Duration,
+    started: Instant,
+    budget: Mutex<Budget>,
+    /// Requests whose apply or read was slow.
+    pub(crate) applies: Counter,
+}
+
+pub(crate) struct SlowCall<'a> {
+    pub(crate) path: String,
+    pub(crate) remote: Option<SocketAddr>,
+    pub(crate) took: Duration,
+    pub(crate) request: &'a str,
+    pub(crate) request_bytes: usize,
+    pub(crate) response: Result<usize, &'a str>,
+}
+
+impl Default for SlowRequests {
+    /// etcd's thresholds.
+    fn default() -> SlowRequests {
+        SlowRequests::new(Duration::from_millis(300), Duration::from_millis(100))
+    }
+}
+
+impl SlowRequests {
+    /// Sets the thresholds. `apply_limit` covers reads as well.
+    #[must_use]
+    pub(crate) fn new(call_limit: Duration, apply_limit: Duration) -> SlowRequests {
+        let (budget, applies) = Default::default();
+        SlowRequests { call_limit, apply_limit, started: Instant::now(), budget, applies }
+    }
+
+    pub(crate) fn is_slow_call(&self, took: Duration) -> bool {
+        self.call_limit < took
+    }
+
+    pub(crate) fn is_slow_apply(&self, took: Duration) -> bool {
+        self.apply_limit < took
+    }
+
+    pub(crate) fn report_call(&self, call: &SlowCall<'_>) {
+        let Some(suppressed) = self.admit() else { return };
+        let mut start_time = String::new();
+        timestamp::append(&mut start_time, SystemTime::now() - call.took);
+        let (response_bytes, error) = match call.response {
+            Ok(bytes) => (bytes, ""),
+            Err(error) => (0, error),
+        };
+        tracing::warn!(
+            "start time" = start_time,
+            "time spent" = ?call.took,
+            remote = call.remote.map(|remote| remote.to_string()).unwrap_or_default(),
+            "response type" = call.path,
+            "request size" = call.request_bytes,
+            "response size" = response_bytes,
+            "request content" = call.request,
+            error,
+            suppressed,
+            "request stats"
+        );
+    }
+
+    pub(crate) fn report_apply(&self, took: Duration, prefix: &str, request: &str, error: &str) {
+        self.applies.increment();
+        let Some(suppressed) = self.admit() else { return };
+        tracing::warn!(
+            ?took,
+            "expected-duration" = ?self.apply_limit,
+            prefix,
+            request,
+            error,
+            suppressed,
+            "apply request took too long"
+        );
+    }
+
+    fn admit(&self) -> Option<u64> {
+        let second = self.started.elapsed().as_secs();
+        self.budget.lock().unwrap_or_else(PoisonError::into_inner).admit(second)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Budget {
+    second: u64,
+    lines: u64,
+    suppressed: u64,
+}
+
+impl Budget {
+    /// Returns the number of lines dropped since the last one, or `None` to drop this one.
+    fn admit(&mut self, second: u64) -> Option<u64> {
+        let passed = second.saturating_sub(self.second);
+        self.lines = self.lines.saturating_sub(passed.saturating_mul(LINES_PER_SECOND));
+        self.second = second;
+        if self.lines == LINES_AT_ONCE {
+            self.suppressed += 1;
+            return None;
+        }
+        self.lines += 1;
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+/// etcd's value.
+pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
+
+/// Slow syncs since the last check.
+#[derive(Debug, Default)]
+pub(crate) struct SlowSyncs {
+    count: AtomicU64,
+    slowest_us: AtomicU64,
+}
+
+impl SlowSyncs {
+    pub(crate) fn note(&self, took: Duration) {
+        if SLOW_SYNC <= took {
+            let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+            self.slowest_us.fetch_max(took_us, Ordering::Relaxed);
+            self.count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// The count since the last call, and the slowest.
+    pub(crate) fn take(&self) -> (u64, Duration) {
+        let slowest_us = self.slowest_us.swap(0, Ordering::Relaxed);
+        (self.count.swap(0, Ordering::Relaxed), Duration::from_micros(slowest_us))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_beyond_the_budget_are_counted() {
+        let mut budget = Budget::default();
+        let admitted = (0..150).filter_map(|_| budget.admit(7)).count();
+        assert_eq!(admitted, 100);
+        assert_eq!(budget.admit(8), Some(50));
+        assert_eq!(budget.admit(8), Some(0));
+        let admitted = (0..150).filter_map(|_| budget.admit(9)).count();
+        assert_eq!(admitted, 18, "ten lines a second");
+        assert_eq!((0..150).filter_map(|_| budget.admit(60)).count(), 100);
+    }
+}

@@ -1,0 +1,242 @@
+//! Leases, locks and elections for the web page.
+//!
+//! A key `NAME/LEASE` attached to that lease marks `NAME` as a lock
+//! (`docs/locks-and-elections.md`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
+use jangada_kv::auth::{Access, AuthInfo};
+use jangada_kv::{KeyValue, KvError, Lease, RangeRequest, ReadGuard, SortOrder, SortTarget};
+use memchr::memmem::Finder;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::auth::Credentials;
+use crate::context::Context;
+use crate::errors::ApiError;
+use crate::grpc::{self, lease_id_text};
+use crate::member_api::MemberApi;
+use crate::methods::Method;
+
+const LISTED_MAX: usize = 100;
+
+const KEYS_MAX: usize = 8;
+
+const TEXT_BYTES_MAX: usize = 512;
+
+const SLICE_ITEMS: usize = 1024;
+
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A user that may not list leases sees those whose keys it may read. It must not see a lease
+/// without keys, which every user may revoke.
+pub(super) async fn leases<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    filter: &Finder<'_>,
+) -> Result<String, Status> {
+    let user = user(context, credentials, Method::LeaseLeases).await?;
+    grpc::barrier(context).await?;
+    let _permit = context.backlog.permit(0).await;
+    let (mut listed, mut count, mut sees_all) = (Vec::new(), 0_u64, None);
+    let scanned = scan(context, |store, lease| {
+        let id = lease.uid.id;
+        let sees_all = match sees_all {
+            Some(sees_all) => sees_all,
+            None => *sees_all.insert(may(store, &user, Access::Leases)?),
+        };
+        let keys = || store.lease_keys(id).into_iter().flatten();
+        let key_count = store.lease_keys(id).map_or(0, |keys| keys.len());
+        let is_visible = (sees_all || 0 < key_count) && may(store, &user, Access::LeaseRead(id))?;
+        let is_named = filter.needle().is_empty() || contains(lease_id_text(id).as_bytes(), filter);
+        let mut found = keys().filter(|key| is_named || contains(key, filter)).peekable();
+        if !is_visible || !is_named && found.peek().is_none() {
+            return Ok(());
+        }
+        count += 1;
+        if listed.len() < LISTED_MAX {
+            let keys: Vec<String> = found.take(KEYS_MAX).map(|key| shown(key)).collect();
+            listed.push((lease, key_count, keys));
+        }
+        Ok(())
+    });
+    scanned.await?;
+    let ids = listed.iter().map(|(lease, ..)| lease.uid.id).collect();
+    let remaining = remaining(context, ids).await;
+    let leases = listed.into_iter().map(|(Lease { uid, ttl, .. }, key_count, keys)| {
+        json!({
+            "id": lease_id_text(uid.id),
+            "ttl_s": ttl,
+            "remaining_s": remaining.get(&uid.id),
+            "key_count": key_count,
+            "keys": keys,
+        })
+    });
+    Ok(json!({"count": count, "leases": leases.collect::<Value>()}).to_string())
+}
+
+/// Lists only queues that the user may read in full. Needs no leader.
+pub(super) async fn locks<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    filter: &Finder<'_>,
+) -> Result<String, Status> {
+    let user = user(context, credentials, Method::Range).await?;
+    grpc::before_read(context, true).await?;
+    let _permit = context.backlog.permit(0).await;
+    let mut names = BTreeSet::new();
+    let scanned = scan(context, |store, lease| {
+        let suffix = format!("/{}", lease_id_text(lease.uid.id));
+        for key in store.lease_keys(lease.uid.id).into_iter().flatten() {
+            let name = key.strip_suffix(suffix.as_bytes());
+            let name = name.filter(|name| name.len() <= TEXT_BYTES_MAX && contains(name, filter));
+            let Some(name) = name else { continue };
+            let RangeRequest { key: first, range_end, .. } = queue_of(name);
+            if may(store, &user, Access::Read(&first, &range_end))? {
+                names.insert(key.slice(..name.len()));
+            }
+            // One more shows that the list is incomplete.
+            if LISTED_MAX + 1 < names.len() {
+                names.pop_last();
+            }
+        }
+        Ok(())
+    });
+    scanned.await?;
+
+    let queues: Vec<_> = names.iter().take(LISTED_MAX).map(|name| (name, queue_of(name))).collect();
+    let store = context.api.store();
+    let mut found = Vec::new();
+    let mut examined = 0;
+    for (name, range) in queues {
+        examined += store.read().keys_examined_by(&range);
+        if grpc::LONG_KEYS < examined {
+            grpc::wait_to_scan(context, std::mem::take(&mut examined)).await;
+        }
+        let store = store.read();
+        store.permit(&user, Access::Read(&range.key, &range.range_end)).map_err(ApiError::from)?;
+        let queue = store.range(&range).map_err(ApiError::from)?;
+        let waiters = queue.kvs.iter().map(|kv| (kv.lease, waiter(&store, &user, kv)));
+        found.push((name, queue.count, waiters.collect::<Vec<_>>()));
+    }
+    let mut leases = BTreeSet::<i64>::new();
+    leases.extend(found.iter().flat_map(|(.., waiters)| waiters).map(|(lease, _)| *lease));
+    let remaining = remaining(context, leases.into_iter().collect()).await;
+    let locks = found.into_iter().filter(|(_, count, _)| 0 < *count).map(|(name, count, queue)| {
+        let queue = queue.into_iter().map(|(lease, mut waiter)| {
+            waiter["remaining_s"] = json!(remaining.get(&lease));
+            waiter
+        });
+        json!({"name": shown(name), "count": count, "queue": queue.collect::<Value>()})
+    });
+    Ok(json!({"more": LISTED_MAX < names.len(), "locks": locks.collect::<Value>()}).to_string())
+}
+
+/// Every key with the prefix counts, as for the lock's clients.
+fn queue_of(name: &[u8]) -> RangeRequest {
+    RangeRequest {
+        key: [name, b"/"].concat().into(),
+        range_end: [name, b"0"].concat().into(),
+        limit: KEYS_MAX as i64,
+        sort_order: SortOrder::Ascend,
+        sort_target: SortTarget::Create,
+        ..RangeRequest::default()
+    }
+}
+
+/// A lock's key does not name its client, but other keys of its lease often do.
+fn waiter(store: &ReadGuard<'_>, user: &AuthInfo, kv: &KeyValue) -> Value {
+    let suffix = format!("/{}", lease_id_text(kv.lease));
+    let is_shown = |key: &&Bytes| {
+        **key != kv.key
+            && !key.ends_with(suffix.as_bytes())
+            && store.permit(user, Access::Read(key, &[])).is_ok()
+    };
+    let mut others = store.lease_keys(kv.lease).into_iter().flatten().take(KEYS_MAX);
+    json!({
+        "key": shown(&kv.key),
+        "value": shown(&kv.value),
+        "create_revision": kv.create_revision,
+        "lease": (kv.lease != 0).then(|| lease_id_text(kv.lease)),
+        "other_key": others.find(is_shown).map(|key| shown(key)),
+    })
+}
+
+async fn user<B: MemberApi>(
+    context: &Context<B>,
+    credentials: Credentials<'_>,
+    method: Method,
+) -> Result<AuthInfo, ApiError> {
+    grpc::check_call(context, method, credentials).await?;
+    let user = context.guard.caller(&context.api, credentials).await?;
+    let user = user.unwrap_or_else(AuthInfo::anonymous);
+    context.api.store().read().permit(&user, Access::Known)?;
+    Ok(user)
+}
+
+/// Fails if the user has to log in again.
+fn may(store: &ReadGuard<'_>, user: &AuthInfo, access: Access<'_>) -> Result<bool, KvError> {
+    match store.permit(user, access) {
+        Err(KvError::PermissionDenied) => Ok(false),
+        verdict => verdict.map(|()| true),
+    }
+}
+
+/// Copies the leases, so the caller must hold its client's permit.
+async fn scan<B: MemberApi>(
+    context: &Context<B>,
+    mut visit: impl FnMut(&ReadGuard<'_>, Lease) -> Result<(), KvError>,
+) -> Result<(), ApiError> {
+    let store = context.api.store();
+    let count = store.read().lease_count();
+    grpc::wait_to_scan(context, count as u64).await;
+    let (leases, attached) = {
+        let store = store.read();
+        let leases = store.leases();
+        let keys = leases.iter().filter_map(|lease| store.lease_keys(lease.uid.id));
+        let attached: usize = keys.map(|keys| keys.len()).sum();
+        (leases, attached)
+    };
+    grpc::wait_to_scan(context, attached as u64).await;
+    let mut leases = leases.into_iter();
+    while 0 < leases.len() {
+        tokio::task::yield_now().await;
+        let (store, mut examined) = (store.read(), 0);
+        while examined < SLICE_ITEMS
+            && let Some(lease) = leases.next()
+        {
+            examined += 1 + store.lease_keys(lease.uid.id).map_or(0, |keys| keys.len());
+            visit(&store, lease)?;
+        }
+    }
+    Ok(())
+}
+
+async fn remaining<B: MemberApi>(context: &Context<B>, ids: Vec<i64>) -> BTreeMap<i64, i64> {
+    let (api, mut remaining) = (&context.api, BTreeMap::new());
+    let (status, is_standby) = (api.status(), api.store().read().standby_epoch().is_some());
+    if ids.is_empty() || status.leader.is_none() || status.is_learner || is_standby {
+        return remaining;
+    }
+    let seconds = tokio::select! {
+        seconds = api.leases_remaining(ids.clone()) => seconds.unwrap_or_default(),
+        () = api.pause(LEADER_TIMEOUT) => Vec::new(),
+    };
+    remaining.extend(ids.into_iter().zip(seconds).filter_map(|(id, seconds)| Some((id, seconds?))));
+    remaining
+}
+
+fn beginning(text: &[u8]) -> &[u8] {
+    &text[..text.len().min(TEXT_BYTES_MAX)]
+}
+
+fn contains(text: &[u8], part: &Finder<'_>) -> bool {
+    part.find(beginning(text)).is_some()
+}
+
+fn shown(text: &[u8]) -> String {
+    BASE64_STANDARD.encode(beginning(text))
+}

@@ -1,0 +1,145 @@
+//! A member's web page (`docs/ui.md`).
+//!
+//! | path | response |
+//! |-|-|
+//! | `/`, `/ui/FILE` | the files, which are the same for every cluster |
+//! | `/ui/v3/...` | the JSON gateway, for the methods that the page uses |
+//! | `/ui/data/...` | summaries that would take the page many calls |
+//!
+//! Invariants:
+//! 1. A summary passes the checks of the API calls that it replaces, for the same user.
+//! 2. No request below `/ui/` changes the store, unless `--ui=write` allows it.
+//! 3. A page of another origin can make none of the script's requests, whatever `--cors` says.
+
+mod cluster;
+mod leases;
+
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use http::request::Parts;
+use http::{HeaderValue, Request, StatusCode, header};
+use memchr::memmem::Finder;
+use tonic::Status;
+
+use crate::auth::Credentials;
+use crate::context::{Context, Remote};
+use crate::gateway;
+use crate::http_common::{HttpBody, HttpResponse, method_not_allowed, not_found, text, with_type};
+use crate::member_api::MemberApi;
+use crate::methods::Method;
+use crate::settings::UiMode;
+
+const FILES: [(&str, &str, &str); 5] = [
+    ("/", "text/html; charset=utf-8", include_str!("page.html")),
+    ("/ui/base.css", "text/css; charset=utf-8", include_str!("base.css")),
+    ("/ui/page.css", "text/css; charset=utf-8", include_str!("page.css")),
+    ("/ui/page.js", "text/javascript; charset=utf-8", include_str!("page.js")),
+    ("/ui/icon.svg", "image/svg+xml", include_str!("icon.svg")),
+];
+
+/// Trusted Types keep the browser from turning any text into markup.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+                      connect-src 'self'; base-uri 'none'; form-action 'none'; \
+                      frame-ancestors 'none'; require-trusted-types-for 'script'; \
+                      trusted-types 'none'";
+
+/// No preflight response allows this header, so other origins cannot send it (invariant 3).
+const PAGE_HEADER: &str = "jangada-page";
+
+const FILE_TIME: Duration = Duration::from_micros(100);
+
+const FILTER_BYTES_MAX: usize = 256;
+
+pub(crate) async fn answer<B: MemberApi>(
+    context: &Context<B>,
+    request: Request<HttpBody>,
+) -> HttpResponse {
+    let mut response = route(context, request).await;
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        (header::CACHE_CONTROL, "no-store"),
+    ] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+async fn route<B: MemberApi>(context: &Context<B>, mut request: Request<HttpBody>) -> HttpResponse {
+    let (uri, is_get) = (request.uri().clone(), request.method() == http::Method::GET);
+    if let Some((_, content_type, content)) = FILES.iter().find(|file| file.0 == uri.path()) {
+        if !is_get {
+            return method_not_allowed();
+        }
+        context.share.may_block(FILE_TIME, |time| context.api.pause(time)).await;
+        return with_type(content_type, *content);
+    }
+    let path = uri.path().strip_prefix("/ui").unwrap_or_default();
+    let (method, summary) = (gateway::method_of(path), path.strip_prefix("/data/"));
+    if method.is_none() && summary.is_none() {
+        return not_found();
+    }
+    if !request.headers().contains_key(PAGE_HEADER) {
+        let sentence = "this path is for the member's own page; programs use /v3/ and /metrics";
+        return text(StatusCode::FORBIDDEN, sentence);
+    }
+    if let Some(method) = method {
+        if let Err(status) = permit(context.settings.ui, method) {
+            return gateway::error(context, &status);
+        }
+        *request.uri_mut() = path.parse().expect("the path is one of the gateway's");
+        return gateway::answer(context, request).await;
+    }
+    if !is_get {
+        return method_not_allowed();
+    }
+    (context.rare.summary)(context, summary.unwrap_or_default(), request.into_parts().0).await
+}
+
+pub(crate) async fn summary<B: MemberApi>(
+    context: &Context<B>,
+    name: &str,
+    head: Parts,
+) -> HttpResponse {
+    let remote = head.extensions.get::<Remote>().map(|remote| &remote.0);
+    let credentials = Credentials::of_metadata(&head.headers).from(remote);
+    let summary = match (name, filter(head.uri.query())) {
+        (_, Err(status)) => Err(status),
+        ("cluster", _) => cluster::state(context, credentials).await,
+        ("history", _) => cluster::history(context, credentials).await,
+        ("leases", Ok(filter)) => leases::leases(context, credentials, &filter).await,
+        ("locks", Ok(filter)) => leases::locks(context, credentials, &filter).await,
+        _ => return not_found(),
+    };
+    match summary {
+        Ok(json) => with_type("application/json", context.backlog.counted(json.into())),
+        Err(status) => gateway::error(context, &status),
+    }
+}
+
+fn permit(mode: UiMode, method: Method) -> Result<(), Status> {
+    use Method as M;
+    match method {
+        M::Range | M::Watch | M::Authenticate => Ok(()),
+        M::UserList | M::UserGet | M::RoleList | M::RoleGet => Ok(()),
+        M::Txn | M::LeaseRevoke if mode == UiMode::Write => Ok(()),
+        M::Txn | M::LeaseRevoke => Err(Status::permission_denied(
+            "the page is read-only; start the member with --ui=write to change that",
+        )),
+        _ => Err(Status::permission_denied("the page does not use this method; call it at /v3/")),
+    }
+}
+
+/// The whole query is the search text, in base64.
+fn filter(query: Option<&str>) -> Result<Finder<'static>, Status> {
+    let query = query.unwrap_or_default();
+    let query = Some(query).filter(|query| query.len() <= FILTER_BYTES_MAX.div_ceil(3) * 4);
+    let text = query.and_then(|query| BASE64_STANDARD.decode(query).ok());
+    text.map(|text| Finder::new(&text).into_owned()).ok_or_else(|| {
+        let sentence =
+            format!("the search text must be at most {FILTER_BYTES_MAX} bytes in base64");
+        Status::invalid_argument(sentence)
+    })
+}
