@@ -72,7 +72,12 @@ impl Link {
     }
 
     pub(super) fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        let Some(secured) = &self.secured else { return self.stream.try_write_vectored(slices) };
+        let secured = match (&self.secured, slices) {
+            (Some(secured), _) => secured,
+            // `send` costs less than `writev`.
+            (None, [bytes]) => return self.stream.try_write(bytes),
+            (None, _) => return self.stream.try_write_vectored(slices),
+        };
         self.flush()?;
         if self.is_pending() {
             return Err(ErrorKind::WouldBlock.into());

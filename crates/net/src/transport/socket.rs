@@ -34,11 +34,20 @@ pub(super) fn is_closed_by_peer(stream: &impl AsFd) -> bool {
 
 const SLICES_MAX: usize = 128;
 
+fn write_once(link: &Link, queue: &SendQueue) -> std::io::Result<usize> {
+    // Most queues have one slice, and need not touch so much of the stack.
+    let mut first = [IoSlice::new(&[]); 2];
+    if queue.fill(&mut first) == 1 {
+        return link.try_write_vectored(&first[..1]);
+    }
+    let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+    let filled = queue.fill(&mut slices);
+    link.try_write_vectored(&slices[..filled])
+}
+
 pub(super) fn write(link: &Link, queue: &mut SendQueue) -> std::io::Result<()> {
     while !queue.is_empty() {
-        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-        let filled = queue.fill(&mut slices);
-        match link.try_write_vectored(&slices[..filled]) {
+        match write_once(link, queue) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(count) => queue.advance(count),
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
