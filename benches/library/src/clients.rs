@@ -9,12 +9,10 @@ use jangada_measure::{Metric, cpu};
 
 use crate::store::{Put, put_of};
 
-/// A cluster under test.
 pub trait Cluster: Send + Sync + 'static {
     /// Returns the revision once the leader has applied the put.
     fn put(&self, put: Put) -> impl Future<Output = u64> + Send;
 
-    /// Stops the cluster.
     fn stop(&self) -> impl Future<Output = ()> + Send;
 }
 
@@ -26,7 +24,6 @@ const WARM_UP_PART: u32 = 4;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Runs the clients and measures them.
 pub async fn drive<C: Cluster>(cluster: C, proposers: usize, time: Duration) -> Vec<Metric> {
     let cluster = Arc::new(cluster);
     cluster.put(put_of(0, 0)).await;

@@ -27,7 +27,6 @@ use peers::{
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// The cluster size.
 pub const MEMBERS: u64 = 3;
 const WORKERS: usize = 2;
 

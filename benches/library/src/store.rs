@@ -2,20 +2,15 @@
 
 use std::collections::HashMap;
 
-/// A command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Put {
-    /// The key.
     pub key: [u8; 16],
-    /// The value.
     pub value: [u8; 16],
 }
 
-/// The encoded length.
 pub const PUT_BYTES: usize = 32;
 
 impl Put {
-    /// Encodes the key and value.
     pub fn encode(&self) -> [u8; PUT_BYTES] {
         let mut bytes = [0; PUT_BYTES];
         bytes[..16].copy_from_slice(&self.key);
@@ -23,7 +18,6 @@ impl Put {
         bytes
     }
 
-    /// Reverses [`Put::encode`].
     pub fn decode(bytes: &[u8]) -> Put {
         let (key, value) = bytes.split_at(16);
         Put {
@@ -43,7 +37,6 @@ pub fn put_of(client: usize, number: u64) -> Put {
     Put { key, value }
 }
 
-/// The state.
 #[derive(Default, Debug)]
 pub struct Store {
     values: HashMap<[u8; 16], [u8; 16]>,

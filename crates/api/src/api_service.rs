@@ -120,7 +120,6 @@ impl<B: MemberApi> ApiService<B> {
         &self.inner.slots
     }
 
-    /// Signals when the member stops serving.
     #[must_use]
     pub(crate) fn shutdown(&self) -> &ShutdownSignal {
         &self.inner.context.shutdown

@@ -154,7 +154,6 @@ pub const METHODS: [Description; 52] = {
 };
 
 impl Method {
-    /// Finds a method by its path `/service/name`.
     pub(crate) fn of_path(path: &str) -> Result<Method, String> {
         match path {
             "/etcdserverpb.KV/Put" => return Ok(Method::Put),
@@ -175,7 +174,6 @@ impl Method {
         }
     }
 
-    /// The method's index in [`METHODS`].
     #[must_use]
     pub(crate) fn place(self) -> usize {
         self as usize
@@ -189,7 +187,6 @@ impl Method {
 }
 
 impl Description {
-    /// The labels of its metrics: service, method, type.
     #[must_use]
     pub(crate) fn labels(&self) -> [(&'static str, &'static str); 3] {
         let kind = match self.flow {

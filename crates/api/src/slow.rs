@@ -20,7 +20,6 @@ pub(crate) struct SlowRequests {
     apply_limit: Duration,
     started: Instant,
     budget: Mutex<Budget>,
-    /// Requests whose apply or read was slow.
     pub(crate) applies: Counter,
 }
 

@@ -115,7 +115,6 @@ pub(crate) struct Arguments {
     pub(crate) command: Command,
 }
 
-/// Options of every command that connects to a cluster.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Client {
     /// Members [default: 127.0.0.1:2379]
@@ -182,7 +181,6 @@ impl Client {
     }
 }
 
-/// How results are printed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Format {
     /// Bare results, for people and shell scripts.
@@ -193,7 +191,6 @@ pub(crate) enum Format {
     Json,
 }
 
-/// The commands.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     /// Run one member, with etcd's flags (see 'jangada server --help').
@@ -391,7 +388,6 @@ pub(crate) struct NotBuilt {
     _words: Vec<OsString>,
 }
 
-/// Options of `dev`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Dev {
     /// Directory for all data
@@ -408,7 +404,6 @@ pub(crate) struct Dev {
     pub(crate) base_port: u16,
 }
 
-/// Options of `put`.
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Put {
     /// The key
@@ -429,7 +424,6 @@ pub(crate) struct Put {
     pub(crate) ignore_lease: bool,
 }
 
-/// Options of `get`.
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Get {
     /// The key, or the first of a range
@@ -486,7 +480,6 @@ pub(crate) struct Get {
     pub(crate) max_create_rev: i64,
 }
 
-/// The order of keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Order {
     /// Smallest first.
@@ -495,7 +488,6 @@ pub(crate) enum Order {
     Descend,
 }
 
-/// What keys are ordered by.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum SortBy {
     /// The create revision.
@@ -510,7 +502,6 @@ pub(crate) enum SortBy {
     Version,
 }
 
-/// The consistency of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Consistency {
     /// Linearizable.
@@ -519,7 +510,6 @@ pub(crate) enum Consistency {
     S,
 }
 
-/// Options of `del`.
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Del {
     /// The key, or the first of a range
@@ -537,7 +527,6 @@ pub(crate) struct Del {
     pub(crate) prev_kv: bool,
 }
 
-/// Options of `txn`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Txn {
     /// Accepted for etcdctl; there are no prompts
@@ -546,7 +535,6 @@ pub(crate) struct Txn {
     pub(crate) interactive: Option<bool>,
 }
 
-/// Options of `compact`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Compact {
     /// The oldest revision to keep
@@ -556,7 +544,6 @@ pub(crate) struct Compact {
     pub(crate) physical: bool,
 }
 
-/// Options of `status`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Status {
     /// Show every member that the first one knows
@@ -564,14 +551,12 @@ pub(crate) struct Status {
     pub(crate) cluster: bool,
 }
 
-/// The commands of `log`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Log {
     #[command(subcommand)]
     pub(crate) command: LogCommand,
 }
 
-/// What can be done with a log.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum LogCommand {
     /// Print the entries of the log.

@@ -12,7 +12,6 @@ use crate::mutant::Mutant;
 use crate::root;
 use crate::sources::Sources;
 
-/// The environment variable that names the active mutant.
 pub(crate) const ACTIVE: &str = "JANGADA_MUTANT";
 
 pub(crate) struct Copy {

@@ -1,13 +1,6 @@
 //! Inserts known bugs, and runs the checks that must find them.
 //!
-//! ```text
-//! cargo run -p jangada-mutants                        all mutants
-//! cargo run -p jangada-mutants -- half_is_a_quorum    one of them
-//! cargo run -p jangada-mutants -- --quick             those found within seconds
-//! cargo run -p jangada-mutants -- --check             none: do they fit the sources?
-//! cargo run -p jangada-mutants -- --record            record the stories of `jangada play`
-//! cargo run --release -p jangada-mutants              in a build for release
-//! ```
+//! `cargo run -p jangada-mutants -- --help` lists the options.
 //!
 //! A *mutant* is a known bug. All are built into one copy of the sources, and `JANGADA_MUTANT=name`
 //! activates one at run time.

@@ -10,13 +10,10 @@ const MESSAGES_MAX: usize = 1_000_000;
 /// A cluster with its disks and network. Members are numbered from one, and only the schedule
 /// starts elections.
 pub trait Cluster {
-    /// Advances a member's clock by one tick.
     fn tick(&mut self, member: u64);
 
-    /// Lets a member's election timer fire.
     fn campaign(&mut self, member: u64);
 
-    /// Returns whether the member accepted the command.
     fn propose(&mut self, member: u64, command: u64) -> bool;
 
     /// Delivers up to `each` messages per link. Returns whether there were any.
@@ -25,22 +22,16 @@ pub trait Cluster {
     /// Ends a member's process, losing no write.
     fn crash(&mut self, member: u64);
 
-    /// Starts it again.
     fn restart(&mut self, member: u64);
 
-    /// Whether its process runs.
     fn runs(&self, member: u64) -> bool;
 
-    /// Whether it considers itself the leader.
     fn leads(&self, member: u64) -> bool;
 
-    /// The commands that it has applied, in order.
     fn applied(&self, member: u64) -> &[u64];
 
-    /// The acknowledged commands, in order.
     fn acknowledged(&self) -> &[u64];
 
-    /// Delivers messages until there are none.
     fn settle(&mut self, links: &Links) {
         for _ in 0..MESSAGES_MAX {
             if !self.deliver(links, 1) {
@@ -51,7 +42,6 @@ pub trait Cluster {
     }
 }
 
-/// The links that lose everything.
 #[derive(Clone, Debug, Default)]
 pub struct Links {
     cut: BTreeSet<(u64, u64)>,
@@ -71,7 +61,6 @@ impl Links {
     }
 }
 
-/// Messages in flight.
 #[derive(Debug)]
 pub struct Network<M> {
     links: BTreeMap<(u64, u64), VecDeque<M>>,

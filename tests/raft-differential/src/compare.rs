@@ -14,14 +14,10 @@ const ROUNDS_MAX: u64 = 5;
 
 const LAST_FIRST: u64 = 1 << 32;
 
-/// The result of a schedule.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outcome {
-    /// Acknowledged commands of both clusters.
     pub acknowledged: u64,
-    /// Accepted but lost commands of both clusters.
     pub lost: u64,
-    /// Elections won in the first cluster.
     pub elections: u64,
 }
 

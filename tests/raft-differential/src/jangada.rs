@@ -36,17 +36,12 @@ struct Member {
 /// A bug in the driver that the comparison must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sabotage {
-    /// A crash loses the last entry on the disk.
     ForgetsLastEntry,
-    /// A command is acknowledged when it is accepted.
     AcknowledgesEarly,
-    /// A follower writes commands in the wrong order.
     SwapsCommands,
-    /// A command is written once more in place of the next one.
     RepeatsCommand,
 }
 
-/// Members of Jangada.
 #[derive(Debug)]
 pub struct Jangada {
     members: BTreeMap<u64, Member>,

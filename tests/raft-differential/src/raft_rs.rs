@@ -23,7 +23,6 @@ struct Member {
     proposed: VecDeque<(u64, u64, u64)>,
 }
 
-/// Members of the crate `raft`.
 pub struct RaftRs {
     members: BTreeMap<u64, Member>,
     network: Network<Message>,

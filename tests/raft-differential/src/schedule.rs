@@ -1,27 +1,18 @@
 //! Seeded schedules of commands and faults.
 
-/// An event in both clusters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
     /// Every leader gets its own command, numbered from this one.
     Propose(u64),
-    /// A member's election timer fires.
     Campaign(u64),
-    /// All clocks advance by this many ticks.
     Tick(u64),
-    /// Cuts these one-way links.
     Cut(Vec<(u64, u64)>),
-    /// All links work.
     Heal,
-    /// A process ends.
     Crash(u64),
-    /// A process begins.
     Restart(u64),
-    /// Delivers this many messages per link.
     Deliver(usize),
 }
 
-/// How much a schedule leaves open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// All messages arrive after each action, and cuts are symmetric and long. Both clusters must
@@ -31,14 +22,10 @@ pub enum Kind {
     Open,
 }
 
-/// A schedule.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Schedule {
-    /// How much it leaves open.
     pub kind: Kind,
-    /// How many members there are.
     pub members: u64,
-    /// What happens.
     pub actions: Vec<Action>,
 }
 
@@ -46,7 +33,6 @@ pub struct Schedule {
 pub const LONG_TICKS: u64 = 25;
 
 impl Schedule {
-    /// The schedule of a seed.
     pub fn of_seed(seed: u64) -> Schedule {
         let mut random = fastrand::Rng::with_seed(seed);
         let kind = if random.bool() { Kind::Determined } else { Kind::Open };

@@ -5,7 +5,6 @@ use tokio::sync::{mpsc, oneshot};
 use crate::clients::Cluster;
 use crate::store::{Put, Store};
 
-/// The task's inbox.
 pub struct Baseline {
     puts: mpsc::UnboundedSender<(Put, oneshot::Sender<u64>)>,
 }

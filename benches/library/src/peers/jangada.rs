@@ -32,7 +32,6 @@ enum Keeper {
     Task { _task: JoinHandle<()> },
 }
 
-/// A running cluster.
 pub struct Jangada {
     leader: Handle<StoreMachine>,
     _keeper: Keeper,

@@ -20,36 +20,30 @@ const NO_NODE: usize = usize::MAX;
 pub trait Node: Send + 'static {
     type Message: Send + 'static;
 
-    /// Creates the node at a position.
     fn new(place: usize) -> Self;
 
-    /// Proposes a put, identified by `number`.
     fn propose(&mut self, put: Put, number: u64);
 
     fn receive(&mut self, message: Self::Message);
 
     fn tick(&mut self);
 
-    /// Sends messages and reports applied puts.
     fn carry_out(&mut self, post: &mut Post<'_, Self::Message>);
 
     fn leads(&self) -> bool;
 }
 
-/// A node's output.
 pub struct Post<'a, M> {
     outboxes: &'a [mpsc::UnboundedSender<Event<M>>],
     waiting: &'a mut HashMap<u64, oneshot::Sender<u64>>,
 }
 
 impl<M> Post<'_, M> {
-    /// Sends to a node ID.
     pub fn send(&self, to: u64, message: M) {
         let place = usize::try_from(to - 1).expect("one of a few nodes");
         let _ = self.outboxes[place].send(Event::Message(message));
     }
 
-    /// Completes a put.
     pub fn answer(&mut self, number: u64, revision: u64) {
         if let Some(reply) = self.waiting.remove(&number) {
             let _ = reply.send(revision);
@@ -62,13 +56,11 @@ enum Event<M> {
     Message(M),
 }
 
-/// The leader's inbox.
 pub struct Nodes<N: Node> {
     leader: mpsc::UnboundedSender<Event<N::Message>>,
 }
 
 impl<N: Node> Nodes<N> {
-    /// Starts all nodes and waits for a leader.
     pub async fn start() -> Nodes<N> {
         let (outboxes, inboxes): (Vec<_>, Vec<_>) =
             (0..MEMBERS).map(|_| mpsc::unbounded_channel()).unzip();

@@ -13,10 +13,8 @@ use crate::store::{Put, Store};
 /// Generous, because a leader change loses pending commands.
 const ELECTION_TICKS: u64 = 20;
 
-/// An omnipaxos cluster.
 pub type OmniPaxos = Nodes<Node>;
 
-/// A put and its origin.
 #[derive(Clone, Debug)]
 pub struct Command {
     put: Put,
@@ -28,7 +26,6 @@ impl Entry for Command {
     type Snapshot = NoSnapshot;
 }
 
-/// A node and its store.
 pub struct Node {
     place: usize,
     paxos: omnipaxos::OmniPaxos<Command, MemoryStorage<Command>>,

@@ -9,10 +9,8 @@ use super::nodes::{self, Nodes, Post};
 use crate::MEMBERS;
 use crate::store::{Put, Store};
 
-/// A raft-rs cluster.
 pub type RaftRs = Nodes<Node>;
 
-/// A node and its store.
 pub struct Node {
     place: usize,
     raft: RawNode<MemStorage>,

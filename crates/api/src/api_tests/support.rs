@@ -30,7 +30,6 @@ pub(crate) const CLUSTER_ID: u64 = 0xcdf8_1819_4e3a_8c32;
 
 pub(crate) const TERM: u64 = 7;
 
-/// A member that commits proposals at once.
 #[derive(Clone)]
 pub(crate) struct Fake {
     store: ReadHandle,

@@ -66,7 +66,6 @@ impl LeaseInternalResponse {
         bytes.freeze()
     }
 
-    /// Decodes the response about `count` leases.
     pub(crate) fn decode(bytes: &[u8], count: usize) -> Result<LeaseInternalResponse, Malformed> {
         let seconds = numbers(bytes)?;
         if seconds.len() != count || seconds.iter().any(|seconds| *seconds < GONE) {

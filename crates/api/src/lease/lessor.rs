@@ -26,17 +26,14 @@ const KEYS_ENDED_MAX: usize = 2048;
 /// most this much.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
-/// The most leases in one checkpoint entry.
 const CHECKPOINTS_MAX: usize = 1024;
 
 const AGAIN_AFTER_US: u64 = 500_000;
 
 const SECOND_US: u64 = 1_000_000;
 
-/// A command for the driver to propose.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LeaseProposal {
-    /// Identifies the proposal in [`Lessor::done`].
     pub(crate) number: u64,
     /// The only term in which it may enter the log.
     pub(crate) term: u64,
@@ -209,7 +206,6 @@ impl Lessor {
         Some(i64::try_from(left).unwrap_or(i64::MAX).min(counted.lease.ttl))
     }
 
-    /// The term in which the lessor counts.
     #[must_use]
     pub(crate) fn leads_in(&self) -> Option<u64> {
         self.leading.as_ref().map(|leading| leading.term)

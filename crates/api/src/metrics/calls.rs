@@ -52,7 +52,6 @@ impl CallCounts {
         self.handled[code as usize].increment();
     }
 
-    /// The current time, if durations are measured.
     #[must_use]
     pub(crate) fn begin(&self) -> Option<Instant> {
         self.handling.is_some().then(Instant::now)
@@ -72,7 +71,6 @@ impl Default for Calls {
 }
 
 impl Calls {
-    /// Creates metrics that include durations.
     #[must_use]
     pub(crate) fn timed() -> Calls {
         let bounds = HANDLING_MILLIS.map(Duration::from_millis);

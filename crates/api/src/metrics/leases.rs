@@ -9,11 +9,9 @@ use super::{Counter, Exposition, Histogram};
 #[derive(Debug)]
 pub(crate) struct Leases {
     pub(crate) granted: Counter,
-    /// Leases revoked by clients.
     pub(crate) revoked: Counter,
     pub(crate) renewed: Counter,
     pub(crate) expired: Counter,
-    /// The granted TTLs.
     pub(crate) ttl: Histogram,
 }
 

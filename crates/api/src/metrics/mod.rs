@@ -44,9 +44,7 @@ pub(crate) struct CheckCounts {
 /// A member's metrics.
 #[derive(Debug)]
 pub struct Metrics {
-    /// The duration of log syncs.
     pub(crate) wal_fsync: Histogram,
-    /// The duration of the storage engine's commits.
     pub(crate) backend_commit: Histogram,
     pub(crate) defragment: Histogram,
     pub(crate) wal_written_bytes: Counter,
@@ -62,7 +60,6 @@ pub struct Metrics {
     pub(crate) txns: Counter,
     pub(crate) watch_events: Counter,
     pub(crate) read_indexes_failed: Counter,
-    /// Read-index requests that timed out.
     pub(crate) read_indexes_slow: Counter,
     pub(crate) health_success: Counter,
     pub(crate) health_failures: Counter,
@@ -71,7 +68,6 @@ pub struct Metrics {
     pub(crate) promotions: Promotions,
     pub(crate) leases: Leases,
     pub(crate) calls: Calls,
-    /// The web page's data.
     pub(crate) overview: Overview,
 }
 
@@ -167,7 +163,6 @@ impl Metrics {
         Metrics { calls: Calls::timed(), ..self }
     }
 
-    /// The response of `/metrics`.
     #[must_use]
     pub(crate) fn render(&self, api: &impl MemberApi, settings: &Settings) -> String {
         let mut exposition = Exposition::default();

@@ -17,7 +17,6 @@ impl RoundTrips {
         self.peers().entry(peer).or_insert_with(histogram).observe(took);
     }
 
-    /// Drops all other members' metrics.
     pub(crate) fn retain(&self, members: &BTreeSet<u64>) {
         self.peers().retain(|peer, _| members.contains(peer));
     }

@@ -23,7 +23,6 @@ use crate::prometheus::Histogram;
 pub(crate) use board::{Board, Leading, SAMPLE_INTERVAL_MS};
 pub(crate) use report::{Exchange, Load, Report, decode, encode};
 
-/// A member's view of the cluster.
 #[derive(Debug)]
 pub(crate) struct Overview {
     began: Instant,

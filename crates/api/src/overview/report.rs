@@ -65,7 +65,6 @@ impl Load {
     }
 }
 
-/// The request.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Exchange {
@@ -73,7 +72,6 @@ pub(crate) struct Exchange {
     pub(crate) report: Report,
 }
 
-/// The response.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Table {

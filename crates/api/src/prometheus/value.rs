@@ -9,7 +9,6 @@ pub(crate) struct Counter(AtomicU64);
 #[derive(Debug, Default)]
 pub(crate) struct Gauge(AtomicI64);
 
-/// A histogram of durations.
 #[derive(Debug)]
 pub(crate) struct Histogram {
     bounds: Box<[u64]>,
@@ -45,7 +44,6 @@ impl Gauge {
 }
 
 impl Histogram {
-    /// A histogram whose bounds double from `start`.
     #[must_use]
     pub(crate) fn doubling(start: Duration, buckets: usize) -> Histogram {
         let start = nanoseconds(start);

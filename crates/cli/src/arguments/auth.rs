@@ -4,7 +4,6 @@ use std::ffi::OsString;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-/// On whose behalf a cluster is asked.
 #[derive(Args, Clone, Default)]
 pub(crate) struct Login {
     /// User; asks for a missing password
@@ -67,14 +66,12 @@ impl Login {
     }
 }
 
-/// The commands of `auth`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Auth {
     #[command(subcommand)]
     pub(crate) command: AuthCommand,
 }
 
-/// What can be done with authentication.
 #[derive(Subcommand, Clone, Copy, Debug)]
 pub(crate) enum AuthCommand {
     /// Enable authentication. There must be a user root.
@@ -97,14 +94,12 @@ Example:
     Status,
 }
 
-/// The commands of `user`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct User {
     #[command(subcommand)]
     pub(crate) command: UserCommand,
 }
 
-/// What can be done with users.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum UserCommand {
     /// Add a user. Asks for the password.
@@ -148,7 +143,6 @@ Example:
     RevokeRole(UserRole),
 }
 
-/// Options of `user add`.
 #[derive(Args, Clone)]
 pub(crate) struct UserAdd {
     /// User name; other users of this machine may see the password
@@ -174,14 +168,12 @@ impl std::fmt::Debug for UserAdd {
     }
 }
 
-/// Names a user.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct UserName {
     /// The user
     pub(crate) name: String,
 }
 
-/// Options of `user get`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct UserGet {
     /// The user
@@ -191,7 +183,6 @@ pub(crate) struct UserGet {
     pub(crate) detail: bool,
 }
 
-/// Options of `user passwd`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Passwd {
     /// The user
@@ -203,7 +194,6 @@ pub(crate) struct Passwd {
     pub(crate) interactive: bool,
 }
 
-/// Names a user and a role.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct UserRole {
     /// The user
@@ -212,14 +202,12 @@ pub(crate) struct UserRole {
     pub(crate) role: String,
 }
 
-/// The commands of `role`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Role {
     #[command(subcommand)]
     pub(crate) command: RoleCommand,
 }
 
-/// What can be done with roles.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum RoleCommand {
     /// Add a role without permissions.
@@ -256,14 +244,12 @@ Example:
     RevokePermission(RevokePermission),
 }
 
-/// Names a role.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RoleName {
     /// The role
     pub(crate) role: String,
 }
 
-/// What may be done with keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum PermissionKind {
     /// Reading them.
@@ -275,7 +261,6 @@ pub(crate) enum PermissionKind {
     ReadWrite,
 }
 
-/// Options of `role grant-permission`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GrantPermission {
     /// The role
@@ -287,7 +272,6 @@ pub(crate) struct GrantPermission {
     pub(crate) keys: PermittedKeys,
 }
 
-/// Options of `role revoke-permission`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RevokePermission {
     /// The role
@@ -296,7 +280,6 @@ pub(crate) struct RevokePermission {
     pub(crate) keys: PermittedKeys,
 }
 
-/// The keys of a permission.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct PermittedKeys {
     /// The key, or the first of a range

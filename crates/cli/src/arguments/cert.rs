@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-/// Options of `cert`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Examples:
@@ -28,7 +27,6 @@ pub(crate) struct Cert {
     pub(crate) command: CertCommand,
 }
 
-/// The commands of `cert`.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum CertCommand {
     /// Create two certificate authorities: for clients and for peers.

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use clap::Args;
 use jangada_server::config::discovery::Discovery;
 
-/// Where endpoints are found, if not by `--endpoints`.
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Discover {
     /// Find the endpoints in SRV records

@@ -6,14 +6,12 @@ use clap::{Args, Subcommand};
 
 use super::hexadecimal;
 
-/// The commands of `lease`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Lease {
     #[command(subcommand)]
     pub(crate) command: LeaseCommand,
 }
 
-/// What can be done with leases.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum LeaseCommand {
     /// Grant a lease.
@@ -72,7 +70,6 @@ for its TTL.")]
     },
 }
 
-/// A lease.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LeaseId {
     /// The lease's ID, in hexadecimal
@@ -80,7 +77,6 @@ pub(crate) struct LeaseId {
     pub(crate) id: i64,
 }
 
-/// Options of `lock`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Lock {
     /// The lock's name
@@ -93,7 +89,6 @@ pub(crate) struct Lock {
     pub(crate) ttl: i64,
 }
 
-/// Options of `elect`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Elect {
     /// The election's name

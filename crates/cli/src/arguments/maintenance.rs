@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-/// The commands of `snapshot`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SnapshotFile {
     #[command(subcommand)]
     pub(crate) command: SnapshotCommand,
 }
 
-/// What can be done with snapshot files.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum SnapshotCommand {
     /// Save the state of a member to a file, and verify the file.
@@ -59,7 +57,6 @@ It is refused if the log next to it has later writes.")]
     Restore(SnapshotRestore),
 }
 
-/// Options of `snapshot restore`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SnapshotRestore {
     /// The snapshot file
@@ -111,7 +108,6 @@ fn revisions(text: &str) -> Result<u64, String> {
     number.ok_or_else(|| "write a whole number up to 1e18, such as 2000 or 2e9".to_owned())
 }
 
-/// The commands of `endpoint`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Endpoint {
     #[command(subcommand)]
@@ -121,7 +117,6 @@ pub(crate) struct Endpoint {
     pub(crate) cluster: bool,
 }
 
-/// What can be asked of each endpoint.
 #[derive(Subcommand, Clone, Copy, Debug)]
 pub(crate) enum EndpointCommand {
     /// Check whether each endpoint answers a linearizable read.
@@ -154,7 +149,6 @@ Without --rev, the newest revision that all endpoints have is hashed."
     },
 }
 
-/// Options of `defrag`.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Defrag {
     /// Defragment every member that the first one knows
@@ -162,7 +156,6 @@ pub(crate) struct Defrag {
     pub(crate) cluster: bool,
 }
 
-/// Options of `completion`.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct Completion {
     /// The shell
@@ -170,14 +163,12 @@ pub(crate) struct Completion {
     pub(crate) shell: clap_complete::Shell,
 }
 
-/// The commands of `check`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ClusterCheck {
     #[command(subcommand)]
     pub(crate) command: CheckCommand,
 }
 
-/// What can be checked.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum CheckCommand {
     /// Check whether the cluster can take a load of writes.
@@ -199,7 +190,6 @@ afterwards.")]
     Perf(CheckPerf),
 }
 
-/// Options of `check perf`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CheckPerf {
     /// The load: s, m, l or xl
@@ -213,7 +203,6 @@ pub(crate) struct CheckPerf {
     pub(crate) duration: Duration,
 }
 
-/// A load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum PerfLoad {
     /// 150 writes a second.

@@ -2,14 +2,12 @@
 
 use clap::{Args, Subcommand};
 
-/// The commands of `member`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Member {
     #[command(subcommand)]
     pub(crate) command: MemberCommand,
 }
 
-/// What can be done with members.
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum MemberCommand {
     /// List the members.
@@ -52,7 +50,6 @@ Example:
     Update(MemberUpdate),
 }
 
-/// Options of `member add`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MemberAdd {
     /// Name of the new member
@@ -68,14 +65,12 @@ pub(crate) struct MemberAdd {
     pub(crate) at_once: bool,
 }
 
-/// Names a member.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MemberRef {
     /// Name or ID of the member
     pub(crate) member: String,
 }
 
-/// Options of `member update`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MemberUpdate {
     /// Name or ID of the member
@@ -85,14 +80,12 @@ pub(crate) struct MemberUpdate {
     pub(crate) peer_urls: Vec<String>,
 }
 
-/// The commands of `alarm`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Alarm {
     #[command(subcommand)]
     pub(crate) command: AlarmCommand,
 }
 
-/// What can be done with alarms.
 #[derive(Subcommand, Clone, Copy, Debug)]
 pub(crate) enum AlarmCommand {
     /// List the alarms.

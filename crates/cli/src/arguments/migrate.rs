@@ -23,7 +23,6 @@ authentication, both sides need a user with the role root.
 and the leases, compares both sides, and opens the target. If that fails, the
 source accepts writes again. After a crash, run --finish again, or --undo.";
 
-/// Options of `migrate`.
 #[derive(Args, Clone)]
 pub(crate) struct Migrate {
     /// Members of the source, as host:port,...

@@ -24,7 +24,6 @@ revision. It ends when interrupted, when a cluster does not answer within
 --timeout, or when the outcome of a write is unknown. Then it prints the --rev
 to continue with.";
 
-/// Options of `make-mirror`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct MakeMirror {
     /// Members of the destination, as host:port,...
@@ -70,7 +69,6 @@ impl MakeMirror {
     }
 }
 
-/// How connections to the destination are secured.
 #[derive(Args, Clone, Debug)]
 struct DestinationTls {
     /// CA certificates, in PEM
@@ -92,7 +90,6 @@ struct DestinationTls {
     insecure_transport: Option<bool>,
 }
 
-/// On whose behalf the destination is asked.
 #[derive(Args, Clone)]
 struct DestinationLogin {
     /// User; asks for a missing password

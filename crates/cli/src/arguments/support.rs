@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-/// Options of `support`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Examples:

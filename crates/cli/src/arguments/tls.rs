@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use clap::Args;
 use jangada_tls::{Dialer, DialerSettings, KeyPair, Protocol, Trust};
 
-/// How connections to members are secured.
 #[derive(Args, Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Tls {
     /// CA certificates [default: the system's]

@@ -21,7 +21,6 @@ ETCD_WATCH_KEY and ETCD_WATCH_VALUE.
 If a member stops, the watch continues at the next endpoint without a gap. The
 exit status is 1 if the history that it needs was compacted.";
 
-/// Options of `watch`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Watch {
     /// The key, or the first of a range
@@ -54,7 +53,6 @@ pub(crate) struct Watch {
     pub(crate) command: Vec<OsString>,
 }
 
-/// Events that can be left out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum LeftOut {
     /// Writes.

@@ -32,11 +32,8 @@ pub(super) enum Operation {
 
 #[derive(Clone, Debug)]
 pub(super) struct Transaction {
-    /// The encoded request.
     pub request: TxnRequest,
-    /// The operations if all comparisons hold.
     pub success: Vec<Operation>,
-    /// The operations if not.
     pub failure: Vec<Operation>,
 }
 

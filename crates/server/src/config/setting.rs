@@ -86,7 +86,6 @@ impl Setting {
     }
 }
 
-/// A section of the help text.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Group {
     pub(crate) title: &'static str,
