@@ -196,6 +196,7 @@ impl<A: Application> World<A> {
             return self.upset(member, ExitReason::Start(panic.said));
         }
         self.tell(Who::Member(member), format_args!("stops permanently: {}", panic.said));
+        self.count_struck(member);
         self.ledger.stops(member, &ExitReason::Start(panic.said))?;
         self.invariants.corrupted(member);
         self.nodes.get_mut(&member).expect("there is such a member").refused = true;
