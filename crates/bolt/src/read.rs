@@ -322,8 +322,9 @@ impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
         if self.pages - id <= more {
             return Err(bad("its overflow pages go beyond the end of the file")); // read invariant 1
         }
-        // Cannot overflow: the file has that many bytes.
-        page.resize(size * (more as usize + 1), 0);
+        // Cannot overflow: the file has that many bytes. `resize` is slow in the unoptimised
+        // packages that compile this.
+        page.append(&mut vec![0; size * more as usize]);
         source.read_at(offset + size as u64, &mut page[size..])?;
         Ok(page)
     }

@@ -20,6 +20,9 @@ const FIRST_PAGES: u64 = 3;
 /// As in bbolt.
 const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 
+/// A leaf that would leave more than this part of its pages empty takes further entries.
+const EMPTY_PART_MAX: usize = 8;
+
 /// The layout of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Plan {
@@ -185,7 +188,8 @@ impl Tree {
         if self.levels.is_empty() {
             self.levels.push(OpenPage::default());
         }
-        if !self.levels[0].has_room_for(element.key.len() + element.value.len()) {
+        let leaf = &self.levels[0];
+        if !leaf.has_room_for(element.key.len() + element.value.len()) && leaf.is_dense() {
             self.raise(pages, 0, false)?;
         }
         let Element { flags, key, value } = element;
@@ -216,7 +220,6 @@ impl Tree {
         Ok(())
     }
 
-    /// Writes the incomplete pages and returns the root's ID.
     fn finish<E>(mut self, pages: &mut Pages<'_, E>) -> Result<u64, E> {
         if self.levels.is_empty() {
             return pages.add(&mut OpenPage::default(), LEAF);
@@ -260,6 +263,12 @@ impl OpenPage {
         self.elements.is_empty() || self.bytes() + ELEMENT_BYTES + bytes <= PAGE_BYTES
     }
 
+    /// Always true from [`EMPTY_PART_MAX`] pages on.
+    fn is_dense(&self) -> bool {
+        let taken = self.bytes().next_multiple_of(PAGE_BYTES);
+        taken - self.bytes() <= taken / EMPTY_PART_MAX
+    }
+
     fn add(&mut self, key: &[u8], value: &[u8], words: [u32; 4]) {
         if self.elements.is_empty() {
             self.first_key = key.to_vec();
@@ -286,7 +295,7 @@ impl OpenPage {
     fn encode(&self, id: u64, kind: u16) -> Vec<u8> {
         let pages = self.bytes().div_ceil(PAGE_BYTES);
         let overflow = length_of(pages - 1);
-        let count = u16::try_from(self.elements.len()).expect("a page has room for 255");
+        let count = u16::try_from(self.elements.len()).expect("eight pages have room for 2047");
         let mut bytes = Vec::with_capacity(pages * PAGE_BYTES);
         bytes.extend_from_slice(&page_header(id, kind, count, overflow));
         let data_at = PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES;
