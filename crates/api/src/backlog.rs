@@ -86,10 +86,17 @@ impl Drop for BuildPermit<'_> {
     }
 }
 
-struct Counted {
+/// Counts bytes until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Count {
     own: Arc<Own>,
     bytes: usize,
+}
+
+struct Counted {
+    /// Dropped first (invariant 3).
     part: Bytes,
+    _count: Count,
 }
 
 impl AsRef<[u8]> for Counted {
@@ -98,10 +105,14 @@ impl AsRef<[u8]> for Counted {
     }
 }
 
-impl Drop for Counted {
+impl Count {
+    pub(crate) fn attach(self, part: Bytes) -> Bytes {
+        Bytes::from_owner(Counted { part, _count: self })
+    }
+}
+
+impl Drop for Count {
     fn drop(&mut self) {
-        // Frees the memory before uncounting it (invariant 3).
-        self.part = Bytes::new();
         for level in self.own.levels() {
             level.complete.fetch_sub(self.bytes, Ordering::SeqCst);
         }
@@ -164,18 +175,18 @@ impl Backlog {
             return None;
         }
         self.room().await;
-        Some(self.counted_as(bytes, Bytes::new()))
+        Some(self.count(bytes).attach(Bytes::new()))
     }
 
     pub(crate) fn counted(&self, part: Bytes) -> Bytes {
-        self.counted_as(part.len(), part)
+        self.count(part.len()).attach(part)
     }
 
-    fn counted_as(&self, bytes: usize, part: Bytes) -> Bytes {
+    pub(crate) fn count(&self, bytes: usize) -> Count {
         for level in self.own.levels() {
             level.complete.fetch_add(bytes, Ordering::SeqCst);
         }
-        Bytes::from_owner(Counted { own: Arc::clone(&self.own), bytes, part })
+        Count { own: Arc::clone(&self.own), bytes }
     }
 }
 

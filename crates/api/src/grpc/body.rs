@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 
+use crate::grpc::encoded_response::Piece;
 use crate::grpc::{OnceThenPending, Outgoing, framing};
 use crate::http_common::HttpBody;
 pub(crate) use crate::http_common::{BodyError, StreamBody};
@@ -57,7 +58,7 @@ pub(crate) enum Body {
     Empty,
     /// One gRPC message, then the trailers of a successful call.
     Message(Bytes),
-    Pieces(VecDeque<Bytes>),
+    Pieces(VecDeque<Piece>),
     Trailers,
     OnceThenPending(OnceThenPending),
     Outgoing(Outgoing),
@@ -81,7 +82,7 @@ impl http_body::Body for Body {
                 Poll::Ready(Some(Ok(Frame::data(message))))
             }
             Body::Pieces(pieces) => {
-                let piece = pieces.pop_front().unwrap_or_default();
+                let piece = pieces.pop_front().map(Piece::encode).unwrap_or_default();
                 if pieces.is_empty() {
                     *self = Body::Trailers;
                 }

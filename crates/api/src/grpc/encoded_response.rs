@@ -1,4 +1,5 @@
-//! Encodes a range response in pieces, so that a large one is never copied.
+//! Encodes a range response in pieces. Large values are copied only when the connection takes their
+//! piece.
 //!
 //! Invariants:
 //! 1. The concatenated pieces equal the encoded message with its length prefix.
@@ -11,9 +12,9 @@ use prost::{Message, encode_length_delimiter, length_delimiter_len};
 use tonic::Status;
 
 use super::framing::{self, PREFIX_BYTES};
-use crate::backlog::{Backlog, COUNTED_BYTES};
+use crate::backlog::{Backlog, COUNTED_BYTES, Count};
 use crate::convert;
-use crate::proto::etcdserverpb as pb;
+use crate::proto::{etcdserverpb as pb, mvccpb};
 
 const HEADER_TAG: u8 = 1 << 3 | 2;
 
@@ -27,7 +28,53 @@ const FIRST_BYTES: usize = 512;
 #[derive(Debug)]
 pub(crate) enum EncodedResponse {
     Whole(Bytes),
-    Pieces(VecDeque<Bytes>),
+    Pieces(VecDeque<Piece>),
+}
+
+/// From this mean size on, a slice waits as it is. Smaller rows take less memory when encoded.
+const DEFERRED_ROW_BYTES: usize = 1 << 10;
+
+#[derive(Debug)]
+pub(crate) enum Piece {
+    Encoded(Bytes),
+    Rows { rows: Vec<mvccpb::KeyValue>, bytes: usize, count: Option<Count> },
+}
+
+impl Piece {
+    fn len(&self) -> usize {
+        match self {
+            Piece::Encoded(bytes) => bytes.len(),
+            Piece::Rows { bytes, .. } => *bytes,
+        }
+    }
+
+    fn counted_in(self, backlog: &Backlog) -> Piece {
+        match self {
+            Piece::Encoded(part) => Piece::Encoded(backlog.counted(part)),
+            Piece::Rows { rows, bytes, .. } => {
+                Piece::Rows { rows, bytes, count: Some(backlog.count(bytes)) }
+            }
+        }
+    }
+
+    pub(crate) fn encode(self) -> Bytes {
+        match self {
+            Piece::Encoded(bytes) => bytes,
+            Piece::Rows { rows, bytes, count } => {
+                let mut buffer = BytesMut::with_capacity(bytes);
+                rows.into_iter().for_each(|row| push_row(&mut buffer, &row));
+                match count {
+                    Some(count) => count.attach(buffer.freeze()),
+                    None => buffer.freeze(),
+                }
+            }
+        }
+    }
+}
+
+fn push_row(buffer: &mut BytesMut, row: &mvccpb::KeyValue) {
+    buffer.put_u8(KVS_TAG);
+    row.encode_length_delimited(buffer).expect("a buffer grows");
 }
 
 impl EncodedResponse {
@@ -35,7 +82,7 @@ impl EncodedResponse {
     pub(crate) fn message_bytes(&self) -> usize {
         let bytes = match self {
             EncodedResponse::Whole(bytes) => bytes.len(),
-            EncodedResponse::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
+            EncodedResponse::Pieces(pieces) => pieces.iter().map(Piece::len).sum(),
         };
         bytes - PREFIX_BYTES
     }
@@ -45,7 +92,7 @@ impl EncodedResponse {
             small if small.message_bytes() < COUNTED_BYTES => small,
             EncodedResponse::Whole(part) => EncodedResponse::Whole(backlog.counted(part)),
             EncodedResponse::Pieces(parts) => EncodedResponse::Pieces(
-                parts.into_iter().map(|part| backlog.counted(part)).collect(),
+                parts.into_iter().map(|part| part.counted_in(backlog)).collect(),
             ),
         }
     }
@@ -55,8 +102,8 @@ impl EncodedResponse {
         let mut message = match self {
             EncodedResponse::Whole(bytes) => bytes,
             EncodedResponse::Pieces(pieces) => {
-                let mut all = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
-                pieces.iter().for_each(|piece| all.put_slice(piece));
+                let mut all = BytesMut::with_capacity(pieces.iter().map(Piece::len).sum());
+                pieces.into_iter().for_each(|piece| all.put_slice(&piece.encode()));
                 all.freeze()
             }
         };
@@ -113,7 +160,7 @@ const KEY_VALUE_BYTES: usize = 64;
 
 pub(crate) struct RangeEncoder {
     first: BytesMut,
-    rest: VecDeque<Bytes>,
+    rest: VecDeque<Piece>,
     slices: usize,
     bytes: usize,
 }
@@ -135,19 +182,30 @@ impl RangeEncoder {
     pub(crate) fn add(&mut self, slice: Vec<KeyValue>) -> Result<(), Status> {
         let sizes = slice.iter().map(|kv| kv.key.len() + kv.value.len() + KEY_VALUE_BYTES);
         let room = sizes.sum();
+        if 0 < self.slices && slice.len() * DEFERRED_ROW_BYTES < room {
+            return self.defer(slice);
+        }
         let mut own = BytesMut::new();
         let buffer = if self.slices == 0 { &mut self.first } else { &mut own };
         let before = buffer.len();
         buffer.reserve(room);
-        for kv in slice {
-            buffer.put_u8(KVS_TAG);
-            convert::key_value(kv).encode_length_delimited(buffer).expect("a buffer grows");
-        }
+        slice.into_iter().for_each(|kv| push_row(buffer, &convert::key_value(kv)));
         self.bytes += buffer.len() - before;
         self.slices += 1;
         if !own.is_empty() {
-            self.rest.push_back(own.freeze());
+            self.rest.push_back(Piece::Encoded(own.freeze()));
         }
+        framing::prefix(self.bytes).map(drop)
+    }
+
+    fn defer(&mut self, slice: Vec<KeyValue>) -> Result<(), Status> {
+        // A shared key would keep its newest value in memory, uncounted.
+        let row = |kv: KeyValue| KeyValue { key: Bytes::copy_from_slice(&kv.key), ..kv };
+        let rows: Vec<_> = slice.into_iter().map(row).map(convert::key_value).collect();
+        let lengths = rows.iter().map(Message::encoded_len);
+        let bytes = lengths.map(|bytes| 1 + length_delimiter_len(bytes) + bytes).sum();
+        self.bytes += bytes;
+        self.rest.push_back(Piece::Rows { rows, bytes, count: None });
         framing::prefix(self.bytes).map(drop)
     }
 
@@ -161,8 +219,8 @@ impl RangeEncoder {
         if self.rest.is_empty() {
             return Ok(EncodedResponse::Whole(self.first.freeze()));
         }
-        self.rest.push_front(self.first.freeze());
-        self.rest.push_back(own.freeze());
+        self.rest.push_front(Piece::Encoded(self.first.freeze()));
+        self.rest.push_back(Piece::Encoded(own.freeze()));
         Ok(EncodedResponse::Pieces(self.rest))
     }
 }
@@ -192,6 +250,7 @@ mod tests {
             (vec![3], true, 300),
             (vec![2, 0, 5], false, 7),
             (vec![0, 4, 1, 0], true, 1 << 40),
+            (vec![1, 12, 20, 0, 5], false, 38),
         ] {
             let all = || (0..sizes.iter().sum()).map(kv);
             let (mut keys, mut encoder) = (all(), RangeEncoder::new(header));
@@ -207,10 +266,12 @@ mod tests {
             };
             assert_eq!(response.message_bytes(), message.encoded_len());
             let pieces = match response {
-                EncodedResponse::Whole(bytes) => VecDeque::from([bytes]),
+                EncodedResponse::Whole(bytes) => VecDeque::from([Piece::Encoded(bytes)]),
                 EncodedResponse::Pieces(pieces) => pieces,
             };
-            let found: Vec<u8> = pieces.into_iter().flatten().collect();
+            let deferred = pieces.iter().filter(|piece| matches!(piece, Piece::Rows { .. }));
+            assert_eq!(deferred.count(), if count == 38 { 2 } else { 0 });
+            let found: Vec<u8> = pieces.into_iter().flat_map(Piece::encode).collect();
             assert_eq!(found, framing::encode(&message).expect("it is small"));
             let decoded = pb::RangeResponse::decode(&found[PREFIX_BYTES..]);
             assert_eq!(decoded.expect("it is what was encoded"), message);
