@@ -126,6 +126,28 @@ fn a_member_that_is_started_again_is_waited_for() {
 }
 
 #[test]
+fn every_scenario_of_objects_reports_and_removes_its_cluster() {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    let port = free_base_port().to_string();
+    let output = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"))
+        .args(["bench", "objects", "--etcd=/none", "--keys=100", "--runs=1", "--duration=900ms"])
+        .args(["-o", "json", "--base-port", &port, "--dir"])
+        .arg(folder.path())
+        .output()
+        .expect("it runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: Value = serde_json::from_slice(&output.stdout).expect("it is JSON");
+    let rows = report["rows"].as_array().expect("there are rows");
+    for metric in
+        ["overwrite: puts /s", "paced: 200/s p99, ms", "bulk: snapshot, s", "list: lists /s"]
+    {
+        let row = rows.iter().find(|row| row["metric"] == metric).expect(metric);
+        assert!(row["values"][0][0].as_f64() > Some(0.0), "{report}");
+    }
+    assert_eq!(folder.path().read_dir().expect("it is there").count(), 0);
+}
+
+#[test]
 fn leaders_are_killed_and_started_again() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let port = free_base_port().to_string();

@@ -129,6 +129,8 @@ pub enum KeyOrder {
     Skewed,
     /// In order, wrapping around.
     Sequential,
+    /// In order, in a key space that starts at this key.
+    SequentialFrom(u64),
 }
 
 impl KeyOrder {
@@ -140,6 +142,7 @@ impl KeyOrder {
                 (spread as u64 - 1).min(key_space - 1)
             }
             KeyOrder::Sequential => number % key_space,
+            KeyOrder::SequentialFrom(first) => first + number % key_space,
         }
     }
 }
@@ -167,7 +170,7 @@ mod tests {
             }
             let (first, last) = (f64::from(counts[0]), f64::from(counts[9]));
             let expected = match order {
-                KeyOrder::Random | KeyOrder::Sequential => 1.0,
+                KeyOrder::Random | KeyOrder::Sequential | KeyOrder::SequentialFrom(_) => 1.0,
                 // ln 2 to ln 11/10.
                 KeyOrder::Skewed => 7.27,
             };
@@ -175,5 +178,6 @@ mod tests {
             assert!((ratio / expected - 1.0).abs() < 0.1, "{order:?}: {counts:?}");
         }
         assert_eq!(KeyOrder::Skewed.pick(0, 1, &mut random), 0);
+        assert_eq!(KeyOrder::SequentialFrom(100).pick(13, 10, &mut random), 103);
     }
 }

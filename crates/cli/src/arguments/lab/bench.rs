@@ -189,6 +189,70 @@ The command starts three members of Jangada and three of etcd in a temporary
 folder in --dir. It measures the time to the first linearizable read. Without an
 etcd it measures only Jangada.")]
     Restart(Restart),
+    /// Compare Jangada with etcd for objects of real size.
+    #[command(after_help = "\
+Examples:
+  jangada bench objects --etcd /opt/etcd/etcd
+  jangada bench objects --scenarios bulk,list --keys 100000 --runs 3
+
+Scenarios:
+  overwrite  3 members: 256 clients put 100,000 keys, with compactions
+  paced      3 members: 200 and 1000 puts a second, each for --duration / 5
+  bulk       1 member: 128 clients put --keys keys; then kill -9 and a snapshot
+  list       1 member, TLS: lists of 10,000 keys and puts, for --duration / 15
+
+Each run starts one cluster at a time in a temporary folder in --dir. Memory is
+the peak of RssAnon. Without an etcd the command measures only Jangada.")]
+    Objects(Objects),
+}
+
+/// Options of `bench objects`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Objects {
+    /// The etcd binary
+    #[arg(long, default_value = "etcd")]
+    pub(crate) etcd: PathBuf,
+    /// Scenarios
+    #[arg(
+        long,
+        value_enum,
+        value_name = "LIST",
+        hide_possible_values = true,
+        value_delimiter = ',',
+        default_value = "overwrite,paced,bulk,list"
+    )]
+    pub(crate) scenarios: Vec<ObjectScenario>,
+    /// Duration of overwrite
+    #[arg(long, default_value = "5m", value_parser = duration)]
+    pub(crate) duration: Duration,
+    /// Number of runs; prints medians
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) runs: u32,
+    /// Number of keys for bulk
+    #[arg(long, default_value_t = 600_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    /// Size of a value in bytes
+    #[arg(long, default_value_t = 4096)]
+    pub(crate) val_size: usize,
+    /// For each Jangada member
+    #[arg(long, default_value_t = 64 << 20, value_name = "BYTES",
+          value_parser = clap::value_parser!(u64).range(67_108_864..))]
+    pub(crate) memory_budget: u64,
+    /// Directory on the disk to measure
+    #[arg(long, default_value = ".")]
+    pub(crate) dir: PathBuf,
+    /// The first member's client port
+    #[arg(long, default_value_t = 5479)]
+    pub(crate) base_port: u16,
+}
+
+/// What `bench objects` measures.
+#[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
+pub(crate) enum ObjectScenario {
+    Overwrite,
+    Paced,
+    Bulk,
+    List,
 }
 
 /// Options of `bench restart`.

@@ -7,7 +7,8 @@ mod sim_check;
 
 pub(crate) use bench::{
     BaselineBench, Bench, BenchCommand, Compare, ConnectionsBench, Failover, HostileBench, Keys,
-    LeasesBench, Load, Measurable, Measured, Restart, Snapshot, WatchBench,
+    LeasesBench, Load, Measurable, Measured, ObjectScenario, Objects, Restart, Snapshot,
+    WatchBench,
 };
 pub(crate) use play::{PLAY_AFTER_HELP, Play};
 pub(crate) use sim::{SIM_AFTER_HELP, Sim, SimCommand, Sweep};

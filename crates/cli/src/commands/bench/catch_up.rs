@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 use jangada_api::errors::ApiError;
 use jangada_api::proto::etcdserverpb::MemberAddRequest;
 use jangada_api::proto::etcdserverpb::cluster_client::ClusterClient;
-use jangada_bench::Access;
 use jangada_bench::load::{self, Busy, KeyOrder, Operation, Report, Stop};
 use serde::Serialize;
 use serde_json::json;
 
-use super::compare::{self, Contestant, Workspace, spawn};
+use super::compare::{self, Contestant, Workspace, own_program, spawn};
 use super::time_text;
 use crate::arguments::{self, Format, Snapshot};
 use crate::client::Client;
@@ -68,8 +67,7 @@ impl Drop for Newcomer {
 
 pub(crate) fn run(client: &arguments::Client, options: &Snapshot) -> Result<(), Failure> {
     let folder = Workspace::make(&options.dir)?;
-    let own = std::env::current_exe()
-        .map_err(|error| Failure::Failed(format!("this program has no path: {error}")))?;
+    let own = own_program()?;
     let plan = compare::plan(MEMBERS, options.base_port)?;
     let cluster = Contestant::start(&folder.path, "member", &own, options.base_port)?;
     let busy_while_filling = fill(&cluster, options.keys, options.val_size)?;
@@ -81,7 +79,7 @@ pub(crate) fn run(client: &arguments::Client, options: &Snapshot) -> Result<(), 
     let peer_urls = vec![format!("http://{}", new.peer())];
     Client::block_on(add(endpoint, peer_urls, options.patience))?;
     let home = folder.path.join(format!("member-{}", new.name));
-    let spawned = spawn(&own, &plan, new, &home, "existing")
+    let spawned = spawn(&own, &plan, new, &home, "existing", &cluster.setup)
         .map_err(|error| Failure::Failed(format!("the new member cannot be started: {error}")))?;
     let _newcomer = Newcomer(spawned);
     let begin = Instant::now();
@@ -188,10 +186,10 @@ fn measure(
     Ok(load::run(&puts, &|_| {})?)
 }
 
-fn puts(cluster: &Contestant, keys: u64, value_bytes: usize) -> load::Options {
+pub(super) fn puts(cluster: &Contestant, keys: u64, value_bytes: usize) -> load::Options {
     load::Options {
         endpoints: cluster.endpoints.clone(),
-        access: Access::default(),
+        access: cluster.setup.access.clone(),
         operation: Operation::Put,
         clients: 1,
         connections: 16,

@@ -59,25 +59,32 @@ pub(super) fn contestants(
     etcd: Option<&Path>,
     base_port: u16,
 ) -> Result<Vec<(String, Contestant)>, Failure> {
-    let own = std::env::current_exe()
-        .map_err(|error| Failure::Failed(format!("this program has no path: {error}")))?;
     let mut servers = Vec::new();
-    if let Some(program) = etcd {
-        match version_of(program) {
-            Some(version) => {
-                let port = base_port.saturating_add(PORT_STEP);
-                let etcd = Contestant::start(folder, "etcd", program, port)?;
-                servers.push((format!("etcd {version}"), etcd));
-            }
-            None => tell!(
-                "{} is no etcd that runs, so there is nothing to compare with; name one with --etcd",
-                program.display()
-            ),
-        }
+    if let Some(program) = etcd
+        && let Some(name) = etcd_name(program)
+    {
+        let port = base_port.saturating_add(PORT_STEP);
+        servers.push((name, Contestant::start(folder, "etcd", program, port)?));
     }
-    let jangada = Contestant::start(folder, "jangada", &own, base_port)?;
+    let jangada = Contestant::start(folder, "jangada", &own_program()?, base_port)?;
     servers.push(("jangada".to_owned(), jangada));
     Ok(servers)
+}
+
+pub(super) fn own_program() -> Result<PathBuf, Failure> {
+    std::env::current_exe()
+        .map_err(|error| Failure::Failed(format!("this program has no path: {error}")))
+}
+
+pub(super) fn etcd_name(program: &Path) -> Option<String> {
+    let version = version_of(program);
+    if version.is_none() {
+        tell!(
+            "{} is no etcd that runs, so there is nothing to compare with; name one with --etcd",
+            program.display()
+        );
+    }
+    version.map(|version| format!("etcd {version}"))
 }
 
 fn operation_of(measurable: Measurable) -> Operation {
@@ -120,6 +127,28 @@ impl Drop for Workspace {
     }
 }
 
+pub(super) struct Setup {
+    pub(super) members: u16,
+    pub(super) flags: Vec<String>,
+    /// With a dialer, members serve clients over TLS.
+    pub(super) access: Access,
+}
+
+impl Setup {
+    pub(super) fn plain(members: u16) -> Setup {
+        Setup { members, flags: Vec::new(), access: Access::default() }
+    }
+
+    fn url(&self, member: &Member) -> String {
+        let scheme = if self.access.dialer.is_some() { "https" } else { "http" };
+        format!("{scheme}://{}", member.endpoint())
+    }
+
+    fn endpoint(&self, member: &Member) -> String {
+        if self.access.dialer.is_some() { self.url(member) } else { member.endpoint() }
+    }
+}
+
 pub(super) struct Contestant {
     name: String,
     program: PathBuf,
@@ -128,6 +157,9 @@ pub(super) struct Contestant {
     processes: Vec<Child>,
     /// The leader comes first, so a single connection goes to it.
     pub(super) endpoints: Vec<String>,
+    pub(super) setup: Setup,
+    /// The time limit for a start.
+    pub(super) patience: Duration,
 }
 
 impl Drop for Contestant {
@@ -146,18 +178,30 @@ impl Contestant {
         program: &Path,
         base_port: u16,
     ) -> Result<Contestant, Failure> {
-        let plan = plan(3, base_port)?;
-        let endpoints = plan.members.iter().map(Member::endpoint).collect();
+        Contestant::start_with(folder, name, program, base_port, Setup::plain(3))
+    }
+
+    pub(super) fn start_with(
+        folder: &Path,
+        name: &str,
+        program: &Path,
+        base_port: u16,
+        setup: Setup,
+    ) -> Result<Contestant, Failure> {
+        let plan = plan(setup.members, base_port)?;
+        let endpoints = plan.members.iter().map(|member| setup.endpoint(member)).collect();
         let folder = folder.to_path_buf();
         let (name, program) = (name.to_owned(), program.to_path_buf());
-        let processes = Vec::new();
-        let mut contestant = Contestant { name, program, plan, folder, processes, endpoints };
+        let (processes, patience) = (Vec::new(), READY);
+        let mut contestant =
+            Contestant { name, program, plan, folder, processes, endpoints, setup, patience };
         for member in 0..contestant.plan.members.len() {
             let process = contestant.spawn(member)?;
             contestant.processes.push(process);
         }
         Client::block_on(contestant.ready(POLL))?;
-        let leader = Client::block_on(status::leader(&contestant.endpoints, &Access::default()))?;
+        let leader =
+            Client::block_on(status::leader(&contestant.endpoints, &contestant.setup.access))?;
         contestant.endpoints.sort_by_key(|endpoint| *endpoint != leader);
         Ok(contestant)
     }
@@ -165,15 +209,17 @@ impl Contestant {
     fn spawn(&self, member: usize) -> Result<Child, Failure> {
         let member = &self.plan.members[member];
         let home = self.folder.join(format!("{}-{}", self.name, member.name));
-        spawn(&self.program, &self.plan, member, &home, "new").map_err(|error| {
+        spawn(&self.program, &self.plan, member, &home, "new", &self.setup).map_err(|error| {
             Failure::Failed(format!("{} cannot be started: {error}", self.program.display()))
         })
     }
 
+    /// Kills and restarts a follower, or the only member.
     pub(super) fn restart(&mut self) -> Result<Duration, Failure> {
         let leader = &self.endpoints[0];
-        let follower = self.plan.members.iter().position(|member| member.endpoint() != *leader);
-        let follower = follower.expect("two of three members do not lead");
+        let follower =
+            self.plan.members.iter().position(|member| self.setup.endpoint(member) != *leader);
+        let follower = follower.unwrap_or(0);
         self.processes[follower].kill().map_err(unkillable)?;
         self.revive(follower)
     }
@@ -189,8 +235,9 @@ impl Contestant {
 
     /// The leader's position and process ID.
     pub(super) fn leader(&self) -> Result<(usize, u32), Failure> {
-        let leader = Client::block_on(status::leader(&self.endpoints, &Access::default()))?;
-        let place = self.plan.members.iter().position(|member| member.endpoint() == leader);
+        let leader = Client::block_on(status::leader(&self.endpoints, &self.setup.access))?;
+        let place =
+            self.plan.members.iter().position(|member| self.setup.endpoint(member) == leader);
         let place = place.expect("the leader was found among these endpoints");
         Ok((place, self.processes[place].id()))
     }
@@ -200,14 +247,14 @@ impl Contestant {
     }
 
     async fn ready(&self, poll: Duration) -> Result<(), Failure> {
-        let name = &self.name;
+        let (name, patience) = (&self.name, self.patience);
         let begin = Instant::now();
         for member in &self.plan.members {
-            while let Err(reason) = health::check(&member.endpoint()).await {
-                if READY <= begin.elapsed() {
+            while let Err(reason) = self.check(member).await {
+                if patience <= begin.elapsed() {
                     return Err(Failure::Failed(format!(
-                        "{name} does not serve on {} after {READY:?}: {reason}; other --base-port \
-                         may be free",
+                        "{name} does not serve on {} after {patience:?}: {reason}; other \
+                         --base-port may be free",
                         member.endpoint()
                     )));
                 }
@@ -215,6 +262,15 @@ impl Contestant {
             }
         }
         Ok(())
+    }
+
+    /// The health check cannot use TLS, so a secured cluster only has to elect a leader.
+    async fn check(&self, member: &Member) -> Result<(), String> {
+        if self.setup.access.dialer.is_none() {
+            return health::check(&member.endpoint()).await;
+        }
+        let leader = status::leader(&self.endpoints, &self.setup.access).await;
+        leader.map(drop).map_err(|error| error.to_string())
     }
 
     fn measure(
@@ -266,8 +322,9 @@ pub(super) fn spawn(
     member: &Member,
     home: &Path,
     state: &str,
+    setup: &Setup,
 ) -> io::Result<Child> {
-    let client = format!("http://{}", member.endpoint());
+    let client = setup.url(member);
     let peer = format!("http://{}", member.peer());
     let log = File::create(home.with_extension("log"))?;
     let mut command = Command::new(program);
@@ -284,6 +341,7 @@ pub(super) fn spawn(
         .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
         .args(["--initial-cluster", &plan.initial_cluster()])
         .args(["--initial-cluster-state", state])
+        .args(&setup.flags)
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)

@@ -8,6 +8,7 @@ mod contest;
 mod failover;
 mod hostile;
 mod leases;
+mod objects;
 mod restart;
 mod side_by_side;
 mod watch;
@@ -62,6 +63,7 @@ pub(crate) fn run(options: &arguments::Client, bench: &Bench) -> Result<(), Fail
         BenchCommand::Compare(compare) => compare::run(options, compare),
         BenchCommand::Snapshot(snapshot) => catch_up::run(options, snapshot),
         BenchCommand::Restart(restart) => restart::run(options, restart),
+        BenchCommand::Objects(objects) => objects::run(options, objects),
         BenchCommand::Connections(bench) => connections::run(options, bench),
         BenchCommand::Hostile(bench) => hostile::run(options, bench),
         BenchCommand::Leases(bench) => leases::run(options, bench),

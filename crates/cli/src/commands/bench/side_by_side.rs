@@ -108,7 +108,7 @@ fn row(metric: &Metric, servers: &[Runs]) -> Option<Vec<String>> {
     Some(row)
 }
 
-fn ratios(ours: &[f64], theirs: &[f64]) -> String {
+pub(super) fn ratios(ours: &[f64], theirs: &[f64]) -> String {
     let mut ratios: Vec<f64> = ours.iter().zip(theirs).map(|(a, b)| a / b).collect();
     ratios.sort_by(f64::total_cmp);
     let middle = ratio(median(ratios.clone()), 1.0);

@@ -1,0 +1,345 @@
+//! `bench objects`: Jangada against etcd with values of real size.
+//!
+//! Only one cluster exists at a time, which saves disk space and keeps the servers apart.
+
+use std::cell::RefCell;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use jangada_api::proto::etcdserverpb::{CompactionRequest, RangeRequest};
+use jangada_bench::load::{self, Busy, KeyOrder, Operation, Progress, Report, Stop};
+use jangada_bench::{Access, process};
+use serde::Serialize;
+use serde_json::json;
+
+use super::catch_up;
+use super::compare::{Contestant, Setup, Workspace, etcd_name, own_program};
+use super::side_by_side::{median, ratios};
+use crate::arguments::{self, Format, ObjectScenario, Objects, Tls};
+use crate::client::{Client, is_refusal};
+use crate::commands::kv::kv_client;
+use crate::failure::Failure;
+use crate::output;
+
+const QUOTA_BYTES: u64 = 64 << 30;
+const OVERWRITTEN_KEYS: u64 = 100_000;
+const LISTED_KEYS: u64 = 10_000;
+const COMPACT_INTERVAL: Duration = Duration::from_secs(60);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const STALL: Duration = Duration::from_secs(120);
+/// For a restart, and for a snapshot.
+const PATIENCE: Duration = Duration::from_secs(600);
+
+type Metrics = Vec<(&'static str, f64)>;
+
+struct Server {
+    name: String,
+    program: PathBuf,
+    flags: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Row {
+    metric: String,
+    /// By server, then by run.
+    values: Vec<Vec<f64>>,
+}
+
+pub(crate) fn run(client: &arguments::Client, options: &Objects) -> Result<(), Failure> {
+    let servers = servers(options)?;
+    let mut rows: Vec<Row> = Vec::new();
+    for scenario in &options.scenarios {
+        let title = format!("{scenario:?}").to_lowercase();
+        for run in 1..=options.runs {
+            for (place, server) in servers.iter().enumerate() {
+                tell!("{title}, run {run} of {}: {}", options.runs, server.name);
+                for (name, value) in measure(*scenario, server, options)? {
+                    tell!("  {name}: {}", number(value));
+                    let metric = format!("{title}: {name}");
+                    let at = rows.iter().position(|row| row.metric == metric).unwrap_or(rows.len());
+                    if at == rows.len() {
+                        rows.push(Row { metric, values: vec![Vec::new(); servers.len()] });
+                    }
+                    rows[at].values[place].push(value);
+                }
+            }
+        }
+    }
+    let names: Vec<&str> = servers.iter().map(|server| server.name.as_str()).collect();
+    if client.output == Some(Format::Json) {
+        return Ok(output::print_json(&json!({
+            "keys": options.keys,
+            "valueBytes": options.val_size,
+            "memoryBudget": options.memory_budget,
+            "servers": names,
+            "rows": rows,
+        }))?);
+    }
+    Ok(print(options, &names, &rows)?)
+}
+
+fn servers(options: &Objects) -> Result<Vec<Server>, Failure> {
+    let quota = format!("--quota-backend-bytes={QUOTA_BYTES}");
+    let mut servers = Vec::new();
+    if let Some(name) = etcd_name(&options.etcd) {
+        servers.push(Server { name, program: options.etcd.clone(), flags: vec![quota.clone()] });
+    }
+    let flags = vec![quota, format!("--memory-budget={}", options.memory_budget)];
+    servers.push(Server { name: "jangada".to_owned(), program: own_program()?, flags });
+    Ok(servers)
+}
+
+fn measure(
+    scenario: ObjectScenario,
+    server: &Server,
+    options: &Objects,
+) -> Result<Metrics, Failure> {
+    let folder = Workspace::make(&options.dir)?;
+    let start = |mut setup: Setup| {
+        setup.flags.extend_from_slice(&server.flags);
+        Contestant::start_with(&folder.path, "member", &server.program, options.base_port, setup)
+    };
+    match scenario {
+        ObjectScenario::Overwrite => overwrite(start(Setup::plain(3))?, options),
+        ObjectScenario::Paced => paced(start(Setup::plain(3))?, options),
+        ObjectScenario::Bulk => bulk(start(Setup::plain(1))?, options, &folder.path),
+        ObjectScenario::List => list(start(secured(&folder.path)?)?, options),
+    }
+}
+
+fn overwrite(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+    let interval = COMPACT_INTERVAL.min(options.duration / 3);
+    let compactor = || {
+        if let Err(problem) = Client::block_on(compact(&cluster.endpoints[0])) {
+            tell!("a compaction failed: {problem}");
+        }
+    };
+    let writes = || drive(&puts(&cluster, options), &|_| {});
+    let (report, memory) = with_memory(&cluster, || periodically(interval, compactor, writes));
+    let report = report?;
+    let metrics = vec![
+        ("puts /s", report.rate),
+        ("p99, ms", report.latency.p99_us as f64 / 1e3),
+        ("CPU per put, us", cpu_us(&report)),
+        ("memory, MB", memory),
+    ];
+    Ok(with_errors(metrics, &[report]))
+}
+
+fn paced(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+    let stop = Stop::Duration(options.duration / 5);
+    let at = |rate: f64| load::Options { stop, rate: Some(rate), ..puts(&cluster, options) };
+    let slow = drive(&at(200.0), &|_| {})?;
+    let fast = drive(&at(1000.0), &|_| {})?;
+    let metrics = vec![
+        ("200/s p99, ms", slow.latency.p99_us as f64 / 1e3),
+        ("200/s p99.9, ms", slow.latency.p999_us as f64 / 1e3),
+        ("1000/s p99, ms", fast.latency.p99_us as f64 / 1e3),
+        ("1000/s p99.9, ms", fast.latency.p999_us as f64 / 1e3),
+    ];
+    Ok(with_errors(metrics, &[slow, fast]))
+}
+
+fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Metrics, Failure> {
+    let writes = load::Options {
+        clients: 128,
+        stop: Stop::Total(options.keys),
+        key_space: options.keys,
+        key_order: KeyOrder::Sequential,
+        ..puts(&cluster, options)
+    };
+    let samples = RefCell::new(vec![Progress { done: 0, errors: 0, elapsed: Duration::ZERO }]);
+    let record = |progress: Progress| samples.borrow_mut().push(progress);
+    let (report, memory) = with_memory(&cluster, || drive(&writes, &record));
+    let report = report?;
+    let (first, last) = tenths(&samples.take(), options.keys);
+    cluster.patience = PATIENCE;
+    let restart = cluster.restart()?;
+    let snapshot = save_snapshot(&cluster.endpoints[0], folder)?;
+    let metrics = vec![
+        ("puts /s", report.rate),
+        ("first tenth /s", first),
+        ("last tenth /s", last),
+        ("memory, MB", memory),
+        ("restart, s", restart.as_secs_f64()),
+        ("snapshot, s", snapshot.as_secs_f64()),
+    ];
+    Ok(with_errors(metrics, &[report]))
+}
+
+fn list(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+    let keys = LISTED_KEYS.min(options.keys);
+    catch_up::fill(&cluster, keys, options.val_size)?;
+    let stop = Stop::Duration(options.duration / 15);
+    let of = |clients: usize| load::Options {
+        clients,
+        connections: clients,
+        stop,
+        ..puts(&cluster, options)
+    };
+    let operation = Operation::RangeLinearizable { keys };
+    let lists = load::Options { operation, key_space: 1, ..of(2) };
+    let key_order = KeyOrder::SequentialFrom(keys);
+    let writes = load::Options { rate: Some(200.0), key_order, ..of(1) };
+    // On one thread, receiving a list would delay the puts' responses.
+    let (listed, written) = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| drive(&writes, &|_| {}));
+        (drive(&lists, &|_| {}), writer.join().expect("a load does not panic"))
+    });
+    let (listed, written) = (listed?, written?);
+    let metrics = vec![
+        ("lists /s", listed.rate),
+        ("CPU per list, ms", cpu_us(&listed) / 1e3),
+        ("put p99, ms", written.latency.p99_us as f64 / 1e3),
+    ];
+    Ok(with_errors(metrics, &[listed, written]))
+}
+
+/// etcd's `--auto-tls` uses the curve P-521, which the default build cannot verify.
+fn secured(folder: &Path) -> Result<Setup, Failure> {
+    let pair = jangada_tls::self_signed(&folder.join("tls"), &["127.0.0.1".to_owned()], 1)
+        .map_err(|error| Failure::Failed(error.to_string()))?;
+    let flags = vec![
+        format!("--cert-file={}", pair.certificate.display()),
+        format!("--key-file={}", pair.key.display()),
+    ];
+    let dialer = Tls::alone([None, None, None], true, None).dialer().map_err(Failure::Failed)?;
+    Ok(Setup { members: 1, flags, access: Access { dialer: Some(dialer.into()), token: None } })
+}
+
+fn puts(cluster: &Contestant, options: &Objects) -> load::Options {
+    load::Options {
+        clients: 256,
+        stop: Stop::Duration(options.duration),
+        busy: Busy::AskedAgain,
+        stall: STALL,
+        ..catch_up::puts(cluster, OVERWRITTEN_KEYS.min(options.keys), options.val_size)
+    }
+}
+
+fn drive(options: &load::Options, progress: &dyn Fn(Progress)) -> Result<Report, Failure> {
+    let report = load::run(options, progress)?;
+    if 0 < report.error_count() {
+        tell!("requests failed: {}", report.errors_text());
+    }
+    if report.servers.is_none() {
+        return Err(Failure::Failed("a member exited under the load".to_owned()));
+    }
+    Ok(report)
+}
+
+async fn compact(endpoint: &str) -> Result<(), String> {
+    let client = Client::new(&arguments::Client::of(vec![endpoint.to_owned()], STALL));
+    let compacted = client.ask(endpoint, async |channel| {
+        let mut kv = kv_client(channel);
+        let read = RangeRequest { key: "any".into(), serializable: true, ..Default::default() };
+        let revision = kv.range(read).await?.into_inner().header.map_or(0, |it| it.revision);
+        loop {
+            match kv.compact(CompactionRequest { revision, physical: false }).await {
+                Err(status) if is_refusal(&status) => tokio::time::sleep(RETRY_PAUSE).await,
+                answer => break answer.map(drop),
+            }
+        }
+    });
+    compacted.await
+}
+
+fn save_snapshot(endpoint: &str, folder: &Path) -> Result<Duration, Failure> {
+    let failed = |problem: String| Failure::Failed(format!("'snapshot save' failed: {problem}"));
+    let mut command = Command::new(own_program()?);
+    command.args(["snapshot", "save"]).arg(folder.join("snapshot.db"));
+    command.arg(format!("--endpoints=http://{endpoint}"));
+    command.arg(format!("--timeout={}s", PATIENCE.as_secs()));
+    let begin = Instant::now();
+    let saved = command.output().map_err(|error| failed(error.to_string()))?;
+    if !saved.status.success() {
+        return Err(failed(String::from_utf8_lossy(&saved.stderr).into_owned()));
+    }
+    Ok(begin.elapsed())
+}
+
+/// The rates of the first and the last tenth, each widened to the nearest samples.
+fn tenths(samples: &[Progress], keys: u64) -> (f64, f64) {
+    let end = samples.len() - 1;
+    let after = |done: u64| samples.partition_point(|sample| sample.done <= done).min(end);
+    let rate = |from: Progress, to: Progress| {
+        (to.done - from.done) as f64 / (to.elapsed - from.elapsed).as_secs_f64()
+    };
+    let first = rate(samples[0], samples[after(keys / 10)]);
+    (first, rate(samples[after(keys - keys / 10) - 1], samples[end]))
+}
+
+/// Also returns the peak of the members' combined `RssAnon`, in MB.
+fn with_memory<T>(cluster: &Contestant, work: impl FnOnce() -> T) -> (T, f64) {
+    let pids = cluster.pids();
+    let sample = || process::usage_of_all(&pids).unwrap_or_default().anonymous_bytes;
+    let mut peak = sample();
+    let result = periodically(SAMPLE_INTERVAL, || peak = peak.max(sample()), work);
+    (result, peak as f64 / 1e6)
+}
+
+/// Calls `tick` on another thread until `work` returns.
+fn periodically<T>(
+    interval: Duration,
+    mut tick: impl FnMut() + Send,
+    work: impl FnOnce() -> T,
+) -> T {
+    std::thread::scope(|scope| {
+        let (_running, stopped) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                tick();
+            }
+        });
+        work()
+    })
+}
+
+fn cpu_us(report: &Report) -> f64 {
+    report.servers.map_or(0.0, |servers| servers.cpu_us_per_request)
+}
+
+fn with_errors(mut metrics: Metrics, reports: &[Report]) -> Metrics {
+    metrics.push(("refused", reports.iter().map(|report| report.busy).sum::<u64>() as f64));
+    metrics.push(("failed", reports.iter().map(Report::error_count).sum::<u64>() as f64));
+    metrics
+}
+
+fn print(options: &Objects, servers: &[&str], rows: &[Row]) -> io::Result<()> {
+    let mut heading = vec!["median (least..most)"];
+    heading.extend_from_slice(servers);
+    if servers.len() == 2 {
+        heading.push("jangada / etcd");
+    }
+    output::print_table(&heading, &rows.iter().map(cells).collect::<Vec<_>>())?;
+    writeln!(
+        io::stdout().lock(),
+        "runs: {}, {} B values, jangada with --memory-budget {} ({} MiB)",
+        options.runs,
+        options.val_size,
+        options.memory_budget,
+        options.memory_budget >> 20
+    )
+}
+
+fn cells(row: &Row) -> Vec<String> {
+    let mut cells = vec![row.metric.clone()];
+    for values in &row.values {
+        let least = number(values.iter().copied().fold(f64::INFINITY, f64::min));
+        let most = number(values.iter().copied().fold(0.0, f64::max));
+        let spread = if values.len() < 2 { String::new() } else { format!(" ({least}..{most})") };
+        cells.push(format!("{}{spread}", number(median(values.clone()))));
+    }
+    if let [theirs, ours] = &row.values[..] {
+        cells.push(if theirs.contains(&0.0) { String::new() } else { ratios(ours, theirs) });
+    }
+    cells
+}
+
+fn number(value: f64) -> String {
+    if value == 0.0 || 100.0 <= value { format!("{value:.0}") } else { format!("{value:.2}") }
+}
