@@ -247,6 +247,49 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
     });
 }
 
+/// Only the scrub reads a superseded value.
+async fn corrupt_a_superseded_value(cluster: &mut Cluster, member: usize) -> Acknowledged {
+    let mut acknowledged = Acknowledged::default();
+    for _ in 0..2 {
+        acknowledged.count = 0;
+        acknowledged.fill(&mut cluster.client(member), 10, 4096).await;
+    }
+    cluster.terminate(member).await;
+    let data = &cluster.members[member].data;
+    let entries = fs::read_dir(data.join("values")).expect("a member has a value log");
+    let first = entries.map(|entry| entry.expect("it can be read").path()).min();
+    let file = File::options().write(true).open(first.expect("it has a segment"));
+    file.and_then(|file| file.write_all_at(b"!", 1000)).expect("a segment can be written");
+    acknowledged
+}
+
+#[test]
+fn the_scrub_finds_a_corrupted_value_and_the_next_start_replaces_the_store() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let acknowledged = corrupt_a_superseded_value(&mut cluster, CORRUPTED).await;
+        let data = cluster.members[CORRUPTED].data.clone();
+        cluster.start(CORRUPTED);
+        assert!(!cluster.process(CORRUPTED).ended().await.success());
+        assert!(cluster.process(CORRUPTED).log().contains("its checksum does not match"));
+        assert!(!data.join("db.damaged").exists());
+        cluster.start(CORRUPTED);
+        acknowledged.verify(&mut cluster.client(CORRUPTED)).await;
+        assert!(data.join("db.damaged").exists() && data.join("values.damaged").exists());
+    });
+}
+
+#[test]
+fn a_single_member_reports_a_corrupted_value_and_serves_the_others() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        let acknowledged = corrupt_a_superseded_value(&mut cluster, 0).await;
+        cluster.start(0);
+        cluster.process(0).logged("stops when it needs that row").await;
+        acknowledged.verify(&mut cluster.client(0)).await;
+    });
+}
+
 fn lose_block(data: &Path, block: u64) {
     let newest = segments(data).into_iter().max().expect("a member has a log");
     let file = File::options().write(true).open(newest).expect("a segment can be opened");

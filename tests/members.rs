@@ -754,6 +754,33 @@ fn a_member_whose_data_is_deleted_refuses_writes_and_still_saves_a_snapshot() {
     });
 }
 
+/// Without its folder, the engine cannot start a segment for the last value, and tries to reopen.
+#[test]
+fn a_member_whose_values_are_deleted_still_saves_a_snapshot() {
+    run(LIMIT, async {
+        for (is_persisted, deleted) in [(true, "values/*"), (false, "*")] {
+            let cluster = &mut Plan::new(Program::Jangada, 1).start().await;
+            let value = "kept".repeat(1000);
+            cluster.client(0).put_key("large", &value).await.expect("a healthy member");
+            if is_persisted {
+                cluster.client(0).defragment().await.expect("the disk has room");
+            }
+            let mut remove = std::process::Command::new("sh");
+            remove.args(["-c", &format!("rm -r {deleted}")]).current_dir(&cluster.members[0].data);
+            assert!(remove.status().expect("sh runs").success());
+            cluster.process(0).logged("was deleted or moved while it runs").await;
+            for _ in 0..2 {
+                assert!(!jangada(cluster, 0, "defrag").status.success() || is_persisted);
+            }
+            let file = cluster.home().join("saved.db");
+            let saved = jangada(cluster, 0, &format!("snapshot save {}", file.display()));
+            assert!(saved.status.success(), "{saved:?}");
+            let saved = std::fs::read(file).expect("it was saved");
+            assert!(saved.windows(value.len()).any(|bytes| bytes == value.as_bytes()));
+        }
+    });
+}
+
 #[test]
 fn followers_whose_deleted_logs_take_nothing_more_still_save_a_snapshot() {
     run(LIMIT, async {

@@ -5,7 +5,7 @@ use jangada_api::proto::etcdserverpb as pb;
 use super::LIMIT;
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, Plan, Program, get_http};
-use crate::support::run;
+use crate::support::{run, until};
 
 const KEYS: usize = 60;
 
@@ -24,8 +24,11 @@ async fn fill(client: &mut Client, keys: usize) {
 }
 
 fn file_bytes(cluster: &Cluster) -> i64 {
-    let file = std::fs::metadata(cluster.members[0].data.join("db")).expect("the store has a file");
-    i64::try_from(file.len()).expect("it is small")
+    let data = &cluster.members[0].data;
+    let values = std::fs::read_dir(data.join("values")).expect("the store has a value log");
+    let paths = values.map(|entry| entry.expect("it can be read").path()).chain([data.join("db")]);
+    let bytes: u64 = paths.filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum();
+    i64::try_from(bytes).expect("it is small")
 }
 
 #[test]
@@ -82,6 +85,18 @@ async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
     let text = get_http(address, "/metrics").await.expect("it serves");
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     value.and_then(|value| value.parse().ok()).expect("the member has this metric")
+}
+
+#[test]
+fn a_restarted_member_loads_its_values_without_a_read() {
+    run(LIMIT, async {
+        let mut cluster = Plan::new(Program::Jangada, 1).start().await;
+        fill(&mut cluster.client(0), 10).await;
+        cluster.terminate(0).await;
+        cluster.start_all().await;
+        let cached = async || metric(&cluster, 0, "jangada_value_cache_bytes").await;
+        until(async || (cached().await == 4_000_000).then_some(())).await;
+    });
 }
 
 /// The smallest budget leaves 16 MiB for values, and the keys have 32 MB.

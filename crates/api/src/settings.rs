@@ -160,6 +160,9 @@ impl Default for Settings {
 /// Reserved for the log, the storage engine and peers; etcd's value.
 const FILES_RESERVED: usize = 150;
 
+/// Reserved in addition, for the value log's segments: about 250 for 30 GB.
+const VALUE_LOG_FILES_PART: usize = 8;
+
 /// Memory that a connection may use outside its client's budget.
 const CONNECTION_BYTES_MAX: u64 = 128 << 10;
 
@@ -171,7 +174,10 @@ fn connections_max() -> usize {
 
 fn connections_within(files: usize, memory_bytes: u64) -> usize {
     let fitting = usize::try_from(memory_bytes / 2 / CONNECTION_BYTES_MAX).unwrap_or(usize::MAX);
-    files.saturating_sub(FILES_RESERVED).min(fitting).clamp(64, 1 << 20)
+    files
+        .saturating_sub(FILES_RESERVED + files / VALUE_LOG_FILES_PART)
+        .min(fitting)
+        .clamp(64, 1 << 20)
 }
 
 /// The type of auth token.
@@ -228,7 +234,7 @@ mod tests {
 
     #[test]
     fn connections_keep_within_files_and_memory() {
-        assert_eq!(connections_within(1024, 8 << 30), 874);
+        assert_eq!(connections_within(1024, 8 << 30), 746);
         assert_eq!(connections_within(1 << 20, 4 << 30), 16 << 10);
         assert_eq!(connections_within(usize::MAX, u64::MAX), 1 << 20);
         assert_eq!(connections_within(100, 1 << 20), 64);

@@ -11,7 +11,7 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{
     COMMAND_VERSION, Command, CommittedCommand, Options, PutFlags, RangeRequest, StepResult,
-    StorageBackend, WriteHandle, encode_put,
+    WriteHandle, encode_put, open_storage,
 };
 
 const VALUE_BYTES: usize = 256;
@@ -60,7 +60,7 @@ fn run_all(keys: usize, overwrites: usize) -> Result<(), Box<dyn std::error::Err
 fn run_engine(keys: usize, overwrites: usize) -> Result<(), Box<dyn std::error::Error>> {
     let folder = tempfile::tempdir()?;
     let path = folder.path().join("store");
-    let mut machine = WriteHandle::open(Some(file(&path)?), Options::default())?;
+    let mut machine = WriteHandle::open(Some(open_storage(&path)?), Options::default())?;
     measure("store with engine", &mut machine, keys, overwrites)?;
     drop(machine);
     restart(&path)
@@ -72,7 +72,7 @@ fn run_restart(
     path: &std::path::Path,
 ) -> Result<(), Box<dyn std::error::Error>> {
     if !path.exists() {
-        let mut machine = WriteHandle::open(Some(file(path)?), Options::default())?;
+        let mut machine = WriteHandle::open(Some(open_storage(path)?), Options::default())?;
         let start = Watch::start();
         load(&mut machine, &mut 0, keys, overwrites, start)?;
         settle(&mut machine, start)?;
@@ -89,7 +89,7 @@ fn restart(path: &std::path::Path) -> Result<(), Box<dyn std::error::Error>> {
         reads.push(start.seconds());
         let before = resident_bytes();
         let start = Watch::start();
-        let machine = WriteHandle::open(Some(file(path)?), Options::default())?;
+        let machine = WriteHandle::open(Some(open_storage(path)?), Options::default())?;
         restarts.push(start.seconds());
         found = machine.reader().read().keys();
         grown = resident_bytes().saturating_sub(before);
@@ -124,16 +124,6 @@ fn read_whole(path: &std::path::Path) -> std::io::Result<usize> {
             read => bytes += read,
         }
     }
-}
-
-fn file(path: &std::path::Path) -> Result<Box<dyn StorageBackend>, Box<dyn std::error::Error>> {
-    let file = std::fs::OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(path)?;
-    Ok(Box::new(redb::backends::FileBackend::new(file)?))
 }
 
 fn key(at: usize, keys: usize) -> String {

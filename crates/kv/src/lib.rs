@@ -22,7 +22,7 @@
 //! | `watch` | watch streams, and the events that they share |
 //! | `snapshot` | a member's state as a stream of chunks, for another member |
 //! | `store` | the replicated state, and how commands and reads are executed |
-//! | `engine` | rows on disk |
+//! | `engine` | rows on disk: a B-tree, and a value log |
 //! | `auth` | users, roles and permissions |
 //! | `lease` | leases and their keys |
 //! | `index` | the keys and their versions in memory |
@@ -56,10 +56,12 @@ pub use data::validate::{
 };
 pub use data::versions::{CLUSTER_VERSION, COMMAND_VERSIONS, command_version_max};
 pub use engine::file::{
-    Replacement, ReplacementFile, in_smallest_pieces, open_file, rename_corrupt_file,
+    Replacement, ReplacementFile, VALUES_FOLDER, in_smallest_pieces, open_file, open_storage,
+    rename_corrupt_file,
 };
 pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
-pub use engine::{EngineError, IoCause};
+pub use engine::value_log::{Folder, ValueLogOptions};
+pub use engine::{EngineError, IoCause, Storage};
 pub use lease::LeaseChange;
 pub use machine::defragment::{DefragmentStatus, Defragmentation};
 pub use machine::export::Export;

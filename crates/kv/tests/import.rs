@@ -1,8 +1,13 @@
 //! Filling a new engine with etcd's rows.
 
+#[path = "harness/disk.rs"]
+#[allow(dead_code, reason = "each test binary uses a part of it")]
+mod disk;
+
 use bytes::Bytes;
 use jangada_kv::{Import, ImportError, ImportMetadata, Options, RangeRequest, WriteHandle};
-use redb::backends::InMemoryBackend;
+
+use disk::Disk;
 
 fn row_key(main: i64, sub: u64, tombstone: bool) -> Vec<u8> {
     let mark: &[u8] = if tombstone { b"t" } else { b"" };
@@ -18,7 +23,7 @@ fn message(key: u8, main: u8, lease: u8) -> Vec<u8> {
 }
 
 fn begin() -> Import {
-    Import::begin(Box::new(InMemoryBackend::new())).expect("memory can be written")
+    Import::begin(Disk::default().storage()).expect("memory can be written")
 }
 
 fn rest() -> ImportMetadata {
@@ -59,15 +64,15 @@ fn a_row_that_only_names_a_revision_raises_it() {
 
 #[test]
 fn a_key_whose_lease_is_missing_keeps_one() {
-    let file = std::sync::Arc::new(InMemoryBackend::new());
-    let mut import = Import::begin(Box::new(Shared(file.clone()))).expect("memory can be written");
+    let file = Disk::default();
+    let mut import = Import::begin(file.storage()).expect("memory can be written");
     import.row(&row_key(2, 0, false), &message(b'a', 2, 7)).expect("it is one");
     import.row(&row_key(3, 0, false), &message(b'b', 3, 8)).expect("it is one");
     import.row(&row_key(4, 0, false), &message(b'c', 4, 9)).expect("it is one");
     import.row(&row_key(5, 0, true), &[0x0a, 1, b'c']).expect("it is a deletion");
     let rest = ImportMetadata { leases: vec![(7, 60, 20)], compacted: Some(3), ..rest() };
     assert_eq!(import.finish(rest).expect("memory can be written").leases_recreated, 1);
-    let machine = WriteHandle::open(Some(Box::new(Shared(file))), Options::default());
+    let machine = WriteHandle::open(Some(file.storage()), Options::default());
     let machine = machine.expect("it opens as any other");
     assert_eq!(machine.recovered().as_deref(), Some(&b"record"[..]));
     let shared = machine.reader();
@@ -81,34 +86,9 @@ fn a_key_whose_lease_is_missing_keeps_one() {
 
 #[test]
 fn a_store_that_is_there_is_left_alone() {
-    let file = std::sync::Arc::new(InMemoryBackend::new());
-    let import = Import::begin(Box::new(Shared(file.clone()))).expect("memory can be written");
+    let file = Disk::default();
+    let import = Import::begin(file.storage()).expect("memory can be written");
     import.finish(rest()).expect("memory can be written");
-    let again = Import::begin(Box::new(Shared(file)));
+    let again = Import::begin(file.storage());
     assert_eq!(again.err(), Some(ImportError::Exists));
-}
-
-#[derive(Debug)]
-struct Shared(std::sync::Arc<InMemoryBackend>);
-
-impl jangada_kv::StorageBackend for Shared {
-    fn len(&self) -> std::io::Result<u64> {
-        self.0.len()
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> std::io::Result<()> {
-        self.0.read(offset, out)
-    }
-
-    fn set_len(&self, len: u64) -> std::io::Result<()> {
-        self.0.set_len(len)
-    }
-
-    fn sync_data(&self) -> std::io::Result<()> {
-        self.0.sync_data()
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> std::io::Result<()> {
-        self.0.write(offset, data)
-    }
 }

@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use jangada::{Bound, Overshoot};
 use jangada_api::machine::KvMachine;
 use jangada_kv::{
-    COMMAND_VERSION, Command, EngineError, EngineWriter, Options, ReadHandle, Replacement,
-    StepResult, StorageBackend, WriteHandle, in_smallest_pieces,
+    COMMAND_VERSION, Command, EngineError, EngineWriter, Folder, Options, ReadHandle, Replacement,
+    StepResult, Storage, StorageBackend, ValueLogOptions, WriteHandle, in_smallest_pieces,
 };
 use jangada_raft::NodeId;
 use jangada_sim::disk::DiskHandle;
@@ -17,6 +17,9 @@ use jangada_wal::Disk;
 use crate::engine_file::EngineFile;
 
 pub(crate) const ENGINE_FILE: &str = "engine";
+
+/// The disk has no folders, so the names of the value log's files start with this.
+pub(crate) const VALUES_PREFIX: &str = "engine-values-";
 
 const SET_ASIDE: &str = "engine.damaged";
 
@@ -38,6 +41,11 @@ const VALUE_CACHE_BYTES_MAX: u64 = 512;
 const DEFRAGMENTING: u64 = 3;
 
 const DEFRAGMENT_AFTER_MS_MAX: u64 = 4_000;
+
+/// One process in this many uses the value log even for short values.
+const SEPARATING: u64 = 2;
+
+const SEGMENT_BYTES_MAX: u64 = 64 << 10;
 
 const FULL_RETRY_US: u64 = 200_000;
 
@@ -101,6 +109,33 @@ fn open_file(disk: &DiskHandle) -> io::Result<Box<dyn StorageBackend>> {
     Ok(in_smallest_pieces(file))
 }
 
+fn open_storage(disk: &DiskHandle) -> io::Result<Storage> {
+    Ok(Storage { file: open_file(disk)?, values: Box::new(SimFolder(disk.clone())) })
+}
+
+struct SimFolder(DiskHandle);
+
+impl Folder for SimFolder {
+    fn list(&self) -> io::Result<Vec<String>> {
+        let own = |name: &String| name.strip_prefix(VALUES_PREFIX).map(str::to_owned);
+        Ok(self.0.list()?.iter().filter_map(own).collect())
+    }
+
+    fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+        self.0.create(&format!("{VALUES_PREFIX}{name}"))?;
+        self.0.sync_directory().map_err(io::Error::other)?;
+        self.open(name)
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+        Ok(in_smallest_pieces(EngineFile::open(&self.0, &format!("{VALUES_PREFIX}{name}"))?))
+    }
+
+    fn remove(&self, name: &str) {
+        drop(self.0.remove(&format!("{VALUES_PREFIX}{name}")));
+    }
+}
+
 /// Options differ between members, which must not affect any result.
 fn draw_options(seed: u64) -> Options {
     let mut choices = Choices::of_seed(seed);
@@ -115,15 +150,20 @@ fn draw_options(seed: u64) -> Options {
         options.defragment_after_ms = choices.below(DEFRAGMENT_AFTER_MS_MAX);
         options.commit_bytes >>= choices.below(8);
     }
+    if choices.below(SEPARATING) == 0 {
+        let value_bytes_min = choices.below(8) as usize;
+        let segment_bytes_min = choices.below(SEGMENT_BYTES_MAX);
+        options.value_log = ValueLogOptions { value_bytes_min, segment_bytes_min };
+    }
     options
 }
 
 fn open_with(disk: &DiskHandle, options: Options) -> io::Result<(KvMachine, StoreWorker)> {
-    let mut machine = match WriteHandle::open(Some(open_file(disk)?), options) {
+    let mut machine = match WriteHandle::open(Some(open_storage(disk)?), options) {
         Err(error) if error.is_corruption() => {
             disk.rename(ENGINE_FILE, SET_ASIDE)?;
             disk.sync_directory()?;
-            WriteHandle::open(Some(open_file(disk)?), options).map_err(io_error)?
+            WriteHandle::open(Some(open_storage(disk)?), options).map_err(io_error)?
         }
         opened => opened.map_err(io_error)?,
     };

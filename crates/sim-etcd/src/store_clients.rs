@@ -13,6 +13,7 @@ use jangada_kv::{
 use jangada_raft::NodeId;
 use jangada_sim::clients::Clients;
 use jangada_sim::clients::pending_requests::{PendingRequests, Response};
+use jangada_sim::disk::ledger::Part;
 use jangada_sim::history::{
     Action, Change, Consistency, Contents, Found, Guard, History, Operation, OperationId, Outcome,
 };
@@ -595,12 +596,22 @@ impl Clients<StoreApplication> for StoreClients {
 
     fn judge(&mut self, world: &mut World<StoreApplication>) -> Result<(), Violation> {
         let mut first: Option<Contents> = None;
-        for member in world.standing_members() {
+        let has_corrupt_engine = |member| {
+            world.ledger().corruptions(member).iter().any(|found| found.part == Part::Engine)
+        };
+        let mut members = world.standing_members();
+        // The history is read from the first.
+        members.sort_by_key(|member| has_corrupt_engine(*member));
+        for member in members {
             let machine = world.machine(member).expect("all have settled, so all live");
             let reader = machine.reader().clone();
             self.evictions += reader.read().value_cache().evictions;
             self.defragmentations += reader.defragment_status().ended;
-            let contents = StoreClients::contents(&reader).map_err(unreadable)?;
+            let contents = match StoreClients::contents(&reader) {
+                // This may be the first read of a corrupted value.
+                Err(KvError::Corrupt) if first.is_some() && has_corrupt_engine(member) => continue,
+                read => read.map_err(unreadable)?,
+            };
             if first.as_ref().is_some_and(|first| *first != contents) {
                 return Err(Violation {
                     invariant: "members converge",

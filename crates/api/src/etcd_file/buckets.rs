@@ -63,8 +63,16 @@ pub struct LeaseRow {
     pub remaining: i64,
 }
 
+#[derive(Clone, Copy)]
+pub(crate) enum Pass {
+    /// Only the lengths of the rows matter.
+    Plan,
+    Write,
+}
+
 pub(crate) fn fill<E: From<EngineError>>(
     exported: &Exported,
+    pass: Pass,
     out: &mut dyn Buckets<E>,
 ) -> Result<(), E> {
     let Exported { state, term, members, removed } = exported;
@@ -82,10 +90,14 @@ pub(crate) fn fill<E: From<EngineError>>(
     out.bucket(b"cluster")?;
     out.bucket(KEY)?;
     let mut last = 0;
-    state.rows(&mut |row_key, message| {
+    let mut put = |row_key: &[u8], message: &[u8]| {
         last = revision_of(row_key).unwrap_or_default();
         out.put(row_key, message)
-    })?;
+    };
+    match pass {
+        Pass::Plan => state.row_lengths(&mut put)?,
+        Pass::Write => state.rows(&mut put)?,
+    }
     out.bucket(LEASE)?;
     for (key, lease) in leases(state.leases()) {
         out.put(&key, &lease)?;
@@ -137,7 +149,7 @@ pub(crate) fn hash(exported: &Exported) -> Result<u32, EngineError> {
         }
     }
     let mut hasher = Hasher { hash: 0, in_meta: false };
-    fill(exported, &mut hasher)?;
+    fill(exported, Pass::Write, &mut hasher)?;
     Ok(hasher.hash)
 }
 

@@ -2,13 +2,13 @@
 //!
 //! Invariants:
 //! 1. Memory holds only one piece, and a page for each level of a tree.
-//! 2. The length is known before the first piece, from a separate scan.
+//! 2. The length is known before the first piece, from a scan that reads no large value.
 
 use jangada_kv::EngineError;
 use ring::digest::{Context, SHA256};
 
 use super::Exported;
-use super::buckets::{Buckets, fill};
+use super::buckets::{Pass, fill};
 
 /// etcd's value.
 const PIECE_BYTES: usize = 32 << 10;
@@ -42,10 +42,7 @@ pub(crate) fn send(
 }
 
 fn send_all(exported: &Exported, take: &mut dyn FnMut(Piece) -> bool) -> Result<(), SendError> {
-    let content = |content: &mut jangada_bolt::Content<'_, SendError>| {
-        fill(exported, content as &mut dyn Buckets<SendError>)
-    };
-    let plan = jangada_bolt::plan(content)?;
+    let plan = jangada_bolt::plan::<SendError>(|content| fill(exported, Pass::Plan, content))?;
     let mut remaining = plan.bytes();
     let mut gathered = Vec::with_capacity(PIECE_BYTES);
     let mut sum = Context::new(&SHA256);
@@ -65,7 +62,9 @@ fn send_all(exported: &Exported, take: &mut dyn FnMut(Piece) -> bool) -> Result<
         }
         Ok(())
     };
-    jangada_bolt::write(&plan, &mut out, content)?;
+    jangada_bolt::write::<SendError>(&plan, &mut out, |content| {
+        fill(exported, Pass::Write, content)
+    })?;
     if !gathered.is_empty() {
         give(gathered, 0)?;
     }

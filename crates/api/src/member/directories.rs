@@ -7,9 +7,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use jangada::wal::{FileDisk, Wal};
+use jangada_kv::VALUES_FOLDER;
 
 use super::local_member::{LocalMember, lock};
 use crate::machine::STORE_FILE;
+use crate::member_api::MemberApi;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -17,16 +19,17 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Files that reappear may be copies, so only a restart ends the condition.
 pub(super) async fn watch(data: FileDisk, log: FileDisk, api: LocalMember) {
-    let mut was_missing = false;
+    let mut was_missing = None;
     let path = loop {
         tokio::time::sleep(INTERVAL).await;
         let (data, log) = (data.clone(), log.clone());
+        let segments = api.store().read().segment_names();
         // A stalled disk must not block the member's thread.
-        let missing = tokio::task::spawn_blocking(move || missing(&data, &log)).await;
+        let missing = tokio::task::spawn_blocking(move || missing(&data, &log, &segments)).await;
         match missing.ok().flatten() {
             // A single check may miss a file that is being replaced.
-            Some(path) if was_missing => break path,
-            missing => was_missing = missing.is_some(),
+            Some(path) if was_missing.as_ref() == Some(&path) => break path,
+            missing => was_missing = missing,
         }
     };
     lock(api.disks()).files_are_missing();
@@ -41,10 +44,15 @@ pub(super) async fn watch(data: FileDisk, log: FileDisk, api: LocalMember) {
     }
 }
 
-fn missing(data: &FileDisk, log: &FileDisk) -> Option<PathBuf> {
-    let store = data.path().join(STORE_FILE);
-    if data.is_displaced() || store.try_exists().is_ok_and(|exists| !exists) {
+fn missing(data: &FileDisk, log: &FileDisk, segments: &[String]) -> Option<PathBuf> {
+    let [store, values] = [STORE_FILE, VALUES_FOLDER].map(|name| data.path().join(name));
+    if data.is_displaced() {
         return Some(store);
+    }
+    let mut paths =
+        [store, values.clone()].into_iter().chain(segments.iter().map(|name| values.join(name)));
+    if let Some(path) = paths.find(|path| path.try_exists().is_ok_and(|exists| !exists)) {
+        return Some(path);
     }
     let is_empty = Wal::exists(log).is_ok_and(|exists| !exists);
     (is_empty || log.is_displaced()).then(|| log.path().to_owned())

@@ -645,7 +645,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
                 exported => break exported?,
             }
         };
-        if self.are_files_missing() || self.handle().membership().configuration().voters.len() < 2 {
+        if !self.can_be_repaired() {
             state.tolerate_corruption();
         }
         let applied_state = jangada::AppliedState::decode(state.record()).unwrap_or_default();
@@ -827,6 +827,11 @@ impl<T: Timer> MemberApi for LocalMember<T> {
 }
 
 impl<T: Timer> LocalMember<T> {
+    /// Whether a restart would replace a corrupt store with a peer's state.
+    pub(super) fn can_be_repaired(&self) -> bool {
+        !self.are_files_missing() && 1 < self.handle().membership().configuration().voters.len()
+    }
+
     fn expose_log_and_store(&self, exposition: &mut Exposition) {
         let LocalMemberOptions { metrics, store, .. } = &self.inner.member;
         let log_bytes = metrics.log_bytes.load(Ordering::Relaxed);

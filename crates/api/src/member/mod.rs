@@ -13,6 +13,7 @@ mod probe;
 mod quorum;
 mod reporter;
 mod reports;
+mod scrub;
 mod slow_disk;
 mod space;
 mod transfers;

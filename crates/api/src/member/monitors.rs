@@ -8,7 +8,9 @@ use jangada::wal::FileDisk;
 use tokio::task::{JoinHandle, spawn_local};
 
 use super::reports::Reports;
-use super::{LocalMember, certificates, checks, directories, membership_log, probe, reporter};
+use super::{
+    LocalMember, certificates, checks, directories, membership_log, probe, reporter, scrub,
+};
 use crate::ApiService;
 
 /// What a member's monitors watch.
@@ -46,6 +48,7 @@ pub fn spawn_monitors(
         spawn_local(certificates::watch(certificates, metrics())),
         spawn_local(membership_log::follow(api())),
         spawn_local(directories::watch(data, log, api())),
+        spawn_local(scrub::run(api())),
         spawn_local(checks::run(node_metrics, api(), context.shutdown.clone(), reports)),
     ];
     if context.settings.has_page() {

@@ -146,7 +146,12 @@ pub(crate) fn seal(row_key: &[u8], message: &[u8], buffer: &mut Vec<u8>) {
     buffer.put_u32_le(row_crc(row_key, message));
 }
 
-fn row_crc(row_key: &[u8], message: &[u8]) -> u32 {
+/// The checksum that a sealed row claims.
+pub(crate) fn checksum(sealed: &[u8]) -> u32 {
+    sealed.last_chunk::<ROW_CRC_BYTES>().map_or(0, |crc| u32::from_le_bytes(*crc))
+}
+
+pub(crate) fn row_crc(row_key: &[u8], message: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(row_key), message)
 }
 

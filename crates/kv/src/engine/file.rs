@@ -1,6 +1,8 @@
-//! The engine's file. The caller must ensure that only one process opens it.
+//! The engine's files. The caller must ensure that only one process opens them.
 
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,9 +10,100 @@ use std::time::{Duration, Instant};
 
 use redb::StorageBackend;
 use redb::backends::FileBackend;
+use rustix::fs::{AtFlags, Dir, Mode, OFlags};
+use rustix::io::Errno;
 
-use super::EngineError;
 use super::redb_engine::RedbEngine;
+use super::value_log::Folder;
+use super::{EngineError, Storage};
+
+/// The value log's folder, next to the engine's file.
+pub const VALUES_FOLDER: &str = "values";
+
+/// Opens or creates the engine's file and its value log.
+///
+/// A new file would discard the values of a lost one, so these are set aside as `values.damaged`.
+///
+/// # Errors
+/// They cannot be opened or created.
+pub fn open_storage(path: &Path) -> io::Result<Storage> {
+    let folder = path.with_file_name(VALUES_FOLDER);
+    let is_missing = |error: io::Error| error.kind() == io::ErrorKind::NotFound;
+    let is_new = path.metadata().map_or_else(is_missing, |file| file.len() == 0);
+    if is_new && folder.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+        let aside = folder.with_extension("damaged");
+        if aside.exists() {
+            std::fs::remove_dir_all(&aside)?;
+        }
+        rename(&folder, &aside)?;
+    }
+    if !folder.exists() {
+        std::fs::DirBuilder::new().mode(0o700).create(&folder)?;
+    }
+    // `open_file` syncs the folder's name.
+    Ok(Storage { values: Box::new(OpenFolder(File::open(folder)?)), file: open_file(path)? })
+}
+
+/// Holds the folder open, so that it never touches another store that takes its path.
+struct OpenFolder(File);
+
+impl OpenFolder {
+    fn file(&self, name: &str, flags: OFlags) -> rustix::io::Result<Box<dyn StorageBackend>> {
+        let flags = flags | OFlags::RDWR | OFlags::CLOEXEC;
+        let file = rustix::fs::openat(&self.0, name, flags, Mode::RUSR | Mode::WUSR)?;
+        Ok(Box::new(InPieces::new(PlainFile(file.into()), PIECE_BYTES_MAX)))
+    }
+}
+
+impl Folder for OpenFolder {
+    fn list(&self) -> io::Result<Vec<String>> {
+        let entries = Dir::read_from(&self.0)?;
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
+    fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+        let file = self.file(name, OFlags::CREATE | OFlags::EXCL).map_err(|error| match error {
+            // The open files may be the last copy, so the member must go on serving them.
+            Errno::NOENT => io::Error::new(io::ErrorKind::StorageFull, "the data was deleted"),
+            other => other.into(),
+        })?;
+        self.0.sync_all().map_err(failed_folder_sync)?;
+        Ok(file)
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+        Ok(self.file(name, OFlags::empty())?)
+    }
+
+    fn remove(&self, name: &str) {
+        _ = rustix::fs::unlinkat(&self.0, name, AtFlags::empty());
+    }
+}
+
+#[derive(Debug)]
+struct PlainFile(File);
+
+impl StorageBackend for PlainFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.read_exact_at(out, offset)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.0.write_all_at(data, offset)
+    }
+}
 
 /// Opens or creates the engine's file. A new file is renamed into place once complete, so that a
 /// crash cannot leave half a file.
@@ -21,11 +114,11 @@ pub fn open_file(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     if !path.exists() {
         let new = path.with_extension("new");
         remove_if_present(&new)?;
-        let made = RedbEngine::open(Arc::from(open_as_it_is(&new)?));
-        drop(made.map_err(|error| match error {
+        let made = RedbEngine::initialise(Arc::from(open_as_it_is(&new)?));
+        made.map_err(|error| match error {
             EngineError::NoSpace(_) => io::ErrorKind::StorageFull.into(),
             other => io::Error::other(other.to_string()),
-        })?);
+        })?;
         std::fs::rename(&new, path)?;
     }
     // The last process may have crashed between a rename and its sync. A power failure would then
@@ -221,11 +314,15 @@ fn rename(from: &Path, to: &Path) -> io::Result<()> {
     sync_folder(to)
 }
 
-/// Never reports a full disk, because a failed sync must not be retried.
 fn sync_folder(file: &Path) -> io::Result<()> {
     let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let synced = std::fs::File::open(folder.unwrap_or(Path::new("."))).and_then(|f| f.sync_all());
-    synced.map_err(|error| io::Error::other(format!("the sync of the directory failed: {error}")))
+    let synced = File::open(folder.unwrap_or(Path::new("."))).and_then(|folder| folder.sync_all());
+    synced.map_err(failed_folder_sync)
+}
+
+/// Never reports a full disk, because a failed sync must not be retried.
+fn failed_folder_sync(error: io::Error) -> io::Error {
+    io::Error::other(format!("the sync of the directory failed: {error}"))
 }
 
 #[cfg(test)]

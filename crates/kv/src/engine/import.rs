@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use redb::StorageBackend;
 
 use super::redb_engine::RedbEngine;
 use super::table_stats::TableStats;
-use super::{Engine, EngineError, Meta, Table, Transaction};
+use super::value_log::{ValueLog, ValueLogOptions};
+use super::{Engine, EngineError, Meta, Storage, Table, Transaction};
 use crate::auth::Auth;
 use crate::data::command::Alarm;
 use crate::data::lease::{LEASE_TTL_MAX, Lease, LeaseUid};
@@ -128,8 +128,9 @@ impl Import {
     ///
     /// # Errors
     /// The file cannot be written, or is not empty.
-    pub fn begin(backend: Box<dyn StorageBackend>) -> Result<Import, ImportError> {
-        let engine = RedbEngine::open(Arc::from(backend))?;
+    pub fn begin(storage: Storage) -> Result<Import, ImportError> {
+        let log = ValueLog::open(storage.values, ValueLogOptions::DEFAULT)?;
+        let engine = RedbEngine::open(Arc::from(storage.file), log)?;
         if engine.snapshot()?.meta()?.is_some() {
             return Err(ImportError::Exists);
         }

@@ -5,19 +5,40 @@ pub(crate) mod guard;
 pub(crate) mod import;
 mod overlay;
 mod page_checksums;
+pub(crate) mod pointer;
 pub(crate) mod redb_engine;
 pub(crate) mod table_stats;
+pub(crate) mod usage;
+pub(crate) mod value_log;
 
 use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use redb::StorageBackend;
 
 use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::lease::Lease;
 use crate::data::row::{Revision, RowError, RowKey};
+use pointer::{Pointer, Stored};
 use table_stats::TableStats;
+use usage::Usage;
+use value_log::Folder;
+
+/// Where a store keeps its state.
+pub struct Storage {
+    /// The keys, the metadata and small values.
+    pub file: Box<dyn StorageBackend>,
+    /// The value log.
+    pub values: Box<dyn Folder>,
+}
+
+impl std::fmt::Debug for Storage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Storage").field("file", &self.file).finish_non_exhaustive()
+    }
+}
 
 /// The metadata as of the last commit.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -45,7 +66,15 @@ pub(crate) trait Engine: Send + Sync {
     /// Reopens the file for reading after the disk has filled up.
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError>;
     fn is_read_only(&self) -> bool;
+    /// Whether large values go to the value log. A file of format 2 has none.
+    fn has_value_log(&self) -> bool;
+    fn file_bytes(&self) -> u64;
+    /// The file and the value log.
     fn size(&self) -> u64;
+    /// What the committed rows use of the value log.
+    fn usage(&self) -> Usage;
+    /// No transaction may be open, on this engine or another.
+    fn remove_unused_segments(&self);
     fn has_snapshots(&self) -> bool;
     /// Stops all writes, since closing would otherwise commit.
     fn discard(&self);
@@ -68,13 +97,38 @@ pub(crate) enum Table {
 
 pub(crate) trait Snapshot: Send {
     fn row(&self, row_key: &RowKey) -> Result<Option<Bytes>, EngineError>;
-    /// Visits rows in revision order; all of them if `after` is `None`.
-    fn rows_after(
+    /// Like [`Snapshot::rows_after`], but visits pointers in place of their rows.
+    fn stored_after(
         &self,
         table: Table,
         after: Option<&RowKey>,
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError>;
+    /// Replaces the buffer's contents with the sealed row.
+    fn follow(
+        &self,
+        row_key: &[u8],
+        pointer: &Pointer<'_>,
+        sealed: &mut Vec<u8>,
+    ) -> Result<(), EngineError>;
+    /// Visits sealed rows in revision order; all of them if `after` is `None`.
+    fn rows_after(
+        &self,
+        table: Table,
+        after: Option<&RowKey>,
+        visit: &mut Visit<'_>,
+    ) -> Result<(), EngineError> {
+        let mut sealed = Vec::new();
+        self.stored_after(table, after, &mut |row_key, stored| match Stored::decode(
+            row_key, stored,
+        )? {
+            Stored::Row(sealed) => visit(row_key, sealed),
+            Stored::Pointer(pointer) => {
+                self.follow(row_key, &pointer, &mut sealed)?;
+                visit(row_key, &sealed)
+            }
+        })
+    }
     /// `None` in a new engine.
     fn meta(&self) -> Result<Option<Meta>, EngineError>;
     /// Counted even before there is any metadata.
@@ -82,7 +136,7 @@ pub(crate) trait Snapshot: Send {
 }
 
 pub(crate) trait Transaction: Send {
-    /// Rows must ascend by revision, also across transactions.
+    /// Takes sealed rows or pointers. They must ascend by revision, also across transactions.
     fn append(
         &mut self,
         table: Table,
@@ -152,6 +206,11 @@ impl EngineError {
         EngineError::CorruptedRow { revision, reason: error.to_string() }
     }
 
+    pub(crate) fn corrupted_at(row_key: &[u8], error: RowError) -> EngineError {
+        let revision = RowKey::decode(row_key).map(|(revision, _)| revision);
+        EngineError::corrupted(revision.unwrap_or_default(), error)
+    }
+
     /// Whether the file is corrupt, so that replacing it with a peer's snapshot would help.
     #[must_use]
     pub fn is_corruption(&self) -> bool {
@@ -165,6 +224,18 @@ impl EngineError {
             | EngineError::Unavailable
             | EngineError::Format(_) => false,
         }
+    }
+}
+
+pub(crate) fn io_error(error: io::Error) -> EngineError {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            EngineError::NoSpace(error.to_string())
+        }
+        // A page has changed, or the file is not redb's.
+        io::ErrorKind::InvalidData => EngineError::Corrupted(error.to_string()),
+        _ if overlay::is_closed(&error) => EngineError::Unavailable,
+        _ => EngineError::Io(error.into()),
     }
 }
 
@@ -182,7 +253,7 @@ impl std::fmt::Display for EngineError {
                 write!(
                     f,
                     "the store's file cannot be read or written ({error}); check the disk, and the \
-                     owner of the file db in the data directory"
+                     owner of db and values in the data directory"
                 )
             }
             EngineError::Unavailable => {
@@ -256,9 +327,23 @@ impl Engine for Unavailable {
         false
     }
 
+    fn has_value_log(&self) -> bool {
+        false
+    }
+
+    fn file_bytes(&self) -> u64 {
+        0
+    }
+
     fn size(&self) -> u64 {
         0
     }
+
+    fn usage(&self) -> Usage {
+        Usage::default()
+    }
+
+    fn remove_unused_segments(&self) {}
 
     fn has_snapshots(&self) -> bool {
         false

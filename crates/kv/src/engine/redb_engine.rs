@@ -1,12 +1,13 @@
 //! The storage engine on redb (`docs/store-format.md`).
 //!
-//! All commits are durable, and opening verifies every page's checksum.
+//! All commits are durable, and opening verifies every page's checksum. Large values are not in
+//! those pages, but in the value log.
 
 use std::fmt;
 use std::io;
 use std::ops::Bound;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use redb::{
@@ -16,16 +17,24 @@ use redb::{
 };
 
 use super::guard::{Guarded, guarded, verified};
-use super::overlay::{Overlay, closed, is_closed};
+use super::overlay::{Overlay, closed};
 use super::page_checksums::PageChecksums;
+use super::pointer::{Pointer, Stored};
 use super::table_stats::TableStats;
-use super::{Engine, EngineError, Meta, Next, Removed, Snapshot, Table, Transaction, Visit};
+use super::usage::Usage;
+use super::value_log::{Appender, Segments, ValueLog};
+use super::{
+    Engine, EngineError, Meta, Next, Removed, Snapshot, Table, Transaction, Visit, io_error,
+};
 use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes, decode_member, member_body};
 use crate::data::lease::{Lease, LeaseUid};
-use crate::data::row::{ROW_CRC_BYTES, RowKey};
+use crate::data::row::{ROW_CRC_BYTES, RowKey, checksum, decode_message};
 
-pub(crate) const FORMAT_VERSION: u64 = 2;
+pub(crate) const FORMAT_VERSION: u64 = 3;
+
+/// The format without a value log. Only a requested defragmentation converts it.
+pub(crate) const INLINE_FORMAT_VERSION: u64 = 2;
 
 /// Few pages are hot, since rows are only appended. Half of it must hold a commit's pages, or redb
 /// writes them twice.
@@ -51,6 +60,7 @@ const META_SCHEDULED: &str = "scheduled_compact_revision";
 const META_FINISHED: &str = "finished_compact_revision";
 const META_ROWS: &str = "rows";
 const META_ROWS_SUM: &str = "rows_sum";
+const META_SEGMENTS: &str = "segments";
 
 pub(crate) struct RedbEngine {
     database: Guarded<Database>,
@@ -59,6 +69,30 @@ pub(crate) struct RedbEngine {
     /// Each snapshot holds a clone.
     snapshots: Arc<()>,
     access: Access,
+    has_value_log: bool,
+    values: Arc<Values>,
+}
+
+/// An engine's view of the value log.
+struct Values {
+    log: Arc<ValueLog>,
+    committed: Mutex<Committed>,
+}
+
+#[derive(Default)]
+struct Committed {
+    /// All segments that a new snapshot may need.
+    segments: Segments,
+    usage: TableUsage,
+    /// The segment that the next transaction continues.
+    head: Option<u64>,
+}
+
+#[derive(Clone, Default)]
+struct TableUsage {
+    rows: Usage,
+    /// Not stored, since opening drops the staged rows.
+    staged: Usage,
 }
 
 struct FileState {
@@ -78,26 +112,59 @@ struct Sized {
     state: Arc<FileState>,
 }
 
-struct RedbSnapshot(Guarded<ReadTransaction>, #[expect(dead_code, reason = "counted")] Arc<()>);
+struct RedbSnapshot {
+    transaction: Guarded<ReadTransaction>,
+    log: Arc<ValueLog>,
+    segments: Segments,
+    _counted: Arc<()>,
+}
 
-struct RedbTransaction(Guarded<WriteTransaction>);
+struct RedbTransaction {
+    transaction: Guarded<WriteTransaction>,
+    values: Arc<Values>,
+    /// `None` without a value log.
+    appender: Option<Appender>,
+    usage: TableUsage,
+}
 
 impl RedbEngine {
-    pub(crate) fn open(file: Arc<dyn StorageBackend>) -> Result<RedbEngine, EngineError> {
-        RedbEngine::open_if(file, |database| {
+    pub(crate) fn open(
+        file: Arc<dyn StorageBackend>,
+        log: Arc<ValueLog>,
+    ) -> Result<RedbEngine, EngineError> {
+        let engine = RedbEngine::open_if(file, log, FORMAT_VERSION, |database| {
             // A misdirected write leaves an older page, which only its parents' checksums reveal. A
             // corrupt two-phase commit is an error, never rolled back.
             database.check_integrity().map(|_| ()).map_err(database_error)
-        })
+        })?;
+        // Otherwise each start would leave a short segment.
+        let head = engine.usage().0.into_keys().next_back();
+        engine.values.lock().head = head;
+        Ok(engine)
     }
 
-    /// Skips the page checks, for a file that this process has opened before.
-    pub(crate) fn open_again(file: Arc<dyn StorageBackend>) -> Result<RedbEngine, EngineError> {
-        RedbEngine::open_if(file, |_| Ok(()))
+    /// Skips the page checks, for a file that this process has opened before. An empty file gets
+    /// `format`.
+    pub(crate) fn open_unchecked(
+        file: Arc<dyn StorageBackend>,
+        log: Arc<ValueLog>,
+        format: u64,
+    ) -> Result<RedbEngine, EngineError> {
+        RedbEngine::open_if(file, log, format, |_| Ok(()))
+    }
+
+    /// Writes an empty store.
+    pub(crate) fn initialise(file: Arc<dyn StorageBackend>) -> Result<(), EngineError> {
+        verified(|| {
+            let state = FileState::of(file.as_ref())?;
+            prepare(&*database(Sized { backend: file, state })?, FORMAT_VERSION).map(drop)
+        })
     }
 
     fn open_if(
         file: Arc<dyn StorageBackend>,
+        log: Arc<ValueLog>,
+        format: u64,
         check: impl FnOnce(&mut Database) -> Result<(), EngineError>,
     ) -> Result<RedbEngine, EngineError> {
         verified(|| {
@@ -105,13 +172,18 @@ impl RedbEngine {
             let backend = Sized { backend: Arc::clone(&file), state: Arc::clone(&state) };
             let mut database = database(backend)?;
             check(&mut database)?;
-            let engine = RedbEngine { database, file, state, snapshots, access: Access::Write };
-            engine.prepare()?;
-            Ok(engine)
+            let (format, usage) = prepare(&database, format)?;
+            usage.0.iter().try_for_each(|(number, usage)| log.check_length(*number, usage.end))?;
+            let (values, has_value_log) = (Values::new(log, usage), format == FORMAT_VERSION);
+            let access = Access::Write;
+            Ok(RedbEngine { database, file, state, snapshots, access, has_value_log, values })
         })
     }
 
-    pub(crate) fn open_read_only(file: Arc<dyn StorageBackend>) -> Result<RedbEngine, EngineError> {
+    pub(crate) fn open_read_only(
+        file: Arc<dyn StorageBackend>,
+        log: Arc<ValueLog>,
+    ) -> Result<RedbEngine, EngineError> {
         guarded(|| {
             let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
             let backend = Overlay::new(Arc::clone(&file)).map_err(io_error)?;
@@ -121,43 +193,83 @@ impl RedbEngine {
                 state,
                 snapshots,
                 access: Access::Read,
+                has_value_log: false,
+                values: Values::new(log, Usage::default()),
             })
         })
     }
+}
 
-    fn prepare(&self) -> Result<(), EngineError> {
-        let transaction = self.begin_write()?;
-        {
-            let mut meta = transaction.open_table(META).map_err(table_error)?;
-            let version = number(&meta, META_FORMAT)?;
-            match version {
-                Some(FORMAT_VERSION) => {
-                    drop(meta);
-                    if drop_staged(&transaction)? {
-                        transaction.commit().map_err(commit_error)?;
-                    }
-                    return Ok(());
+/// Returns the file's format, and what its rows use of the value log.
+fn prepare(database: &Database, format_if_new: u64) -> Result<(u64, Usage), EngineError> {
+    let transaction = begin_write(database)?;
+    {
+        let mut meta = transaction.open_table(META).map_err(table_error)?;
+        match number(&meta, META_FORMAT)? {
+            Some(format @ (INLINE_FORMAT_VERSION | FORMAT_VERSION)) => {
+                let usage = stored_usage(&meta)?;
+                drop(meta);
+                if drop_staged(&transaction)? {
+                    transaction.commit().map_err(commit_error)?;
                 }
-                Some(other) => return Err(EngineError::Format(other)),
-                None => {}
+                return Ok((format, usage));
             }
-            transaction.open_table(KEY).map_err(table_error)?;
-            transaction.open_table(MEMBERS).map_err(table_error)?;
-            transaction.open_table(ALARM).map_err(table_error)?;
-            transaction.open_table(LEASE).map_err(table_error)?;
-            transaction.open_table(AUTH).map_err(table_error)?;
-            insert(&mut meta, META_FORMAT, &FORMAT_VERSION.to_le_bytes())?;
+            Some(other) => return Err(EngineError::Format(other)),
+            None => {}
         }
-        transaction.commit().map_err(commit_error)
+        transaction.open_table(KEY).map_err(table_error)?;
+        transaction.open_table(MEMBERS).map_err(table_error)?;
+        transaction.open_table(ALARM).map_err(table_error)?;
+        transaction.open_table(LEASE).map_err(table_error)?;
+        transaction.open_table(AUTH).map_err(table_error)?;
+        insert(&mut meta, META_FORMAT, &format_if_new.to_le_bytes())?;
+    }
+    transaction.commit().map_err(commit_error)?;
+    Ok((format_if_new, Usage::default()))
+}
+
+fn stored_usage(
+    meta: &impl ReadableTable<&'static str, &'static [u8]>,
+) -> Result<Usage, EngineError> {
+    let Some(sealed) = meta.get(META_SEGMENTS).map_err(storage_error)? else {
+        return Ok(Usage::default());
+    };
+    let usage = unsealed(sealed.value()).and_then(Usage::decode);
+    usage.ok_or_else(|| EngineError::Meta("the list of segments is corrupt".to_owned()))
+}
+
+fn begin_write(database: &Database) -> Result<WriteTransaction, EngineError> {
+    let mut transaction = database.begin_write().map_err(transaction_error)?;
+    transaction
+        .set_durability(Durability::Immediate)
+        .expect("redb: a transaction without savepoints takes any durability");
+    transaction.set_quick_repair(true);
+    Ok(transaction)
+}
+
+impl Values {
+    fn new(log: Arc<ValueLog>, rows: Usage) -> Arc<Values> {
+        let usage = TableUsage { rows, staged: Usage::default() };
+        let committed = Mutex::new(Committed { segments: log.segments(), usage, head: None });
+        Arc::new(Values { log, committed })
     }
 
-    fn begin_write(&self) -> Result<WriteTransaction, EngineError> {
-        let mut transaction = self.database.begin_write().map_err(transaction_error)?;
-        transaction
-            .set_durability(Durability::Immediate)
-            .expect("redb: a transaction without savepoints takes any durability");
-        transaction.set_quick_repair(true);
-        Ok(transaction)
+    /// Call it before a commit that adds segments, and after removing any.
+    fn publish_segments(&self) {
+        self.lock().segments = self.log.segments();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Committed> {
+        self.committed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl TableUsage {
+    fn of(&mut self, table: Table) -> &mut Usage {
+        match table {
+            Table::Rows => &mut self.rows,
+            Table::Staged => &mut self.staged,
+        }
     }
 }
 
@@ -185,8 +297,15 @@ fn database(backend: impl StorageBackend) -> Result<Guarded<Database>, EngineErr
 impl Engine for RedbEngine {
     fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError> {
         guarded(|| {
+            // The lock ties the segments to the transaction's state.
+            let committed = self.values.lock();
             let transaction = self.database.begin_read().map_err(transaction_error)?;
-            let snapshot = RedbSnapshot(Guarded::new(transaction), Arc::clone(&self.snapshots));
+            let snapshot = RedbSnapshot {
+                transaction: Guarded::new(transaction),
+                log: Arc::clone(&self.values.log),
+                segments: Arc::clone(&committed.segments),
+                _counted: Arc::clone(&self.snapshots),
+            };
             Ok(Box::new(snapshot) as Box<dyn Snapshot>)
         })
     }
@@ -194,23 +313,52 @@ impl Engine for RedbEngine {
     fn begin(&self) -> Result<Box<dyn Transaction>, EngineError> {
         guarded(|| match self.access {
             Access::Write => {
-                let transaction = Guarded::new(self.begin_write()?);
-                Ok(Box::new(RedbTransaction(transaction)) as Box<dyn Transaction>)
+                let transaction = Guarded::new(begin_write(&self.database)?);
+                let (values, committed) = (Arc::clone(&self.values), self.values.lock());
+                let appender = Appender::new(Arc::clone(&values.log), committed.head);
+                let (appender, usage) =
+                    (self.has_value_log.then_some(appender), committed.usage.clone());
+                let transaction = RedbTransaction { transaction, values, appender, usage };
+                Ok(Box::new(transaction) as Box<dyn Transaction>)
             }
             Access::Read => Err(EngineError::Unavailable),
         })
     }
 
     fn read_only(&self) -> Result<Arc<dyn Engine>, EngineError> {
-        Ok(Arc::new(RedbEngine::open_read_only(Arc::clone(&self.file))?))
+        let log = Arc::clone(&self.values.log);
+        Ok(Arc::new(RedbEngine::open_read_only(Arc::clone(&self.file), log)?))
     }
 
     fn is_read_only(&self) -> bool {
         self.access == Access::Read
     }
 
-    fn size(&self) -> u64 {
+    fn has_value_log(&self) -> bool {
+        self.has_value_log
+    }
+
+    fn file_bytes(&self) -> u64 {
         self.state.size.load(Ordering::Relaxed)
+    }
+
+    fn size(&self) -> u64 {
+        self.file_bytes() + self.values.log.bytes()
+    }
+
+    fn usage(&self) -> Usage {
+        self.values.lock().usage.rows.clone()
+    }
+
+    fn remove_unused_segments(&self) {
+        if self.is_read_only() {
+            return;
+        }
+        let TableUsage { rows, staged } = self.values.lock().usage.clone();
+        let is_used = |number| rows.0.contains_key(&number) || staged.0.contains_key(&number);
+        self.values.log.retain(is_used);
+        self.values.publish_segments();
+        self.values.log.close_retired();
     }
 
     fn has_snapshots(&self) -> bool {
@@ -225,28 +373,45 @@ impl Engine for RedbEngine {
 impl Snapshot for RedbSnapshot {
     fn row(&self, row_key: &RowKey) -> Result<Option<Bytes>, EngineError> {
         guarded(|| {
-            let table = self.0.open_table(KEY).map_err(table_error)?;
+            let table = self.transaction.open_table(KEY).map_err(table_error)?;
             let row = table.get(row_key.as_bytes()).map_err(storage_error)?;
-            Ok(row.map(|row| Bytes::copy_from_slice(row.value())))
+            let Some(row) = row else { return Ok(None) };
+            let mut sealed = Vec::new();
+            match Stored::decode(row_key.as_bytes(), row.value())? {
+                Stored::Row(row) => sealed.extend_from_slice(row),
+                Stored::Pointer(pointer) => {
+                    self.follow(row_key.as_bytes(), &pointer, &mut sealed)?;
+                }
+            }
+            Ok(Some(sealed.into()))
         })
     }
 
-    fn rows_after(
+    fn follow(
+        &self,
+        row_key: &[u8],
+        pointer: &Pointer<'_>,
+        sealed: &mut Vec<u8>,
+    ) -> Result<(), EngineError> {
+        self.log.read(&self.segments, row_key, pointer, sealed)
+    }
+
+    fn stored_after(
         &self,
         table: Table,
         after: Option<&RowKey>,
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError> {
         guarded(|| {
-            let table = match self.0.open_table(definition(table)) {
+            let table = match self.transaction.open_table(definition(table)) {
                 Err(TableError::TableDoesNotExist(_)) if table == Table::Staged => return Ok(()),
                 opened => opened.map_err(table_error)?,
             };
             let start = after.map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_bytes()));
             let rows = table.range::<&[u8]>((start, Bound::Unbounded)).map_err(storage_error)?;
             for row in rows {
-                let (row_key, sealed) = row.map_err(storage_error)?;
-                if visit(row_key.value(), sealed.value())? == Next::Stop {
+                let (row_key, stored) = row.map_err(storage_error)?;
+                if visit(row_key.value(), stored.value())? == Next::Stop {
                     break;
                 }
             }
@@ -256,14 +421,14 @@ impl Snapshot for RedbSnapshot {
 
     fn commits(&self) -> Result<u64, EngineError> {
         guarded(|| {
-            let table = self.0.open_table(META).map_err(table_error)?;
+            let table = self.transaction.open_table(META).map_err(table_error)?;
             Ok(number(&table, META_COMMITS)?.unwrap_or_default())
         })
     }
 
     fn meta(&self) -> Result<Option<Meta>, EngineError> {
         guarded(|| {
-            let table = self.0.open_table(META).map_err(table_error)?;
+            let table = self.transaction.open_table(META).map_err(table_error)?;
             let Some(applied) = number(&table, META_APPLIED)? else {
                 return Ok(None);
             };
@@ -287,7 +452,7 @@ impl Snapshot for RedbSnapshot {
                 leases: Vec::new(),
                 auth: self.auth()?,
             };
-            let members = self.0.open_table(MEMBERS).map_err(table_error)?;
+            let members = self.transaction.open_table(MEMBERS).map_err(table_error)?;
             for row in members.iter().map_err(storage_error)? {
                 let (id, bytes) = row.map_err(storage_error)?;
                 let member = decode_sealed_member(bytes.value())
@@ -297,7 +462,7 @@ impl Snapshot for RedbSnapshot {
                     })?;
                 meta.members.push(member);
             }
-            let alarms = self.0.open_table(ALARM).map_err(table_error)?;
+            let alarms = self.transaction.open_table(ALARM).map_err(table_error)?;
             for row in alarms.iter().map_err(storage_error)? {
                 let (key, ()) =
                     row.map(|(key, value)| (key.value(), value.value())).map_err(storage_error)?;
@@ -305,7 +470,7 @@ impl Snapshot for RedbSnapshot {
                     .map_err(|_| EngineError::Meta(format!("alarm {} is unknown", key.0)))?;
                 meta.alarms.push(Alarm { kind, member: key.1 });
             }
-            let leases = self.0.open_table(LEASE).map_err(table_error)?;
+            let leases = self.transaction.open_table(LEASE).map_err(table_error)?;
             for row in leases.iter().map_err(storage_error)? {
                 let (id, bytes) = row.map_err(storage_error)?;
                 let lease = decode_sealed_lease(id.value(), bytes.value());
@@ -320,7 +485,7 @@ impl Snapshot for RedbSnapshot {
 
 impl RedbSnapshot {
     fn auth(&self) -> Result<Auth, EngineError> {
-        let table = self.0.open_table(AUTH).map_err(table_error)?;
+        let table = self.transaction.open_table(AUTH).map_err(table_error)?;
         let mut rows = Vec::new();
         for row in table.iter().map_err(storage_error)? {
             let (row_key, sealed) = row.map_err(storage_error)?;
@@ -340,11 +505,20 @@ impl Transaction for RedbTransaction {
         rows: &mut dyn Iterator<Item = (RowKey, &[u8])>,
     ) -> Result<(), EngineError> {
         guarded(|| {
-            let mut table = self.0.open_table(definition(table)).map_err(table_error)?;
+            let usage = self.usage.of(table);
+            let mut table = self.transaction.open_table(definition(table)).map_err(table_error)?;
             let mut cursor =
                 table.upper_bound_mut(Bound::<&[u8]>::Unbounded).map_err(storage_error)?;
-            for (row_key, sealed) in rows {
-                cursor.insert_before(row_key.as_bytes(), sealed).map_err(cursor_error)?;
+            let mut buffer = Vec::new();
+            for (row_key, mut stored) in rows {
+                if let Some(appender) = &mut self.appender
+                    && let Some(pointer) = separate(appender, &self.values.log, &row_key, stored)?
+                {
+                    pointer.encode_sealed(&row_key, &mut buffer);
+                    stored = &buffer;
+                    usage.add(pointer.location, stored.len());
+                }
+                cursor.insert_before(row_key.as_bytes(), stored).map_err(cursor_error)?;
             }
             cursor.close().map_err(storage_error)
         })
@@ -352,7 +526,8 @@ impl Transaction for RedbTransaction {
 
     fn remove(&mut self, table: Table, rows: &[RowKey]) -> Result<Removed, EngineError> {
         guarded(|| {
-            let mut table = self.0.open_table(definition(table)).map_err(table_error)?;
+            let usage = self.usage.of(table);
+            let mut table = self.transaction.open_table(definition(table)).map_err(table_error)?;
             let mut removed = Removed::default();
             for row_key in rows {
                 let row = table.remove(row_key.as_bytes()).map_err(storage_error)?;
@@ -361,42 +536,47 @@ impl Transaction for RedbTransaction {
                         .expect("row: a key is what it was made as");
                     return Err(EngineError::Missing(revision));
                 };
-                let sealed = row.value();
-                let message = sealed.len().saturating_sub(ROW_CRC_BYTES);
+                let stored = Stored::decode(row_key.as_bytes(), row.value())?;
+                let message = stored.sealed_bytes().saturating_sub(ROW_CRC_BYTES);
                 removed.bytes += (row_key.as_bytes().len() + message) as u64;
-                removed.stats.add(sealed);
+                removed.stats.add_checksum(stored.checksum());
+                if let Stored::Pointer(pointer) = stored {
+                    usage.remove(pointer.location, row.value().len())?;
+                }
             }
             Ok(removed)
         })
     }
 
     fn drop_staged(&mut self) -> Result<(), EngineError> {
-        guarded(|| drop_staged(&self.0).map(|_| ()))
+        self.usage.staged = Usage::default();
+        guarded(|| drop_staged(&self.transaction).map(|_| ()))
     }
 
     fn install_staged(&mut self, meta: &Meta) -> Result<(), EngineError> {
         guarded(|| {
             // A state without rows has not created this table yet.
-            drop(self.0.open_table(STAGED).map_err(table_error)?);
-            self.0.delete_table(REPLACED).map_err(table_error)?;
-            self.0.rename_table(KEY, REPLACED).map_err(table_error)?;
-            self.0.rename_table(STAGED, KEY).map_err(table_error)?;
-            self.0.delete_table(MEMBERS).map_err(table_error)?;
-            self.0.delete_table(ALARM).map_err(table_error)?;
-            self.0.delete_table(LEASE).map_err(table_error)?;
-            drop(self.0.open_table(MEMBERS).map_err(table_error)?);
-            drop(self.0.open_table(ALARM).map_err(table_error)?);
-            drop(self.0.open_table(LEASE).map_err(table_error)?);
-            self.0.delete_table(AUTH).map_err(table_error)?;
-            drop(self.0.open_table(AUTH).map_err(table_error)?);
+            drop(self.transaction.open_table(STAGED).map_err(table_error)?);
+            self.transaction.delete_table(REPLACED).map_err(table_error)?;
+            self.transaction.rename_table(KEY, REPLACED).map_err(table_error)?;
+            self.transaction.rename_table(STAGED, KEY).map_err(table_error)?;
+            self.transaction.delete_table(MEMBERS).map_err(table_error)?;
+            self.transaction.delete_table(ALARM).map_err(table_error)?;
+            self.transaction.delete_table(LEASE).map_err(table_error)?;
+            drop(self.transaction.open_table(MEMBERS).map_err(table_error)?);
+            drop(self.transaction.open_table(ALARM).map_err(table_error)?);
+            drop(self.transaction.open_table(LEASE).map_err(table_error)?);
+            self.transaction.delete_table(AUTH).map_err(table_error)?;
+            drop(self.transaction.open_table(AUTH).map_err(table_error)?);
             Ok(())
         })?;
+        self.usage.rows = std::mem::take(&mut self.usage.staged);
         self.set_all(meta)
     }
 
     fn set_member(&mut self, member: &MemberAttributes) -> Result<(), EngineError> {
         guarded(|| {
-            let mut table = self.0.open_table(MEMBERS).map_err(table_error)?;
+            let mut table = self.transaction.open_table(MEMBERS).map_err(table_error)?;
             let mut row = BytesMut::new();
             member_body(&mut row, member);
             let crc = crc32c::crc32c(&row);
@@ -408,7 +588,7 @@ impl Transaction for RedbTransaction {
 
     fn remove_member(&mut self, id: u64) -> Result<(), EngineError> {
         guarded(|| {
-            let mut table = self.0.open_table(MEMBERS).map_err(table_error)?;
+            let mut table = self.transaction.open_table(MEMBERS).map_err(table_error)?;
             table.remove(id).map_err(storage_error)?;
             Ok(())
         })
@@ -416,7 +596,7 @@ impl Transaction for RedbTransaction {
 
     fn set_alarm(&mut self, alarm: Alarm, raised: bool) -> Result<(), EngineError> {
         guarded(|| {
-            let mut table = self.0.open_table(ALARM).map_err(table_error)?;
+            let mut table = self.transaction.open_table(ALARM).map_err(table_error)?;
             let key = (alarm.kind as u8, alarm.member);
             if raised {
                 table.insert(key, ()).map_err(storage_error)?;
@@ -429,7 +609,7 @@ impl Transaction for RedbTransaction {
 
     fn set_leases(&mut self, leases: &[(i64, Option<Lease>)]) -> Result<(), EngineError> {
         guarded(|| {
-            let mut table = self.0.open_table(LEASE).map_err(table_error)?;
+            let mut table = self.transaction.open_table(LEASE).map_err(table_error)?;
             for (id, lease) in leases {
                 match lease {
                     Some(lease) => {
@@ -446,7 +626,7 @@ impl Transaction for RedbTransaction {
 
     fn set_auth(&mut self, auth_row: &AuthRow) -> Result<(), EngineError> {
         guarded(|| {
-            let mut table = self.0.open_table(AUTH).map_err(table_error)?;
+            let mut table = self.transaction.open_table(AUTH).map_err(table_error)?;
             let row_key = auth_row.row_key();
             match auth_row.row() {
                 Some(row) => {
@@ -462,7 +642,7 @@ impl Transaction for RedbTransaction {
 
     fn set_meta(&mut self, meta: &Meta) -> Result<(), EngineError> {
         guarded(|| {
-            let mut table = self.0.open_table(META).map_err(table_error)?;
+            let mut table = self.transaction.open_table(META).map_err(table_error)?;
             insert(&mut table, META_COMMITS, &meta.commits.to_le_bytes())?;
             if meta.applied == 0 {
                 return Ok(());
@@ -478,8 +658,45 @@ impl Transaction for RedbTransaction {
     }
 
     fn commit(self: Box<Self>) -> Result<(), EngineError> {
-        verified(|| self.0.into_inner().commit().map_err(commit_error))
+        let RedbTransaction { transaction, values, mut appender, usage } = *self;
+        if let Some(appender) = &mut appender {
+            appender.sync()?;
+        }
+        values.publish_segments();
+        let is_changed = values.lock().usage.rows != usage.rows;
+        verified(|| {
+            if is_changed {
+                let mut sealed = usage.rows.encode();
+                sealed.put_u32_le(crc32c::crc32c(&sealed));
+                let mut table = transaction.open_table(META).map_err(table_error)?;
+                insert(&mut table, META_SEGMENTS, &sealed)?;
+            }
+            transaction.into_inner().commit().map_err(commit_error)
+        })?;
+        let mut committed = values.lock();
+        (committed.usage, committed.head) = (usage, appender.and_then(|it| it.head()));
+        Ok(())
     }
+}
+
+/// Appends a row to the value log if its value is large. Returns a pointer as it is.
+#[inline]
+fn separate<'a>(
+    appender: &mut Appender,
+    log: &ValueLog,
+    row_key: &RowKey,
+    stored: &'a [u8],
+) -> Result<Option<Pointer<'a>>, EngineError> {
+    let value_bytes_min = log.options.value_bytes_min.max(1);
+    let sealed = match Stored::decode(row_key.as_bytes(), stored)? {
+        Stored::Pointer(pointer) => return Ok(Some(pointer)),
+        Stored::Row(sealed) if sealed.len() < value_bytes_min => return Ok(None),
+        Stored::Row(sealed) => sealed,
+    };
+    // Whoever reads a malformed row reports it.
+    let row = decode_message(&sealed[..sealed.len().saturating_sub(ROW_CRC_BYTES)]).ok();
+    let Some(row) = row.filter(|row| value_bytes_min <= row.value.len()) else { return Ok(None) };
+    Ok(Some(Pointer::to(row, checksum(sealed), appender.append(sealed)?)))
 }
 
 fn insert(
@@ -564,18 +781,6 @@ fn decode_sealed_lease(id: i64, sealed: &[u8]) -> Option<Lease> {
     let number = |at: usize| body[at..at + 8].try_into().map(u64::from_le_bytes).ok();
     let uid = LeaseUid { id, granted: number(0)? };
     Some(Lease { uid, ttl: number(8)? as i64, remaining: number(16)? as i64 })
-}
-
-pub(crate) fn io_error(error: io::Error) -> EngineError {
-    match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            EngineError::NoSpace(error.to_string())
-        }
-        // A page has changed, or the file is not redb's.
-        io::ErrorKind::InvalidData => EngineError::Corrupted(error.to_string()),
-        _ if is_closed(&error) => EngineError::Unavailable,
-        _ => EngineError::Io(error.into()),
-    }
 }
 
 fn storage_error(error: StorageError) -> EngineError {

@@ -5,7 +5,7 @@
 //! In a plain sum, the same bit errors in two rows could cancel out. [`spread`] prevents this.
 
 use super::EngineError;
-use crate::data::row::ROW_CRC_BYTES;
+use crate::data::row::checksum;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct TableStats {
@@ -15,8 +15,12 @@ pub(crate) struct TableStats {
 
 impl TableStats {
     pub(crate) fn add(&mut self, sealed: &[u8]) {
+        self.add_checksum(checksum(sealed));
+    }
+
+    pub(crate) fn add_checksum(&mut self, checksum: u32) {
         self.rows += 1;
-        self.sum = self.sum.wrapping_add(spread(checksum(sealed)));
+        self.sum = self.sum.wrapping_add(spread(checksum));
     }
 
     pub(crate) fn check(self, noted: TableStats) -> Result<(), EngineError> {
@@ -33,10 +37,6 @@ impl TableStats {
         self.rows = self.rows.wrapping_sub(gone.rows);
         self.sum = self.sum.wrapping_sub(gone.sum);
     }
-}
-
-fn checksum(sealed: &[u8]) -> u32 {
-    sealed.last_chunk::<ROW_CRC_BYTES>().map_or(0, |crc| u32::from_le_bytes(*crc))
 }
 
 /// Mixes the bits of a checksum, as specified in `docs/store-format.md`.

@@ -32,9 +32,14 @@ impl Bulk {
             .push(KeyIndex::new(version_id, if version_id.tombstone { &deletion } else { row }));
     }
 
-    pub(crate) fn add_evicted(&mut self, version_id: VersionId, row: &RowView<'_>) {
+    pub(crate) fn add_evicted(
+        &mut self,
+        version_id: VersionId,
+        row: &RowView<'_>,
+        value_bytes: usize,
+    ) {
         self.bytes += size_of::<KeyIndex>() + row.key.len();
-        self.rows.push(KeyIndex::evicted(version_id, row));
+        self.rows.push(KeyIndex::evicted(version_id, row, value_bytes));
     }
 
     pub(crate) fn is_full(&self) -> bool {

@@ -71,8 +71,12 @@ impl KeyIndex {
         &self.pair[..(self.key_bytes & !EVICTED) as usize]
     }
 
-    pub(crate) fn evicted(version_id: VersionId, row: &RowView<'_>) -> KeyIndex {
-        let length = length_bytes(row.value.len());
+    pub(crate) fn evicted(
+        version_id: VersionId,
+        row: &RowView<'_>,
+        value_bytes: usize,
+    ) -> KeyIndex {
+        let length = length_bytes(value_bytes);
         let mut record = KeyIndex::new(version_id, &RowView { value: &length, ..*row });
         record.key_bytes |= EVICTED;
         record

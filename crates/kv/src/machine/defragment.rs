@@ -1,5 +1,5 @@
 //! Copies the rows into a new file, which replaces the engine's. Commands, commits and reads
-//! continue meanwhile.
+//! continue meanwhile. Of the value log, it copies only the rows in sparse segments.
 //!
 //! ```text
 //!  file         ─ commit ─ commit ─ commit ─┐ serves its remaining readers, then is closed
@@ -14,6 +14,7 @@
 //!    crash leaves the same state under that name, whether the rename survives or not.
 //! 3. The replacement receives no commit of its own before its name is durable.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use redb::StorageBackend;
@@ -23,10 +24,12 @@ use super::stage::Stage;
 use super::writer::EngineWriter;
 use crate::data::row::RowKey;
 use crate::engine::file::Replacement;
-use crate::engine::redb_engine::{RedbEngine, io_error};
+use crate::engine::pointer::Stored;
+use crate::engine::redb_engine::{FORMAT_VERSION, INLINE_FORMAT_VERSION, RedbEngine};
 use crate::engine::table_stats::TableStats;
-use crate::engine::{Engine, EngineError, Meta, Next, Table, Transaction};
+use crate::engine::{Engine, EngineError, Meta, Next, Table, Transaction, io_error};
 use crate::snapshot::stream::checked;
+use crate::store::effects::Batch;
 
 const SLICES_PER_COMMIT: usize = 8;
 
@@ -40,6 +43,12 @@ const PAGE_OVERHEAD: u64 = 2;
 
 /// The file grows by doubling.
 const FILE_OVERHEAD: u64 = 2 * PAGE_OVERHEAD;
+
+/// A segment is sparse if its rows take less than this share of it.
+const SPARSE_PERCENT: u64 = 50;
+
+/// The same for a requested defragmentation.
+const REQUESTED_SPARSE_PERCENT: u64 = 90;
 
 /// The progress of this member's defragmentations.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -61,7 +70,7 @@ pub struct Defragmentation {
 
 impl ReadHandle {
     /// Requests a defragmentation, which starts once `applied` is persisted and all compacted rows
-    /// are removed.
+    /// are removed. It also converts a file of the [old format](crate::WriteHandle::has_old_format).
     #[must_use]
     pub fn defragment(&self, applied: u64) -> Defragmentation {
         self.commit_soon(applied);
@@ -128,12 +137,24 @@ struct Copying {
     transaction: Option<Box<dyn Transaction>>,
     engine: RedbEngine,
     file: Arc<dyn StorageBackend>,
+    sparse: BTreeSet<u64>,
     after: Option<RowKey>,
     stats: TableStats,
     uncommitted_bytes: usize,
     /// To be copied before the next batch.
     owed_bytes: usize,
     has_caught_up: bool,
+}
+
+/// What a copy would write and free.
+#[derive(Default)]
+struct Estimate {
+    /// Rows and pointers in the engine's file.
+    table_bytes: u64,
+    sparse: BTreeSet<u64>,
+    /// The rows in the sparse segments, and the rest of these.
+    moved_bytes: u64,
+    freed_bytes: u64,
 }
 
 impl Defragmenter {
@@ -164,6 +185,7 @@ impl EngineWriter {
         retired
             .extract_if(.., |engine| Arc::strong_count(engine) == 1 && !engine.has_snapshots())
             .for_each(|engine| engine.discard());
+        self.log.close_retired();
         if self.is_open() {
             return Ok(false);
         }
@@ -187,8 +209,17 @@ impl EngineWriter {
         let Some(copy) = &mut self.defragmenter.copy else { return Ok(false) };
         let snapshot = self.engine.snapshot()?;
         let slice_bytes = self.options.commit_bytes.div_ceil(SLICES_PER_COMMIT).max(1);
-        let (mut rows, mut sealed) = (Vec::new(), Vec::new());
-        snapshot.rows_after(Table::Rows, copy.after.as_ref(), &mut |row_key, row| {
+        let (mut rows, mut sealed, mut moved) = (Vec::new(), Vec::new(), Vec::new());
+        snapshot.stored_after(Table::Rows, copy.after.as_ref(), &mut |row_key, row| {
+            let stored = Stored::decode(row_key, row)?;
+            copy.stats.add_checksum(stored.checksum());
+            let row = match stored {
+                Stored::Pointer(pointer) if copy.sparse.contains(&pointer.location.segment) => {
+                    snapshot.follow(row_key, &pointer, &mut moved)?;
+                    &moved
+                }
+                Stored::Pointer(_) | Stored::Row(_) => row,
+            };
             rows.push((checked(row_key, row)?, sealed.len()..sealed.len() + row.len()));
             sealed.extend_from_slice(row);
             Ok(if sealed.len() < slice_bytes { Next::Go } else { Next::Stop })
@@ -213,22 +244,46 @@ impl EngineWriter {
     }
 
     pub(crate) fn measure_fragmentation(&mut self, committed_bytes: usize) {
-        let this = &mut self.defragmenter;
-        if this.replacement.is_none() {
+        if self.defragmenter.replacement.is_none() {
             return;
         }
+        let Estimate { table_bytes, moved_bytes, freed_bytes, .. } = self.estimate(SPARSE_PERCENT);
+        let this = &mut self.defragmenter;
         if let Some(copy) = &mut this.copy {
             copy.owed_bytes += COPY_PACE * committed_bytes + 1;
         }
-        let (in_use, file_bytes) = (self.reader.read().size_in_use(), self.engine.size());
+        let file_bytes = self.engine.file_bytes();
         // The peak is unknown after a restart. The file also grows while a snapshot keeps pages.
         if std::mem::replace(&mut this.file_bytes, file_bytes) < file_bytes {
             this.peak_bytes = this.peak_bytes.max(file_bytes / FILE_OVERHEAD);
         }
-        this.peak_bytes = this.peak_bytes.max(in_use);
+        this.peak_bytes = this.peak_bytes.max(table_bytes);
         // So an automatic copy writes at most as many rows as compactions have removed.
+        let freed_bytes = freed_bytes + this.peak_bytes - table_bytes;
         this.is_fragmented =
-            in_use.max(self.options.defragment_bytes_min) <= this.peak_bytes - in_use;
+            (table_bytes + moved_bytes).max(self.options.defragment_bytes_min) <= freed_bytes;
+    }
+
+    fn estimate(&self, sparse_percent: u64) -> Estimate {
+        let (segments, mut estimate) = (self.log.segments(), Estimate::default());
+        let mut table_bytes = self.committed_bytes();
+        for (number, usage) in self.engine.usage().0 {
+            table_bytes = (table_bytes + usage.pointer_bytes).saturating_sub(usage.row_bytes);
+            let bytes = segments.get(&number).map_or(0, |segment| segment.bytes());
+            if usage.row_bytes * 100 < bytes * sparse_percent {
+                estimate.sparse.insert(number);
+                estimate.moved_bytes += usage.row_bytes;
+                estimate.freed_bytes += bytes - usage.row_bytes;
+            }
+        }
+        Estimate { table_bytes, ..estimate }
+    }
+
+    /// The size in use, without the rows that wait for the engine.
+    fn committed_bytes(&self) -> u64 {
+        let guard = self.reader.read();
+        let waiting = guard.waiting_batches().map(AsRef::as_ref).chain([guard.store().open()]);
+        guard.size_in_use().saturating_sub(waiting.map(Batch::row_bytes).sum())
     }
 
     pub(crate) fn abandon_copy(&mut self) {
@@ -236,6 +291,7 @@ impl EngineWriter {
         copy.engine.discard();
         drop(copy);
         self.replacement().remove();
+        self.remove_unused_segments();
         self.reader.defragment_requests().lock().status.is_running = false;
     }
 
@@ -263,7 +319,10 @@ impl EngineWriter {
     fn begin_copy(&mut self) -> Result<(), EngineError> {
         let Requests { requested, served, applied, .. } = *self.reader.defragment_requests().lock();
         let serves = if applied <= self.durable.applied { requested } else { served };
-        let bytes = PAGE_OVERHEAD * self.reader.read().size_in_use();
+        let is_requested = served < serves;
+        let Estimate { table_bytes, sparse, moved_bytes, .. } =
+            self.estimate(if is_requested { REQUESTED_SPARSE_PERCENT } else { SPARSE_PERCENT });
+        let bytes = PAGE_OVERHEAD * table_bytes + moved_bytes;
         let file: Arc<dyn StorageBackend> = match self.replacement().create(bytes) {
             Ok(file) => Arc::from(file),
             Err(error) => {
@@ -271,19 +330,23 @@ impl EngineWriter {
                 return Ok(());
             }
         };
-        let engine = match RedbEngine::open_again(Arc::clone(&file)) {
-            Err(error @ EngineError::NoSpace(_)) => {
-                self.replacement().remove();
-                self.end_defragmentation(serves, Some(error));
-                return Ok(());
-            }
-            opened => opened?,
-        };
+        let keeps_format = !is_requested && !self.engine.has_value_log();
+        let format = if keeps_format { INLINE_FORMAT_VERSION } else { FORMAT_VERSION };
+        let engine =
+            match RedbEngine::open_unchecked(Arc::clone(&file), Arc::clone(&self.log), format) {
+                Err(error @ EngineError::NoSpace(_)) => {
+                    self.replacement().remove();
+                    self.end_defragmentation(serves, Some(error));
+                    return Ok(());
+                }
+                opened => opened?,
+            };
         self.defragmenter.copy = Some(Copying {
             serves,
             transaction: None,
             engine,
             file,
+            sparse,
             after: None,
             stats: TableStats::default(),
             uncommitted_bytes: 0,
@@ -302,7 +365,9 @@ impl EngineWriter {
         self.file = copy.file;
         let reader = self.reader.clone();
         self.set_engine(&mut reader.write(), Arc::new(copy.engine));
-        (self.defragmenter.peak_bytes, self.defragmenter.file_bytes) = (0, self.engine.size());
+        (self.defragmenter.peak_bytes, self.defragmenter.file_bytes) =
+            (0, self.engine.file_bytes());
+        self.remove_unused_segments();
         self.measure_fragmentation(0);
         self.end_defragmentation(copy.serves, None);
         Ok(())
@@ -327,11 +392,8 @@ impl Copying {
         rows: &[(RowKey, std::ops::Range<usize>)],
         sealed: &[u8],
     ) -> Result<(), EngineError> {
+        self.after = rows.last().map(|(row_key, _)| *row_key).or(self.after);
         let mut rows = rows.iter().map(|(row_key, place)| (*row_key, &sealed[place.clone()]));
-        for (row_key, row) in rows.clone() {
-            self.stats.add(row);
-            self.after = Some(row_key);
-        }
         self.uncommitted_bytes += sealed.len();
         self.owed_bytes = self.owed_bytes.saturating_sub(sealed.len());
         self.transaction()?.append(Table::Rows, &mut rows)

@@ -18,7 +18,8 @@ use crate::auth::Auth;
 use crate::data::api::KvError;
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::lease::Lease;
-use crate::data::row::{Revision, RowKey, unseal};
+use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, unseal};
+use crate::engine::pointer::Stored;
 use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table};
 use crate::store::effects::{Batch, MetadataChange};
 use crate::store::history::History;
@@ -26,7 +27,7 @@ use crate::store::memory::MemoryRow;
 
 /// One state of the store.
 ///
-/// While this exists, the file grows with every change, and a store whose disk was full does not
+/// While this exists, the files grow with every change, and a store whose disk was full does not
 /// resume writing.
 pub struct Export {
     meta: Meta,
@@ -39,6 +40,12 @@ impl std::fmt::Debug for Export {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Export").finish_non_exhaustive()
     }
+}
+
+#[derive(Clone, Copy)]
+enum Values {
+    Read,
+    Skip,
 }
 
 enum Rows {
@@ -196,6 +203,22 @@ impl Export {
     /// # Errors
     /// The engine or `visit` fails.
     pub fn rows<E: From<EngineError>>(&self, visit: &mut Visit<'_, E>) -> Result<(), E> {
+        self.visit_rows(Values::Read, visit)
+    }
+
+    /// Like [`Export::rows`], but only the messages' lengths are right. It reads no large value.
+    ///
+    /// # Errors
+    /// The engine or `visit` fails.
+    pub fn row_lengths<E: From<EngineError>>(&self, visit: &mut Visit<'_, E>) -> Result<(), E> {
+        self.visit_rows(Values::Skip, visit)
+    }
+
+    fn visit_rows<E: From<EngineError>>(
+        &self,
+        values: Values,
+        visit: &mut Visit<'_, E>,
+    ) -> Result<(), E> {
         let (snapshot, batches) = match &self.rows {
             Rows::Engine { snapshot, batches, .. } => (snapshot, batches),
             Rows::Memory(rows) => {
@@ -205,12 +228,21 @@ impl Export {
         if self.meta.applied == 0 {
             return Ok(());
         }
-        let mut refused = None;
-        let read = snapshot.rows_after(Table::Rows, None, &mut |row_key, sealed| {
+        let (mut refused, mut buffer) = (None, Vec::new());
+        let read = snapshot.stored_after(Table::Rows, None, &mut |row_key, stored| {
             let (revision, _) = RowKey::decode(row_key)
                 .map_err(|error| EngineError::corrupted(Revision::default(), error))?;
-            let message = unseal(row_key, sealed);
-            let message = message.map_err(|error| EngineError::corrupted(revision, error))?;
+            let message = match Stored::decode(row_key, stored)? {
+                Stored::Row(sealed) => unseal(row_key, sealed)
+                    .map_err(|error| EngineError::corrupted(revision, error))?,
+                Stored::Pointer(pointer) => {
+                    match values {
+                        Values::Read => snapshot.follow(row_key, &pointer, &mut buffer)?,
+                        Values::Skip => buffer.resize(pointer.location.bytes as usize, 0),
+                    }
+                    &buffer[..buffer.len() - ROW_CRC_BYTES]
+                }
+            };
             match visit(row_key, message) {
                 Ok(()) => Ok(Next::Go),
                 Err(error) => {

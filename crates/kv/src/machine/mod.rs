@@ -31,8 +31,10 @@ use crate::data::command::{CommittedCommand, DecodeError};
 use crate::data::reply::ApplyResult;
 use crate::engine::file::Replacement;
 use crate::engine::guard::guarded;
+use crate::engine::pointer::Stored;
 use crate::engine::redb_engine::RedbEngine;
-use crate::engine::{Engine, EngineError, Meta, Next, Table};
+use crate::engine::value_log::{ValueLog, ValueLogOptions};
+use crate::engine::{Engine, EngineError, Meta, Next, Storage, Table};
 use crate::store::Store;
 use crate::store::hash::hash_of_compaction;
 use crate::store::history::History;
@@ -41,7 +43,6 @@ use crate::store::sweep::SLICE_NAMES;
 use crate::store::value_cache::ValueCache;
 use crate::watch::EVENT_LOG_BYTES_MAX;
 use read_handle::ReadHandle;
-use scrub::Scrub;
 use signal::Signal;
 use writer::{EngineWriter, StepResult};
 
@@ -72,6 +73,8 @@ pub struct Options {
     pub value_cache_bytes: u64,
     /// Shorter values stay in memory and do not count.
     pub evicted_value_bytes_min: usize,
+    /// Which values go to the value log.
+    pub value_log: ValueLogOptions,
 }
 
 impl Options {
@@ -84,6 +87,7 @@ impl Options {
         defragment_after_ms: 30_000,
         value_cache_bytes: 512 << 20,
         evicted_value_bytes_min: 128,
+        value_log: ValueLogOptions::DEFAULT,
     };
 
     /// The defaults, scaled to `budget` bytes of memory. The key index is not included. The budget
@@ -152,30 +156,30 @@ pub(crate) enum CompactionProgress {
 }
 
 impl WriteHandle {
-    /// Opens the state machine on a file, or in memory.
+    /// Opens the state machine on a disk, or in memory. It reads the value log only if an earlier
+    /// read of it has failed.
     ///
     /// # Errors
     /// The file is unreadable, corrupt or of an unknown format. After
     /// [corruption](EngineError::is_corruption), a member with peers can [set the file
     /// aside](crate::rename_corrupt_file) and restore a [snapshot](WriteHandle::restore).
-    pub fn open(
-        backend: Option<Box<dyn StorageBackend>>,
-        options: Options,
-    ) -> Result<WriteHandle, EngineError> {
-        let Some(backend) = backend else {
+    pub fn open(storage: Option<Storage>, options: Options) -> Result<WriteHandle, EngineError> {
+        let Some(Storage { file, values }) = storage else {
             let reader = ReadHandle::new(Store::new(History::Memory(BTreeMap::new())));
             return Ok(WriteHandle::new(reader, options, None, None));
         };
-        let file: Arc<dyn StorageBackend> = Arc::from(backend);
-        let engine: Arc<dyn Engine> = Arc::new(RedbEngine::open(Arc::clone(&file))?);
+        let file: Arc<dyn StorageBackend> = Arc::from(file);
+        let log = ValueLog::open(values, options.value_log)?;
+        let engine: Arc<dyn Engine> =
+            Arc::new(RedbEngine::open(Arc::clone(&file), Arc::clone(&log))?);
         let history = History::Engine { engine: Arc::clone(&engine), queue: VecDeque::new() };
         let cache = ValueCache::new(options.value_cache_bytes, options.evicted_value_bytes_min);
         let rebuild = Rebuild::new(history).with_cache(cache);
         // Corruption can leave valid rows that break the store's invariants.
-        let (store, meta, durable) = guarded(|| restart(rebuild, engine.as_ref()))?;
+        let (store, meta, durable) = guarded(|| restart(rebuild, engine.as_ref(), &log))?;
         let reader = ReadHandle::new(store);
         reader.gauges().durable.store(durable.applied, Ordering::Release);
-        let writer = EngineWriter::new(reader.clone(), engine, file, options, durable);
+        let writer = EngineWriter::new(reader.clone(), engine, file, log, options, durable);
         Ok(WriteHandle::new(reader, options, meta, Some(writer)))
     }
 
@@ -229,6 +233,15 @@ impl WriteHandle {
     #[must_use]
     pub fn has_engine(&self) -> bool {
         matches!(self.keeping, HistoryStorage::Engine)
+    }
+
+    /// Whether the file has the format without a value log, which older builds can read. A
+    /// [requested defragmentation](ReadHandle::defragment) converts it.
+    #[must_use]
+    pub fn has_old_format(&self) -> bool {
+        let guard = self.reader.read();
+        let is_old = |engine: &Arc<dyn Engine>| !engine.has_value_log() && !engine.is_read_only();
+        guard.store().history().engine().is_some_and(is_old)
     }
 
     /// The node's record, as recovered from the engine.
@@ -321,12 +334,6 @@ impl WriteHandle {
         self.writer.as_mut().map_or(Ok(StepResult::Idle), |writer| writer.step(now_ms))
     }
 
-    /// Starts a background check of the engine's rows.
-    #[must_use]
-    pub fn scrub(&self) -> Scrub {
-        Scrub::new(self.reader())
-    }
-
     /// Takes the engine's writer, if any, to run it elsewhere.
     pub fn take_writer(&mut self) -> Option<EngineWriter> {
         self.writer.take()
@@ -375,13 +382,19 @@ impl CompactionProgress {
 fn restart(
     mut rebuild: Rebuild,
     engine: &dyn Engine,
+    log: &ValueLog,
 ) -> Result<(Store, Option<Meta>, Meta), EngineError> {
     let snapshot = engine.snapshot()?;
     let meta = snapshot.meta()?;
-    snapshot.rows_after(Table::Rows, None, &mut |row_key, sealed| {
-        rebuild.row(row_key, sealed)?;
-        Ok(Next::Go)
-    })?;
+    let mut visit = |row_key: &[u8], stored: &[u8]| {
+        rebuild.stored(row_key, Stored::decode(row_key, stored)?).map(|()| Next::Go)
+    };
+    if log.is_suspect() {
+        snapshot.rows_after(Table::Rows, None, &mut visit)?;
+        log.clear_suspicion();
+    } else {
+        snapshot.stored_after(Table::Rows, None, &mut visit)?;
+    }
     let Some(meta) = meta else {
         let durable = Meta { commits: snapshot.commits()?, ..Meta::default() };
         return Ok((rebuild.finish_empty()?, None, durable));

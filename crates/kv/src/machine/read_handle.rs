@@ -17,7 +17,7 @@ use crate::data::interval::Interval;
 use crate::data::lease::Lease;
 use crate::data::row::RowView;
 use crate::data::validate::is_read_only;
-use crate::engine::EngineError;
+use crate::engine::{EngineError, value_log};
 use crate::index::key_index::KeyIndex;
 use crate::lease::LeaseChange;
 use crate::snapshot::staging::Staging;
@@ -487,6 +487,13 @@ impl ReadGuard<'_> {
             History::Memory(_) => self.store.bytes(),
             History::Engine { engine, .. } => engine.size(),
         }
+    }
+
+    /// The files that the store needs in its [value log](crate::VALUES_FOLDER).
+    #[must_use]
+    pub fn segment_names(&self) -> Vec<String> {
+        let usage = self.store.history().engine().map(|engine| engine.usage());
+        usage.unwrap_or_default().0.into_keys().map(value_log::name_of).collect()
     }
 
     /// The number of live keys.

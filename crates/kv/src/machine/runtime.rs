@@ -11,11 +11,11 @@ use super::WriteHandle;
 use super::read_handle::ReadHandle;
 use super::signal::Signal;
 use super::writer::{EngineWriter, StepResult};
-use crate::engine::EngineError;
+use crate::engine::{EngineError, io_error};
 
 const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
 
-/// Reopens the engine's file after the disk was full.
+/// Reopens the engine's file after the disk was full. `StorageFull` is retried.
 pub type Reopen = Box<dyn FnMut() -> std::io::Result<Box<dyn StorageBackend>> + Send>;
 
 /// Runs the engine's writer on its own thread.
@@ -158,8 +158,7 @@ impl Run {
     }
 
     fn try_reopen(&mut self) -> Result<(), EngineError> {
-        let opened = (self.reopen)().map_err(|error| EngineError::Io(error.into()))?;
-        match self.writer.reopen(opened) {
+        match (self.reopen)().map_err(io_error).and_then(|file| self.writer.reopen(file)) {
             Err(EngineError::NoSpace(_)) => Ok(()),
             other => other,
         }

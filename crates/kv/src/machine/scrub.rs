@@ -2,13 +2,11 @@
 //!
 //! Recently read rows may come from the page cache instead of the disk.
 
-use std::sync::Arc;
-
 use super::read_handle::ReadHandle;
 use crate::data::row::{Revision, RowKey, decode_message, unseal};
 use crate::engine::guard::guarded;
 use crate::engine::table_stats::TableStats;
-use crate::engine::{EngineError, Meta, Next, Snapshot, Table};
+use crate::engine::{EngineError, Next, Table};
 
 /// The result of a slice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,7 +24,8 @@ pub enum Scrubbed {
 
 /// A walk over the engine's rows, round after round.
 ///
-/// The file grows with every change during a round, so a round should not take hours.
+/// It holds nothing between steps, so a round may take hours. A round ends at the revision at which
+/// it began, and checks the number of rows if nothing was committed meanwhile.
 pub struct Scrub {
     reader: ReadHandle,
     round: Option<Round>,
@@ -39,23 +38,29 @@ impl std::fmt::Debug for Scrub {
 }
 
 struct Round {
-    snapshot: Box<dyn Snapshot>,
-    meta: Meta,
+    /// As of the round's beginning.
+    commits: u64,
+    revision: i64,
+    noted: TableStats,
     after: Option<RowKey>,
     stats: TableStats,
 }
 
-impl Scrub {
-    pub(crate) fn new(reader: ReadHandle) -> Scrub {
-        Scrub { reader, round: None }
+impl ReadHandle {
+    /// Starts a background check of the engine's rows.
+    #[must_use]
+    pub fn scrub(&self) -> Scrub {
+        Scrub { reader: self.clone(), round: None }
     }
+}
 
-    /// Checks at most `rows_max` rows.
+impl Scrub {
+    /// Checks at least one row, and stops after `bytes_max` bytes.
     ///
     /// # Errors
     /// The file is corrupt or unreadable. This ends the round.
-    pub fn step(&mut self, rows_max: usize) -> Result<Scrubbed, EngineError> {
-        let walked = guarded(|| self.walk(rows_max));
+    pub fn step(&mut self, bytes_max: usize) -> Result<Scrubbed, EngineError> {
+        let walked = guarded(|| self.walk(bytes_max));
         if !matches!(walked, Ok(Scrubbed::More)) {
             self.round = None;
         }
@@ -65,17 +70,21 @@ impl Scrub {
         }
     }
 
-    fn walk(&mut self, rows_max: usize) -> Result<Scrubbed, EngineError> {
+    fn walk(&mut self, bytes_max: usize) -> Result<Scrubbed, EngineError> {
+        let snapshot = self.reader.read().store().history().engine().map(|it| it.snapshot());
+        let Some(snapshot) = snapshot.transpose()? else { return Ok(Scrubbed::Nothing) };
         let round = match &mut self.round {
             Some(round) => round,
-            None => match self.begin()? {
-                Some(round) => self.round.insert(round),
-                None => return Ok(Scrubbed::Nothing),
-            },
+            None => {
+                let Some(meta) = snapshot.meta()? else { return Ok(Scrubbed::Nothing) };
+                let (commits, revision, noted) = (meta.commits, meta.revision, meta.stats);
+                let (after, stats) = Default::default();
+                self.round.insert(Round { commits, revision, noted, after, stats })
+            }
         };
-        let Round { snapshot, meta, after, stats } = round;
+        let after = round.after;
         let mut last = after.map(|row_key| revision(row_key.as_bytes())).transpose()?;
-        let (mut left, mut reached) = (rows_max.max(1), *after);
+        let mut left = bytes_max.max(1);
         snapshot.rows_after(Table::Rows, after.as_ref(), &mut |row_key, sealed| {
             let (revision, tombstone) = RowKey::decode(row_key)
                 .map_err(|error| EngineError::corrupted(last.unwrap_or_default(), error))?;
@@ -85,27 +94,21 @@ impl Scrub {
                 let reason = "it stands out of order".to_owned();
                 return Err(EngineError::CorruptedRow { revision, reason });
             }
-            stats.add(sealed);
-            (last, reached) = (Some(revision), Some(RowKey::new(revision, tombstone)));
-            left -= 1;
+            if round.revision < revision.main {
+                return Ok(Next::Stop);
+            }
+            round.stats.add(sealed);
+            (last, round.after) = (Some(revision), Some(RowKey::new(revision, tombstone)));
+            left = left.saturating_sub(sealed.len());
             Ok(if left == 0 { Next::Stop } else { Next::Go })
         })?;
-        *after = reached;
         if left == 0 {
             return Ok(Scrubbed::More);
         }
-        stats.check(meta.stats)?;
-        Ok(Scrubbed::Round { rows: stats.rows })
-    }
-
-    fn begin(&self) -> Result<Option<Round>, EngineError> {
-        let engine = self.reader.read().store().history().engine().map(Arc::clone);
-        let Some(engine) = engine else {
-            return Ok(None);
-        };
-        let snapshot = engine.snapshot()?;
-        let meta = snapshot.meta()?;
-        Ok(meta.map(|meta| Round { snapshot, meta, after: None, stats: TableStats::default() }))
+        if snapshot.commits()? == round.commits {
+            round.stats.check(round.noted)?;
+        }
+        Ok(Scrubbed::Round { rows: round.stats.rows })
     }
 }
 

@@ -17,7 +17,8 @@ use super::read_handle::ReadHandle;
 use super::stage::Stage;
 use crate::auth::Auth;
 use crate::data::row::RowKey;
-use crate::engine::redb_engine::RedbEngine;
+use crate::engine::redb_engine::{FORMAT_VERSION, RedbEngine};
+use crate::engine::value_log::ValueLog;
 use crate::engine::{Engine, EngineError, Meta, Table, Transaction, Unavailable};
 use crate::store::Store;
 use crate::store::effects::{Batch, MetadataChange};
@@ -52,6 +53,7 @@ pub struct EngineWriter {
     pub(crate) reader: ReadHandle,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) file: Arc<dyn StorageBackend>,
+    pub(crate) log: Arc<ValueLog>,
     pub(crate) is_closed: bool,
     pub(crate) options: Options,
     pub(crate) durable: Meta,
@@ -101,6 +103,7 @@ impl EngineWriter {
         reader: ReadHandle,
         engine: Arc<dyn Engine>,
         file: Arc<dyn StorageBackend>,
+        log: Arc<ValueLog>,
         options: Options,
         durable: Meta,
     ) -> EngineWriter {
@@ -108,6 +111,7 @@ impl EngineWriter {
             reader,
             engine,
             file,
+            log,
             is_closed: false,
             options,
             next: durable.clone(),
@@ -240,7 +244,11 @@ impl EngineWriter {
         self.file = Arc::from(backend);
         // Drop the read-only engine before the file is written again.
         self.set_engine(&mut store, Arc::new(Unavailable));
-        match RedbEngine::open_again(Arc::clone(&self.file)) {
+        match RedbEngine::open_unchecked(
+            Arc::clone(&self.file),
+            Arc::clone(&self.log),
+            FORMAT_VERSION,
+        ) {
             Ok(engine) => self.set_engine(&mut store, Arc::new(engine)),
             Err(error) => {
                 self.read_while_full(&mut store);
@@ -257,6 +265,8 @@ impl EngineWriter {
                 self.durable.commits
             )));
         }
+        // The lost transaction has ended with the old engine.
+        self.engine.remove_unused_segments();
         if self.stage_reopened(happened) {
             return Ok(());
         }
@@ -269,7 +279,8 @@ impl EngineWriter {
     }
 
     fn read_while_full(&mut self, store: &mut Store) {
-        if let Ok(aside) = RedbEngine::open_read_only(Arc::clone(&self.file)) {
+        if let Ok(aside) = RedbEngine::open_read_only(Arc::clone(&self.file), Arc::clone(&self.log))
+        {
             self.set_engine(store, Arc::new(aside));
         }
     }
@@ -491,7 +502,15 @@ impl EngineWriter {
         gauges.lag_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
         gauges.durable.store(self.durable.applied, Ordering::Release);
         gauges.no_space.store(false, Ordering::Relaxed);
+        self.remove_unused_segments();
         self.measure_fragmentation(bytes);
+    }
+
+    /// Does nothing while uncommitted rows may use them.
+    pub(crate) fn remove_unused_segments(&self) {
+        if !self.is_open() && !self.is_closed && !self.defragmenter.is_copying() {
+            self.engine.remove_unused_segments();
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::auth::AuthRow;
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::lease::Lease;
-use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, RowView, decode_message};
+use crate::data::row::{ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowKey, RowView, decode_message};
 use crate::index::key_index::{Content, VersionId};
 
 /// Batches are joined up to this size. Small, because a batch reaches the engine only once its last
@@ -83,6 +83,11 @@ impl Batch {
             + self.entries.len() * size_of::<Entry>()
             + self.metadata_changes.len() * size_of::<MetadataChange>()
             + self.replaced_bytes
+    }
+
+    /// About what its rows add to the store's size.
+    pub(crate) fn row_bytes(&self) -> u64 {
+        (self.rows.len() + self.entries.len() * (ROW_KEY_BYTES - ROW_CRC_BYTES)) as u64
     }
 
     pub(crate) fn keep_replaced(&mut self, revision: i64, content: Content) {

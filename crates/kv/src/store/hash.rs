@@ -4,7 +4,8 @@
 //! the compacted revision, only rows that a compaction at the hashed revision would keep count. A
 //! deletion exactly at the compacted revision never counts, because etcd versions differ there.
 //!
-//! As in etcd, each compaction's hash is remembered, so that members can be compared.
+//! As in etcd, each compaction's hash is remembered, so that members can be compared. It comes
+//! from the pointers' checksums, so a compaction reads no large value.
 //!
 //! Invariants:
 //! 1. No row of a compaction is removed before its hash is computed.
@@ -20,7 +21,8 @@ use super::lock::StoreLock;
 use super::memory::MemoryRow;
 use super::range::ReadError;
 use crate::data::api::KvError;
-use crate::data::row::{Revision, RowKey, unseal};
+use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, unseal};
+use crate::engine::pointer::Stored;
 use crate::engine::{EngineError, Next, Snapshot, Table};
 
 /// The response to HashKV.
@@ -110,6 +112,7 @@ pub(crate) struct HashPlan {
     rows: Vec<(RowKey, Vec<u8>)>,
     hash: u32,
     last: Option<RowKey>,
+    reads_values: bool,
 }
 
 pub(crate) struct CompactionHash {
@@ -225,7 +228,7 @@ impl Store {
     }
 
     pub(crate) fn end_hash(&self, walk: HashWalk) -> Result<HashPlan, EngineError> {
-        let HashWalk { answer, is_known, any, kept, kept_last, .. } = walk;
+        let HashWalk { answer, is_known, compaction, any, kept, kept_last, .. } = walk;
         let hash = crc32c::crc32c(b"key");
         let plan = HashPlan {
             answer,
@@ -235,6 +238,7 @@ impl Store {
             rows: Vec::new(),
             hash,
             last: None,
+            reads_values: compaction.is_none(),
         };
         if is_known {
             return Ok(plan);
@@ -287,40 +291,52 @@ impl HashPlan {
         let mut left = rows_max;
         if let Some(snapshot) = self.snapshot.take() {
             let after = self.last;
-            snapshot.rows_after(Table::Rows, after.as_ref(), &mut |row_key, sealed| {
+            let reads_values = self.reads_values;
+            let mut visit = |row_key: &[u8], stored: &[u8]| {
                 let (revision, tombstone) = RowKey::decode(row_key)
                     .map_err(|error| EngineError::corrupted(Revision::default(), error))?;
                 if self.answer.hash_revision < revision.main {
                     return Ok(Next::Stop);
                 }
-                let message = unseal(row_key, sealed)
-                    .map_err(|error| EngineError::corrupted(revision, error))?;
-                self.visit(RowKey::new(revision, tombstone), message);
+                let stored = Stored::decode(row_key, stored)?;
+                if let Stored::Row(sealed) = stored {
+                    unseal(row_key, sealed)
+                        .map_err(|error| EngineError::corrupted(revision, error))?;
+                }
+                if self.advance(RowKey::new(revision, tombstone)) {
+                    let bytes = row_key.len() + stored.sealed_bytes() - ROW_CRC_BYTES;
+                    self.hash = combine(self.hash, stored.checksum(), bytes);
+                }
                 left -= 1;
                 Ok(if left == 0 { Next::Stop } else { Next::Go })
-            })?;
+            };
+            match reads_values {
+                true => snapshot.rows_after(Table::Rows, after.as_ref(), &mut visit)?,
+                false => snapshot.stored_after(Table::Rows, after.as_ref(), &mut visit)?,
+            }
             if left == 0 {
                 self.snapshot = Some(snapshot);
                 return Ok(None);
             }
         }
         for (row_key, message) in std::mem::take(&mut self.rows) {
-            self.visit(row_key, &message);
+            if self.advance(row_key) {
+                self.hash = crc32c::crc32c_append(self.hash, row_key.as_bytes());
+                self.hash = crc32c::crc32c_append(self.hash, &message);
+            }
         }
         Ok(Some(HashKv { hash: self.hash, ..self.answer }))
     }
 
-    fn visit(&mut self, row_key: RowKey, message: &[u8]) {
+    /// Returns whether the row is part of the hash.
+    fn advance(&mut self, row_key: RowKey) -> bool {
         let (revision, tombstone) = revision_of(&row_key);
         // The engine may already have a batch that still waits in memory.
         if self.last.is_some_and(|last| revision <= revision_of(&last).0) {
-            return;
+            return false;
         }
         self.last = Some(row_key);
-        if self.counts(revision, tombstone) {
-            self.hash = crc32c::crc32c_append(self.hash, row_key.as_bytes());
-            self.hash = crc32c::crc32c_append(self.hash, message);
-        }
+        self.counts(revision, tombstone)
     }
 
     fn counts(&self, revision: Revision, tombstone: bool) -> bool {
@@ -332,6 +348,17 @@ impl HashPlan {
         }
         !tombstone && self.kept.binary_search(&revision).is_ok()
     }
+}
+
+/// The CRC of two texts from the CRC of each, and the second one's length. For rows, a
+/// CRC over zeros is many times faster than `crc32c_combine`.
+fn combine(first: u32, second: u32, second_bytes: usize) -> u32 {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    let mut shifted = !first;
+    for start in (0..second_bytes).step_by(ZEROS.len()) {
+        shifted = crc32c::crc32c_append(shifted, &ZEROS[..ZEROS.len().min(second_bytes - start)]);
+    }
+    !shifted ^ second
 }
 
 fn revision_of(row_key: &RowKey) -> (Revision, bool) {

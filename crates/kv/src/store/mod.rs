@@ -31,8 +31,9 @@ use crate::auth::{AccessControl, Auth, AuthRow};
 use crate::data::api::{DeleteRangeResponse, KeyValue};
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes};
 use crate::data::interval::Interval;
-use crate::data::row::{ROW_KEY_BYTES, Revision, RowView};
+use crate::data::row::{ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowView};
 use crate::engine::Meta;
+use crate::engine::pointer::Pointer;
 use crate::index::bulk::Bulk;
 use crate::index::key_index::{Content, KeyIndex, VersionId};
 use crate::index::mvcc_index::MvccIndex;
@@ -485,8 +486,27 @@ impl Store {
             bulk.add(version_id, row);
         } else {
             self.cache.evictions += 1;
-            bulk.add_evicted(version_id, row);
+            bulk.add_evicted(version_id, row, row.value.len());
         }
+        self.merge_if_full(bulk);
+    }
+
+    /// Like [`Store::restore_row`], but the value stays on the disk.
+    pub(crate) fn restore_pointer(
+        &mut self,
+        bulk: &mut Bulk,
+        revision: Revision,
+        pointer: &Pointer<'_>,
+    ) {
+        self.bytes += (ROW_KEY_BYTES + pointer.location.bytes as usize - ROW_CRC_BYTES) as u64;
+        self.revision = self.revision.max(revision.main);
+        self.cache.evictions += 1;
+        let version_id = VersionId { revision, tombstone: false };
+        bulk.add_evicted(version_id, &pointer.row, pointer.value_bytes as usize);
+        self.merge_if_full(bulk);
+    }
+
+    fn merge_if_full(&mut self, bulk: &mut Bulk) {
         if bulk.is_full() {
             bulk.merge(&mut self.keys);
             self.count_values();

@@ -303,7 +303,9 @@ pub(crate) fn fetch(snapshot: &dyn Snapshot, revision: Revision) -> Result<Conte
         return Err(EngineError::Missing(revision));
     };
     let row = unseal(row_key.as_bytes(), &sealed).and_then(decode_message);
-    row.map(|row| Content::of(&row)).map_err(|error| EngineError::corrupted(revision, error))
+    let row = row.map_err(|error| EngineError::corrupted(revision, error))?;
+    let value = sealed.slice_ref(row.value);
+    Ok(Content { create: row.create, version: row.version, value, lease: row.lease })
 }
 
 pub(crate) fn limit(range: &RangeRequest) -> usize {

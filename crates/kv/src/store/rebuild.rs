@@ -4,6 +4,7 @@ use super::Store;
 use super::history::History;
 use super::value_cache::ValueCache;
 use crate::data::row::{Revision, RowKey, decode_message, unseal};
+use crate::engine::pointer::Stored;
 use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta};
 use crate::index::bulk::Bulk;
@@ -32,16 +33,27 @@ impl Rebuild {
     }
 
     pub(crate) fn row(&mut self, row_key: &[u8], sealed: &[u8]) -> Result<(), EngineError> {
+        self.stored(row_key, Stored::Row(sealed))
+    }
+
+    pub(crate) fn stored(&mut self, row_key: &[u8], stored: Stored<'_>) -> Result<(), EngineError> {
         let (revision, tombstone) =
             RowKey::decode(row_key).map_err(|error| EngineError::corrupted(self.last, error))?;
-        let row = unseal(row_key, sealed).and_then(decode_message);
-        let row = row.map_err(|error| EngineError::corrupted(revision, error))?;
         if revision <= self.last {
             let reason = "it is out of order".to_owned();
             return Err(EngineError::CorruptedRow { revision, reason });
         }
-        self.store.restore_row(&mut self.bulk, VersionId { revision, tombstone }, &row);
-        self.stats.add(sealed);
+        match &stored {
+            Stored::Row(sealed) => {
+                let row = unseal(row_key, sealed).and_then(decode_message);
+                let row = row.map_err(|error| EngineError::corrupted(revision, error))?;
+                self.store.restore_row(&mut self.bulk, VersionId { revision, tombstone }, &row);
+            }
+            Stored::Pointer(pointer) => {
+                self.store.restore_pointer(&mut self.bulk, revision, pointer)
+            }
+        }
+        self.stats.add_checksum(stored.checksum());
         self.last = revision;
         Ok(())
     }

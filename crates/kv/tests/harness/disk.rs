@@ -1,18 +1,35 @@
-//! An in-memory file that loses unsynced data in a crash.
+//! In-memory files that lose unsynced data in a crash.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use jangada_kv::{Replacement, StorageBackend};
+use jangada_kv::{Folder, Replacement, Storage, StorageBackend};
 
+/// The engine's file, and the value log next to it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
     file: Arc<Mutex<File>>,
+    pub(crate) values: Values,
 }
 
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Values(Arc<Mutex<ValueFiles>>);
+
 #[derive(Debug, Default)]
-struct File {
-    bytes: Vec<u8>,
+pub(crate) struct ValueFiles {
+    pub(crate) files: BTreeMap<String, Arc<Mutex<File>>>,
+    /// How many more bytes fit.
+    room: Option<u64>,
+    pub(crate) reads: u64,
+}
+
+#[derive(Debug)]
+struct ValueFile(Disk);
+
+#[derive(Debug, Default)]
+pub(crate) struct File {
+    pub(crate) bytes: Vec<u8>,
     synced: Vec<u8>,
     bytes_max: Option<u64>,
     reads: u64,
@@ -21,45 +38,124 @@ struct File {
 impl Disk {
     pub(crate) fn of(bytes: Vec<u8>) -> Disk {
         let file = File { synced: bytes.clone(), bytes, ..File::default() };
-        Disk { file: Arc::new(Mutex::new(file)) }
+        Disk { file: Arc::new(Mutex::new(file)), values: Values::default() }
     }
 
     pub(crate) fn crashed(&self) -> Disk {
-        Disk::of(self.file.lock().expect("no test panics with the lock").synced.clone())
+        let synced = |file: &Mutex<File>| Disk::of(lock(file).synced.clone());
+        let crashed = synced(&self.file);
+        for (name, file) in &self.values.lock().files {
+            crashed.values.lock().files.insert(name.clone(), synced(file).file);
+        }
+        crashed
     }
 
+    /// The length of all files.
+    pub(crate) fn size(&self) -> u64 {
+        lock(&self.file).bytes.len() as u64 + self.values.bytes()
+    }
+
+    /// The engine's file and the value log may each take the room that is left.
     pub(crate) fn set_bytes_max(&self, bytes_max: Option<u64>) {
-        self.file.lock().expect("no test panics with the lock").bytes_max = bytes_max;
+        let (size, values) = (self.size(), self.values.bytes());
+        lock(&self.file).bytes_max = bytes_max.map(|bytes| bytes.saturating_sub(values));
+        self.values.lock().room = bytes_max.map(|bytes| bytes.saturating_sub(size));
     }
 
     /// Flips a bit in every occurrence of these bytes.
     pub(crate) fn corruption(&self, bytes: &[u8]) {
-        let mut file = self.file.lock().expect("no test panics with the lock");
-        let mut at = 0;
-        while let Some(end) = file.bytes.get(at..at + bytes.len()) {
-            if end == bytes {
-                file.bytes[at] ^= 1;
-                at += bytes.len();
-            } else {
-                at += 1;
+        for file in self.values.lock().files.values().chain([&self.file]) {
+            let (mut file, mut at) = (lock(file), 0);
+            while let Some(end) = file.bytes.get(at..at + bytes.len()) {
+                if end == bytes {
+                    file.bytes[at] ^= 1;
+                    at += bytes.len();
+                } else {
+                    at += 1;
+                }
             }
         }
     }
 
     pub(crate) fn bytes(&self) -> Vec<u8> {
-        self.file.lock().expect("no test panics with the lock").bytes.clone()
+        lock(&self.file).bytes.clone()
     }
 
     pub(crate) fn reads(&self) -> u64 {
-        self.file.lock().expect("no test panics with the lock").reads
+        lock(&self.file).reads + self.values.lock().reads
     }
 
     pub(crate) fn handles(&self) -> usize {
         Arc::strong_count(&self.file)
     }
 
-    pub(crate) fn backend(&self) -> Option<Box<dyn StorageBackend>> {
-        Some(Box::new(self.clone()))
+    pub(crate) fn storage(&self) -> Storage {
+        Storage { file: Box::new(self.clone()), values: Box::new(self.values.clone()) }
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no test panics with the lock")
+}
+
+impl Values {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, ValueFiles> {
+        lock(&self.0)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.lock().files.values().map(|file| lock(file).bytes.len() as u64).sum()
+    }
+}
+
+impl Folder for Values {
+    fn list(&self) -> io::Result<Vec<String>> {
+        Ok(self.lock().files.keys().cloned().collect())
+    }
+
+    fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+        let replaced = self.lock().files.insert(name.to_owned(), Arc::default());
+        assert!(replaced.is_none(), "{name} exists");
+        self.open(name)
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>> {
+        let file = self.lock().files.get(name).cloned().ok_or(io::ErrorKind::NotFound)?;
+        Ok(Box::new(ValueFile(Disk { file, values: self.clone() })))
+    }
+
+    fn remove(&self, name: &str) {
+        self.lock().files.remove(name);
+    }
+}
+
+impl StorageBackend for ValueFile {
+    fn len(&self) -> io::Result<u64> {
+        self.0.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.0.values.lock().reads += 1;
+        self.0.read(offset, out)
+    }
+
+    fn set_len(&self, _: u64) -> io::Result<()> {
+        unreachable!("the value log only appends")
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        let File { bytes, synced, .. } = &mut *lock(&self.0.file);
+        synced.extend_from_slice(&bytes[synced.len()..]);
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        assert_eq!(offset, self.len()?.next_multiple_of(4096), "no block is written twice");
+        if let Some(room) = &mut self.0.values.lock().room {
+            *room = room.checked_sub(data.len() as u64).ok_or(io::ErrorKind::StorageFull)?;
+        }
+        self.0.set_len(offset + data.len() as u64)?;
+        self.0.write(offset, data)
     }
 }
 
@@ -82,7 +178,7 @@ impl Directory {
     }
 
     pub(crate) fn names(&self) -> MutexGuard<'_, Names> {
-        self.names.lock().expect("no test panics with the lock")
+        lock(&self.names)
     }
 
     pub(crate) fn file(&self) -> Disk {
@@ -92,8 +188,9 @@ impl Directory {
 
 impl Replacement for Directory {
     fn create(&mut self, _: u64) -> io::Result<Box<dyn StorageBackend>> {
-        let (mut names, disk) = (self.names(), Disk::default());
-        disk.set_bytes_max(names.replacement_bytes_max);
+        let mut names = self.names();
+        let disk = Disk { values: names.file.values.clone(), ..Disk::default() };
+        lock(&disk.file).bytes_max = names.replacement_bytes_max;
         names.replacement = Some(disk.clone());
         Ok(Box::new(disk))
     }
@@ -113,11 +210,11 @@ impl Replacement for Directory {
 
 impl StorageBackend for Disk {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.file.lock().expect("no test panics with the lock").bytes.len() as u64)
+        Ok(lock(&self.file).bytes.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let mut file = self.file.lock().expect("no test panics with the lock");
+        let mut file = lock(&self.file);
         file.reads += 1;
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = file.bytes.get(start..start + out.len());
@@ -126,7 +223,7 @@ impl StorageBackend for Disk {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut file = self.file.lock().expect("no test panics with the lock");
+        let mut file = lock(&self.file);
         if file.bytes_max.is_some_and(|bytes_max| bytes_max < len) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -135,13 +232,13 @@ impl StorageBackend for Disk {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut file = self.file.lock().expect("no test panics with the lock");
+        let mut file = lock(&self.file);
         file.synced = file.bytes.clone();
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut file = self.file.lock().expect("no test panics with the lock");
+        let mut file = lock(&self.file);
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         file.bytes[start..start + data.len()].copy_from_slice(data);
         Ok(())

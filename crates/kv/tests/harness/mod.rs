@@ -11,7 +11,7 @@ use jangada_kv::auth::{Auth, AuthCommand, PasswordHash, Permission, PermissionKi
 use jangada_kv::{
     Alarm, COMMAND_VERSION, Command, CommittedCommand, DeleteRangeRequest, HashKv, Lease,
     LeaseCommand, MemberAttributes, Options, PutRequest, Reply, Restoration, RestoreError,
-    RestoreState, StepResult, WriteHandle,
+    RestoreState, StepResult, ValueLogOptions, WriteHandle,
 };
 
 use disk::Disk;
@@ -24,7 +24,14 @@ pub(crate) const OPTIONS: Options = Options {
     engine_lag_bytes_max: 1 << 20,
     value_cache_bytes: 500,
     evicted_value_bytes_min: 1,
+    value_log: ValueLogOptions { value_bytes_min: 60, segment_bytes_min: 20_000 },
     ..Options::DEFAULT
+};
+
+/// Keeps all values in the engine's file.
+pub(crate) const INLINE: Options = Options {
+    value_log: ValueLogOptions { value_bytes_min: usize::MAX, ..ValueLogOptions::DEFAULT },
+    ..OPTIONS
 };
 
 pub(crate) struct Subject {
@@ -53,8 +60,11 @@ impl Subject {
     }
 
     pub(crate) fn open_with(disk: Option<&Disk>, options: Options) -> Subject {
-        let backend = disk.and_then(Disk::backend);
-        let machine = WriteHandle::open(backend, options).expect("the file opens");
+        let storage = disk.map(Disk::storage);
+        Subject::of(WriteHandle::open(storage, options).expect("the file opens"))
+    }
+
+    pub(crate) fn of(machine: WriteHandle) -> Subject {
         let index = machine.durable_index();
         Subject { machine, index, now_ms: 0, dice: 7, payloads: Vec::new() }
     }

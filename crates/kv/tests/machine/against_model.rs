@@ -41,6 +41,7 @@ const OPTIONS: Options = Options {
     commit_bytes: 300,
     commit_after_ms: 50,
     engine_lag_bytes_max: 1 << 20,
+    value_log: jangada_kv::ValueLogOptions { value_bytes_min: 2, segment_bytes_min: 10_000 },
     ..Options::DEFAULT
 };
 
@@ -102,8 +103,8 @@ impl Subject {
 }
 
 fn open(disk: Option<&Directory>, options: Options) -> WriteHandle {
-    let backend = disk.and_then(|disk| disk.file().backend());
-    let mut machine = WriteHandle::open(backend, options).expect("an empty or synced file opens");
+    let storage = disk.map(|disk| disk.file().storage());
+    let mut machine = WriteHandle::open(storage, options).expect("an empty or synced file opens");
     if let Some(disk) = disk {
         machine.set_replacement(Box::new(disk.clone()));
     }

@@ -246,7 +246,7 @@ fn users_from_elsewhere_get_a_key_once() {
     let users = subject.machine.reader().read().auth().users().clone();
     let parts = AuthParts { enabled: true, revision: 9, users, ..AuthParts::default() };
     let disk = Disk::default();
-    let import = Import::begin(disk.backend().expect("there is a disk")).expect("it is well");
+    let import = Import::begin(disk.storage()).expect("it is well");
     let auth_from_elsewhere = Auth::of_parts(parts).expect("root is there");
     let rest = ImportMetadata {
         applied: 1,

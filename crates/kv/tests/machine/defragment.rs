@@ -3,9 +3,9 @@
 use jangada_kv::{Defragmentation, EngineError, Options, StepResult, StorageBackend};
 
 use crate::harness::disk::{Directory, Disk};
-use crate::harness::{CHUNK, OPTIONS, Subject};
+use crate::harness::{CHUNK, INLINE, OPTIONS, Subject};
 
-fn open(directory: &Directory, options: Options) -> Subject {
+pub(crate) fn open(directory: &Directory, options: Options) -> Subject {
     let mut subject = Subject::open_with(Some(&directory.file()), options);
     subject.machine.set_replacement(Box::new(directory.clone()));
     subject
@@ -22,11 +22,11 @@ fn with_history() -> (Directory, Subject) {
     (directory, subject)
 }
 
-fn request(subject: &Subject) -> Defragmentation {
+pub(crate) fn request(subject: &Subject) -> Defragmentation {
     subject.machine.reader().defragment(subject.index)
 }
 
-fn start(subject: &mut Subject) -> Defragmentation {
+pub(crate) fn start(subject: &mut Subject) -> Defragmentation {
     let requested = request(subject);
     while !subject.machine.reader().defragment_status().is_running {
         subject.step();
@@ -34,7 +34,7 @@ fn start(subject: &mut Subject) -> Defragmentation {
     requested
 }
 
-fn assert_recovers(subject: &Subject, disk: &Disk) {
+pub(crate) fn assert_recovers(subject: &Subject, disk: &Disk) {
     let mut restarted = Subject::open(Some(disk));
     assert_eq!(restarted.index, subject.machine.durable_index());
     for payload in &subject.payloads[restarted.index as usize..] {
@@ -43,7 +43,7 @@ fn assert_recovers(subject: &Subject, disk: &Disk) {
     assert_eq!(restarted.content(), subject.content());
 }
 
-const LARGE: Options = Options { commit_bytes: 4 << 20, defragment_bytes_min: 1 << 20, ..OPTIONS };
+const LARGE: Options = Options { commit_bytes: 4 << 20, defragment_bytes_min: 1 << 20, ..INLINE };
 
 /// Returns the file's length.
 fn fragment(subject: &mut Subject) -> u64 {

@@ -16,8 +16,16 @@ struct Subject {
 
 impl Subject {
     fn open(disk: Option<&Disk>) -> Subject {
-        let backend = disk.and_then(Disk::backend);
-        let machine = WriteHandle::open(backend, Options::default()).expect("the file opens");
+        Subject::open_with(disk, Options::default())
+    }
+
+    fn without_value_log(disk: &Disk) -> Subject {
+        let value_log = crate::harness::INLINE.value_log;
+        Subject::open_with(Some(disk), Options { value_log, ..Options::default() })
+    }
+
+    fn open_with(disk: Option<&Disk>, options: Options) -> Subject {
+        let machine = WriteHandle::open(disk.map(Disk::storage), options).expect("the file opens");
         let index = machine.durable_index();
         Subject { machine, index }
     }
@@ -245,7 +253,7 @@ fn a_full_disk_is_waited_for() {
     for at in 0..3_000 {
         subject.put(&format!("key {:02}", at % 20), &[at as u8; 10_000]);
     }
-    disk.set_bytes_max(Some(disk.bytes().len() as u64));
+    disk.set_bytes_max(Some(disk.size()));
     subject.machine.log_durable(subject.index);
     let mut writer = subject.machine.take_writer().expect("the machine has an engine");
     let durable = subject.machine.durable_index();
@@ -262,8 +270,7 @@ fn a_full_disk_is_waited_for() {
     assert_eq!(subject.value("key 19", 180), Ok(Some(Bytes::from(vec![159; 1_000]))));
     assert_eq!(subject.machine.reader().fault(), None);
     disk.set_bytes_max(None);
-    let backend = disk.backend().expect("the disk is there");
-    writer.reopen(backend).expect("there is space again");
+    writer.reopen(Box::new(disk.clone())).expect("there is space again");
     writer.flush().expect("there is space again");
     assert!(durable < subject.index);
     assert_eq!(subject.machine.durable_index(), subject.index);
@@ -313,14 +320,14 @@ fn an_export_from_a_full_disk_is_complete_and_delays_the_writer() {
     subject.put("persisted", b"before the disk is full");
     subject.settle();
     (0..1_500).for_each(|at| subject.put(&format!("key {at}"), &[at as u8; 10_000]));
-    disk.set_bytes_max(Some(disk.bytes().len() as u64));
+    disk.set_bytes_max(Some(disk.size()));
     subject.machine.log_durable(subject.index);
     let mut writer = subject.machine.take_writer().expect("the machine has an engine");
     assert!(matches!(writer.flush(), Err(EngineError::NoSpace(_))));
     writer.close();
     let export = subject.machine.reader().export().expect("it writes nothing");
     disk.set_bytes_max(None);
-    let mut reopen = || writer.reopen(disk.backend().expect("the disk is there"));
+    let mut reopen = || writer.reopen(Box::new(disk.clone()));
     assert!(matches!(reopen(), Err(EngineError::NoSpace(_))), "the export reads the file");
     assert!(subject.machine.reader().export().is_err(), "more exports would starve the writer");
     let while_full = parts(&export);
@@ -344,7 +351,7 @@ fn read_old_and_write(key: &str, revision: i64) -> Command {
 #[test]
 fn commands_read_old_versions_while_the_disk_is_full() {
     let disk = Disk::default();
-    let (mut subject, mut unharmed) = (Subject::open(Some(&disk)), Subject::open(None));
+    let (mut subject, mut unharmed) = (Subject::without_value_log(&disk), Subject::open(None));
     for at in 0..200 {
         subject.put(&format!("key {:02}", at % 20), &[at; 1_000]);
         unharmed.put(&format!("key {:02}", at % 20), &[at; 1_000]);
@@ -354,7 +361,7 @@ fn commands_read_old_versions_while_the_disk_is_full() {
         subject.put(&format!("key {:02}", at % 20), &[at as u8; 10_000]);
         unharmed.put(&format!("key {:02}", at % 20), &[at as u8; 10_000]);
     }
-    disk.set_bytes_max(Some(disk.bytes().len() as u64));
+    disk.set_bytes_max(Some(disk.size()));
     subject.machine.log_durable(subject.index);
     let mut writer = subject.machine.take_writer().expect("the machine has an engine");
     let fill = |writer: &mut EngineWriter| {
@@ -372,7 +379,7 @@ fn commands_read_old_versions_while_the_disk_is_full() {
     same(&mut subject, 180);
     writer.close();
     same(&mut subject, 160);
-    let reopened = writer.reopen(disk.backend().expect("the disk is there"));
+    let reopened = writer.reopen(Box::new(disk.clone()));
     assert!(matches!(reopened, Ok(()) | Err(EngineError::NoSpace(_))), "{reopened:?}");
     same(&mut subject, 140);
     assert_eq!(subject.machine.reader().fault(), None);
@@ -383,7 +390,7 @@ fn commands_read_old_versions_while_the_disk_is_full() {
     }
     same(&mut subject, 120);
     disk.set_bytes_max(None);
-    writer.reopen(disk.backend().expect("the disk is there")).expect("there is space again");
+    writer.reopen(Box::new(disk.clone())).expect("there is space again");
     same(&mut subject, 100);
     subject.machine.log_durable(subject.index);
     writer.flush().expect("there is space again");
@@ -412,7 +419,7 @@ fn a_corrupted_row_is_reported() {
     for at in places {
         bytes[at] ^= 1;
     }
-    let opened = WriteHandle::open(Disk::of(bytes).backend(), Options::default());
+    let opened = WriteHandle::open(Some(Disk::of(bytes).storage()), Options::default());
     let Err(error) = opened else {
         panic!("a corrupt row is not served");
     };
@@ -423,7 +430,7 @@ fn a_corrupted_row_is_reported() {
 #[test]
 fn a_commit_uses_no_page_that_has_changed_on_the_disk() {
     let disk = Disk::default();
-    let mut subject = Subject::open(Some(&disk));
+    let mut subject = Subject::without_value_log(&disk);
     (0..1_000).for_each(|at| subject.put(&format!("key {at}"), &[at as u8; 10_000]));
     subject.settle();
     parts(&subject.machine.reader().export().expect("the disk is well"));
@@ -449,14 +456,16 @@ fn an_unknown_format_is_refused() {
         .expect("the table is there");
     transaction.commit().expect("the disk is well");
     drop(database);
-    let opened = WriteHandle::open(disk.backend(), Options::default());
+    let opened = WriteHandle::open(Some(disk.storage()), Options::default());
     assert_eq!(opened.err(), Some(EngineError::Format(99)));
 }
 
 #[test]
 fn a_file_of_something_else_is_refused() {
-    let opened =
-        WriteHandle::open(Disk::of(b"not a store".repeat(1000)).backend(), Options::default());
+    let opened = WriteHandle::open(
+        Some(Disk::of(b"not a store".repeat(1000)).storage()),
+        Options::default(),
+    );
     let error = opened.expect_err("a text is no store");
     assert!(matches!(error, EngineError::Corrupted(_) | EngineError::Io(_)), "{error}");
 }

@@ -17,6 +17,7 @@ mod engine;
 mod hashes;
 mod snapshot;
 mod value_cache;
+mod value_log;
 
 mod model;
 

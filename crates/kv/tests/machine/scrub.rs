@@ -16,7 +16,7 @@ fn round(scrub: &mut Scrub) -> Result<(u64, u32), EngineError> {
     let mut turns = 0;
     loop {
         turns += 1;
-        match scrub.step(100)? {
+        match scrub.step(3_000)? {
             Scrubbed::More => {}
             Scrubbed::Round { rows } => return Ok((rows, turns)),
             Scrubbed::Nothing => return Ok((0, turns)),
@@ -25,9 +25,9 @@ fn round(scrub: &mut Scrub) -> Result<(u64, u32), EngineError> {
 }
 
 #[test]
-fn a_round_sees_every_row_of_one_state_while_commands_go_on() {
+fn a_round_ends_at_its_first_revision_while_commands_go_on() {
     let mut subject = Subject::open(Some(&Disk::default()));
-    let mut scrub = subject.machine.scrub();
+    let mut scrub = subject.machine.reader().scrub();
     assert_eq!(scrub.step(100), Ok(Scrubbed::Nothing), "nothing is durable");
     for at in 0..250 {
         subject.put(&format!("key {at}"), b"value");
@@ -39,9 +39,9 @@ fn a_round_sees_every_row_of_one_state_while_commands_go_on() {
     subject.put("key 8", b"again");
     subject.compact(subject.revision());
     subject.settle();
-    assert_eq!(round(&mut scrub), Ok((250, 2)), "the state that the round began with");
+    assert_eq!(round(&mut scrub), Ok((248, 3)), "neither the removed rows nor the new ones");
     assert_eq!(round(&mut scrub), Ok((249, 3)));
-    assert_eq!(Subject::open(None).machine.scrub().step(1), Ok(Scrubbed::Nothing));
+    assert_eq!(Subject::open(None).machine.reader().scrub().step(1), Ok(Scrubbed::Nothing));
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn scrubbing_finds_corruption_while_the_member_runs() {
         }
     }
     subject.settle();
-    let mut scrub = subject.machine.scrub();
+    let mut scrub = subject.machine.reader().scrub();
     assert_eq!(round(&mut scrub).map(|(rows, _)| rows), Ok(1_600));
     for at in [101u32, 202, 303] {
         disk.corruption(&at.to_le_bytes().repeat(500));
@@ -90,7 +90,8 @@ fn a_row_that_is_gone_is_noticed_at_a_restart() {
     }
     transaction.commit().expect("well");
     drop(database);
-    let error = WriteHandle::open(disk.backend(), Options::default()).expect_err("a row is gone");
+    let error =
+        WriteHandle::open(Some(disk.storage()), Options::default()).expect_err("a row is gone");
     assert!(error.is_corruption() && matches!(error, EngineError::Meta(_)), "{error}");
     assert!(!EngineError::NoSpace(String::new()).is_corruption());
     assert!(!EngineError::Format(9).is_corruption());
@@ -101,7 +102,7 @@ fn a_corrupted_store_is_replaced_by_a_snapshot() {
     let folder = tempfile::tempdir().expect("there is room");
     let path = folder.path().join("db");
     std::fs::write(&path, vec![7; 100_000]).expect("there is room");
-    let open = || jangada_kv::open_file(&path).expect("the file opens");
+    let open = || jangada_kv::open_storage(&path).expect("the file opens");
     let error = WriteHandle::open(Some(open()), Options::default()).expect_err("it is no store");
     assert!(error.is_corruption(), "{error}");
     let aside = rename_corrupt_file(&path).expect("the folder is there");

@@ -18,7 +18,7 @@ struct Subject {
 
 impl Subject {
     fn new(disk: Option<&Disk>) -> Subject {
-        let machine = WriteHandle::open(disk.and_then(Disk::backend), Options::default());
+        let machine = WriteHandle::open(disk.map(Disk::storage), Options::default());
         let mut subject = Subject { machine: machine.expect("it opens"), index: 0 };
         for at in 0..KEYS {
             subject.put(at, at % 500);

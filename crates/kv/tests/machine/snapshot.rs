@@ -305,7 +305,7 @@ fn a_restoration_that_finds_no_space_fails_and_the_member_goes_on() {
         target.work(20);
         target.settle();
         let before = target.content();
-        let length = disk.bytes().len() as u64;
+        let length = disk.size();
         disk.set_bytes_max(Some(length + room));
         let mut writer = target.machine.take_writer().expect("it has one");
         let mut restoration = target.machine.restore();
@@ -317,7 +317,7 @@ fn a_restoration_that_finds_no_space_fails_and_the_member_goes_on() {
                 Err(EngineError::NoSpace(_)) => {
                     writer.close();
                     disk.set_bytes_max(None);
-                    writer.reopen(disk.backend().expect("a disk")).expect("there is space");
+                    writer.reopen(Box::new(disk.clone())).expect("there is space");
                     StepResult::More
                 }
                 Err(error) => panic!("{error}"),

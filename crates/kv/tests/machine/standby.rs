@@ -11,7 +11,7 @@ use crate::harness::disk::Disk;
 use crate::harness::{Subject, record};
 
 fn standby(disk: &Disk) -> Subject {
-    let import = Import::begin(disk.backend().expect("there is a disk")).expect("it is empty");
+    let import = Import::begin(disk.storage()).expect("it is empty");
     let (record, leases) = (record(1), vec![(7, 60, 30)]);
     let rest = ImportMetadata { applied: 1, record, leases, standby: true, ..Default::default() };
     import.finish(rest).expect("the disk works");

@@ -7,7 +7,7 @@ use jangada_kv::{
 };
 
 use crate::harness::disk::Disk;
-use crate::harness::{OPTIONS, Subject};
+use crate::harness::{INLINE, OPTIONS, Subject};
 
 const KEYS: usize = 1_200;
 const VALUE_BYTES: usize = 9_000;
@@ -51,12 +51,20 @@ fn evicted(reader: &ReadHandle) -> Vec<usize> {
 
 #[test]
 fn the_limit_holds_after_writes_a_restart_and_a_snapshot() {
-    let disk = Disk::default();
+    let (disk, inline) = (Disk::default(), Disk::default());
     let (subject, _) = filled(&disk);
-    let restarted = Subject::open_with(Some(&disk.crashed()), SMALL);
-    let mut restored = Subject::open_with(Some(&Disk::default()), SMALL);
-    restored.restore(&subject.chunks(&[]));
-    for subject in [subject, restarted, restored] {
+    let [restored, _] = [(&Disk::default(), OPTIONS), (&inline, INLINE)].map(|(disk, options)| {
+        let options = Options { value_log: options.value_log, ..SMALL };
+        let mut restored = Subject::open_with(Some(disk), options);
+        restored.restore(&subject.chunks(&[]));
+        restored
+    });
+    let [restarted, cold] = [inline, disk].map(|it| Subject::open_with(Some(&it.crashed()), SMALL));
+    // A start loads nothing from the value log.
+    assert_eq!(cold.machine.reader().read().value_cache().bytes, 0);
+    let keys = (0..KEYS).map(|at| key(at).into()).chain(["a short one".into()]);
+    cold.machine.reader().prefetch(keys.collect());
+    for subject in [subject, restarted, restored, cold] {
         let reader = subject.machine.reader();
         let cache = reader.read().value_cache();
         assert_eq!([cache.bytes, cache.bytes_max], [SMALL.value_cache_bytes; 2]);

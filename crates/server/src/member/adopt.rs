@@ -79,10 +79,11 @@ fn convert(config: &Config) -> io::Result<()> {
     if fs::read(folder.join(LOG_NOTE))? != log_note(config)? {
         return Err(io::Error::other("an earlier start began it; use the same directories"));
     }
-    let remains = files(&config.wal_dir)?.into_iter().chain([config.data_dir.join(STORE_FILE)]);
+    let store = [jangada_kv::VALUES_FOLDER, STORE_FILE].map(|name| config.data_dir.join(name));
+    let remains = files(&config.wal_dir)?.into_iter().chain(store);
     remains
         .filter(|path| path.exists() && !path.ends_with("lock"))
-        .try_for_each(fs::remove_file)?;
+        .try_for_each(|path| super::restore::remove(&path))?;
     // As in etcd, the restore's flags count, not this start's.
     let EtcdLog { owner, members, .. } = EtcdLog::read(&folder.join("wal"))?;
     let start = Start {

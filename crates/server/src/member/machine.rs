@@ -1,7 +1,7 @@
 //! Opens the store of a running member.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use jangada::wal::FileDisk;
@@ -19,7 +19,8 @@ pub(super) fn report_if_lost(directory: &Path) {
         tracing::error!(
             path = %path.display(),
             "the store's file is missing or empty; this member needs its whole log, or a snapshot \
-             of another member, to rebuild it"
+             of another member, to rebuild it; the folder values becomes values.damaged: if you \
+             put the file back, put that folder back too"
         );
     }
 }
@@ -40,14 +41,21 @@ pub(super) fn open(
             tracing::error!(
                 aside = %aside.display(),
                 "{error}; moved it aside; the other members will send their state; delete the \
-                 moved file once they have, or earlier if the disk lacks space for both"
+                 moved file and values.damaged once they have, or earlier if the disk lacks space for both"
             );
             open_machine(&path, options)?
         }
         opened => opened?,
     };
+    if machine.has_old_format() {
+        tracing::info!(
+            "the store has the format of an earlier version; once you will not go back to that, \
+             run 'jangada defrag' to convert it for faster starts and writes"
+        );
+    }
     machine.set_replacement(Box::new(GuardedReplacement::of(directory).map_err(io)?));
-    let reopen = Box::new(move || jangada_kv::open_file(&path));
+    let guard = GuardedReplacement::of(directory).map_err(io)?;
+    let reopen = Box::new(move || guard.check().and_then(|()| jangada_kv::open_file(&path)));
     let committed = move |took| metrics.note_commit(took);
     let failed = |error: &EngineError| broken(error);
     let thread = EngineThread::start(&mut machine, reopen, committed, failed);
@@ -57,25 +65,26 @@ pub(super) fn open(
 
 fn open_machine(path: &Path, options: Options) -> Result<WriteHandle, EngineError> {
     let io = |error: io::Error| EngineError::Io(error.into());
-    let api = jangada_kv::open_file(path).map_err(io)?;
-    WriteHandle::open(Some(api), options)
+    WriteHandle::open(Some(jangada_kv::open_storage(path).map_err(io)?), options)
 }
 
 /// Keeps a defragmentation from replacing another directory's store at the same path.
 struct GuardedReplacement {
     directory: FileDisk,
+    path: PathBuf,
     file: ReplacementFile,
 }
 
 impl GuardedReplacement {
     fn of(directory: &Path) -> io::Result<GuardedReplacement> {
-        let file = ReplacementFile::of(&directory.join(STORE_FILE));
-        Ok(GuardedReplacement { directory: FileDisk::read_only(directory)?, file })
+        let path = directory.join(STORE_FILE);
+        let file = ReplacementFile::of(&path);
+        Ok(GuardedReplacement { directory: FileDisk::read_only(directory)?, path, file })
     }
 
     /// On `StorageFull`, the store keeps its open file.
     fn check(&self) -> io::Result<()> {
-        match self.directory.is_displaced() {
+        match self.directory.is_displaced() || !self.path.exists() {
             true => {
                 Err(io::Error::new(io::ErrorKind::StorageFull, "the data was deleted or moved"))
             }

@@ -97,8 +97,8 @@ pub(super) fn fill(
     directories: &Directories,
 ) -> Result<Restored, SnapshotFileError> {
     let store = config.data_dir.join(STORE_FILE);
-    let api = jangada_kv::open_file(&store).map_err(|error| io_at(&store, error))?;
-    let mut import = Import::begin(api)?;
+    let storage = jangada_kv::open_storage(&store).map_err(|error| io_at(&store, error))?;
+    let mut import = Import::begin(storage)?;
     let metadata = read(file, &mut import)?;
     check_complete(&what.snapshot, metadata.consistent_index)?;
     let configuration = Configuration {
@@ -205,9 +205,17 @@ fn is_mark(path: &Path) -> bool {
 fn clear(config: &Config) -> Result<(), SnapshotFileError> {
     let made = contents(config)?.into_iter();
     for path in made.filter(|path| !is_mark(path)) {
-        std::fs::remove_file(&path).map_err(|error| io_at(&path, error))?;
+        remove(&path).map_err(|error| io_at(&path, error))?;
     }
     Ok(())
+}
+
+/// Removes a file that a restore has made, or the value log's folder.
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    match path.ends_with(jangada_kv::VALUES_FOLDER) {
+        true => std::fs::remove_dir_all(path),
+        false => std::fs::remove_file(path),
+    }
 }
 
 struct RestoreGuard {

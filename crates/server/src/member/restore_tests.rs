@@ -103,8 +103,8 @@ fn restored(
 }
 
 fn open(data: &Path) -> WriteHandle {
-    let api = jangada_kv::open_file(&data.join("db")).expect("the store is there");
-    WriteHandle::open(Some(api), Options::default()).expect("the store opens")
+    let storage = jangada_kv::open_storage(&data.join("db")).expect("the store is there");
+    WriteHandle::open(Some(storage), Options::default()).expect("the store opens")
 }
 
 fn everything(revision: i64) -> RangeRequest {

@@ -242,9 +242,8 @@ impl<A: Application> World<A> {
     }
 
     fn corrupt(&mut self, member: NodeId, fault: Fault) {
+        let engine = self.engine_file(member);
         let node = &self.nodes[&member];
-        let files = node.disk.listing();
-        let engine = files.iter().map(|(name, _)| name).find(|name| is_of_engine(name)).cloned();
         let applied = match &node.running {
             Some(running) => running.machine().durable_index(),
             None => Index(0),
@@ -270,6 +269,17 @@ impl<A: Application> World<A> {
         for corruption in corruptions {
             self.corrupted(member, corruption);
         }
+    }
+
+    /// The storage engine's first file, or one of its parts, whose names continue with a dash.
+    fn engine_file(&mut self, member: NodeId) -> Option<String> {
+        let listing = self.nodes[&member].disk.listing();
+        let mut names = listing.into_iter().map(|(name, _)| name).filter(|name| is_of_engine(name));
+        let first = names.next()?;
+        let parts: Vec<String> =
+            names.filter(|name| name.starts_with(&format!("{first}-"))).collect();
+        let is_part = !parts.is_empty() && self.choices.below(2) == 0;
+        Some(if is_part { self.choices.pick(&parts).clone() } else { first })
     }
 
     fn corrupt_engine(&mut self, member: NodeId, fault: Fault, engine: &str) {

@@ -16,7 +16,7 @@ use jangada_sim::disk::SimDisk;
 use jangada_sim::world::restored::RestoredServer;
 use jangada_wal::{Disk, File};
 
-use crate::store::ENGINE_FILE;
+use crate::store::{ENGINE_FILE, VALUES_PREFIX};
 
 const SERVERS: u64 = 3;
 
@@ -82,11 +82,14 @@ fn copied(config: &Config) -> io::Result<SimDisk> {
         file.sync()
     };
     copy(&config.data_dir.join(STORE_FILE), ENGINE_FILE)?;
-    for entry in fs::read_dir(&config.wal_dir)? {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if name != "lock" {
-            copy(&entry.path(), &name)?;
+    let values = config.data_dir.join(jangada_kv::VALUES_FOLDER);
+    for (folder, prefix) in [(&config.wal_dir, ""), (&values, VALUES_PREFIX)] {
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name != "lock" {
+                copy(&entry.path(), &format!("{prefix}{name}"))?;
+            }
         }
     }
     handle.sync_directory()?;

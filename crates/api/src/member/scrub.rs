@@ -1,0 +1,64 @@
+//! Reads the store in the background: to fill the value cache, and to find corruption early.
+
+use std::time::{Duration, Instant};
+
+use jangada_kv::{EngineError, RangeRequest, RangeSlices, Scrubbed};
+
+use super::broken;
+use super::local_member::LocalMember;
+use crate::member_api::MemberApi;
+
+/// At most 10 MiB/s.
+const STEP_BYTES: usize = 1 << 20;
+const STEP_PAUSE: Duration = Duration::from_millis(100);
+
+/// Lets the member catch up first.
+const FIRST_PAUSE: Duration = Duration::from_secs(2);
+
+const ROUND_PAUSE: Duration = Duration::from_secs(6 * 3600);
+
+pub(super) async fn run(api: LocalMember) {
+    warm_up(&api).await;
+    tokio::time::sleep(FIRST_PAUSE).await;
+    loop {
+        let began = Instant::now();
+        match round(&api).await {
+            Ok(rows) => tracing::info!(rows, took = ?began.elapsed(), "verified the store's rows"),
+            Err(error) if error.is_corruption() && api.can_be_repaired() => broken(&error),
+            Err(error) => tracing::error!(
+                "{error}; this member stops when it needs that row, and cannot start again"
+            ),
+        }
+        tokio::time::sleep(ROUND_PAUSE).await;
+    }
+}
+
+/// A command that needs an evicted value waits for the disk on the event thread, and a start leaves
+/// all large values evicted. A scan loads them while there is room.
+async fn warm_up(api: &LocalMember) {
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    let mut slices = RangeSlices::new(all);
+    loop {
+        let cache = api.store().read().value_cache();
+        let is_full = cache.bytes_max < cache.bytes + STEP_BYTES as u64;
+        if is_full || cache.evictions == 0 || slices.is_done() {
+            return;
+        }
+        match api.offload(move |store| slices.next(store).map(|_| slices)).await {
+            Ok(rest) => slices = rest,
+            Err(_) => return,
+        }
+    }
+}
+
+async fn round(api: &LocalMember) -> Result<u64, EngineError> {
+    let mut scrub = api.store().scrub();
+    loop {
+        let step = api.offload(move |_| (scrub.step(STEP_BYTES), scrub)).await;
+        scrub = step.1;
+        match step.0? {
+            Scrubbed::Round { rows } => return Ok(rows),
+            Scrubbed::More | Scrubbed::Nothing => tokio::time::sleep(STEP_PAUSE).await,
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! How much of each segment of the value log a table points to.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut};
+
+use super::EngineError;
+use super::pointer::Location;
+
+const SEGMENT_BYTES: usize = 4 * size_of::<u64>();
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct SegmentUsage {
+    pub(crate) row_bytes: u64,
+    /// What the pointers take in the table.
+    pub(crate) pointer_bytes: u64,
+    /// No row ends after this offset.
+    pub(crate) end: u64,
+}
+
+/// By segment. Those without a pointer are absent.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Usage(pub(crate) BTreeMap<u64, SegmentUsage>);
+
+impl Usage {
+    pub(crate) fn add(&mut self, location: Location, pointer_bytes: usize) {
+        let usage = self.0.entry(location.segment).or_default();
+        usage.row_bytes += u64::from(location.bytes);
+        usage.pointer_bytes += pointer_bytes as u64;
+        usage.end = usage.end.max(u64::from(location.offset) + u64::from(location.bytes));
+    }
+
+    pub(crate) fn remove(
+        &mut self,
+        location: Location,
+        pointer_bytes: usize,
+    ) -> Result<(), EngineError> {
+        let Location { segment, bytes, .. } = location;
+        let uncounted =
+            || EngineError::Meta(format!("a row in segment {segment:x} is not counted"));
+        let usage = self.0.get_mut(&segment).ok_or_else(uncounted)?;
+        usage.row_bytes = usage.row_bytes.checked_sub(bytes.into()).ok_or_else(uncounted)?;
+        usage.pointer_bytes = usage.pointer_bytes.saturating_sub(pointer_bytes as u64);
+        if usage.row_bytes == 0 {
+            self.0.remove(&segment);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(self.0.len() * SEGMENT_BYTES);
+        for (&segment, &SegmentUsage { row_bytes, pointer_bytes, end }) in &self.0 {
+            for number in [segment, row_bytes, pointer_bytes, end] {
+                bytes.put_u64_le(number);
+            }
+        }
+        bytes
+    }
+
+    pub(crate) fn decode(mut bytes: &[u8]) -> Option<Usage> {
+        let mut usage = Usage::default();
+        while SEGMENT_BYTES <= bytes.len() {
+            let [segment, row_bytes, pointer_bytes, end] = [(); 4].map(|()| bytes.get_u64_le());
+            usage.0.insert(segment, SegmentUsage { row_bytes, pointer_bytes, end });
+        }
+        bytes.is_empty().then_some(usage)
+    }
+}

@@ -1,0 +1,302 @@
+//! Holds rows with large values in append-only segments (`docs/adr/018-value-log.md`).
+//!
+//! Invariants:
+//! 1. A row and its segment's name are durable before a commit points to them.
+//! 2. No block is written again once a commit points into it.
+//! 3. A segment is removed only after a commit without a pointer into it. Readers keep it open.
+//! 4. Each read is verified. After a failed one, the next start reads all rows.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use redb::StorageBackend;
+
+use super::pointer::{Location, Pointer};
+use super::{EngineError, io_error};
+use crate::data::row::{RowError, checksum, unseal};
+
+/// The empty file that asks the next start to read all rows.
+const SUSPECT: &str = "verify";
+
+/// A power failure may destroy the whole block that is being written.
+const BLOCK_BYTES: u64 = 4096;
+
+const WRITE_BYTES: usize = 128 << 10;
+
+/// Segments grow with the log, so that few files are open.
+const SEGMENT_PART: u64 = 32;
+
+const SEGMENT_BYTES_MAX: u64 = 256 << 20;
+
+/// The files of the value log. Writing past a file's end extends it.
+pub trait Folder: Send + Sync {
+    /// The files' names.
+    ///
+    /// # Errors
+    /// The disk fails.
+    fn list(&self) -> io::Result<Vec<String>>;
+
+    /// Creates an empty file, and makes its name durable.
+    ///
+    /// # Errors
+    /// The disk fails. [`io::ErrorKind::StorageFull`] only if no file was created.
+    fn create(&self, name: &str) -> io::Result<Box<dyn StorageBackend>>;
+
+    /// Opens a file.
+    ///
+    /// # Errors
+    /// The disk fails.
+    fn open(&self, name: &str) -> io::Result<Box<dyn StorageBackend>>;
+
+    /// Removes a file, ignoring errors. It stays readable while it is open.
+    fn remove(&self, name: &str);
+}
+
+/// Which rows go to the value log, and how it is divided.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ValueLogOptions {
+    /// Shorter values stay in the engine's file.
+    pub value_bytes_min: usize,
+    /// The length at which a small log starts another segment, in bytes.
+    pub segment_bytes_min: u64,
+}
+
+impl ValueLogOptions {
+    /// The defaults.
+    pub const DEFAULT: ValueLogOptions =
+        ValueLogOptions { value_bytes_min: 512, segment_bytes_min: 8 << 20 };
+}
+
+pub(crate) struct Segment {
+    file: Box<dyn StorageBackend>,
+    bytes: AtomicU64,
+}
+
+impl Segment {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+}
+
+/// The open segments by number.
+pub(crate) type Segments = Arc<BTreeMap<u64, Arc<Segment>>>;
+
+/// Shared by all engines of a store: the current one, its copy, and those that were replaced.
+pub(crate) struct ValueLog {
+    folder: Box<dyn Folder>,
+    pub(crate) options: ValueLogOptions,
+    segments: Mutex<Segments>,
+    /// Removed, but still open. Freeing a file takes long, so no reader should close it.
+    retired: Mutex<Vec<Arc<Segment>>>,
+    last_number: AtomicU64,
+    bytes: AtomicU64,
+    is_suspect: AtomicBool,
+}
+
+pub(crate) fn name_of(number: u64) -> String {
+    format!("{number:016x}")
+}
+
+impl ValueLog {
+    pub(crate) fn open(
+        folder: Box<dyn Folder>,
+        options: ValueLogOptions,
+    ) -> Result<Arc<ValueLog>, EngineError> {
+        let (names, mut segments) = (folder.list().map_err(io_error)?, BTreeMap::new());
+        for name in &names {
+            let number = u64::from_str_radix(name, 16).ok().filter(|it| name_of(*it) == *name);
+            let Some(number) = number else { continue };
+            let file = folder.open(name).map_err(io_error)?;
+            let bytes = file.len().map_err(io_error)?.into();
+            segments.insert(number, Arc::new(Segment { file, bytes }));
+        }
+        Ok(Arc::new(ValueLog {
+            folder,
+            options,
+            last_number: segments.keys().next_back().copied().unwrap_or_default().into(),
+            bytes: segments.values().map(|segment| segment.bytes()).sum::<u64>().into(),
+            segments: Mutex::new(Arc::new(segments)),
+            retired: Mutex::default(),
+            is_suspect: names.iter().any(|name| name == SUSPECT).into(),
+        }))
+    }
+
+    /// The length of all segments.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn segments(&self) -> Segments {
+        Arc::clone(&self.lock())
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.is_suspect.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn clear_suspicion(&self) {
+        if self.is_suspect.swap(false, Ordering::Relaxed) {
+            self.folder.remove(SUSPECT);
+        }
+    }
+
+    /// Fails if a segment is missing, or ends before `end`.
+    pub(crate) fn check_length(&self, number: u64, end: u64) -> Result<(), EngineError> {
+        match self.lock().get(&number) {
+            Some(segment) if end <= segment.bytes() => Ok(()),
+            _ => Err(incomplete(number)),
+        }
+    }
+
+    /// Replaces the buffer's contents with the sealed row.
+    pub(crate) fn read(
+        &self,
+        segments: &Segments,
+        row_key: &[u8],
+        pointer: &Pointer<'_>,
+        sealed: &mut Vec<u8>,
+    ) -> Result<(), EngineError> {
+        let read = read_verified(segments, row_key, pointer, sealed);
+        if read.is_err() && !self.is_suspect.swap(true, Ordering::Relaxed) {
+            // Invariant 4. Without the file, the member fails at this row again, and retries.
+            drop(self.folder.create(SUSPECT));
+        }
+        read
+    }
+
+    /// Invariant 3.
+    pub(crate) fn retain(&self, is_used: impl Fn(u64) -> bool) {
+        for (&number, segment) in self.segments().iter().filter(|(number, _)| !is_used(**number)) {
+            Arc::make_mut(&mut self.lock()).remove(&number);
+            self.bytes.fetch_sub(segment.bytes(), Ordering::Relaxed);
+            self.folder.remove(&name_of(number));
+            self.retired().push(Arc::clone(segment));
+        }
+    }
+
+    pub(crate) fn close_retired(&self) {
+        self.retired().retain(|segment| 1 < Arc::strong_count(segment));
+    }
+
+    fn retired(&self) -> MutexGuard<'_, Vec<Arc<Segment>>> {
+        self.retired.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn create_segment(&self) -> Result<(u64, Arc<Segment>), EngineError> {
+        let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
+        let file = self.folder.create(&name_of(number)).map_err(io_error)?;
+        let segment = Arc::new(Segment { file, bytes: 0.into() });
+        Arc::make_mut(&mut self.lock()).insert(number, Arc::clone(&segment));
+        Ok((number, segment))
+    }
+
+    fn segment_bytes(&self) -> u64 {
+        (self.bytes() / SEGMENT_PART).max(self.options.segment_bytes_min).min(SEGMENT_BYTES_MAX)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Segments> {
+        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn incomplete(number: u64) -> EngineError {
+    EngineError::Corrupted(format!(
+        "values/{} is missing, too short, or in values.damaged",
+        name_of(number)
+    ))
+}
+
+fn read_verified(
+    segments: &Segments,
+    row_key: &[u8],
+    pointer: &Pointer<'_>,
+    sealed: &mut Vec<u8>,
+) -> Result<(), EngineError> {
+    let Location { segment: number, offset, bytes } = pointer.location;
+    let segment = segments.get(&number).ok_or_else(|| incomplete(number))?;
+    sealed.resize(bytes as usize, 0);
+    segment.file.read(offset.into(), sealed).map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => incomplete(number),
+        _ => io_error(error),
+    })?;
+    if checksum(sealed) != pointer.checksum || unseal(row_key, sealed).is_err() {
+        return Err(EngineError::corrupted_at(row_key, RowError::Checksum));
+    }
+    Ok(())
+}
+
+/// Appends the rows of one transaction.
+pub(crate) struct Appender {
+    log: Arc<ValueLog>,
+    head: Option<(u64, Arc<Segment>)>,
+    /// Where `buffer` goes in the head segment.
+    offset: u64,
+    buffer: Vec<u8>,
+    is_dirty: bool,
+}
+
+impl Appender {
+    /// Continues the segment `head`, if it still exists.
+    pub(crate) fn new(log: Arc<ValueLog>, head: Option<u64>) -> Appender {
+        let head = head.and_then(|number| Some((number, Arc::clone(log.lock().get(&number)?))));
+        let end = head.as_ref().map_or(0, |(_, segment)| segment.bytes());
+        let offset = end.next_multiple_of(BLOCK_BYTES);
+        Appender { log, head, offset, buffer: Vec::new(), is_dirty: false }
+    }
+
+    pub(crate) fn head(&self) -> Option<u64> {
+        self.head.as_ref().map(|(number, _)| *number)
+    }
+
+    pub(crate) fn append(&mut self, sealed: &[u8]) -> Result<Location, EngineError> {
+        let segment = match self.head() {
+            Some(number) if self.end() < self.log.segment_bytes() => number,
+            _ => {
+                self.sync()?;
+                self.offset = 0;
+                self.head.insert(self.log.create_segment()?).0
+            }
+        };
+        let offset = u32::try_from(self.end()).expect("a segment is shorter than 4 GiB");
+        let bytes = u32::try_from(sealed.len()).expect("a row is shorter than 4 GiB");
+        self.buffer.extend_from_slice(sealed);
+        self.is_dirty = true;
+        if WRITE_BYTES <= self.buffer.len() {
+            // Whole blocks, so that a sync in between does not write the last one twice.
+            self.write(self.buffer.len() - (self.end() % BLOCK_BYTES) as usize)?;
+        }
+        Ok(Location { segment, offset, bytes })
+    }
+
+    /// Invariants 1 and 2.
+    pub(crate) fn sync(&mut self) -> Result<(), EngineError> {
+        if !std::mem::take(&mut self.is_dirty) {
+            return Ok(());
+        }
+        self.buffer.resize(self.buffer.len().next_multiple_of(BLOCK_BYTES as usize), 0);
+        self.write(self.buffer.len())?;
+        // Never retried, even if the disk was only full.
+        let failed = |error| io_error(io::Error::other(format!("the sync failed: {error}")));
+        self.segment().file.sync_data().map_err(failed)
+    }
+
+    fn write(&mut self, bytes: usize) -> Result<(), EngineError> {
+        let (segment, end) = (self.segment(), self.offset + bytes as u64);
+        segment.file.write(self.offset, &self.buffer[..bytes]).map_err(io_error)?;
+        let grown = end - segment.bytes.swap(end, Ordering::Relaxed);
+        self.log.bytes.fetch_add(grown, Ordering::Relaxed);
+        self.buffer.drain(..bytes);
+        self.offset = end;
+        Ok(())
+    }
+
+    fn segment(&self) -> &Segment {
+        &self.head.as_ref().expect("value log: a row was appended").1
+    }
+
+    fn end(&self) -> u64 {
+        self.offset + self.buffer.len() as u64
+    }
+}

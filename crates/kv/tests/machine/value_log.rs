@@ -1,0 +1,274 @@
+//! The value log.
+
+use bytes::Bytes;
+use jangada_kv::{EngineError, KvError, Options, RangeRequest, ValueLogOptions, WriteHandle};
+use redb::{Database, ReadableDatabase, TableDefinition};
+
+use crate::defragment::{assert_recovers, open, request, start};
+use crate::harness::disk::{Directory, Disk, lock};
+use crate::harness::{OPTIONS, Subject};
+
+const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+
+const VALUE_BYTES: usize = 10_000;
+
+const LARGE: Options = Options {
+    commit_bytes: 1 << 20,
+    defragment_bytes_min: 400_000,
+    value_log: ValueLogOptions { segment_bytes_min: 100_000, ..ValueLogOptions::DEFAULT },
+    ..OPTIONS
+};
+
+fn fill(subject: &mut Subject) {
+    (0..100).for_each(|at| subject.put(&format!("key {at}"), &[at; VALUE_BYTES]));
+    subject.settle();
+}
+
+fn filled() -> (Disk, Subject) {
+    let disk = Disk::default();
+    let mut subject = Subject::open_with(Some(&disk), LARGE);
+    fill(&mut subject);
+    (disk, subject)
+}
+
+fn delete_and_compact(subject: &mut Subject, keys: impl Iterator<Item = u8>) {
+    keys.for_each(|at| subject.delete(&format!("key {at}")));
+    subject.compact(subject.revision());
+}
+
+fn get(subject: &Subject, at: u8) -> Result<Bytes, KvError> {
+    let range = RangeRequest { key: format!("key {at}").into(), ..RangeRequest::default() };
+    Ok(subject.machine.reader().range(&range).1?.kvs[0].value.clone())
+}
+
+fn names(disk: &Disk) -> Vec<String> {
+    disk.values.lock().files.keys().cloned().collect()
+}
+
+fn open_error(disk: &Disk) -> EngineError {
+    WriteHandle::open(Some(disk.storage()), LARGE).expect_err("the store is corrupt")
+}
+
+#[test]
+fn a_start_and_a_compaction_read_no_value() {
+    let (disk, subject) = filled();
+    let (crashed, revision) = (disk.crashed(), subject.revision() - 1);
+    let mut restarted = Subject::open_with(Some(&crashed), LARGE);
+    let (reader, before) = (restarted.machine.reader(), subject.machine.reader());
+    assert_eq!(reader.read().size_in_use(), before.read().size_in_use());
+    assert_eq!(reader.read().size(), crashed.size());
+    restarted.compact(revision);
+    restarted.settle();
+    let hash = |store: &WriteHandle| store.reader().hash_kv(revision).map(|it| it.hash);
+    let remembered = hash(&restarted.machine);
+    assert_eq!(crashed.values.lock().reads, 0);
+    assert_eq!(remembered, hash(&subject.machine));
+    assert_eq!(get(&restarted, 7), Ok(vec![7; VALUE_BYTES].into()));
+}
+
+#[test]
+fn restarts_continue_the_last_segment() {
+    let mut disk = Disk::default();
+    for at in 0..5 {
+        let mut subject = Subject::open_with(Some(&disk), LARGE);
+        subject.put(&format!("key {at}"), &[at; VALUE_BYTES]);
+        subject.settle();
+        assert!((0..=at).all(|at| get(&subject, at) == Ok(vec![at; VALUE_BYTES].into())));
+        disk = disk.crashed();
+    }
+    assert_eq!(names(&disk).len(), 1);
+}
+
+#[test]
+fn a_compaction_removes_unused_segments_but_an_export_keeps_them_open() {
+    let (disk, mut subject) = filled();
+    let (before, export) = (disk.values.bytes(), subject.machine.reader().export());
+    delete_and_compact(&mut subject, 0..80);
+    subject.settle();
+    assert!(disk.values.bytes() < before / 4, "{} of {before}", disk.values.bytes());
+    assert_eq!(subject.machine.reader().read().size(), disk.size());
+    let mut rows = 0;
+    let visited = export.expect("the disk is well").rows::<EngineError>(&mut |_, row| {
+        assert!(row.ends_with(&[rows; VALUE_BYTES]));
+        rows += 1;
+        Ok(())
+    });
+    assert_eq!((visited, rows), (Ok(()), 100));
+    assert_recovers(&subject, &disk.crashed());
+}
+
+#[test]
+fn sparse_segments_are_rewritten_by_themselves_and_dense_ones_stay() {
+    let directory = Directory::default();
+    let mut subject = open(&directory, LARGE);
+    fill(&mut subject);
+    let dense = names(&directory.file())[8..].to_vec();
+    delete_and_compact(&mut subject, (0..80).filter(|at| at % 10 != 0));
+    let (content, disk) = (subject.content(), directory.file());
+    let reads = disk.values.lock().reads;
+    subject.settle();
+    assert_eq!(subject.machine.reader().defragment_status().ended, 1);
+    assert_eq!(disk.values.lock().reads - reads, 8, "only the moved rows are read");
+    assert_eq!(names(&disk)[..dense.len()], dense);
+    assert!(disk.values.bytes() < 30 * VALUE_BYTES as u64, "{}", disk.values.bytes());
+    assert_eq!(subject.content(), content);
+    assert_recovers(&subject, &directory.file().crashed());
+}
+
+#[test]
+fn a_crash_removes_no_segment_before_the_next_commit() {
+    let directory = Directory::default();
+    let mut subject = open(&directory, Options { commit_bytes: 20_000, ..LARGE });
+    fill(&mut subject);
+    delete_and_compact(&mut subject, (0..100).step_by(3));
+    subject.settle();
+    let used = names(&directory.file());
+    start(&mut subject);
+    (0..5).for_each(|_| _ = subject.step());
+    let crashed = directory.file().crashed();
+    let mut restarted = Subject::open_with(Some(&crashed), LARGE);
+    assert_ne!(names(&crashed), used, "the file might be another store's");
+    restarted.put("small", b"");
+    restarted.settle();
+    assert_eq!(names(&crashed), used);
+}
+
+#[test]
+fn the_start_after_a_failed_read_finds_the_corruption() {
+    let (disk, subject) = filled();
+    drop(subject);
+    disk.corruption(&[7; VALUE_BYTES]);
+    let subject = Subject::open_with(Some(&disk), LARGE);
+    assert_eq!(get(&subject, 8), Ok(vec![8; VALUE_BYTES].into()));
+    assert_eq!(get(&subject, 7), Err(KvError::Corrupt));
+    drop(subject);
+    assert!(matches!(open_error(&disk), EngineError::CorruptedRow { .. }));
+    // The medium itself was intact. Later starts are quick again.
+    let repaired = disk.crashed();
+    drop(Subject::open_with(Some(&repaired), LARGE));
+    let again = repaired.crashed();
+    drop(Subject::open_with(Some(&again), LARGE));
+    assert_eq!([repaired, again].map(|disk| disk.values.lock().reads), [100, 0]);
+}
+
+/// The other row is intact, and has the same revision, key and length.
+#[test]
+fn a_row_that_a_lost_write_left_in_place_is_found() {
+    let disks = [1, 2].map(|byte| {
+        let disk = Disk::default();
+        let mut subject = Subject::open_with(Some(&disk), LARGE);
+        subject.put("key 0", &[byte; VALUE_BYTES]);
+        subject.settle();
+        disk.crashed()
+    });
+    disks[0].values.lock().files = disks[1].values.lock().files.clone();
+    let subject = Subject::open_with(Some(&disks[0]), LARGE);
+    assert!(subject.machine.reader().scrub().step(1).is_err_and(|error| error.is_corruption()));
+    assert_eq!(get(&subject, 0), Err(KvError::Corrupt));
+}
+
+#[test]
+fn a_start_finds_a_missing_or_truncated_segment() {
+    let (disk, _subject) = filled();
+    let (name, missing, truncated) = (&names(&disk)[3], disk.crashed(), disk.crashed());
+    missing.values.lock().files.remove(name);
+    lock(&truncated.values.lock().files[name]).bytes.truncate(90_000);
+    for error in [missing, truncated].iter().map(open_error) {
+        assert!(error.is_corruption() && error.to_string().contains(name), "{error}");
+    }
+}
+
+#[test]
+fn a_new_file_sets_the_values_of_a_lost_one_aside() {
+    let folder = tempfile::tempdir().expect("there is room");
+    let [file, kept, values, aside] =
+        ["db", "kept", "values", "values.damaged"].map(|name| folder.path().join(name));
+    let open = || {
+        let storage = jangada_kv::open_storage(&file).expect("the folder is there");
+        Subject::of(WriteHandle::open(Some(storage), LARGE).expect("the store opens"))
+    };
+    fill(&mut open());
+    std::fs::rename(&file, &kept).expect("it is there");
+    let mut empty = open();
+    empty.put("key 0", &[200; VALUE_BYTES]);
+    empty.settle();
+    drop(empty);
+    std::fs::remove_dir_all(&values).expect("it is there");
+    std::fs::rename(&kept, &file).and_then(|()| std::fs::rename(aside, values)).expect("both are");
+    assert_eq!(get(&open(), 99), Ok(vec![99; VALUE_BYTES].into()));
+}
+
+fn of_format_2() -> Disk {
+    let disk = Disk::default();
+    drop(Subject::open(Some(&disk)));
+    let database = Database::builder().create_with_backend(disk.clone()).expect("it is one");
+    let transaction = database.begin_write().expect("there is no other writer");
+    let mut meta = transaction.open_table(META).expect("it is there");
+    meta.insert("format", &2u64.to_le_bytes()[..]).expect("the disk is well");
+    drop(meta);
+    transaction.commit().expect("the disk is well");
+    disk
+}
+
+fn format_of(disk: &Disk) -> u8 {
+    let database = Database::builder().create_with_backend(disk.crashed()).expect("it is one");
+    let meta = database.begin_read().expect("it is open").open_table(META).expect("it is there");
+    meta.get("format").expect("the disk is well").expect("it is there").value()[0]
+}
+
+#[test]
+fn a_file_of_format_2_keeps_its_format_without_a_request() {
+    let directory = Directory::of(of_format_2());
+    let mut subject = open(&directory, LARGE);
+    fill(&mut subject);
+    subject.restore(&filled().1.chunks(&[]));
+    delete_and_compact(&mut subject, 0..90);
+    subject.settle();
+    assert_eq!(subject.machine.reader().defragment_status().ended, 1);
+    assert!(subject.machine.has_old_format());
+    assert_eq!((format_of(&directory.file()), names(&directory.file())), (2, Vec::new()));
+}
+
+#[test]
+fn a_crash_at_any_step_of_the_conversion_leaves_one_complete_format() {
+    let directory = Directory::of(of_format_2());
+    let mut subject = open(&directory, OPTIONS);
+    subject.work(200);
+    subject.settle();
+    let (requested, mut steps) = (request(&subject), 0);
+    while requested.result().is_none() {
+        assert_eq!(format_of(&directory.file()), 2);
+        subject.work(1);
+        subject.step();
+        assert_recovers(&subject, &directory.file().crashed());
+        steps += 1;
+    }
+    assert!(10 < steps && requested.result() == Some(Ok(())), "{steps} steps");
+    let at_rename = directory.names().at_rename.clone();
+    assert_eq!(at_rename.iter().map(format_of).collect::<Vec<_>>(), [2, 3]);
+    at_rename.iter().for_each(|disk| assert_recovers(&subject, disk));
+    assert!(!subject.machine.has_old_format() && 0 < directory.file().values.bytes());
+}
+
+#[test]
+fn all_rows_stay_readable_while_one_defragmentation_follows_another() {
+    for seed in 1..=20 {
+        let value_log = ValueLogOptions { value_bytes_min: 1, segment_bytes_min: seed * 3_000 };
+        let options = Options {
+            commit_bytes: 64_000 >> (seed % 8),
+            defragment_bytes_min: 0,
+            defragment_after_ms: 0,
+            value_log,
+            ..OPTIONS
+        };
+        let directory = Directory::default();
+        let mut subject = Subject { dice: seed, ..open(&directory, options) };
+        for _ in 0..200 {
+            subject.work(1);
+            (0..subject.roll(6)).for_each(|_| _ = subject.step());
+            subject.machine.reader().hash_kv(0).expect("it reads every row");
+        }
+        assert!(1 < subject.machine.reader().defragment_status().ended, "seed {seed}");
+        assert_recovers(&subject, &directory.file().crashed());
+    }
+}
