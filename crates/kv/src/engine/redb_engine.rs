@@ -693,7 +693,7 @@ fn separate<'a>(
         Stored::Row(sealed) if sealed.len() < value_bytes_min => return Ok(None),
         Stored::Row(sealed) => sealed,
     };
-    // Whoever reads a malformed row reports it.
+    // A malformed row is reported when it is read.
     let row = decode_message(&sealed[..sealed.len().saturating_sub(ROW_CRC_BYTES)]).ok();
     let Some(row) = row.filter(|row| value_bytes_min <= row.value.len()) else { return Ok(None) };
     Ok(Some(Pointer::to(row, checksum(sealed), appender.append(sealed)?)))

@@ -191,8 +191,9 @@ impl<A: Application> World<A> {
         if !panic.said.starts_with(UNREADABLE) {
             panic.goes_on();
         }
-        // An injected disk error loses no data.
-        if self.nodes[&member].disk.recall_failure().is_some() {
+        // An injected disk error loses no data, nor does a crash in an operation that may fail.
+        let disk = &self.nodes[&member].disk;
+        if disk.is_dead() || disk.recall_failure().is_some() {
             return self.upset(member, ExitReason::Start(panic.said));
         }
         self.tell(Who::Member(member), format_args!("stops permanently: {}", panic.said));
