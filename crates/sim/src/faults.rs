@@ -320,7 +320,7 @@ impl Fault {
             Fault::BackupRestored => "a backup is restored in place of all members",
             Fault::MachineSlow => "a state machine on a worker takes seconds for a call",
             Fault::AlarmRaised => "the operator raises the alarm CORRUPT for some seconds",
-            Fault::BulkLoaded => "the operator writes 128 values of 4 KiB at once",
+            Fault::BulkLoaded => "the operator writes 128 values of 8 KiB at once",
         }
     }
 

@@ -18,7 +18,7 @@ use super::{Operations, SentRequest};
 use crate::store::StoreApplication;
 
 const LOAD_CLIENTS: usize = 128;
-const LOAD_VALUE_BYTES: usize = 4 << 10;
+const LOAD_VALUE_BYTES: usize = 8 << 10;
 
 /// Well below the time for which a member holds a command.
 const LOAD_WAITS_US: u64 = 2_000_000;
