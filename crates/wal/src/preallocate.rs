@@ -8,8 +8,8 @@ use std::io;
 use crate::disk::{Disk, File};
 use crate::error::WalError;
 
-/// A sync of the log waits for at most one write of this size.
-const FILL_BYTES: usize = 1 << 20;
+/// A sync of the log waits for at most one piece.
+pub(crate) const PIECE_BYTES_MAX: u64 = 1 << 20;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -25,6 +25,8 @@ pub(crate) struct SpareRequest {
     pub(crate) name: String,
     pub(crate) bytes: u64,
     pub(crate) origin: SegmentSource,
+    /// The zeros between two syncs.
+    pub(crate) piece_bytes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,7 +84,7 @@ impl SpareRequest {
         let bytes = self.bytes.max(file.length()?);
         let mut at = 0;
         while at < bytes {
-            let piece = (bytes - at).min(FILL_BYTES as u64);
+            let piece = (bytes - at).min(self.piece_bytes);
             fill(&file, at, piece)?;
             file.sync()?;
             at += piece;
@@ -94,7 +96,7 @@ impl SpareRequest {
 
 fn fill<F: File>(file: &F, offset: u64, bytes: u64) -> io::Result<()> {
     let bytes = usize::try_from(bytes).expect("a piece is small");
-    let mut slices = [&ZEROS[..]; FILL_BYTES / ZEROS.len()];
+    let mut slices = [&ZEROS[..]; PIECE_BYTES_MAX as usize / ZEROS.len()];
     let whole = bytes / ZEROS.len();
     let mut count = whole;
     if !bytes.is_multiple_of(ZEROS.len()) {

@@ -101,6 +101,27 @@ fn ordinary_batches_never_use_the_reserved_space() {
 }
 
 #[test]
+fn two_released_segments_wait_for_reuse_and_the_others_are_removed() {
+    let (disk, mut wal) = create();
+    let run_jobs = |wal: &mut Wal<FaultDisk>| {
+        while let Some(job) = wal.preallocation() {
+            wal.prepared(job.run(&disk)).expect("there is space");
+        }
+        disk.list().expect("it exists").iter().filter(|name| name.starts_with("spare-")).count()
+    };
+    for _ in 0..50 {
+        append(&mut wal, BatchPriority::Ordinary).expect("there is space");
+        assert_eq!(run_jobs(&mut wal), 2);
+    }
+    wal.purge(wal.last_log_id(), &configuration()).expect("works");
+    assert_eq!(run_jobs(&mut wal), 4);
+    while wal.spares_ready() == 2 {
+        append(&mut wal, BatchPriority::Ordinary).expect("there is space");
+    }
+    assert_eq!((run_jobs(&mut wal), wal.spares_ready()), (3, 2));
+}
+
+#[test]
 fn space_released_by_a_purge_is_reused() {
     let (disk, mut wal) = create();
     fill(&disk, &mut wal);

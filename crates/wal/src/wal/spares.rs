@@ -6,13 +6,23 @@ use super::{BatchPriority, Pending, Space, Wal};
 use crate::disk::Disk;
 use crate::error::{WalError, is_full};
 use crate::layout::{sectors, spare_name, spare_number};
-use crate::preallocate::{Preallocation, Prepared, SegmentSource, Spare, SpareRequest};
+use crate::preallocate::{
+    PIECE_BYTES_MAX, Preallocation, Prepared, SegmentSource, Spare, SpareRequest,
+};
 
 /// Batches between attempts to make a spare on a full disk. The log has no clock.
 const RETRY_BATCHES: u32 = 256;
 
 /// One segment holds enough essential batches to free space.
 const RESERVED: usize = 1;
+
+/// Released segments that wait to become spares. Filling one takes half the time of a new file.
+const RECYCLED_MAX: usize = 2;
+
+/// A spare is filled in pieces of this many batches, so it outruns the log but hardly delays it.
+const PIECE_BATCHES: u64 = 4;
+
+const PIECE_BYTES_MIN: u64 = 256 << 10;
 
 impl<D: Disk> Wal<D> {
     /// Whether the log can grow. A shortage shows before the active segment is full.
@@ -53,7 +63,7 @@ impl<D: Disk> Wal<D> {
         let make = (self.spares.len() < self.options.spares).then(|| self.next_make());
         let remove = match make {
             Some(_) => Vec::new(),
-            None => std::mem::take(&mut self.recycled),
+            None => self.recycled.split_off(RECYCLED_MAX.min(self.recycled.len())),
         };
         if make.is_none() && remove.is_empty() {
             return None;
@@ -90,11 +100,15 @@ impl<D: Disk> Wal<D> {
     }
 
     pub(super) fn next_make(&mut self) -> SpareRequest {
-        let bytes = self.segment_bytes;
-        if let Some(name) = self.recycled.pop() {
-            return SpareRequest { name, bytes, origin: SegmentSource::Recycled };
-        }
-        SpareRequest { name: self.new_spare_name(), bytes, origin: SegmentSource::New }
+        let batch_bytes = self.state.batches.iter().next_back().map_or(0, |it| it.entries_bytes);
+        let piece_bytes = (PIECE_BATCHES * batch_bytes).next_power_of_two();
+        let least = if self.spares.is_empty() { PIECE_BYTES_MAX } else { PIECE_BYTES_MIN };
+        let piece_bytes = piece_bytes.clamp(least, PIECE_BYTES_MAX);
+        let (name, origin) = match self.recycled.pop() {
+            Some(name) => (name, SegmentSource::Recycled),
+            None => (self.new_spare_name(), SegmentSource::New),
+        };
+        SpareRequest { name, bytes: self.segment_bytes, origin, piece_bytes }
     }
 
     pub(super) fn new_spare_name(&mut self) -> String {
@@ -165,7 +179,8 @@ pub(super) fn make_now<D: Disk>(
     recycled: &mut Vec<String>,
     bytes: u64,
 ) -> io::Result<(Spare, D::File)> {
-    let make = SpareRequest { name, bytes, origin: SegmentSource::New };
+    let piece_bytes = PIECE_BYTES_MAX;
+    let make = SpareRequest { name, bytes, origin: SegmentSource::New, piece_bytes };
     let error = match make.run(disk) {
         Ok(made) => return Ok(made),
         Err(error) => error,
@@ -175,7 +190,7 @@ pub(super) fn make_now<D: Disk>(
         return Err(error);
     }
     let Some(name) = recycled.pop() else { return Err(error) };
-    let make = SpareRequest { name, bytes, origin: SegmentSource::Recycled };
+    let make = SpareRequest { name, bytes, origin: SegmentSource::Recycled, piece_bytes };
     let made = make.run(disk);
     if made.is_err() {
         recycled.push(make.name);
