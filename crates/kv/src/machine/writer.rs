@@ -37,6 +37,10 @@ const SLICE_WAIT_MS: u64 = 100;
 /// compaction ends under any load.
 const SWEEP_PACE: usize = 4;
 
+/// Rows from this mean size on put little into the engine's pages, so a commit takes more of them.
+const LARGE_ROW_BYTES: usize = 1 << 10;
+const LARGE_ROW_FACTOR: usize = 4;
+
 /// The result of [`EngineWriter::step`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StepResult {
@@ -95,6 +99,7 @@ enum Part {
 struct Ready {
     first: Option<Arc<Batch>>,
     bytes: usize,
+    weight: usize,
     has_compaction: bool,
 }
 
@@ -135,7 +140,7 @@ impl EngineWriter {
         if self.append_slice()? || self.stage_slice()? || self.defragment_first(now_ms)? {
             return Ok(StepResult::More);
         }
-        let Ready { first, bytes: ready_bytes, has_compaction } = self.ready();
+        let Ready { first, bytes: ready_bytes, weight, has_compaction } = self.ready();
         if first.is_none() && self.transaction.is_none() && self.sweep.is_none() {
             self.since_ms = None;
             return Ok(match self.defragment_slice()? {
@@ -158,7 +163,7 @@ impl EngineWriter {
         // the quota.
         let due = full
             || self.next.compact_finished != self.durable.compact_finished
-            || self.options.commit_bytes <= open_bytes + ready_bytes
+            || self.options.commit_bytes <= open_bytes + weight
             || self.options.commit_after_ms <= waited_ms
             || self.durable.applied < self.reader.gauges().wanted.load(Ordering::Acquire)
             || self.defragment_awaits_commit(now_ms);
@@ -313,14 +318,24 @@ impl EngineWriter {
         let taken = self.transaction.as_ref().map_or(0, |open| open.batches.len());
         let guard = self.reader.read();
         let waiting = guard.waiting_batches().skip(taken);
-        let mut ready = Ready { first: None, bytes: 0, has_compaction: false };
+        let mut ready = Ready { first: None, bytes: 0, weight: 0, has_compaction: false };
         for batch in waiting.take_while(|batch| batch.applied <= log_durable) {
             ready.bytes += batch.bytes();
+            ready.weight += self.weight(batch);
             ready.has_compaction |=
                 batch.metadata_changes.iter().any(|it| matches!(it, MetadataChange::Compacted(_)));
             ready.first.get_or_insert_with(|| Arc::clone(batch));
         }
         ready
+    }
+
+    /// What a batch counts towards `commit_bytes`. A commit must be due well below the lag's limit.
+    fn weight(&self, batch: &Batch) -> usize {
+        let Options { commit_bytes, engine_lag_bytes_max, .. } = self.options;
+        let has_room = commit_bytes as u64 <= engine_lag_bytes_max / (2 * LARGE_ROW_FACTOR as u64);
+        let is_large = (LARGE_ROW_BYTES * batch.len()) < batch.row_bytes() as usize;
+        let is_light = has_room && is_large && self.engine.has_value_log();
+        batch.bytes() / if is_light { LARGE_ROW_FACTOR } else { 1 }
     }
 
     pub(crate) fn open(&mut self) -> Result<&mut Open, EngineError> {
@@ -339,10 +354,11 @@ impl EngineWriter {
 
     fn take(&mut self, batch: Arc<Batch>) -> Result<(), EngineError> {
         assert!(self.next.applied <= batch.applied, "writer invariant 2");
+        let weight = self.weight(&batch);
         let open = self.open()?;
         assert!(open.part == Part::Done, "writer invariant 2");
         open.part = Part::Rows(0);
-        open.bytes += batch.bytes();
+        open.bytes += weight;
         open.batches.push(batch);
         Ok(())
     }

@@ -176,14 +176,17 @@ fn a_commit_waits_for_its_time() {
 
 #[test]
 fn a_commit_does_not_wait_when_much_waits() {
-    let disk = Disk::default();
-    let mut subject = Subject::open(Some(&disk));
-    for at in 0..=Options::default().commit_bytes / 100_000 {
-        subject.put(&format!("key {at}"), &[7; 100_000]);
+    for (value_bytes, factor) in [(900, 1), (100_000, 4)] {
+        let disk = Disk::default();
+        let mut subject = Subject::open(Some(&disk));
+        let half = factor * Options::default().commit_bytes / value_bytes / 2 + 1;
+        for is_due in [false, true] {
+            (0..half).for_each(|at| subject.put(&format!("key {at}"), &vec![7; value_bytes]));
+            subject.machine.log_durable(subject.index);
+            while subject.machine.engine_step(0).expect("the disk is well") == StepResult::More {}
+            assert_eq!(0 < subject.machine.durable_index(), is_due, "{value_bytes}");
+        }
     }
-    subject.machine.log_durable(subject.index);
-    while subject.machine.engine_step(0).expect("the disk is well") == StepResult::More {}
-    assert!(subject.machine.durable_index() > 0);
 }
 
 #[test]
