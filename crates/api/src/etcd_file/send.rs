@@ -10,8 +10,8 @@ use ring::digest::{Context, SHA256};
 use super::Exported;
 use super::buckets::{Pass, fill};
 
-/// etcd's value.
-const PIECE_BYTES: usize = 32 << 10;
+/// Eight times etcd's, since each piece changes threads. Clients accept 4 MiB by default.
+const PIECE_BYTES: usize = 256 << 10;
 
 pub(crate) struct Piece {
     pub(crate) bytes: Vec<u8>,

@@ -1,6 +1,5 @@
 //! Request and response bodies, shared by gRPC and HTTP.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -8,7 +7,6 @@ use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use tonic::Status;
 
-use crate::grpc::encoded_response::Piece;
 use crate::grpc::{OnceThenPending, Outgoing, framing};
 use crate::http_common::HttpBody;
 pub(crate) use crate::http_common::{BodyError, StreamBody};
@@ -58,7 +56,6 @@ pub(crate) enum Body {
     Empty,
     /// One gRPC message, then the trailers of a successful call.
     Message(Bytes),
-    Pieces(VecDeque<Piece>),
     Trailers,
     OnceThenPending(OnceThenPending),
     Outgoing(Outgoing),
@@ -81,13 +78,6 @@ impl http_body::Body for Body {
                 *self = Body::Trailers;
                 Poll::Ready(Some(Ok(Frame::data(message))))
             }
-            Body::Pieces(pieces) => {
-                let piece = pieces.pop_front().map(Piece::encode).unwrap_or_default();
-                if pieces.is_empty() {
-                    *self = Body::Trailers;
-                }
-                Poll::Ready(Some(Ok(Frame::data(piece))))
-            }
             Body::Trailers => {
                 *self = Body::Empty;
                 Poll::Ready(Some(Ok(Frame::trailers(framing::trailers(&Status::ok(""))))))
@@ -104,7 +94,7 @@ impl http_body::Body for Body {
     fn is_end_stream(&self) -> bool {
         match self {
             Body::Empty => true,
-            Body::Message(_) | Body::Pieces(_) | Body::Trailers | Body::OnceThenPending(_) => false,
+            Body::Message(_) | Body::Trailers | Body::OnceThenPending(_) => false,
             Body::Outgoing(outgoing) => outgoing.is_ended(),
             Body::Stream(body) => body.is_end_stream(),
             Body::Http(body) => body.is_end_stream(),
@@ -116,7 +106,6 @@ impl http_body::Body for Body {
             Body::Empty => SizeHint::with_exact(0),
             Body::Http(body) => body.size_hint(),
             Body::Message(_)
-            | Body::Pieces(_)
             | Body::Trailers
             | Body::OnceThenPending(_)
             | Body::Outgoing(_)

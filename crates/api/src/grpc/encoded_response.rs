@@ -1,20 +1,32 @@
-//! Encodes a range response in pieces. Large values are copied only when the connection takes their
-//! piece.
+//! Encodes a range response in pieces. Large values are read and copied only when the connection
+//! takes their piece.
 //!
 //! Invariants:
 //! 1. The concatenated pieces equal the encoded message with its length prefix.
 
 use std::collections::VecDeque;
+use std::task::{Poll, ready};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use jangada_kv::{KeyValue, RangeRequest, ReadHandle};
+use futures_util::stream::poll_fn;
+use http_body::Frame;
+use http_body_util::BodyExt;
+use jangada_kv::{KeyValue, ListPart, RangeRequest, ReadHandle};
 use prost::{Message, encode_length_delimiter, length_delimiter_len};
+use tokio::sync::mpsc;
 use tonic::Status;
 
+use super::Call;
+use super::body::StreamBody;
 use super::framing::{self, PREFIX_BYTES};
+use super::snapshot::STALL_MAX;
 use crate::backlog::{Backlog, COUNTED_BYTES, Count};
+use crate::context::{Context, spawn};
 use crate::convert;
-use crate::proto::{etcdserverpb as pb, mvccpb};
+use crate::errors::ApiError;
+use crate::member_api::MemberApi;
+use crate::proto::etcdserverpb as pb;
 
 const HEADER_TAG: u8 = 1 << 3 | 2;
 
@@ -23,7 +35,8 @@ const COUNT_FIELD: u8 = 4;
 /// Field 2 (`kvs`), length-delimited.
 const KVS_TAG: u8 = 2 << 3 | 2;
 
-const FIRST_BYTES: usize = 512;
+/// `more` and `count`.
+const TAIL_BYTES_MAX: usize = 13;
 
 #[derive(Debug)]
 pub(crate) enum EncodedResponse {
@@ -31,50 +44,99 @@ pub(crate) enum EncodedResponse {
     Pieces(VecDeque<Piece>),
 }
 
-/// From this mean size on, a slice waits as it is. Smaller rows take less memory when encoded.
-const DEFERRED_ROW_BYTES: usize = 1 << 10;
-
 #[derive(Debug)]
 pub(crate) enum Piece {
     Encoded(Bytes),
-    Rows { rows: Vec<mvccpb::KeyValue>, bytes: usize, count: Option<Count> },
+    Rows(ListPart, Option<Count>),
 }
 
 impl Piece {
     fn len(&self) -> usize {
         match self {
             Piece::Encoded(bytes) => bytes.len(),
-            Piece::Rows { bytes, .. } => *bytes,
+            Piece::Rows(part, _) => part.encoded_bytes(),
         }
+    }
+
+    fn needs_disk(&self) -> bool {
+        matches!(self, Piece::Rows(part, _) if part.needs_disk())
     }
 
     fn counted_in(self, backlog: &Backlog) -> Piece {
         match self {
             Piece::Encoded(part) => Piece::Encoded(backlog.counted(part)),
-            Piece::Rows { rows, bytes, .. } => {
-                Piece::Rows { rows, bytes, count: Some(backlog.count(bytes)) }
+            Piece::Rows(part, _) => {
+                // Counts in full from the start, since encoding must not wait for room.
+                let count = backlog.count(part.memory_bytes().max(part.encoded_bytes()));
+                Piece::Rows(part, Some(count))
             }
         }
     }
 
-    pub(crate) fn encode(self) -> Bytes {
-        match self {
-            Piece::Encoded(bytes) => bytes,
-            Piece::Rows { rows, bytes, count } => {
-                let mut buffer = BytesMut::with_capacity(bytes);
-                rows.into_iter().for_each(|row| push_row(&mut buffer, &row));
-                match count {
-                    Some(count) => count.attach(buffer.freeze()),
-                    None => buffer.freeze(),
-                }
-            }
-        }
+    async fn encode<B: MemberApi>(self, context: &Context<B>) -> Result<Bytes, ApiError> {
+        let (part, count) = match self {
+            Piece::Encoded(bytes) => return Ok(bytes),
+            Piece::Rows(part, count) => (part, count),
+        };
+        let encoded = match part.needs_disk() {
+            true => context.read_from_disk(move |store| part.encode(store)).await,
+            false => part.encode(context.api.store()),
+        }?;
+        Ok(match count {
+            Some(count) => count.attach(encoded),
+            None => encoded,
+        })
     }
 }
 
-fn push_row(buffer: &mut BytesMut, row: &mvccpb::KeyValue) {
-    buffer.put_u8(KVS_TAG);
-    row.encode_length_delimited(buffer).expect("a buffer grows");
+/// A response's pieces, and the trailers.
+pub(crate) fn body<B: MemberApi>(
+    context: &Context<B>,
+    pieces: VecDeque<Piece>,
+    mut call: Call,
+) -> StreamBody {
+    let (sender, mut receiver) = mpsc::channel(1);
+    let (context, mut left) = (context.clone(), pieces.len());
+    let limit = match pieces.iter().any(Piece::needs_disk) {
+        true => time_limit(pieces.iter().map(Piece::len).sum()),
+        false => Duration::MAX,
+    };
+    let sending = async move {
+        for piece in pieces {
+            let Ok(room) = sender.reserve().await else { return };
+            room.send(piece.encode(&context).await);
+        }
+    };
+    // Only a task can let go of the files while flow control holds the body back.
+    spawn(async move {
+        if tokio::time::timeout(limit, sending).await.is_err() {
+            tracing::warn!(?limit, "ended a list that its client did not read in time");
+        }
+    });
+    let mut is_ended = false;
+    let frames = poll_fn(move |task| {
+        if is_ended {
+            return Poll::Ready(None);
+        }
+        let status = match ready!(receiver.poll_recv(task)) {
+            Some(Ok(piece)) => {
+                left -= 1;
+                return Poll::Ready(Some(Ok(Frame::data(piece))));
+            }
+            Some(Err(error)) => error.into(),
+            None if left == 0 => Status::ok(""),
+            None => Status::unavailable("the list was read too slowly; ask for less at a time"),
+        };
+        is_ended = true;
+        call.end(status.code());
+        Poll::Ready(Some(Ok(Frame::trailers(framing::trailers(&status)))))
+    });
+    http_body_util::StreamBody::new(frames).boxed_unsync()
+}
+
+/// A list keeps removed files from being freed. It gets a second more for each MiB.
+fn time_limit(bytes: usize) -> Duration {
+    STALL_MAX + Duration::from_secs(bytes as u64 >> 20)
 }
 
 impl EncodedResponse {
@@ -98,16 +160,21 @@ impl EncodedResponse {
     }
 
     /// Excludes the prefix.
-    pub(crate) fn into_message(self) -> Bytes {
+    pub(crate) async fn into_message<B: MemberApi>(
+        self,
+        context: &Context<B>,
+    ) -> Result<Bytes, ApiError> {
         let mut message = match self {
             EncodedResponse::Whole(bytes) => bytes,
             EncodedResponse::Pieces(pieces) => {
                 let mut all = BytesMut::with_capacity(pieces.iter().map(Piece::len).sum());
-                pieces.into_iter().for_each(|piece| all.put_slice(&piece.encode()));
+                for piece in pieces {
+                    all.put_slice(&piece.encode(context).await?);
+                }
                 all.freeze()
             }
         };
-        message.split_off(PREFIX_BYTES)
+        Ok(message.split_off(PREFIX_BYTES))
     }
 }
 
@@ -155,57 +222,36 @@ fn push_number(frame: &mut Vec<u8>, field: u8, mut number: u64) {
     frame.push(number as u8);
 }
 
-/// The most overhead per encoded key.
-const KEY_VALUE_BYTES: usize = 64;
-
 pub(crate) struct RangeEncoder {
     first: BytesMut,
     rest: VecDeque<Piece>,
-    slices: usize,
     bytes: usize,
 }
 
 impl RangeEncoder {
-    pub(crate) fn new(header: pb::ResponseHeader) -> RangeEncoder {
-        let mut first = BytesMut::with_capacity(FIRST_BYTES);
+    pub(crate) fn new(header: pb::ResponseHeader, slice: Vec<KeyValue>) -> RangeEncoder {
+        let kvs = slice.into_iter().map(convert::key_value).collect();
+        let head = pb::RangeResponse { header: Some(header), kvs, ..Default::default() };
+        let bytes = head.encoded_len();
+        let mut first = BytesMut::with_capacity(PREFIX_BYTES + bytes + TAIL_BYTES_MAX);
         first.put_bytes(0, PREFIX_BYTES);
-        let head = pb::RangeResponse { header: Some(header), ..Default::default() };
-        head.encode(&mut first).expect("a buffer grows");
-        let bytes = first.len() - PREFIX_BYTES;
-        RangeEncoder { first, rest: VecDeque::new(), slices: 0, bytes }
+        head.encode_raw(&mut first);
+        RangeEncoder { first, rest: VecDeque::new(), bytes }
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(crate) fn add(&mut self, slice: Vec<KeyValue>) -> Result<(), Status> {
-        let sizes = slice.iter().map(|kv| kv.key.len() + kv.value.len() + KEY_VALUE_BYTES);
-        let room = sizes.sum();
-        if 0 < self.slices && slice.len() * DEFERRED_ROW_BYTES < room {
-            return self.defer(slice);
-        }
-        let mut own = BytesMut::new();
-        let buffer = if self.slices == 0 { &mut self.first } else { &mut own };
-        let before = buffer.len();
-        buffer.reserve(room);
-        slice.into_iter().for_each(|kv| push_row(buffer, &convert::key_value(kv)));
-        self.bytes += buffer.len() - before;
-        self.slices += 1;
-        if !own.is_empty() {
-            self.rest.push_back(Piece::Encoded(own.freeze()));
-        }
-        framing::prefix(self.bytes).map(drop)
-    }
-
-    fn defer(&mut self, slice: Vec<KeyValue>) -> Result<(), Status> {
-        // A shared key would keep its newest value in memory, uncounted.
-        let row = |kv: KeyValue| KeyValue { key: Bytes::copy_from_slice(&kv.key), ..kv };
-        let rows: Vec<_> = slice.into_iter().map(row).map(convert::key_value).collect();
-        let lengths = rows.iter().map(Message::encoded_len);
-        let bytes = lengths.map(|bytes| 1 + length_delimiter_len(bytes) + bytes).sum();
+    pub(crate) fn add(&mut self, part: ListPart, store: &ReadHandle) -> Result<(), Status> {
+        let bytes = part.encoded_bytes();
         self.bytes += bytes;
-        self.rest.push_back(Piece::Rows { rows, bytes, count: None });
+        // Small rows take much less memory when encoded.
+        if part.needs_disk() || part.memory_bytes() < bytes + bytes / 8 {
+            self.rest.push_back(Piece::Rows(part, None));
+        } else if 0 < bytes {
+            self.rest.push_back(Piece::Encoded(part.encode(store).map_err(ApiError::from)?));
+        }
         framing::prefix(self.bytes).map(drop)
     }
 
@@ -243,6 +289,8 @@ mod tests {
 
     #[test]
     fn the_pieces_are_the_message() {
+        let machine = jangada_kv::WriteHandle::open(None, jangada_kv::Options::DEFAULT);
+        let store = machine.expect("it is in memory").reader();
         let header = pb::ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 };
         for (sizes, more, count) in [
             (vec![0], false, 0),
@@ -253,9 +301,11 @@ mod tests {
             (vec![1, 12, 20, 0, 5], false, 38),
         ] {
             let all = || (0..sizes.iter().sum()).map(kv);
-            let (mut keys, mut encoder) = (all(), RangeEncoder::new(header));
-            for size in &sizes {
-                encoder.add(keys.by_ref().take(*size).collect()).expect("it is small");
+            let mut keys = all();
+            let mut slice = |size: usize| keys.by_ref().take(size).collect::<Vec<_>>();
+            let mut encoder = RangeEncoder::new(header, slice(sizes[0]));
+            for size in &sizes[1..] {
+                encoder.add(slice(*size).into(), &store).expect("it is small");
             }
             let response = encoder.finish(more, count).expect("it is small");
             let message = pb::RangeResponse {
@@ -269,9 +319,13 @@ mod tests {
                 EncodedResponse::Whole(bytes) => VecDeque::from([Piece::Encoded(bytes)]),
                 EncodedResponse::Pieces(pieces) => pieces,
             };
-            let deferred = pieces.iter().filter(|piece| matches!(piece, Piece::Rows { .. }));
+            let deferred = pieces.iter().filter(|piece| matches!(piece, Piece::Rows(..)));
             assert_eq!(deferred.count(), if count == 38 { 2 } else { 0 });
-            let found: Vec<u8> = pieces.into_iter().flat_map(Piece::encode).collect();
+            let encode = |piece| match piece {
+                Piece::Encoded(bytes) => bytes,
+                Piece::Rows(part, _) => part.encode(&store).expect("it is in memory"),
+            };
+            let found: Vec<u8> = pieces.into_iter().flat_map(encode).collect();
             assert_eq!(found, framing::encode(&message).expect("it is small"));
             let decoded = pb::RangeResponse::decode(&found[PREFIX_BYTES..]);
             assert_eq!(decoded.expect("it is what was encoded"), message);

@@ -178,41 +178,37 @@ async fn range_in_slices_once<B: MemberApi>(
 ) -> Result<EncodedResponse, Status> {
     let store = context.api.store();
     context.backlog.room().await;
-    let (mut slices, first) = next_slice(context, RangeSlices::new(range), Slice::First).await?;
-    let mut encoder = RangeEncoder::new(header(&context.api, slices.revision()));
-    encoder.add(first)?;
+    let (mut slices, first) = next_slice(context, RangeSlices::new(range)).await?;
+    let mut encoder = RangeEncoder::new(header(&context.api, slices.revision()), first);
     let _waiter =
         if slices.is_done() { None } else { Some(context.backlog.permit(encoder.bytes()).await) };
     while !slices.is_done() {
         tokio::task::yield_now().await;
-        let (rest, kvs) = next_slice(context, slices, Slice::Further).await?;
-        slices = rest;
-        encoder.add(kvs)?;
+        if let Some(kvs) = slices.next_in_memory(store) {
+            encoder.add(kvs.map_err(ApiError::from)?.into(), store)?;
+            continue;
+        }
+        let read = move |store: &ReadHandle| slices.next_parts(store).map(|parts| (slices, parts));
+        let parts;
+        (slices, parts) = context.read_from_disk(read).await.map_err(ApiError::from)?;
+        for part in parts {
+            encoder.add(part, store)?;
+        }
     }
     authorized.still_holds(store)?;
     context.metrics.ranges.increment();
     encoder.finish(slices.more(), slices.count())
 }
 
-#[derive(Clone, Copy)]
-pub(super) enum Slice {
-    First,
-    Further,
-}
-
 pub(super) async fn next_slice<B: MemberApi>(
     context: &Context<B>,
     mut slices: RangeSlices,
-    slice: Slice,
 ) -> Result<(RangeSlices, Vec<KeyValue>), ApiError> {
     if let Some(kvs) = slices.next_in_memory(context.api.store()) {
         return Ok((slices, kvs?));
     }
     let read = move |store: &ReadHandle| slices.next(store).map(|kvs| (slices, kvs));
-    Ok(match slice {
-        Slice::First => Box::pin(context.read_response_from_disk(read)).await?,
-        Slice::Further => Box::pin(context.read_from_disk(read)).await?,
-    })
+    Ok(Box::pin(context.read_response_from_disk(read)).await?)
 }
 
 /// Reads evicted values now, so that the event loop need not wait for the disk when it applies the

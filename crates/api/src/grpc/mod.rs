@@ -91,7 +91,7 @@ pub(crate) async fn answer<B: MemberApi>(
             Err(status) => return call.failed(status),
         };
         match unary(context, method, credentials, message).await {
-            Ok(response) => call.succeeded(response.counted_in(&context.backlog)),
+            Ok(response) => call.succeeded(context, response.counted_in(&context.backlog)),
             Err(status) => call.failed(status),
         }
     } else {
@@ -194,17 +194,15 @@ pub(crate) async fn answer_message<B: MemberApi>(
         Ok(()) => unary(context, method, credentials, message).await,
         Err(error) => Err(error.into()),
     };
-    match answered {
+    let message = match answered {
         Ok(response) => {
             call.answered(response.message_bytes());
-            call.end(Code::Ok);
-            Ok(response.into_message())
+            response.into_message(context).await.map_err(Status::from)
         }
-        Err(status) => {
-            call.end(status.code());
-            Err(status)
-        }
-    }
+        Err(status) => Err(status),
+    };
+    call.end(message.as_ref().map_or_else(Status::code, |_| Code::Ok));
+    message
 }
 
 pub(crate) async fn answer_stream<B: MemberApi, R>(
@@ -617,13 +615,20 @@ impl Call {
         Call { metrics, method, began, ended: false }
     }
 
-    fn succeeded(mut self, response: EncodedResponse) -> ServerResponse<Body> {
+    fn succeeded<B: MemberApi>(
+        mut self,
+        context: &Context<B>,
+        response: EncodedResponse,
+    ) -> ServerResponse<Body> {
         self.answered(response.message_bytes());
-        self.end(Code::Ok);
         match response {
-            EncodedResponse::Whole(bytes) => ServerResponse::Call(bytes),
+            EncodedResponse::Whole(bytes) => {
+                self.end(Code::Ok);
+                ServerResponse::Call(bytes)
+            }
             EncodedResponse::Pieces(pieces) => {
-                ServerResponse::Http(framing::success(Body::Pieces(pieces)))
+                let body = encoded_response::body(context, pieces, self);
+                ServerResponse::Http(framing::success(Body::Stream(body)))
             }
         }
     }

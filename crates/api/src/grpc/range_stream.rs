@@ -126,7 +126,7 @@ impl<B: MemberApi> RangeStream<B> {
 
 fn read_slice<B: MemberApi>(context: &Context<B>, slices: RangeSlices) -> NextSlice {
     let context = context.clone();
-    Box::pin(async move { kv::next_slice(&context, slices, kv::Slice::First).await })
+    Box::pin(async move { kv::next_slice(&context, slices).await })
 }
 
 struct RangeBody<B> {

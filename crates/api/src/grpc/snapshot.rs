@@ -15,11 +15,11 @@ use crate::etcd_file::{self, Piece};
 use crate::member_api::MemberApi;
 use crate::proto::etcdserverpb as pb;
 
-const PIECES_MAX: usize = 8;
+const PIECES_MAX: usize = 4;
 
-/// How long a client may read nothing. Meanwhile the storage engine keeps the snapshot's pages, and
-/// its file grows.
-const STALL_MAX: Duration = Duration::from_secs(120);
+/// How long a client may read nothing. Meanwhile the store cannot free what the response needs, and
+/// its files grow.
+pub(super) const STALL_MAX: Duration = Duration::from_secs(120);
 
 const WAIT_MAX: Duration = Duration::from_secs(10);
 

@@ -24,7 +24,7 @@ use crate::data::row::{Revision, RowError, RowKey};
 use pointer::{Pointer, Stored};
 use table_stats::TableStats;
 use usage::Usage;
-use value_log::Folder;
+use value_log::{Folder, StoredRow};
 
 /// Where a store keeps its state.
 pub struct Storage {
@@ -95,8 +95,18 @@ pub(crate) enum Table {
     Staged,
 }
 
+pub(crate) enum FoundRow {
+    /// Verified.
+    Message(Vec<u8>),
+    Stored(StoredRow),
+}
+
 pub(crate) trait Snapshot: Send {
-    fn row(&self, row_key: &RowKey) -> Result<Option<Bytes>, EngineError>;
+    /// Finds versions that are no deletions, without reading the value log.
+    fn find(
+        &self,
+        revisions: &mut dyn Iterator<Item = Revision>,
+    ) -> Result<Vec<FoundRow>, EngineError>;
     /// Like [`Snapshot::rows_after`], but visits pointers in place of their rows.
     fn stored_after(
         &self,

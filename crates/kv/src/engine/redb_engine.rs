@@ -22,14 +22,15 @@ use super::page_checksums::PageChecksums;
 use super::pointer::{Pointer, Stored};
 use super::table_stats::TableStats;
 use super::usage::Usage;
-use super::value_log::{Appender, Segments, ValueLog};
+use super::value_log::{Appender, Segments, StoredRow, ValueLog};
 use super::{
-    Engine, EngineError, Meta, Next, Removed, Snapshot, Table, Transaction, Visit, io_error,
+    Engine, EngineError, FoundRow, Meta, Next, Removed, Snapshot, Table, Transaction, Visit,
+    io_error,
 };
 use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes, decode_member, member_body};
 use crate::data::lease::{Lease, LeaseUid};
-use crate::data::row::{ROW_CRC_BYTES, RowKey, checksum, decode_message};
+use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, decode_message, unseal};
 
 pub(crate) const FORMAT_VERSION: u64 = 3;
 
@@ -371,19 +372,28 @@ impl Engine for RedbEngine {
 }
 
 impl Snapshot for RedbSnapshot {
-    fn row(&self, row_key: &RowKey) -> Result<Option<Bytes>, EngineError> {
+    fn find(
+        &self,
+        revisions: &mut dyn Iterator<Item = Revision>,
+    ) -> Result<Vec<FoundRow>, EngineError> {
         guarded(|| {
             let table = self.transaction.open_table(KEY).map_err(table_error)?;
-            let row = table.get(row_key.as_bytes()).map_err(storage_error)?;
-            let Some(row) = row else { return Ok(None) };
-            let mut sealed = Vec::new();
-            match Stored::decode(row_key.as_bytes(), row.value())? {
-                Stored::Row(row) => sealed.extend_from_slice(row),
-                Stored::Pointer(pointer) => {
-                    self.follow(row_key.as_bytes(), &pointer, &mut sealed)?;
-                }
-            }
-            Ok(Some(sealed.into()))
+            let find = |revision| {
+                let row_key = RowKey::new(revision, false);
+                let row = table.get(row_key.as_bytes()).map_err(storage_error)?;
+                let row = row.ok_or(EngineError::Missing(revision))?;
+                Ok(match Stored::decode(row_key.as_bytes(), row.value())? {
+                    Stored::Row(sealed) => match unseal(row_key.as_bytes(), sealed) {
+                        Ok(message) => FoundRow::Message(message.to_vec()),
+                        Err(error) => return Err(EngineError::corrupted(revision, error)),
+                    },
+                    Stored::Pointer(pointer) => {
+                        let (log, segments) = (&self.log, &self.segments);
+                        FoundRow::Stored(StoredRow::new(log, segments, row_key, &pointer))
+                    }
+                })
+            };
+            revisions.map(find).collect()
         })
     }
 
@@ -393,7 +403,9 @@ impl Snapshot for RedbSnapshot {
         pointer: &Pointer<'_>,
         sealed: &mut Vec<u8>,
     ) -> Result<(), EngineError> {
-        self.log.read(&self.segments, row_key, pointer, sealed)
+        sealed.clear();
+        let segment = self.segments.get(&pointer.location.segment);
+        self.log.read(segment, row_key, (pointer.location, pointer.checksum), sealed)
     }
 
     fn stored_after(

@@ -15,7 +15,7 @@ use redb::StorageBackend;
 
 use super::pointer::{Location, Pointer};
 use super::{EngineError, io_error};
-use crate::data::row::{RowError, checksum, unseal};
+use crate::data::row::{ROW_CRC_BYTES, RowError, RowKey, checksum, unseal};
 
 /// The empty file that asks the next start to read all rows.
 const SUSPECT: &str = "verify";
@@ -77,6 +77,59 @@ pub(crate) struct Segment {
 impl Segment {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    fn read(
+        &self,
+        row_key: &[u8],
+        location: Location,
+        crc: u32,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), EngineError> {
+        let start = buffer.len();
+        buffer.resize(start + location.bytes as usize, 0);
+        let sealed = &mut buffer[start..];
+        self.file.read(location.offset.into(), sealed).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => incomplete(location.segment),
+            _ => io_error(error),
+        })?;
+        if checksum(sealed) != crc || unseal(row_key, sealed).is_err() {
+            return Err(EngineError::corrupted_at(row_key, RowError::Checksum));
+        }
+        Ok(())
+    }
+}
+
+/// A row that can be read without the engine, even after its segment was removed.
+pub(crate) struct StoredRow {
+    log: Arc<ValueLog>,
+    segment: Option<Arc<Segment>>,
+    row_key: RowKey,
+    location: Location,
+    crc: u32,
+}
+
+impl StoredRow {
+    pub(crate) fn new(
+        log: &Arc<ValueLog>,
+        segments: &Segments,
+        row_key: RowKey,
+        pointer: &Pointer<'_>,
+    ) -> StoredRow {
+        let Pointer { location, checksum: crc, .. } = *pointer;
+        let segment = segments.get(&location.segment).cloned();
+        StoredRow { log: Arc::clone(log), segment, row_key, location, crc }
+    }
+
+    pub(crate) fn message_bytes(&self) -> usize {
+        (self.location.bytes as usize).saturating_sub(ROW_CRC_BYTES)
+    }
+
+    pub(crate) fn append_message(&self, buffer: &mut Vec<u8>) -> Result<(), EngineError> {
+        let StoredRow { log, segment, row_key, location, crc } = self;
+        log.read(segment.as_ref(), row_key.as_bytes(), (*location, *crc), buffer)?;
+        buffer.truncate(buffer.len() - ROW_CRC_BYTES);
+        Ok(())
     }
 }
 
@@ -150,15 +203,16 @@ impl ValueLog {
         }
     }
 
-    /// Replaces the buffer's contents with the sealed row.
+    /// Appends the sealed row to the buffer.
     pub(crate) fn read(
         &self,
-        segments: &Segments,
+        segment: Option<&Arc<Segment>>,
         row_key: &[u8],
-        pointer: &Pointer<'_>,
-        sealed: &mut Vec<u8>,
+        (location, crc): (Location, u32),
+        buffer: &mut Vec<u8>,
     ) -> Result<(), EngineError> {
-        let read = read_verified(segments, row_key, pointer, sealed);
+        let segment = segment.ok_or_else(|| incomplete(location.segment));
+        let read = segment.and_then(|segment| segment.read(row_key, location, crc, buffer));
         if read.is_err() && !self.is_suspect.swap(true, Ordering::Relaxed) {
             // Invariant 4. Without the file, the member fails at this row again, and retries.
             drop(self.folder.create(SUSPECT));
@@ -178,6 +232,10 @@ impl ValueLog {
 
     pub(crate) fn close_retired(&self) {
         self.retired().retain(|segment| 1 < Arc::strong_count(segment));
+    }
+
+    pub(crate) fn has_retired(&self) -> bool {
+        !self.retired().is_empty()
     }
 
     fn retired(&self) -> MutexGuard<'_, Vec<Arc<Segment>>> {
@@ -206,25 +264,6 @@ fn incomplete(number: u64) -> EngineError {
         "values/{} is missing, too short, or in values.damaged",
         name_of(number)
     ))
-}
-
-fn read_verified(
-    segments: &Segments,
-    row_key: &[u8],
-    pointer: &Pointer<'_>,
-    sealed: &mut Vec<u8>,
-) -> Result<(), EngineError> {
-    let Location { segment: number, offset, bytes } = pointer.location;
-    let segment = segments.get(&number).ok_or_else(|| incomplete(number))?;
-    sealed.resize(bytes as usize, 0);
-    segment.file.read(offset.into(), sealed).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => incomplete(number),
-        _ => io_error(error),
-    })?;
-    if checksum(sealed) != pointer.checksum || unseal(row_key, sealed).is_err() {
-        return Err(EngineError::corrupted_at(row_key, RowError::Checksum));
-    }
-    Ok(())
 }
 
 /// Appends the rows of one transaction.

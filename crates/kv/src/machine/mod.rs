@@ -10,6 +10,7 @@ pub(crate) mod defragment;
 pub(crate) mod export;
 mod hash_kv;
 mod keys_examined;
+pub(crate) mod list_part;
 pub(crate) mod read_handle;
 pub(crate) mod restoring;
 pub(crate) mod runtime;
@@ -60,6 +61,7 @@ const LAG_PART: u64 = 4;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
     /// Commit once this many bytes are pending. They take memory twice: here and in the engine.
+    /// Large rows count a quarter, if `engine_lag_bytes_max` leaves room.
     pub commit_bytes: usize,
     /// Commit once a change has waited this long. Limits replay after a restart.
     pub commit_after_ms: u64,

@@ -6,6 +6,7 @@ use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard};
 use bytes::Bytes;
 
 use super::defragment::DefragmentRequests;
+use super::list_part::view;
 use super::signal::Signal;
 use crate::auth::{Access, Auth};
 use crate::data::api::{
@@ -349,13 +350,21 @@ impl ReadHandle {
     ) -> Result<RangeResponse, KvError> {
         let caches_in = plan.caches_in;
         let response = plan.finish(range, fetched).map_err(|error| self.fail(error))?;
+        self.cache(caches_in, response.kvs.iter().map(view));
+        Ok(response)
+    }
+
+    pub(crate) fn cache<'a>(
+        &self,
+        generation: Option<u64>,
+        rows: impl Iterator<Item = RowView<'a>>,
+    ) {
         // Caching is optional, and the caller may hold the lock.
-        if let Some(generation) = caches_in
+        if let Some(generation) = generation
             && let Some(mut store) = self.store_lock().try_write()
         {
-            store.cache_values(generation, &response.kvs);
+            store.cache_values(generation, rows);
         }
-        Ok(response)
     }
 
     fn finish_txn(&self, plan: TxnPlan<'_>) -> Result<TxnResponse, KvError> {

@@ -15,6 +15,9 @@ use crate::engine::{EngineError, io_error};
 
 const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
 
+/// Readers of a removed segment do not say when they are done.
+const RETIRED_RETRY: Duration = Duration::from_secs(1);
+
 /// Reopens the engine's file after the disk was full. `StorageFull` is retried.
 pub type Reopen = Box<dyn FnMut() -> std::io::Result<Box<dyn StorageBackend>> + Send>;
 
@@ -116,7 +119,7 @@ impl Run {
                 StepResult::Idle => {
                     self.signal.announce_idle();
                     if self.step(now_ms)? == StepResult::Idle && !self.stopping() {
-                        self.signal.sleep(None);
+                        self.signal.sleep(self.writer.log.has_retired().then_some(RETIRED_RETRY));
                     }
                     self.signal.withdraw_idle();
                 }

@@ -5,14 +5,20 @@
 
 use bytes::{Bytes, BytesMut};
 
+use super::list_part::{ListPart, view};
 use super::read_handle::{Chosen, ReadHandle};
 use crate::data::api::{
     KeyValue, KvError, RangeRequest, RangeResponse, ResponseOp, SortOrder, SortTarget, TxnRequest,
     TxnResponse,
 };
+use crate::data::row::RowView;
 use crate::store::range::{
-    Direction, Fetched, Slice, direction, has_filter, limit, needs_sort, needs_values, sort,
+    Direction, Fetched, ListedRow, SLICE_BYTES, Slice, direction, has_filter, limit, needs_sort,
+    needs_values, sort,
 };
+
+/// A few milliseconds of work.
+const SLICES_AT_ONCE: usize = 16;
 
 /// A range that is read in slices.
 pub struct RangeSlices {
@@ -77,14 +83,47 @@ impl RangeSlices {
     /// # Panics
     /// If all is [done](RangeSlices::is_done).
     pub fn next(&mut self, reader: &ReadHandle) -> Result<Vec<KeyValue>, KvError> {
-        if let Some(slice) = self.planned.take() {
-            match self.finish(reader, slice) {
-                // The engine was closed on a full disk. Plan again with its successor.
-                Err(KvError::NoSpace) => {}
-                read => return read,
+        self.next_with(reader, RangeSlices::finish)
+    }
+
+    /// Like [`RangeSlices::next`], but large values are read only when their part is encoded. So it
+    /// takes several slices at once.
+    ///
+    /// # Errors
+    /// As [`RangeSlices::next`].
+    pub fn next_parts(&mut self, reader: &ReadHandle) -> Result<Vec<ListPart>, KvError> {
+        let mut parts = Vec::new();
+        // Such a slice reads its rows at once.
+        let is_slow = self.range.keys_only || has_filter(&self.range);
+        for _ in 0..if is_slow { 1 } else { SLICES_AT_ONCE } {
+            let held: usize = parts.iter().map(ListPart::memory_bytes).sum();
+            if self.is_done() || SLICE_BYTES <= held {
+                break;
             }
+            self.next_with(reader, |slices, reader, Slice { plan, next }| {
+                let (count, caches_in) = (plan.count(), plan.caches_in);
+                let rows = plan.listed(&slices.range).map_err(|error| reader.fail(error))?;
+                reader.cache(caches_in, rows.iter().filter_map(loaded));
+                ListPart::split(slices.advance(rows, count, next), caches_in, &mut parts);
+                Ok(())
+            })?;
         }
-        self.plan(reader).and_then(|slice| self.finish(reader, slice))
+        Ok(parts)
+    }
+
+    fn next_with<T>(
+        &mut self,
+        reader: &ReadHandle,
+        mut finish: impl FnMut(&mut RangeSlices, &ReadHandle, Slice) -> Result<T, KvError>,
+    ) -> Result<T, KvError> {
+        let slice = self.planned.take().map_or_else(|| self.plan(reader), Ok)?;
+        match finish(self, reader, slice) {
+            // The engine was closed on a full disk. Plan again with its successor.
+            Err(KvError::NoSpace) => {
+                self.plan(reader).and_then(|slice| finish(self, reader, slice))
+            }
+            read => read,
+        }
     }
 
     /// Like [`RangeSlices::next`], but `None` if the read would wait for the disk.
@@ -126,7 +165,12 @@ impl RangeSlices {
     fn finish(&mut self, reader: &ReadHandle, slice: Slice) -> Result<Vec<KeyValue>, KvError> {
         let Slice { plan, next } = slice;
         let count = plan.count();
-        let mut kvs = reader.finish(plan, &self.range, self.fetched.as_mut())?;
+        let kvs = reader.finish(plan, &self.range, self.fetched.as_mut())?;
+        Ok(self.advance(kvs, count, next))
+    }
+
+    /// Returns the rows within the limit.
+    fn advance<R>(&mut self, mut kvs: Vec<R>, count: i64, next: Option<Bytes>) -> Vec<R> {
         if self.left.is_none() {
             self.count += count;
         }
@@ -139,7 +183,7 @@ impl RangeSlices {
             Some(next) if !self.more => self.go_on(next),
             _ => self.state = State::Done,
         }
-        Ok(kvs)
+        kvs
     }
 
     fn rest(
@@ -190,6 +234,13 @@ impl RangeSlices {
     #[must_use]
     pub fn more(&self) -> bool {
         self.more
+    }
+}
+
+fn loaded(row: &ListedRow) -> Option<RowView<'_>> {
+    match row {
+        ListedRow::Loaded(kv) => Some(view(kv)),
+        ListedRow::Stored(_) => None,
     }
 }
 

@@ -12,8 +12,9 @@ use super::Store;
 use super::history::Lookup;
 use crate::data::api::{KeyValue, KvError, RangeRequest, RangeResponse, SortOrder, SortTarget};
 use crate::data::interval::Interval;
-use crate::data::row::{Revision, RowKey, decode_message, unseal};
-use crate::engine::{EngineError, Snapshot};
+use crate::data::row::{Revision, decode_message};
+use crate::engine::value_log::StoredRow;
+use crate::engine::{EngineError, FoundRow, Snapshot};
 use crate::index::key_index::{Content, Found, KeyIndex};
 
 pub(crate) struct Plan {
@@ -24,6 +25,11 @@ pub(crate) struct Plan {
     snapshot: Option<Box<dyn Snapshot>>,
     /// The cache generation, if fetched values should be cached.
     pub(crate) caches_in: Option<u64>,
+}
+
+pub(crate) enum ListedRow {
+    Loaded(KeyValue),
+    Stored(StoredRow),
 }
 
 /// A transaction may request the same version thousands of times, and must hold it only once.
@@ -57,7 +63,7 @@ const SLICE_KEYS: usize = 512;
 
 const SLICE_RECORDS: usize = 4 * SLICE_KEYS;
 
-const SLICE_BYTES: usize = 512 << 10;
+pub(crate) const SLICE_BYTES: usize = 512 << 10;
 
 pub(crate) struct Slice {
     pub(crate) plan: Plan,
@@ -260,6 +266,25 @@ impl Plan {
         self.snapshot.is_some()
     }
 
+    /// Like [`Plan::finish`] for a slice, but leaves the value log unread if no row is filtered.
+    pub(crate) fn listed(self, range: &RangeRequest) -> Result<Vec<ListedRow>, EngineError> {
+        let Some(snapshot) =
+            self.snapshot.as_ref().filter(|_| !range.keys_only && !has_filter(range))
+        else {
+            return Ok(self.finish(range, None)?.kvs.into_iter().map(ListedRow::Loaded).collect());
+        };
+        let found = snapshot.find(&mut self.pending.iter().map(|(_, revision)| *revision))?;
+        let mut rows: Vec<_> = self.kvs.into_iter().map(ListedRow::Loaded).collect();
+        for ((at, revision), found) in self.pending.into_iter().zip(found) {
+            match (found, &mut rows[at]) {
+                (FoundRow::Stored(stored), row) => *row = ListedRow::Stored(stored),
+                (found, ListedRow::Loaded(kv)) => fill(kv, content(found, revision)?),
+                (_, ListedRow::Stored(_)) => unreachable!("range: a key is pending once"),
+            }
+        }
+        Ok(rows)
+    }
+
     pub(crate) fn finish(
         mut self,
         range: &RangeRequest,
@@ -271,11 +296,7 @@ impl Plan {
                     Some(fetched) => fetched.fetch(snapshot.as_ref(), revision)?,
                     None => fetch(snapshot.as_ref(), revision)?,
                 };
-                let kv = &mut self.kvs[at];
-                kv.create_revision = content.create;
-                kv.version = content.version;
-                kv.value = content.value;
-                kv.lease = content.lease;
+                fill(&mut self.kvs[at], content);
             }
         }
         let mut kvs = self.kvs;
@@ -297,14 +318,26 @@ impl Plan {
     }
 }
 
+fn fill(kv: &mut KeyValue, content: Content) {
+    *kv = content.key_value(std::mem::take(&mut kv.key), kv.mod_revision);
+}
+
 pub(crate) fn fetch(snapshot: &dyn Snapshot, revision: Revision) -> Result<Content, EngineError> {
-    let row_key = RowKey::new(revision, false);
-    let Some(sealed) = snapshot.row(&row_key)? else {
-        return Err(EngineError::Missing(revision));
-    };
-    let row = unseal(row_key.as_bytes(), &sealed).and_then(decode_message);
-    let row = row.map_err(|error| EngineError::corrupted(revision, error))?;
-    let value = sealed.slice_ref(row.value);
+    let found = snapshot.find(&mut std::iter::once(revision))?.pop();
+    content(found.expect("range: a row is found or missing"), revision)
+}
+
+fn content(found: FoundRow, revision: Revision) -> Result<Content, EngineError> {
+    let message = Bytes::from(match found {
+        FoundRow::Message(message) => message,
+        FoundRow::Stored(stored) => {
+            let mut message = Vec::new();
+            stored.append_message(&mut message)?;
+            message
+        }
+    });
+    let row = decode_message(&message).map_err(|error| EngineError::corrupted(revision, error))?;
+    let value = message.slice_ref(row.value);
     Ok(Content { create: row.create, version: row.version, value, lease: row.lease })
 }
 

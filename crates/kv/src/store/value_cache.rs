@@ -14,8 +14,9 @@ use super::Store;
 use super::apply::Branch;
 use super::history::Lookup;
 use super::range::fetch;
-use crate::data::api::{Compare, CompareTarget, KeyValue, RequestOp, TxnRequest};
+use crate::data::api::{Compare, CompareTarget, RequestOp, TxnRequest};
 use crate::data::interval::Interval;
+use crate::data::row::RowView;
 use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::KeyIndex;
 use crate::index::mvcc_index::Cursor;
@@ -112,19 +113,19 @@ impl Store {
         assert!(cache.has_room_for(0), "value cache invariant 2");
     }
 
-    pub(crate) fn cache_values(&mut self, generation: u64, kvs: &[KeyValue]) {
+    pub(crate) fn cache_values<'a>(
+        &mut self,
+        generation: u64,
+        rows: impl Iterator<Item = RowView<'a>>,
+    ) {
         if generation != self.cache.generation {
             return;
         }
-        for kv in kvs {
-            let is_current = |record: &KeyIndex| record.newest().revision.main == kv.mod_revision;
-            if self
-                .keys
-                .get(&kv.key)
-                .is_some_and(|record| record.is_evicted() && is_current(record))
-            {
-                self.keys.load(&kv.key, &kv.value);
-                self.cache.bytes += self.cache.weight(kv.value.len());
+        for row in rows {
+            let is_current = |record: &KeyIndex| record.newest().revision.main == row.main;
+            if self.keys.get(row.key).is_some_and(|it| it.is_evicted() && is_current(it)) {
+                self.keys.load(row.key, row.value);
+                self.cache.bytes += self.cache.weight(row.value.len());
             }
         }
         self.evict();

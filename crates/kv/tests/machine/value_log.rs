@@ -1,7 +1,10 @@
 //! The value log.
 
 use bytes::Bytes;
-use jangada_kv::{EngineError, KvError, Options, RangeRequest, ValueLogOptions, WriteHandle};
+use jangada_kv::{
+    EngineError, KvError, ListPart, Options, RangeRequest, RangeSlices, SortOrder, ValueLogOptions,
+    WriteHandle,
+};
 use redb::{Database, ReadableDatabase, TableDefinition};
 
 use crate::defragment::{assert_recovers, open, request, start};
@@ -64,6 +67,79 @@ fn a_start_and_a_compaction_read_no_value() {
     assert_eq!(crashed.values.lock().reads, 0);
     assert_eq!(remembered, hash(&subject.machine));
     assert_eq!(get(&restarted, 7), Ok(vec![7; VALUE_BYTES].into()));
+}
+
+fn all() -> RangeRequest {
+    RangeRequest { key: "key".into(), range_end: "kez".into(), ..RangeRequest::default() }
+}
+
+fn parts(subject: &Subject, range: &RangeRequest) -> (Vec<ListPart>, bool, i64) {
+    let (mut slices, mut parts) = (RangeSlices::new(range.clone()), Vec::new());
+    while !slices.is_done() {
+        parts.extend(slices.next_parts(&subject.machine.reader()).expect("the disk is well"));
+    }
+    (parts, slices.more(), slices.count())
+}
+
+fn encoded(subject: &Subject, parts: Vec<ListPart>) -> Result<Vec<u8>, KvError> {
+    let encode = |part: ListPart| part.encode(&subject.machine.reader());
+    Ok(parts.into_iter().map(encode).collect::<Result<Vec<_>, _>>()?.concat())
+}
+
+#[test]
+fn the_parts_of_a_list_equal_a_range_at_once() {
+    let (_, mut subject) = filled();
+    let old = subject.revision();
+    (0..100).step_by(3).for_each(|at| subject.put(&format!("key {at}"), &[at; 300]));
+    subject.settle();
+    (0..100).step_by(7).for_each(|at| subject.put(&format!("key {at}"), &[at; 2 * VALUE_BYTES]));
+    (0..100).step_by(11).for_each(|at| subject.delete(&format!("key {at}")));
+    for range in [
+        all(),
+        RangeRequest { limit: 70, ..all() },
+        RangeRequest { limit: 70, sort_order: SortOrder::Descend, ..all() },
+        RangeRequest { revision: old, ..all() },
+        RangeRequest { revision: old, keys_only: true, ..all() },
+        RangeRequest { revision: old, min_create_revision: 50, limit: 9, ..all() },
+    ] {
+        let whole = subject.machine.reader().range(&range).1.expect("the disk is well");
+        let (parts, more, count) = parts(&subject, &range);
+        assert_eq!((more, count), (whole.more, whole.count), "{range:?}");
+        assert!(encoded(&subject, parts) == encoded(&subject, vec![whole.kvs.into()]), "{range:?}");
+    }
+}
+
+#[test]
+fn a_list_reads_its_values_late_even_if_they_were_compacted() {
+    let (disk, mut subject) = filled();
+    let whole = subject.machine.reader().range(&all()).1.expect("the disk is well");
+    let reads = disk.values.lock().reads;
+    let (parts, ..) = parts(&subject, &all());
+    assert_eq!(disk.values.lock().reads, reads);
+    assert!(parts.iter().map(ListPart::memory_bytes).sum::<usize>() < 2 * VALUE_BYTES);
+    delete_and_compact(&mut subject, 0..100);
+    subject.settle();
+    assert!(names(&disk).is_empty());
+    assert!(encoded(&subject, parts) == encoded(&subject, vec![whole.kvs.into()]));
+}
+
+#[test]
+fn a_list_fills_a_cache_that_has_room() {
+    let (disk, _) = filled();
+    let options = Options { value_cache_bytes: 1 << 20, ..LARGE };
+    let subject = Subject::open_with(Some(&disk.crashed()), options);
+    let first = encoded(&subject, parts(&subject, &all()).0);
+    let (again, ..) = parts(&subject, &all());
+    assert!(!again.iter().any(ListPart::needs_disk) && encoded(&subject, again) == first);
+}
+
+#[test]
+fn a_list_never_sends_a_corrupted_value() {
+    let (disk, subject) = filled();
+    let (parts, ..) = parts(&subject, &all());
+    disk.corruption(&[77; VALUE_BYTES]);
+    assert_eq!(encoded(&subject, parts), Err(KvError::Corrupt));
+    assert!(subject.machine.reader().fault().is_some_and(|error| error.is_corruption()));
 }
 
 #[test]

@@ -1,0 +1,126 @@
+//! Parts of a list, whose values stay in the value log until they are sent.
+//!
+//! Invariants:
+//! 1. A part's length is known before it is read.
+//! 2. A part stays readable whatever happens to the store: it keeps its segments open.
+
+use bytes::Bytes;
+
+use super::read_handle::ReadHandle;
+use crate::data::api::{KeyValue, KvError};
+use crate::data::row::{RowView, decode_message, put_varint, varint_bytes};
+use crate::store::range::{ListedRow, SLICE_BYTES};
+
+/// Field 2 (`kvs`), length-delimited.
+const KVS_TAG: u8 = 2 << 3 | 2;
+
+/// Consecutive keys of a list. It keeps removed files from being freed, so drop it within minutes.
+#[derive(Default)]
+pub struct ListPart {
+    rows: Vec<ListedRow>,
+    encoded_bytes: usize,
+    stored_bytes: usize,
+    /// The cache generation, if the stored values should be cached.
+    caches_in: Option<u64>,
+}
+
+impl std::fmt::Debug for ListPart {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ListPart").field("rows", &self.rows.len()).finish_non_exhaustive()
+    }
+}
+
+impl From<Vec<KeyValue>> for ListPart {
+    fn from(kvs: Vec<KeyValue>) -> ListPart {
+        let mut part = ListPart { rows: Vec::with_capacity(kvs.len()), ..ListPart::default() };
+        kvs.into_iter().for_each(|kv| part.push(ListedRow::Loaded(kv)));
+        part
+    }
+}
+
+impl ListPart {
+    /// The lengths of older versions are unknown to a slice, so it may need several parts.
+    pub(crate) fn split(rows: Vec<ListedRow>, caches_in: Option<u64>, parts: &mut Vec<ListPart>) {
+        let mut rows = rows.into_iter().peekable();
+        while rows.peek().is_some() {
+            let mut part = ListPart { caches_in, ..ListPart::default() };
+            while let Some(row) = rows.next_if(|_| part.encoded_bytes < 2 * SLICE_BYTES) {
+                part.push(row);
+            }
+            parts.push(part);
+        }
+    }
+
+    fn push(&mut self, mut row: ListedRow) {
+        let bytes = match &mut row {
+            ListedRow::Loaded(kv) => {
+                // A key that is shared with another value would keep that in memory, uncounted.
+                if kv.value.is_empty() || kv.key.as_ptr_range().end != kv.value.as_ptr() {
+                    kv.key = Bytes::copy_from_slice(&kv.key);
+                }
+                view(kv).encoded_bytes()
+            }
+            ListedRow::Stored(stored) => {
+                self.stored_bytes += stored.message_bytes();
+                stored.message_bytes()
+            }
+        };
+        self.encoded_bytes += 1 + varint_bytes(bytes as u64) + bytes;
+        self.rows.push(row);
+    }
+
+    /// The length of [`ListPart::encode`]'s result.
+    #[must_use]
+    pub fn encoded_bytes(&self) -> usize {
+        self.encoded_bytes
+    }
+
+    /// About the memory that it holds until it is encoded.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.encoded_bytes - self.stored_bytes + self.rows.capacity() * size_of::<ListedRow>()
+    }
+
+    /// Whether [`ListPart::encode`] may wait for the disk.
+    #[must_use]
+    pub fn needs_disk(&self) -> bool {
+        0 < self.stored_bytes
+    }
+
+    /// Encodes the keys as the field `kvs` of etcd's `RangeResponse`.
+    ///
+    /// # Errors
+    /// [`KvError::Corrupt`], only if it [needs the disk](ListPart::needs_disk).
+    pub fn encode(self, reader: &ReadHandle) -> Result<Bytes, KvError> {
+        // A stored row's checksum briefly follows its message.
+        let mut buffer = Vec::with_capacity(self.encoded_bytes + size_of::<u32>());
+        let has_room = |_: &u64| reader.read().store().cache.has_room_for(self.stored_bytes as u64);
+        let (caches_in, mut read) = (self.caches_in.filter(has_room), Vec::new());
+        for row in &self.rows {
+            buffer.push(KVS_TAG);
+            match row {
+                ListedRow::Loaded(kv) => {
+                    let row = view(kv);
+                    put_varint(&mut buffer, row.encoded_bytes() as u64);
+                    row.encode(&mut buffer);
+                }
+                ListedRow::Stored(stored) => {
+                    put_varint(&mut buffer, stored.message_bytes() as u64);
+                    let start = buffer.len();
+                    stored.append_message(&mut buffer).map_err(|error| reader.fail(error))?;
+                    read.extend(caches_in.map(|_| start..buffer.len()));
+                }
+            }
+        }
+        assert!(buffer.len() == self.encoded_bytes, "list part invariant 1");
+        let rows = read.into_iter().filter_map(|place| decode_message(&buffer[place]).ok());
+        reader.cache(caches_in, rows);
+        Ok(buffer.into())
+    }
+}
+
+pub(crate) fn view(kv: &KeyValue) -> RowView<'_> {
+    let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
+    let (create, main) = (*create_revision, *mod_revision);
+    RowView { key, create, main, version: *version, value, lease: *lease }
+}
