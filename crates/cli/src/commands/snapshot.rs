@@ -6,6 +6,8 @@ use std::fs::{File, TryLockError};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, SyncSender};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -22,6 +24,8 @@ use crate::arguments::{self, Format, SnapshotCommand, SnapshotFile, SnapshotRest
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
+
+const SYNC_BYTES: u64 = 32 << 20;
 
 pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Result<(), Failure> {
     match &snapshot.command {
@@ -127,11 +131,7 @@ async fn receive_from_any(
             }
             Err(problem) => Err(Failure::Unanswered(problem)),
         };
-        let verified = received.and_then(|saved| match etcd_file::status(path) {
-            Ok(status) => Ok((saved, status.revision)),
-            Err(error) => Err(Failure::Unanswered(error.to_string())),
-        });
-        match verified {
+        match received {
             Ok(saved) => {
                 problems.iter().for_each(|problem| tell!("{problem}; used {endpoint} instead"));
                 if !needs_leader {
@@ -147,31 +147,50 @@ async fn receive_from_any(
     Err(Failure::Failed(format!("no member has answered with a snapshot ({problems})")))
 }
 
-/// Fails with [`Failure::Unanswered`] if another member may succeed.
+/// Also returns the revision. Fails with [`Failure::Unanswered`] if another member may succeed.
 async fn receive(
     endpoint: &str,
     mut stream: Streaming<SnapshotResponse>,
     silence: Duration,
     file: &mut File,
     path: &Path,
-) -> Result<Saved, Failure> {
+) -> Result<(Saved, i64), Failure> {
     let failed = |problem: &str| Failure::Unanswered(problem.to_owned());
     file.set_len(0).and_then(|()| file.rewind()).map_err(|error| unwritable(path, &error))?;
     let silent = || failed(&format!("silent for {:.1} s; see --timeout", silence.as_secs_f64()));
-    let (mut version, mut bytes) = (String::new(), 0);
-    loop {
-        let message = tokio::time::timeout(silence, stream.message()).await;
-        let message = message.map_err(|_| silent())?.map_err(|status| failed(status.message()))?;
-        let Some(message) = message else { break };
-        file.write_all(&message.blob).map_err(|error| unwritable(path, &error))?;
-        bytes += message.blob.len() as u64;
-        version = message.version;
-    }
-    file.sync_all().map_err(|error| unwritable(path, &error))?;
-    if bytes % 512 != 32 {
-        return Err(failed("the snapshot ended before its checksum came; try again"));
-    }
-    Ok(Saved { endpoint: endpoint.to_owned(), version, bytes })
+    let (written, syncer) = start_syncer(file).map_err(|error| unwritable(path, &error))?;
+    let received = async move {
+        let (mut version, mut bytes) = (String::new(), 0);
+        loop {
+            let message = tokio::time::timeout(silence, stream.message()).await;
+            let message = message.map_err(|_| silent())?.map_err(|it| failed(it.message()))?;
+            let Some(message) = message else { break };
+            file.write_all(&message.blob).map_err(|error| unwritable(path, &error))?;
+            if SYNC_BYTES <= bytes % SYNC_BYTES + message.blob.len() as u64 {
+                _ = written.try_send(());
+            }
+            bytes += message.blob.len() as u64;
+            version = message.version;
+        }
+        if bytes % 512 != 32 {
+            return Err(failed("the snapshot ended before its checksum came; try again"));
+        }
+        Ok(Saved { endpoint: endpoint.to_owned(), version, bytes })
+    };
+    let verified = received.await.and_then(|saved| match etcd_file::status(path) {
+        Ok(status) => Ok((saved, status.revision)),
+        Err(error) => Err(failed(&error.to_string())),
+    });
+    syncer.join().expect("a sync does not panic").map_err(|error| unwritable(path, &error))?;
+    verified
+}
+
+/// Syncs on request, and once the sender is dropped. So the disk works while the file is received
+/// and verified.
+fn start_syncer(file: &File) -> io::Result<(SyncSender<()>, JoinHandle<io::Result<()>>)> {
+    let (file, (sender, written)) = (file.try_clone()?, mpsc::sync_channel(1));
+    let sync = move || written.iter().try_for_each(|()| file.sync_data()).and(file.sync_all());
+    Ok((sender, std::thread::Builder::new().spawn(sync)?))
 }
 
 fn check_kind(path: &Path) -> Result<(), Failure> {
