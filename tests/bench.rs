@@ -138,9 +138,19 @@ fn every_scenario_of_objects_reports_and_removes_its_cluster() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let report: Value = serde_json::from_slice(&output.stdout).expect("it is JSON");
     let rows = report["rows"].as_array().expect("there are rows");
-    for metric in
-        ["overwrite: puts /s", "paced: 200/s p99, ms", "bulk: snapshot, s", "list: lists /s"]
-    {
+    for metric in [
+        "kubernetes: requests /s",
+        "kubernetes: watch events /s",
+        "overwrite: puts /s",
+        "overwrite: second half, MB",
+        "paced: 200/s p99, ms",
+        "bulk: get p99, ms",
+        "bulk: renewal p99, ms",
+        "bulk: snapshot, s",
+        "list: lists /s",
+        "join: first read, s",
+        "join: put p99, ms",
+    ] {
         let row = rows.iter().find(|row| row["metric"] == metric).expect(metric);
         assert!(row["values"][0][0].as_f64() > Some(0.0), "{report}");
     }

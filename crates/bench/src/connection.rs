@@ -12,13 +12,14 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use jangada_proto::etcdserverpb::kv_client::KvClient;
 use jangada_tls::Dialer;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::TcpStream;
 use tonic::body::Body;
 use tower::Service;
 
 /// etcdctl's dial timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_BYTES: usize = 128 << 10;
 const WINDOW_BYTES: u32 = 8 << 20;
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
@@ -136,6 +137,8 @@ pub(crate) async fn dial(endpoint: &str, access: &Access) -> Result<Socket, Stri
     };
     let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
+    // rustls would read each record in several calls.
+    let stream = BufReader::with_capacity(READ_BYTES, stream);
     let stream = dialer.connect(host, stream).await.map_err(|error| error.to_string())?;
     Ok(Box::new(stream))
 }

@@ -63,8 +63,12 @@ struct Shared {
     closed: Option<String>,
 }
 
+#[derive(Default)]
 struct Call {
+    /// At most `kept_bytes_max` of the `received_bytes`.
     body: Vec<u8>,
+    kept_bytes_max: usize,
+    received_bytes: usize,
     outcome: Option<Result<(), Status>>,
     waker: Option<Waker>,
 }
@@ -93,6 +97,24 @@ impl Channel {
         path: &'static str,
         message: impl prost::Message,
     ) -> Result<Vec<u8>, Status> {
+        self.exchange(path, message, usize::MAX).await
+    }
+
+    /// Checks only the response's status and length.
+    pub(crate) async fn call_unread(
+        &self,
+        path: &'static str,
+        message: impl prost::Message,
+    ) -> Result<(), Status> {
+        self.exchange(path, message, PREFIX_BYTES).await.map(drop)
+    }
+
+    async fn exchange(
+        &self,
+        path: &'static str,
+        message: impl prost::Message,
+        kept_bytes_max: usize,
+    ) -> Result<Vec<u8>, Status> {
         let length = message.encoded_len();
         let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
         framed.push(0);
@@ -106,7 +128,7 @@ impl Channel {
                 None => {
                     let mut shared = self.shared.borrow_mut();
                     let message = &mut framed;
-                    let stream = ready!(shared.poll_begin(path, message, context))?;
+                    let stream = ready!(shared.poll_begin(path, message, kept_bytes_max, context))?;
                     guard.insert(StreamGuard { shared: Rc::clone(&self.shared), stream })
                 }
             };
@@ -131,7 +153,9 @@ impl StreamGuard {
             }
             return Poll::Pending;
         };
-        Poll::Ready(outcome.and_then(|()| message_of(std::mem::take(&mut call.body))))
+        Poll::Ready(
+            outcome.and_then(|()| message_of(std::mem::take(&mut call.body), call.received_bytes)),
+        )
     }
 }
 
@@ -146,9 +170,11 @@ impl Drop for StreamGuard {
     }
 }
 
-fn message_of(mut body: Vec<u8>) -> Result<Vec<u8>, Status> {
+fn message_of(mut body: Vec<u8>, received_bytes: usize) -> Result<Vec<u8>, Status> {
     let length = body.get(1..PREFIX_BYTES).and_then(frames::number);
-    if body.first() == Some(&0) && length == Some((body.len() - PREFIX_BYTES) as u32) {
+    if body.first() == Some(&0)
+        && length.map(|it| PREFIX_BYTES + it as usize) == Some(received_bytes)
+    {
         body.drain(..PREFIX_BYTES);
         return Ok(body);
     }
@@ -190,6 +216,7 @@ impl Shared {
         &mut self,
         path: &'static str,
         message: &mut Option<Vec<u8>>,
+        kept_bytes_max: usize,
         context: &Context<'_>,
     ) -> Poll<Result<u32, Status>> {
         if let Some(problem) = &self.closed {
@@ -213,7 +240,7 @@ impl Shared {
         self.out[begin..begin + 3].copy_from_slice(&length.to_be_bytes()[1..]);
         let message = Bytes::from(message.take().expect("a call is begun once"));
         self.unsent.push_back(Unsent { stream, window: self.window_of_stream, message });
-        self.calls.insert(stream, Call { body: Vec::new(), outcome: None, waker: None });
+        self.calls.insert(stream, Call { kept_bytes_max, ..Call::default() });
         self.send();
         self.wake_driver();
         Poll::Ready(Ok(stream))
@@ -262,10 +289,12 @@ impl Shared {
                 }
                 let content = header.content(payload).ok_or("a DATA frame has too much padding")?;
                 if let Some(call) = self.calls.get_mut(&header.stream) {
-                    if ANSWER_BYTES_MAX < call.body.len() + content.len() {
+                    call.received_bytes += content.len();
+                    if ANSWER_BYTES_MAX < call.received_bytes {
                         return Err(format!("an answer has more than {ANSWER_BYTES_MAX} bytes"));
                     }
-                    call.body.extend_from_slice(content);
+                    let kept = content.len().min(call.kept_bytes_max - call.body.len());
+                    call.body.extend_from_slice(&content[..kept]);
                     if header.has(flag::END_STREAM) {
                         call.end(Err(Status::internal("the response ended without a status")));
                     }
@@ -461,14 +490,25 @@ impl Driver {
         }
     }
 
-    fn take(&mut self, bytes: &[u8]) -> Result<(), String> {
-        let mut joined = std::mem::take(&mut self.input);
-        let mut read = if joined.is_empty() {
-            bytes
-        } else {
-            joined.extend_from_slice(bytes);
-            &joined
-        };
+    /// Copies only the frame that spans two reads.
+    fn take(&mut self, mut bytes: &[u8]) -> Result<(), String> {
+        let mut partial = std::mem::take(&mut self.input);
+        while !partial.is_empty() && !bytes.is_empty() {
+            let length = HEADER_BYTES + FrameHeader::read(&partial).map_or(0, |it| it.length);
+            let (missing, rest) = bytes.split_at(bytes.len().min(length - partial.len()));
+            partial.extend_from_slice(missing);
+            bytes = rest;
+            if self.take_frames(&partial)?.is_empty() {
+                partial.clear();
+            }
+        }
+        partial.extend_from_slice(self.take_frames(bytes)?);
+        self.input = partial;
+        Ok(())
+    }
+
+    /// Returns the incomplete frame at the end.
+    fn take_frames<'r>(&mut self, mut read: &'r [u8]) -> Result<&'r [u8], String> {
         while let Some(header) = FrameHeader::read(read) {
             if PAYLOAD_MAX < header.length {
                 return Err("a frame is longer than is allowed".to_owned());
@@ -477,8 +517,7 @@ impl Driver {
             read = &read[HEADER_BYTES + header.length..];
             self.take_frame(header, payload)?;
         }
-        self.input = read.to_vec();
-        Ok(())
+        Ok(read)
     }
 
     fn take_frame(&mut self, mut header: FrameHeader, payload: &[u8]) -> Result<(), String> {

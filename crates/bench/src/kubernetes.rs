@@ -120,7 +120,7 @@ impl Objects {
             }
             _ => pb::RangeRequest { key: key(number), ..pb::RangeRequest::default() },
         };
-        channel.call(RANGE, request).await.map(drop)
+        channel.call_unread(RANGE, request).await
     }
 
     pub(crate) async fn compact(&self, channel: &Channel, interval: Duration) -> Status {
@@ -139,7 +139,7 @@ impl Objects {
 
     pub(crate) async fn list(&self, channel: &Channel) -> Status {
         loop {
-            if let Err(status) = channel.call(RANGE, range(0, LIST_KEYS)).await {
+            if let Err(status) = channel.call_unread(RANGE, range(0, LIST_KEYS)).await {
                 return status;
             }
             tokio::time::sleep(LEASE_REUSE).await;

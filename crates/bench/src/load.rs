@@ -4,11 +4,12 @@
 //! 1. A request is counted once, as done or as an error.
 //! 2. No more requests begin than were asked for.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -185,7 +186,31 @@ impl Report {
 /// An option is invalid, or no endpoint responds.
 pub fn run(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report, BenchError> {
     check(options)?;
-    runtime::block_on(drive(options, progress))
+    runtime::block_on(drive(options, progress, &|| false))
+}
+
+/// Runs the benchmark on another thread until `work` returns, ignoring [`Options::stop`].
+///
+/// # Errors
+///
+/// As for [`run`].
+pub fn run_during<T>(
+    options: &Options,
+    work: impl FnOnce() -> T,
+) -> Result<(Report, T), BenchError> {
+    let options = &Options { stop: Stop::Total(u64::MAX), ..options.clone() };
+    check(options)?;
+    let (report, result) = std::thread::scope(|scope| {
+        let (working, ended) = mpsc::channel::<()>();
+        let load = scope.spawn(move || {
+            let stopped = || ended.try_recv() == Err(TryRecvError::Disconnected);
+            runtime::block_on(drive(options, &|_| {}, &stopped))
+        });
+        let result = work();
+        drop(working);
+        (load.join().expect("a load does not panic"), result)
+    });
+    Ok((report?, result))
 }
 
 fn check(options: &Options) -> Result<(), BenchError> {
@@ -207,7 +232,11 @@ fn check(options: &Options) -> Result<(), BenchError> {
     Err(BenchError::Option { problem: problem.to_owned() })
 }
 
-async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report, BenchError> {
+async fn drive(
+    options: &Options,
+    progress: &dyn Fn(Progress),
+    stopped: &dyn Fn() -> bool,
+) -> Result<Report, BenchError> {
     let mut links = Vec::new();
     for number in 0..options.connections {
         links.push(Rc::new(Link::open(&options.endpoints, &options.access, number).await?));
@@ -219,12 +248,13 @@ async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report,
         let started = started.map_err(|status| unprepared(options, &status))?;
         (objects, background) = (Some(started.0), started.1);
     }
-    let run = Rc::new(Run::new(options, objects));
     let renews = options.operation == Operation::KeepAlive;
+    let subjects = if renews { renewal::ids(options.clients as u64) } else { 0..options.key_space };
     if renews {
-        let granted = renewal::grant(&links[0].channel(), run.subjects.clone()).await;
+        let granted = renewal::grant(&links[0].channel(), subjects.clone()).await;
         granted.map_err(|status| unprepared(options, &status))?;
     }
+    let run = Rc::new(Run::new(options, subjects, objects));
     let disk = || options.disk.as_deref().and_then(process::written_bytes);
     let (before, disk_before) = (process::usage_of_all(&options.pids), disk());
     let own_before = process::usage(std::process::id()).unwrap_or_default();
@@ -234,7 +264,7 @@ async fn drive(options: &Options, progress: &dyn Fn(Progress)) -> Result<Report,
         let link = Rc::clone(&links[number % links.len()]);
         clients.spawn_local(client(Rc::clone(&run), link, options.seed + number as u64));
     }
-    let anonymous_peak = wait(options, &run, &mut clients, begin, progress).await;
+    let anonymous_peak = wait(options, &run, &mut clients, begin, progress, stopped).await;
     while let Some(ended) = background.try_join_next() {
         run.fail_with(&ended.expect("a task does not panic"));
     }
@@ -303,6 +333,7 @@ async fn wait(
     clients: &mut JoinSet<()>,
     begin: Instant,
     progress: &dyn Fn(Progress),
+    stopped: &dyn Fn() -> bool,
 ) -> u64 {
     let mut anonymous_peak = 0;
     let mut done_before = 0;
@@ -313,6 +344,9 @@ async fn wait(
             Ok(Some(_)) if !clients.is_empty() => continue,
             Ok(Some(_)) => break,
             Err(_) => {}
+        }
+        if stopped() {
+            run.end.get_or_init(Instant::now);
         }
         let usage = process::usage_of_all(&options.pids).unwrap_or_default();
         anonymous_peak = usage.anonymous_bytes.max(anonymous_peak);
@@ -341,7 +375,7 @@ struct Run {
     operation: Operation,
     begun: Cell<u64>,
     total: u64,
-    end: Option<Instant>,
+    end: OnceCell<Instant>,
     schedule: Option<OpenLoop>,
     subjects: Range<u64>,
     key_order: KeyOrder,
@@ -357,13 +391,13 @@ struct Run {
 }
 
 impl Run {
-    fn new(options: &Options, objects: Option<Rc<Objects>>) -> Run {
+    fn new(options: &Options, subjects: Range<u64>, objects: Option<Rc<Objects>>) -> Run {
         let mut random = fastrand::Rng::with_seed(options.seed);
         let value: Vec<u8> = (0..options.value_bytes).map(|_| random.u8(..)).collect();
         let now = Instant::now();
         let (total, end) = match options.stop {
-            Stop::Total(total) => (total, None),
-            Stop::Duration(duration) => (u64::MAX, Some(now + duration)),
+            Stop::Total(total) => (total, OnceCell::new()),
+            Stop::Duration(duration) => (u64::MAX, OnceCell::from(now + duration)),
         };
         Run {
             operation: options.operation,
@@ -371,10 +405,7 @@ impl Run {
             total,
             end,
             schedule: options.rate.map(OpenLoop::start),
-            subjects: match options.operation {
-                Operation::KeepAlive => renewal::ids(options.clients as u64),
-                _ => 0..options.key_space,
-            },
+            subjects,
             key_order: options.key_order,
             value: Bytes::from(value),
             objects,
@@ -397,7 +428,7 @@ impl Run {
         }
         let (number, now) = (self.begun.get(), Instant::now());
         let begin = self.schedule.as_ref().map_or(now, |schedule| schedule.due(number));
-        if self.total <= number || self.end.is_some_and(|end| end <= begin) {
+        if self.total <= number || self.end.get().is_some_and(|end| *end <= begin) {
             if let Some(schedule) = &self.schedule {
                 schedule.end();
             }
@@ -564,7 +595,7 @@ mod tests {
 
     #[test]
     fn no_more_requests_begin_than_were_asked_for() {
-        let run = Run::new(&options(), None);
+        let run = Run::new(&options(), 0..100, None);
         let begun = crate::runtime::block_on(async {
             let mut begun = 0;
             while run.begin().await.is_some() {
@@ -577,7 +608,7 @@ mod tests {
 
     #[test]
     fn errors_are_counted_by_kind_up_to_a_limit() {
-        let run = Run::new(&options(), None);
+        let run = Run::new(&options(), 0..100, None);
         for number in 0..2 * ERROR_KINDS_MAX {
             run.fail(format!("kind {number}"));
         }
@@ -594,7 +625,7 @@ mod tests {
             (Busy::AskedAgain, "etcdserver: request timed out", false),
             (Busy::Fails, TOO_MANY_REQUESTS, false),
         ] {
-            let run = Run::new(&Options { busy, ..options() }, None);
+            let run = Run::new(&Options { busy, ..options() }, 0..100, None);
             assert_eq!(run.asks_again(&status(text)), again, "{busy:?}: {text}");
             assert_eq!(run.busy_count.get(), u64::from(again));
         }

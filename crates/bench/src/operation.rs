@@ -86,22 +86,22 @@ impl Operation {
             serializable,
             ..RangeRequest::default()
         };
-        let answer = match self {
-            Operation::Put => channel.call(PUT, put(key)).await,
-            Operation::GetLinearizable => channel.call(RANGE, range(key, 1, false)).await,
-            Operation::GetSerializable => channel.call(RANGE, range(key, 1, true)).await,
+        match self {
+            Operation::Put => channel.call_unread(PUT, put(key)).await,
+            Operation::GetLinearizable => channel.call_unread(RANGE, range(key, 1, false)).await,
+            Operation::GetSerializable => channel.call_unread(RANGE, range(key, 1, true)).await,
             Operation::RangeLinearizable { keys } => {
-                channel.call(RANGE, range(key, keys, false)).await
+                channel.call_unread(RANGE, range(key, keys, false)).await
             }
             Operation::RangeSerializable { keys } => {
-                channel.call(RANGE, range(key, keys, true)).await
+                channel.call_unread(RANGE, range(key, keys, true)).await
             }
             Operation::Mixed { reads_percent } => match random.u8(..100) < reads_percent {
-                true => channel.call(RANGE, range(key, 1, false)).await,
-                false => channel.call(PUT, put(key)).await,
+                true => channel.call_unread(RANGE, range(key, 1, false)).await,
+                false => channel.call_unread(PUT, put(key)).await,
             },
-            Operation::Nothing => channel.call(baseline_put::CALL, ()).await,
-            Operation::KeepAlive => return renewal::renew(channel, number).await,
+            Operation::Nothing => channel.call_unread(baseline_put::CALL, ()).await,
+            Operation::KeepAlive => renewal::renew(channel, number).await,
             Operation::Kubernetes { .. } => unreachable!("its objects make the requests"),
             Operation::Txn => {
                 let compare = Compare {
@@ -113,10 +113,9 @@ impl Operation {
                 };
                 let success = vec![RequestOp { request: Some(Request::RequestPut(put(key))) }];
                 let txn = TxnRequest { compare: vec![compare], success, ..TxnRequest::default() };
-                channel.call(TXN, txn).await
+                channel.call_unread(TXN, txn).await
             }
-        };
-        answer.map(drop)
+        }
     }
 }
 

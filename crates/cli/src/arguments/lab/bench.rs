@@ -196,10 +196,13 @@ Examples:
   jangada bench objects --scenarios bulk,list --keys 100000 --runs 3
 
 Scenarios:
-  overwrite  3 members: 256 clients put 100,000 keys, with compactions
-  paced      3 members: 200 and 1000 puts a second, each for --duration / 5
-  bulk       1 member: 128 clients put --keys keys; then kill -9 and a snapshot
-  list       1 member, TLS: lists of 10,000 keys and puts, for --duration / 15
+  kubernetes  3 members, TLS: 64 clients imitate Kubernetes with 100,000 objects
+  overwrite   3 members: 256 clients put 100,000 keys, with compactions
+  paced       3 members: 200 and 1000 puts a second, each for --duration / 5
+  bulk        128 clients put --keys keys, with gets and lease renewals; then
+              kill -9 and a snapshot
+  list        1 member, TLS: lists of 10,000 keys and puts, for --duration / 15
+  join        3 members, 200,000 keys, 500 puts a second: a fourth catches up
 
 Each run starts one cluster at a time in a temporary folder in --dir. Memory is
 the peak of RssAnon. Without an etcd the command measures only Jangada.")]
@@ -212,17 +215,18 @@ pub(crate) struct Objects {
     /// The etcd binary
     #[arg(long, default_value = "etcd")]
     pub(crate) etcd: PathBuf,
-    /// Scenarios
+    /// Scenarios [default: all]
     #[arg(
         long,
         value_enum,
         value_name = "LIST",
         hide_possible_values = true,
         value_delimiter = ',',
-        default_value = "overwrite,paced,bulk,list"
+        hide_default_value = true,
+        default_value = "kubernetes,overwrite,paced,bulk,list,join"
     )]
     pub(crate) scenarios: Vec<ObjectScenario>,
-    /// Duration of overwrite
+    /// Duration of a timed scenario
     #[arg(long, default_value = "5m", value_parser = duration)]
     pub(crate) duration: Duration,
     /// Number of runs; prints medians
@@ -231,6 +235,9 @@ pub(crate) struct Objects {
     /// Number of keys for bulk
     #[arg(long, default_value_t = 600_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
+    /// Number of members for bulk
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=3))]
+    pub(crate) members: u16,
     /// Size of a value in bytes
     #[arg(long, default_value_t = 4096)]
     pub(crate) val_size: usize,
@@ -249,10 +256,12 @@ pub(crate) struct Objects {
 /// What `bench objects` measures.
 #[derive(Clone, Copy, ValueEnum, PartialEq, Eq, Debug)]
 pub(crate) enum ObjectScenario {
+    Kubernetes,
     Overwrite,
     Paced,
     Bulk,
     List,
+    Join,
 }
 
 /// Options of `bench restart`.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
@@ -56,53 +57,39 @@ impl Stretch {
     }
 }
 
-struct Newcomer(Child);
+pub(super) struct Newcomer {
+    process: Child,
+    log: PathBuf,
+}
+
+impl Newcomer {
+    fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+}
 
 impl Drop for Newcomer {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }
 
 pub(crate) fn run(client: &arguments::Client, options: &Snapshot) -> Result<(), Failure> {
     let folder = Workspace::make(&options.dir)?;
     let own = own_program()?;
-    let plan = compare::plan(MEMBERS, options.base_port)?;
     let cluster = Contestant::start(&folder.path, "member", &own, options.base_port)?;
     let busy_while_filling = fill(&cluster, options.keys, options.val_size)?;
     let mut before = Stretch::default();
     before.add(&measure(&cluster, options, options.duration)?);
-
-    let new = plan.members.last().expect("there are four");
-    let endpoint = cluster.endpoints[0].clone();
-    let peer_urls = vec![format!("http://{}", new.peer())];
-    Client::block_on(add(endpoint, peer_urls, options.patience))?;
-    let home = folder.path.join(format!("member-{}", new.name));
-    let spawned = spawn(&own, &plan, new, &home, "existing", &cluster.setup)
-        .map_err(|error| Failure::Failed(format!("the new member cannot be started: {error}")))?;
-    let _newcomer = Newcomer(spawned);
-    let begin = Instant::now();
     let mut during = Stretch::default();
-    let took = loop {
+    let (newcomer, took) = join(&cluster, options.patience, || {
         during.add(&measure(&cluster, options, STRETCH)?);
-        // A linearizable read succeeds only once the member has caught up.
-        if Client::block_on(health::check(&new.endpoint())).is_ok() {
-            break begin.elapsed();
-        }
-        if options.patience <= begin.elapsed() {
-            let log = std::fs::read_to_string(home.with_extension("log")).unwrap_or_default();
-            return Err(Failure::Failed(format!(
-                "the new member has not caught up within {:?}; its log ends with: {}",
-                options.patience,
-                log.lines().last().unwrap_or_default()
-            )));
-        }
-    };
+        Ok(())
+    })?;
     // The member logs snapshots once a second.
     std::thread::sleep(2 * STRETCH);
-    let log = std::fs::read_to_string(home.with_extension("log")).unwrap_or_default();
-    let by_snapshot = log.contains(APPLIED);
+    let by_snapshot = newcomer.log().contains(APPLIED);
     let ratio = during.rate / before.rate.max(f64::EPSILON);
     if client.output == Some(Format::Json) {
         return Ok(output::print_json(&json!({
@@ -123,6 +110,37 @@ pub(crate) fn run(client: &arguments::Client, options: &Snapshot) -> Result<(), 
         );
     }
     Ok(())
+}
+
+/// Adds a fourth member, and repeats `meanwhile` until it has caught up. Returns the time since its
+/// start.
+pub(super) fn join(
+    cluster: &Contestant,
+    patience: Duration,
+    mut meanwhile: impl FnMut() -> Result<(), Failure>,
+) -> Result<(Newcomer, Duration), Failure> {
+    let plan = compare::plan(MEMBERS, cluster.plan.members[0].port)?;
+    let new = plan.members.last().expect("there are four");
+    let peer_urls = vec![format!("http://{}", new.peer())];
+    Client::block_on(add(cluster.endpoints[0].clone(), peer_urls, patience))?;
+    let home = cluster.folder.join(format!("member-{}", new.name));
+    let process = spawn(&cluster.program, &plan, new, &home, "existing", &cluster.setup)
+        .map_err(|error| Failure::Failed(format!("the new member cannot be started: {error}")))?;
+    let newcomer = Newcomer { process, log: home.with_extension("log") };
+    let begin = Instant::now();
+    loop {
+        meanwhile()?;
+        // A linearizable read succeeds only once the member has caught up.
+        if Client::block_on(health::check(&new.endpoint())).is_ok() {
+            return Ok((newcomer, begin.elapsed()));
+        }
+        if patience <= begin.elapsed() {
+            return Err(Failure::Failed(format!(
+                "the new member has not caught up within {patience:?}; its log ends with: {}",
+                newcomer.log().lines().last().unwrap_or_default()
+            )));
+        }
+    }
 }
 
 /// Retries, because new members are rejected until the others have been connected for a while.

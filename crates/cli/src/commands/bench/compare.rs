@@ -151,9 +151,9 @@ impl Setup {
 
 pub(super) struct Contestant {
     name: String,
-    program: PathBuf,
-    plan: Plan,
-    folder: PathBuf,
+    pub(super) program: PathBuf,
+    pub(super) plan: Plan,
+    pub(super) folder: PathBuf,
     processes: Vec<Child>,
     /// The leader comes first, so a single connection goes to it.
     pub(super) endpoints: Vec<String>,
@@ -264,13 +264,16 @@ impl Contestant {
         Ok(())
     }
 
-    /// The health check cannot use TLS, so a secured cluster only has to elect a leader.
+    /// The health check cannot use TLS, so a secured member only has to know a leader.
     async fn check(&self, member: &Member) -> Result<(), String> {
         if self.setup.access.dialer.is_none() {
             return health::check(&member.endpoint()).await;
         }
-        let leader = status::leader(&self.endpoints, &self.setup.access).await;
-        leader.map(drop).map_err(|error| error.to_string())
+        let standing = status::standing(&self.setup.url(member), &self.setup.access).await;
+        match standing.map_err(|error| error.to_string())?.leader {
+            0 => Err("it has no leader".to_owned()),
+            _ => Ok(()),
+        }
     }
 
     fn measure(

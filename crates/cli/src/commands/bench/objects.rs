@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use jangada_api::proto::etcdserverpb::{CompactionRequest, RangeRequest};
 use jangada_bench::load::{self, Busy, KeyOrder, Operation, Progress, Report, Stop};
-use jangada_bench::{Access, process};
+use jangada_bench::{Access, process, status};
 use serde::Serialize;
 use serde_json::json;
 
@@ -27,11 +27,16 @@ use crate::output;
 const QUOTA_BYTES: u64 = 64 << 30;
 const OVERWRITTEN_KEYS: u64 = 100_000;
 const LISTED_KEYS: u64 = 10_000;
+const JOINED_KEYS: u64 = 200_000;
+/// etcd 3.5 otherwise keeps its log for 100,000 entries. The check delays a new member by 5 s.
+const JOIN_FLAGS: [&str; 2] = ["--snapshot-count=10000", "--strict-reconfig-check=false"];
 const COMPACT_INTERVAL: Duration = Duration::from_secs(60);
+const KUBERNETES_COMPACT_INTERVAL: Duration = Duration::from_secs(300);
+const WARM_UP: Duration = Duration::from_secs(1);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const STALL: Duration = Duration::from_secs(120);
-/// For a restart, and for a snapshot.
+/// For a restart, a snapshot or a new member.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 type Metrics = Vec<(&'static str, f64)>;
@@ -104,11 +109,35 @@ fn measure(
         Contestant::start_with(&folder.path, "member", &server.program, options.base_port, setup)
     };
     match scenario {
+        ObjectScenario::Kubernetes => kubernetes(start(secured(3, &folder.path)?)?, options),
         ObjectScenario::Overwrite => overwrite(start(Setup::plain(3))?, options),
         ObjectScenario::Paced => paced(start(Setup::plain(3))?, options),
-        ObjectScenario::Bulk => bulk(start(Setup::plain(1))?, options, &folder.path),
-        ObjectScenario::List => list(start(secured(&folder.path)?)?, options),
+        ObjectScenario::Bulk => bulk(start(Setup::plain(options.members))?, options, &folder.path),
+        ObjectScenario::List => list(start(secured(1, &folder.path)?)?, options),
+        ObjectScenario::Join => {
+            let flags = JOIN_FLAGS.map(str::to_owned).to_vec();
+            join(start(Setup { flags, ..Setup::plain(3) })?, options)
+        }
     }
+}
+
+fn kubernetes(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+    let compact_interval = KUBERNETES_COMPACT_INTERVAL.min(options.duration / 2);
+    let operation = Operation::Kubernetes { compact_interval };
+    let requests = load::Options { operation, clients: 64, ..puts(&cluster, options) };
+    let (report, memory) = with_memory(&cluster, || drive(&requests, &|_| {}));
+    let report = report?;
+    let events = report.watch_events.unwrap_or(0) as f64;
+    let metrics = vec![
+        ("requests /s", report.rate),
+        ("p50, ms", report.latency.p50_us as f64 / 1e3),
+        ("p99, ms", report.latency.p99_us as f64 / 1e3),
+        ("p99.9, ms", report.latency.p999_us as f64 / 1e3),
+        ("CPU per request, us", cpu_us(&report)),
+        ("watch events /s", events / report.seconds),
+        ("memory, MB", peak(&memory)),
+    ];
+    Ok(with_errors(metrics, &[report]))
 }
 
 fn overwrite(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
@@ -121,11 +150,14 @@ fn overwrite(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure>
     let writes = || drive(&puts(&cluster, options), &|_| {});
     let (report, memory) = with_memory(&cluster, || periodically(interval, compactor, writes));
     let report = report?;
+    let (first, second) = memory.split_at(memory.len() / 2);
     let metrics = vec![
         ("puts /s", report.rate),
         ("p99, ms", report.latency.p99_us as f64 / 1e3),
         ("CPU per put, us", cpu_us(&report)),
-        ("memory, MB", memory),
+        ("memory, MB", peak(&memory)),
+        ("first half, MB", peak(first)),
+        ("second half, MB", peak(second)),
     ];
     Ok(with_errors(metrics, &[report]))
 }
@@ -133,6 +165,8 @@ fn overwrite(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure>
 fn paced(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     let stop = Stop::Duration(options.duration / 5);
     let at = |rate: f64| load::Options { stop, rate: Some(rate), ..puts(&cluster, options) };
+    let brief = Stop::Duration(WARM_UP.min(options.duration / 5));
+    let warm_up = drive(&load::Options { stop: brief, ..at(1000.0) }, &|_| {})?;
     let slow = drive(&at(200.0), &|_| {})?;
     let fast = drive(&at(1000.0), &|_| {})?;
     let metrics = vec![
@@ -141,7 +175,7 @@ fn paced(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
         ("1000/s p99, ms", fast.latency.p99_us as f64 / 1e3),
         ("1000/s p99.9, ms", fast.latency.p999_us as f64 / 1e3),
     ];
-    Ok(with_errors(metrics, &[slow, fast]))
+    Ok(with_errors(metrics, &[warm_up, slow, fast]))
 }
 
 fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Metrics, Failure> {
@@ -152,10 +186,24 @@ fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Met
         key_order: KeyOrder::Sequential,
         ..puts(&cluster, options)
     };
+    let paced_at = |operation: Operation, clients: usize, rate: f64| load::Options {
+        operation,
+        clients,
+        connections: 1,
+        rate: Some(rate),
+        key_order: KeyOrder::Random,
+        ..writes.clone()
+    };
+    // With one get in flight, any latency above 10 ms would build an endless backlog.
+    let gets = paced_at(Operation::GetLinearizable, 64, 100.0);
+    let renewals = paced_at(Operation::KeepAlive, 1, 10.0);
     let samples = RefCell::new(vec![Progress { done: 0, errors: 0, elapsed: Duration::ZERO }]);
     let record = |progress: Progress| samples.borrow_mut().push(progress);
-    let (report, memory) = with_memory(&cluster, || drive(&writes, &record));
-    let report = report?;
+    let term_before = term(&cluster)?;
+    let loads = || during(&gets, || during(&renewals, || drive(&writes, &record)));
+    let (reports, memory) = with_memory(&cluster, loads);
+    let (read, (renewed, report)) = reports?;
+    let elections = term(&cluster)? - term_before;
     let (first, last) = tenths(&samples.take(), options.keys);
     cluster.patience = PATIENCE;
     let restart = cluster.restart()?;
@@ -164,11 +212,14 @@ fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Met
         ("puts /s", report.rate),
         ("first tenth /s", first),
         ("last tenth /s", last),
-        ("memory, MB", memory),
+        ("get p99, ms", read.latency.p99_us as f64 / 1e3),
+        ("renewal p99, ms", renewed.latency.p99_us as f64 / 1e3),
+        ("elections", elections as f64),
+        ("memory, MB", peak(&memory)),
         ("restart, s", restart.as_secs_f64()),
         ("snapshot, s", snapshot.as_secs_f64()),
     ];
-    Ok(with_errors(metrics, &[report]))
+    Ok(with_errors(metrics, &[report, read, renewed]))
 }
 
 fn list(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
@@ -184,7 +235,7 @@ fn list(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     let operation = Operation::RangeLinearizable { keys };
     let lists = load::Options { operation, key_space: 1, ..of(2) };
     let key_order = KeyOrder::SequentialFrom(keys);
-    let writes = load::Options { rate: Some(200.0), key_order, ..of(1) };
+    let writes = load::Options { rate: Some(200.0), key_order, clients: 64, ..of(1) };
     // On one thread, receiving a list would delay the puts' responses.
     let (listed, written) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| drive(&writes, &|_| {}));
@@ -199,8 +250,25 @@ fn list(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
     Ok(with_errors(metrics, &[listed, written]))
 }
 
+fn join(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {
+    let key_space = JOINED_KEYS.min(options.keys);
+    catch_up::fill(&cluster, key_space, options.val_size)?;
+    let writes = load::Options { rate: Some(500.0), key_space, ..puts(&cluster, options) };
+    let pause = || {
+        std::thread::sleep(RETRY_PAUSE);
+        Ok(())
+    };
+    let (report, (_newcomer, took)) =
+        during(&writes, || catch_up::join(&cluster, PATIENCE, pause))?;
+    let metrics = vec![
+        ("first read, s", took.as_secs_f64()),
+        ("put p99, ms", report.latency.p99_us as f64 / 1e3),
+    ];
+    Ok(with_errors(metrics, &[report]))
+}
+
 /// etcd's `--auto-tls` uses the curve P-521, which the default build cannot verify.
-fn secured(folder: &Path) -> Result<Setup, Failure> {
+fn secured(members: u16, folder: &Path) -> Result<Setup, Failure> {
     let pair = jangada_tls::self_signed(&folder.join("tls"), &["127.0.0.1".to_owned()], 1)
         .map_err(|error| Failure::Failed(error.to_string()))?;
     let flags = vec![
@@ -208,7 +276,7 @@ fn secured(folder: &Path) -> Result<Setup, Failure> {
         format!("--key-file={}", pair.key.display()),
     ];
     let dialer = Tls::alone([None, None, None], true, None).dialer().map_err(Failure::Failed)?;
-    Ok(Setup { members: 1, flags, access: Access { dialer: Some(dialer.into()), token: None } })
+    Ok(Setup { members, flags, access: Access { dialer: Some(dialer.into()), token: None } })
 }
 
 fn puts(cluster: &Contestant, options: &Objects) -> load::Options {
@@ -222,7 +290,18 @@ fn puts(cluster: &Contestant, options: &Objects) -> load::Options {
 }
 
 fn drive(options: &load::Options, progress: &dyn Fn(Progress)) -> Result<Report, Failure> {
-    let report = load::run(options, progress)?;
+    checked(load::run(options, progress)?)
+}
+
+fn during<T>(
+    options: &load::Options,
+    work: impl FnOnce() -> Result<T, Failure>,
+) -> Result<(Report, T), Failure> {
+    let (report, result) = load::run_during(options, work)?;
+    Ok((checked(report)?, result?))
+}
+
+fn checked(report: Report) -> Result<Report, Failure> {
     if 0 < report.error_count() {
         tell!("requests failed: {}", report.errors_text());
     }
@@ -230,6 +309,10 @@ fn drive(options: &load::Options, progress: &dyn Fn(Progress)) -> Result<Report,
         return Err(Failure::Failed("a member exited under the load".to_owned()));
     }
     Ok(report)
+}
+
+fn term(cluster: &Contestant) -> Result<u64, Failure> {
+    Ok(Client::block_on(status::standing(&cluster.endpoints[0], &cluster.setup.access))?.term)
 }
 
 async fn compact(endpoint: &str) -> Result<(), String> {
@@ -273,13 +356,17 @@ fn tenths(samples: &[Progress], keys: u64) -> (f64, f64) {
     (first, rate(samples[after(keys - keys / 10) - 1], samples[end]))
 }
 
-/// Also returns the peak of the members' combined `RssAnon`, in MB.
-fn with_memory<T>(cluster: &Contestant, work: impl FnOnce() -> T) -> (T, f64) {
+/// Also returns samples of the members' combined `RssAnon`, in MB.
+fn with_memory<T>(cluster: &Contestant, work: impl FnOnce() -> T) -> (T, Vec<f64>) {
     let pids = cluster.pids();
-    let sample = || process::usage_of_all(&pids).unwrap_or_default().anonymous_bytes;
-    let mut peak = sample();
-    let result = periodically(SAMPLE_INTERVAL, || peak = peak.max(sample()), work);
-    (result, peak as f64 / 1e6)
+    let sample = || process::usage_of_all(&pids).unwrap_or_default().anonymous_bytes as f64 / 1e6;
+    let mut samples = vec![sample()];
+    let result = periodically(SAMPLE_INTERVAL, || samples.push(sample()), work);
+    (result, samples)
+}
+
+fn peak(values: &[f64]) -> f64 {
+    values.iter().copied().fold(0.0, f64::max)
 }
 
 /// Calls `tick` on another thread until `work` returns.
@@ -330,7 +417,7 @@ fn cells(row: &Row) -> Vec<String> {
     let mut cells = vec![row.metric.clone()];
     for values in &row.values {
         let least = number(values.iter().copied().fold(f64::INFINITY, f64::min));
-        let most = number(values.iter().copied().fold(0.0, f64::max));
+        let most = number(peak(values));
         let spread = if values.len() < 2 { String::new() } else { format!(" ({least}..{most})") };
         cells.push(format!("{}{spread}", number(median(values.clone()))));
     }
