@@ -36,7 +36,21 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 const PAUSE: Duration = Duration::from_millis(10);
 
+/// The value log takes values of at least this size.
+const LARGE_VALUE_BYTES: usize = 512;
+
+/// The workload owns all keys from `first_key` on, and all revisions after `first_revision`.
+#[derive(Clone, Copy)]
+struct Scope {
+    first_key: &'static str,
+    first_revision: i64,
+    value_bytes_min: usize,
+}
+
+const WHOLE_STORE: Scope = Scope { first_key: "\0", first_revision: 1, value_bytes_min: 0 };
+
 struct Shared {
+    scope: Scope,
     started: Instant,
     history: Mutex<History>,
     stopped: std::sync::atomic::AtomicBool,
@@ -57,11 +71,22 @@ pub(crate) struct Workload {
 impl Workload {
     /// The store must be empty.
     pub(crate) fn start(cluster: &Cluster, seed: u64) -> Workload {
-        Workload::begin(cluster, seed, Habit::Stays)
+        Workload::begin(cluster, seed, Habit::Stays, WHOLE_STORE)
+    }
+
+    /// Deletes the keys from `first_key` on, and writes large values. No other client may write.
+    pub(crate) async fn above(cluster: &Cluster, seed: u64, first_key: &'static str) -> Workload {
+        let (key, range_end) = (Bytes::from(first_key), Bytes::from_static(b"\0"));
+        let request = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
+        let mut client = cluster.client(cluster.leader().await);
+        let deleted = client.delete_range(request).await.expect("a quorum runs");
+        let first_revision = revision(&deleted.header);
+        let scope = Scope { first_key, first_revision, value_bytes_min: LARGE_VALUE_BYTES };
+        Workload::begin(cluster, seed, Habit::Stays, scope)
     }
 
     pub(crate) fn roaming(cluster: &Cluster, seed: u64) -> Workload {
-        Workload::begin(cluster, seed, Habit::Roams)
+        Workload::begin(cluster, seed, Habit::Roams, WHOLE_STORE)
     }
 
     pub(crate) fn ask(&self, cluster: &Cluster, members: &[usize]) {
@@ -70,11 +95,12 @@ impl Workload {
             members.iter().map(url).collect();
     }
 
-    fn begin(cluster: &Cluster, seed: u64, habit: Habit) -> Workload {
+    fn begin(cluster: &Cluster, seed: u64, habit: Habit, scope: Scope) -> Workload {
         let urls = cluster.members.iter().map(|member| member.client_url.clone()).collect();
         let shared = Arc::new(Shared {
+            scope,
             started: Instant::now(),
-            history: Mutex::new(History::new(1)),
+            history: Mutex::new(History::new(scope.first_revision)),
             stopped: std::sync::atomic::AtomicBool::new(false),
             urls: Mutex::new(urls),
         });
@@ -119,18 +145,19 @@ impl Workload {
             self.shared.history.lock().expect("no client panicked while it held this").clone();
         let running: Vec<usize> =
             (0..cluster.members.len()).filter(|member| cluster.is_running(*member)).collect();
+        let scope = self.shared.scope;
         let mut reader = cluster.client(running[0]);
-        history.contents = contents(&mut reader, 0, false).await;
+        history.contents = contents(&mut reader, scope, 0, false).await;
         let revision = history.contents.revision;
         for member in running {
             let mut reader = cluster.client(member);
-            contents(&mut reader, revision, false).await;
-            let own = contents(&mut reader, revision, true).await;
+            contents(&mut reader, scope, revision, false).await;
+            let own = contents(&mut reader, scope, revision, true).await;
             assert_eq!(own.keys, history.contents.keys, "member {member} at revision {revision}");
         }
         for revision in history.unclaimed_revisions() {
-            let before = contents(&mut reader, revision - 1, false).await;
-            let after = contents(&mut reader, revision, false).await;
+            let before = contents(&mut reader, scope, revision - 1, false).await;
+            let after = contents(&mut reader, scope, revision, false).await;
             history.observed.insert(revision, changes(&before, &after));
         }
         let approval = linearizability::check(&history).unwrap_or_else(|fault| {
@@ -161,9 +188,14 @@ fn explain(history: &History, fault: &linearizability::Fault) -> String {
         .collect()
 }
 
-async fn contents(client: &mut Client, revision: i64, serializable: bool) -> Contents {
+async fn contents(
+    client: &mut Client,
+    scope: Scope,
+    revision: i64,
+    serializable: bool,
+) -> Contents {
     let request = RangeRequest {
-        key: Bytes::from_static(b"\0"),
+        key: Bytes::from(scope.first_key),
         range_end: Bytes::from_static(b"\0"),
         revision: if revision == 1 { 0 } else { revision },
         // Revision 1 is the empty store, which cannot be read in etcd, either.
@@ -191,7 +223,8 @@ fn changes(before: &Contents, after: &Contents) -> Vec<Change> {
 
 fn found(kv: &KeyValue) -> Found {
     Found {
-        value: kv.value.clone(),
+        // A clone would keep the response's whole buffer in the history.
+        value: Bytes::copy_from_slice(&kv.value),
         create_revision: kv.create_revision,
         mod_revision: kv.mod_revision,
         version: kv.version,
@@ -267,7 +300,11 @@ impl Worker {
         let side = self.rng.usize(0..2);
         let key = |side: usize| Bytes::from(format!("pair {pair}, key {side}"));
         self.serial += 1;
-        let value = |part: u32| Bytes::from(format!("{}.{}.{part}", self.number, self.serial));
+        let width = self.shared.scope.value_bytes_min;
+        let value = |part: u32| {
+            let unique = format!("{}.{}.{part}", self.number, self.serial);
+            Bytes::from(format!("{unique:width$}"))
+        };
         let seen = self.seen[pair as usize][side].clone();
         let action = match self.rng.u32(0..20) {
             0..5 => Action::put(key(side), value(0)),
@@ -328,8 +365,12 @@ impl Worker {
         };
         if let [key] = keys {
             let answer = self.client.range(range(key)).await?;
-            let found = vec![answer.kvs.first().map(found)];
-            return Ok(Outcome::Read { revision: revision(&answer.header), found });
+            let revision = revision(&answer.header);
+            // A lagging member may serve a state from before the history.
+            if serializable && (1..self.shared.scope.first_revision).contains(&revision) {
+                return Ok(Outcome::Refused);
+            }
+            return Ok(Outcome::Read { revision, found: vec![answer.kvs.first().map(found)] });
         }
         let ranges = keys.iter().map(|key| request_op::Request::RequestRange(range(key)));
         let success = ranges.map(|range| RequestOp { request: Some(range) }).collect();

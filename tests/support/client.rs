@@ -29,10 +29,14 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(url: &str) -> Client {
+        Client::with_limit(url, REQUEST_LIMIT)
+    }
+
+    pub(crate) fn with_limit(url: &str, request_limit: Duration) -> Client {
         let channel = Endpoint::from_shared(url.to_owned())
             .expect("a URL that this test made")
             .connect_timeout(Duration::from_secs(2))
-            .timeout(REQUEST_LIMIT)
+            .timeout(request_limit)
             .connect_lazy();
         Client {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX),

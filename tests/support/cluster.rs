@@ -285,6 +285,12 @@ impl Cluster {
         Client::new(&self.members[member].client_url)
     }
 
+    pub(crate) async fn metric(&self, member: usize, name: &str) -> Option<u64> {
+        let address = self.members[member].client_url.trim_start_matches("http://");
+        let text = get_http(address, "/metrics").await?;
+        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?.parse().ok()
+    }
+
     pub(crate) async fn leader(&self) -> usize {
         until(|| async {
             for member in (0..self.members.len()).filter(|member| self.is_running(*member)) {
