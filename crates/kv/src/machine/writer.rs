@@ -218,6 +218,8 @@ impl EngineWriter {
 
     /// Closes a failed engine. Its file serves reads until it is reopened.
     pub fn close(&mut self) {
+        // If only the value log is full, redb would commit as it closes, and hide a failed sync.
+        self.engine.discard();
         if let Some(open) = &mut self.transaction {
             open.transaction = None;
         }
@@ -228,7 +230,7 @@ impl EngineWriter {
         let reader = self.reader.clone();
         reader.gauges().no_space.store(true, Ordering::Relaxed);
         let mut store = reader.write();
-        // An engine may write while it closes, so drop it before opening the file for reading.
+        // Drop the engine before opening the file for reading.
         self.set_engine(&mut store, Arc::new(Unavailable));
         self.read_while_full(&mut store);
     }

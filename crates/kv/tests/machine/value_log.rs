@@ -143,6 +143,23 @@ fn a_list_never_sends_a_corrupted_value() {
 }
 
 #[test]
+fn an_engine_whose_value_log_is_full_closes_without_a_write() {
+    let (disk, mut subject) = filled();
+    disk.set_bytes_max(Some(disk.size()));
+    subject.put("key 7", &[8; VALUE_BYTES]);
+    subject.machine.log_durable(subject.index);
+    let mut writer = subject.machine.take_writer().expect("the machine has an engine");
+    assert!(matches!(writer.flush(), Err(EngineError::NoSpace(_))));
+    let before = disk.bytes();
+    writer.close();
+    assert!(disk.bytes() == before);
+    disk.set_bytes_max(None);
+    writer.reopen(Box::new(disk.clone())).expect("there is space again");
+    writer.flush().expect("there is space again");
+    assert_recovers(&subject, &disk.crashed());
+}
+
+#[test]
 fn restarts_continue_the_last_segment() {
     let mut disk = Disk::default();
     for at in 0..5 {
