@@ -275,19 +275,21 @@ impl Share {
     }
 
     pub(crate) fn charged<R, W: FnOnce() -> R>(&self, work: W) -> impl FnOnce() -> R + use<R, W> {
-        self.charged_times(1, work)
+        self.charged_times(1, CONTENTION_MAX, work)
     }
 
+    /// Waiting does not count: it is mostly for the disk, as when a watch needs previous values.
     pub(crate) fn charged_with_sending<R, W: FnOnce() -> R>(
         &self,
         read: W,
     ) -> impl FnOnce() -> R + use<R, W> {
-        self.charged_times(READ_AND_SEND_FACTOR, read)
+        self.charged_times(READ_AND_SEND_FACTOR, 1, read)
     }
 
     fn charged_times<R, W: FnOnce() -> R>(
         &self,
         factor: u32,
+        contention_max: u32,
         work: W,
     ) -> impl FnOnce() -> R + use<R, W> {
         let share = self.is_remote.then(|| self.clone());
@@ -296,7 +298,7 @@ impl Share {
             let (began, before) = (std::time::Instant::now(), thread_cpu_time());
             let result = work();
             let cpu_time = thread_cpu_time().saturating_sub(before);
-            share.spend(factor * began.elapsed().min(CONTENTION_MAX * cpu_time));
+            share.spend(factor * began.elapsed().min(contention_max * cpu_time));
             result
         }
     }

@@ -156,7 +156,7 @@ impl Objects {
             let Some((_, events)) = watch::count(&mut gathered) else { break };
             self.watch_events.set(self.watch_events.get() + events);
         }
-        Status::aborted("a watch has ended")
+        Status::aborted("a watch has ended, or was canceled because it fell behind")
     }
 
     async fn grant(&self, channel: &Channel) -> Result<(), Status> {

@@ -34,6 +34,7 @@ const PREFIX: &str = "watched/";
 const PREFIX_END: &str = "watched0";
 const HEAD_BYTES: usize = 5;
 const CREATED_TAG: u8 = 3 << 3;
+const CANCELED_TAG: u8 = 4 << 3;
 const EVENTS_TAG: u8 = 11 << 3 | 2;
 
 /// The run's parameters.
@@ -306,7 +307,7 @@ async fn read(run: Rc<Run>, mut body: Incoming) {
         gathered.extend_from_slice(&data);
         let (created, events) = match count(&mut gathered) {
             Some(counted) => counted,
-            None => return broken(&run, "a response cannot be read".to_owned()),
+            None => return broken(&run, "a response is malformed, or cancels a watch".to_owned()),
         };
         run.created.set(run.created.get() + created);
         if 0 < events {
@@ -323,7 +324,8 @@ fn broken(run: &Run, problem: String) {
     run.changed.notify_one();
 }
 
-/// Consumes complete messages. Returns the watchers created and the events.
+/// Consumes complete messages. Returns the watchers created and the events, or `None` if a message
+/// is malformed or cancels a watch.
 pub(crate) fn count(gathered: &mut BytesMut) -> Option<(usize, u64)> {
     let (mut created, mut events) = (0, 0);
     while HEAD_BYTES <= gathered.len() {
@@ -335,6 +337,7 @@ pub(crate) fn count(gathered: &mut BytesMut) -> Option<(usize, u64)> {
         let mut message = gathered.split_to(length as usize);
         while message.has_remaining() {
             let tag = message.get_u8();
+            (tag != CANCELED_TAG).then_some(())?;
             events += u64::from(tag == EVENTS_TAG);
             created += usize::from(tag == CREATED_TAG);
             let number = prost::encoding::decode_varint(&mut message).ok()?;
@@ -400,5 +403,10 @@ mod tests {
             }
             assert_eq!(counted, (2, 2));
         }
+        let canceled = pb::WatchResponse { canceled: true, ..Default::default() }.encode_to_vec();
+        bytes.put_u8(0);
+        bytes.put_u32(u32::try_from(canceled.len()).expect("it is small"));
+        bytes.put_slice(&canceled);
+        assert_eq!(count(&mut bytes), None);
     }
 }
