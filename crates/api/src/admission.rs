@@ -5,7 +5,7 @@
 //! 1. Each connection and each address runs at most one piece of CPU-intensive work at a time.
 //! 2. Beyond a burst, one address takes at most a quarter of the time of the threads for such work.
 //!    A low priority is not enough: threads finish their time slices, and a cgroup's quota counts
-//!    all alike.
+//!    all alike. Watches that only follow the writes are exempt.
 //! 3. An address gains no time by closing its connections.
 
 use std::collections::HashMap;
@@ -278,7 +278,7 @@ impl Share {
         self.charged_times(1, CONTENTION_MAX, work)
     }
 
-    /// Waiting does not count: it is mostly for the disk, as when a watch needs previous values.
+    /// Waiting does not count: it is mostly for the disk.
     pub(crate) fn charged_with_sending<R, W: FnOnce() -> R>(
         &self,
         read: W,

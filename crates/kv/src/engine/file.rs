@@ -78,6 +78,14 @@ impl Folder for OpenFolder {
     fn remove(&self, name: &str) {
         _ = rustix::fs::unlinkat(&self.0, name, AtFlags::empty());
     }
+
+    #[cfg(target_os = "linux")]
+    fn read_ahead(&self, name: &str, offset: u64, bytes: u64) {
+        use rustix::fs::{Advice, fadvise, openat};
+        if let Ok(file) = openat(&self.0, name, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) {
+            _ = fadvise(file, offset, bytes.try_into().ok(), Advice::WillNeed);
+        }
+    }
 }
 
 #[derive(Debug)]

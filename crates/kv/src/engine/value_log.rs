@@ -52,6 +52,9 @@ pub trait Folder: Send + Sync {
 
     /// Removes a file, ignoring errors. It stays readable while it is open.
     fn remove(&self, name: &str);
+
+    /// Starts to read `bytes` into the system's cache, without waiting. Errors are ignored.
+    fn read_ahead(&self, _name: &str, _offset: u64, _bytes: u64) {}
 }
 
 /// Which rows go to the value log, and how it is divided.
@@ -123,6 +126,11 @@ impl StoredRow {
 
     pub(crate) fn message_bytes(&self) -> usize {
         (self.location.bytes as usize).saturating_sub(ROW_CRC_BYTES)
+    }
+
+    pub(crate) fn read_ahead(&self) {
+        let Location { segment, offset, bytes } = self.location;
+        self.log.folder.read_ahead(&name_of(segment), offset.into(), bytes.into());
     }
 
     pub(crate) fn append_message(&self, buffer: &mut Vec<u8>) -> Result<(), EngineError> {

@@ -327,6 +327,20 @@ pub(crate) fn fetch(snapshot: &dyn Snapshot, revision: Revision) -> Result<Conte
     content(found.expect("range: a row is found or missing"), revision)
 }
 
+/// Lets the disk read the rows side by side, and not one after the other.
+pub(crate) fn fetch_all(
+    snapshot: &dyn Snapshot,
+    revisions: &[Revision],
+) -> Result<Vec<Content>, EngineError> {
+    let found = snapshot.find(&mut revisions.iter().copied())?;
+    for row in found.iter().skip(1) {
+        if let FoundRow::Stored(stored) = row {
+            stored.read_ahead();
+        }
+    }
+    found.into_iter().zip(revisions).map(|(row, revision)| content(row, *revision)).collect()
+}
+
 fn content(found: FoundRow, revision: Revision) -> Result<Content, EngineError> {
     let message = Bytes::from(match found {
         FoundRow::Message(message) => message,

@@ -16,11 +16,11 @@ use super::event_log::EngineAccess;
 use super::watchable::WatchableStore;
 use crate::data::api::KvError;
 use crate::data::row::{Revision, RowError, RowView, decode_message, put_varint, varint_bytes};
-use crate::engine::{EngineError, Snapshot};
+use crate::engine::Snapshot;
 use crate::index::key_index::{Content, Found, VersionId};
 use crate::store::effects::{Batch, Replaced};
 use crate::store::history::Lookup;
-use crate::store::range::fetch;
+use crate::store::range::fetch_all;
 
 const EVENTS_TAG: u8 = 11 << 3 | 2;
 const TYPE_DELETE: [u8; 2] = [1 << 3, 1];
@@ -279,7 +279,7 @@ impl Events {
     ) -> Result<Option<VecDeque<Replaced>>, KvError> {
         let mut kept = self.replaced.iter().peekable();
         let mut found = VecDeque::new();
-        let mut pending: Vec<(usize, Revision)> = Vec::new();
+        let (mut places, mut pending) = (Vec::new(), Vec::new());
         let mut snapshot: Option<Box<dyn Snapshot>> = None;
         {
             let store = watchable.lock.read();
@@ -305,7 +305,8 @@ impl Events {
                     Lookup::Here(content) => content,
                     Lookup::Engine if access == EngineAccess::None => return Ok(None),
                     Lookup::Engine => {
-                        pending.push((found.len(), revision));
+                        places.push(found.len());
+                        pending.push(revision);
                         Content::default()
                     }
                 };
@@ -317,22 +318,14 @@ impl Events {
             }
         }
         if let Some(snapshot) = snapshot {
-            fetch_all(snapshot.as_ref(), &pending, &mut found)
-                .map_err(|error| watchable.lock.fail(error))?;
+            let contents = fetch_all(snapshot.as_ref(), &pending);
+            let contents = contents.map_err(|error| watchable.lock.fail(error))?;
+            for (place, content) in places.into_iter().zip(contents) {
+                found[place].content = content;
+            }
         }
         Ok(Some(found))
     }
-}
-
-fn fetch_all(
-    snapshot: &dyn Snapshot,
-    pending: &[(usize, Revision)],
-    found: &mut VecDeque<Replaced>,
-) -> Result<(), EngineError> {
-    for (at, revision) in pending {
-        found[*at].content = fetch(snapshot, *revision)?;
-    }
-    Ok(())
 }
 
 impl Full {

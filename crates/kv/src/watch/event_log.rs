@@ -75,6 +75,7 @@ pub struct HistoryRead {
     pub(super) watchable: Arc<WatchableStore>,
     pub(super) from: i64,
     pub(super) prev_kv: bool,
+    pub(super) is_replay: bool,
 }
 
 /// The result of a [`HistoryRead`].
@@ -91,12 +92,19 @@ impl std::fmt::Debug for HistoryPart {
 }
 
 impl HistoryRead {
+    /// Whether a watcher asked for these events after they had happened. Otherwise the stream only
+    /// follows the writes, whose rate limits its reads.
+    #[must_use]
+    pub fn is_replay(&self) -> bool {
+        self.is_replay
+    }
+
     /// Reads the events. Pass them to [`WatchStream::resume`](super::WatchStream::resume).
     ///
     /// # Errors
     /// [`WatchError::Store`].
     pub fn run(self) -> Result<HistoryPart, WatchError> {
-        let HistoryRead { watchable, from, prev_kv } = self;
+        let HistoryRead { watchable, from, prev_kv, .. } = self;
         let part = watchable.events.load(&watchable, from).map_err(WatchError::Store)?;
         if let Some(events) = part.events.as_ref().filter(|_| prev_kv) {
             let prepared = events.prepare_full(&watchable, EngineAccess::Read);

@@ -135,6 +135,8 @@ pub struct WatchStream {
     standing: BTreeMap<u64, i64>,
     next_group: u64,
     seen: i64,
+    /// The newest revision when a watcher last started in the past.
+    replayed_through: i64,
     newest_next: bool,
     loaded: Option<HistoryPart>,
     named_bytes: usize,
@@ -223,6 +225,7 @@ impl WatchStream {
             groups: BTreeMap::new(),
             standing: BTreeMap::new(),
             next_group: 0,
+            replayed_through: 0,
             newest_next: true,
             loaded: None,
             named_bytes: 0,
@@ -289,6 +292,9 @@ impl WatchStream {
             self.registration.want_prev_kv();
         }
         let next = if start_revision == 0 { last_closed + 1 } else { start_revision };
+        if next <= last_closed {
+            self.replayed_through = last_closed;
+        }
         let group = self.group_at(next);
         let watcher = Watcher {
             id,
@@ -517,6 +523,7 @@ impl WatchStream {
                 watchable: Arc::clone(&self.watchable),
                 from: chosen,
                 prev_kv: self.registration.wants_prev_kv(),
+                is_replay: chosen <= self.replayed_through,
             }))),
             Err(Absent::Error(error)) => Err(WatchError::Store(error)),
         }

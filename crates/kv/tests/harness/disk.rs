@@ -22,6 +22,9 @@ pub(crate) struct ValueFiles {
     /// How many more bytes fit.
     room: Option<u64>,
     pub(crate) reads: u64,
+    /// The offsets that were announced and not read since.
+    announced: Vec<u64>,
+    pub(crate) announced_reads: u64,
 }
 
 #[derive(Debug)]
@@ -127,6 +130,13 @@ impl Folder for Values {
     fn remove(&self, name: &str) {
         self.lock().files.remove(name);
     }
+
+    fn read_ahead(&self, name: &str, offset: u64, bytes: u64) {
+        let mut values = self.lock();
+        if values.files.get(name).is_some_and(|it| offset + bytes <= lock(it).bytes.len() as u64) {
+            values.announced.push(offset);
+        }
+    }
 }
 
 impl StorageBackend for ValueFile {
@@ -135,7 +145,13 @@ impl StorageBackend for ValueFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.values.lock().reads += 1;
+        let mut values = self.0.values.lock();
+        values.reads += 1;
+        if let Some(at) = values.announced.iter().position(|it| *it == offset) {
+            values.announced.swap_remove(at);
+            values.announced_reads += 1;
+        }
+        drop(values);
         self.0.read(offset, out)
     }
 

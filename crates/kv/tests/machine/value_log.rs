@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use jangada_kv::{
     EngineError, KvError, ListPart, Options, RangeRequest, RangeSlices, SortOrder, ValueLogOptions,
-    WriteHandle,
+    WatchRequest, WatchStep, WatchStream, WriteHandle,
 };
 use redb::{Database, ReadableDatabase, TableDefinition};
 
@@ -364,4 +364,53 @@ fn all_rows_stay_readable_while_one_defragmentation_follows_another() {
         assert!(1 < subject.machine.reader().defragment_status().ended, "seed {seed}");
         assert_recovers(&subject, &directory.file().crashed());
     }
+}
+
+/// Runs the stream until it is idle. Returns for each read of history whether it was a replay.
+fn history_reads(stream: &mut WatchStream) -> Vec<bool> {
+    let mut replays = Vec::new();
+    loop {
+        match stream.step().expect("the store is well") {
+            WatchStep::Idle => return replays,
+            WatchStep::Read(read) => {
+                replays.push(read.is_replay());
+                stream.resume(read.run().expect("the disk is well"));
+            }
+            WatchStep::More | WatchStep::Send(_) => {}
+        }
+    }
+}
+
+fn watch_all(start_revision: i64) -> WatchRequest {
+    let RangeRequest { key, range_end, .. } = all();
+    WatchRequest { key, range_end, start_revision, prev_kv: true, ..WatchRequest::default() }
+}
+
+#[test]
+fn a_watch_asks_the_disk_for_its_previous_values_together() {
+    let disk = filled().0.crashed();
+    let mut subject = Subject::open_with(Some(&disk), LARGE);
+    let mut stream = WatchStream::new(&subject.machine.reader());
+    stream.create(watch_all(0)).expect("the range is valid");
+    (0..100).for_each(|at| subject.put(&format!("key {at}"), b"short"));
+    history_reads(&mut stream);
+    let values = disk.values.lock();
+    assert_eq!((values.reads, values.announced_reads), (100, 99));
+}
+
+#[test]
+fn a_watch_that_fell_behind_replays_only_what_happened_before_it() {
+    let (_, mut subject) = filled();
+    let mut streams = [0, 1].map(|start_revision| {
+        let mut stream = WatchStream::new(&subject.machine.reader());
+        stream.create(watch_all(start_revision)).expect("the range is valid");
+        stream
+    });
+    (0..2).for_each(|_| fill(&mut subject));
+    let kinds = streams.each_mut().map(|stream| {
+        let mut replays = history_reads(stream);
+        replays.dedup();
+        replays
+    });
+    assert_eq!(kinds, [vec![false], vec![true, false]]);
 }
