@@ -15,9 +15,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::writer::EngineWriter;
+use super::writer::{EngineWriter, LARGE_ROW_BYTES};
 use crate::data::row::RowKey;
 use crate::engine::guard::guarded;
+use crate::engine::pointer::Stored;
 use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta, Next, Snapshot, Table};
 use crate::snapshot::restore::{Arrived, RestoreError, foreign};
@@ -28,6 +29,9 @@ use crate::store::rebuild::Rebuild;
 use crate::store::sweep::Sweep;
 
 const SLICE_ROWS: usize = 2048;
+
+/// A commit takes this many times the bytes of large rows. None of them waits in memory for it.
+const LARGE_ROW_FACTOR: usize = 16;
 
 pub(crate) enum Stage {
     Nothing,
@@ -102,8 +106,10 @@ impl EngineWriter {
                 self.stage = Stage::ChunkBuilder { number, stats: TableStats::default() };
             }
             (StageCommand::Rows(rows), Stage::ChunkBuilder { number, mut stats }) => {
+                let is_large = LARGE_ROW_BYTES * rows.iter().count() < rows.bytes();
+                let is_light = is_large && self.engine.has_value_log();
                 let open = self.open()?;
-                open.bytes += rows.bytes();
+                open.bytes += rows.bytes() / if is_light { LARGE_ROW_FACTOR } else { 1 };
                 open.live()?.append(Table::Staged, &mut rows.iter())?;
                 rows.iter().for_each(|(_, sealed)| stats.add(sealed));
                 self.stage = Stage::ChunkBuilder { number, stats };
@@ -143,10 +149,17 @@ impl EngineWriter {
         self.stage = Stage::Lost { number: reading.number };
         let mut left = SLICE_ROWS;
         let ReadingBack { snapshot, after, rebuild, .. } = &mut reading;
-        let mut last = None;
+        let (mut last, mut sealed) = (None, Vec::new());
         guarded(|| {
-            snapshot.rows_after(Table::Staged, after.as_ref(), &mut |row_key, sealed| {
-                rebuild.row(row_key, sealed)?;
+            snapshot.stored_after(Table::Staged, after.as_ref(), &mut |row_key, stored| {
+                // As at a start, the other values are verified when they are read.
+                match Stored::decode(row_key, stored)? {
+                    Stored::Pointer(pointer) if rebuild.caches(&pointer) => {
+                        snapshot.follow(row_key, &pointer, &mut sealed)?;
+                        rebuild.stored(row_key, Stored::Row(&sealed))?;
+                    }
+                    stored => rebuild.stored(row_key, stored)?,
+                }
                 last = RowKey::decode(row_key).ok();
                 left -= 1;
                 Ok(if left == 0 { Next::Stop } else { Next::Go })
@@ -191,7 +204,7 @@ impl EngineWriter {
         } else {
             let open = self.open()?;
             let removed = open.live()?.remove(Table::Staged, &rows)?;
-            open.bytes += usize::try_from(removed.bytes).expect("a slice fits in memory");
+            open.bytes += removed.table_bytes;
             store.release(0, removed.bytes);
             left.remove(removed.stats);
             sweep.removed(rows.len());

@@ -4,7 +4,7 @@ use super::Store;
 use super::history::History;
 use super::value_cache::ValueCache;
 use crate::data::row::{Revision, RowKey, decode_message, unseal};
-use crate::engine::pointer::Stored;
+use crate::engine::pointer::{Pointer, Stored};
 use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta};
 use crate::index::bulk::Bulk;
@@ -30,6 +30,12 @@ impl Rebuild {
     pub(crate) fn with_cache(mut self, cache: ValueCache) -> Rebuild {
         self.store.cache = cache;
         self
+    }
+
+    /// Whether the value would stay in memory.
+    pub(crate) fn caches(&self, pointer: &Pointer<'_>) -> bool {
+        let cache = &self.store.cache;
+        cache.has_room_for(cache.weight(pointer.value_bytes as usize))
     }
 
     pub(crate) fn row(&mut self, row_key: &[u8], sealed: &[u8]) -> Result<(), EngineError> {
