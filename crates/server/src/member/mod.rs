@@ -277,6 +277,9 @@ fn member_runtime() -> std::io::Result<Runtime> {
     Builder::new_current_thread().enable_all().on_thread_start(lower_thread_priority).build()
 }
 
+/// More than most disks take. The transfer's window already leaves the network to other messages.
+const SNAPSHOT_BYTES_PER_SECOND: u64 = 1 << 30;
+
 #[cfg(target_os = "linux")]
 const CLIENT_THREAD_NICENESS: i32 = 10;
 
@@ -330,6 +333,7 @@ fn node_config(
             election_timeout_us: micros(config.election_timeout),
             leader_wait_us: micros(request_timeout(config)),
             trailing_bytes_max: config.snapshot_catchup_bytes,
+            snapshot_bytes_per_second: SNAPSHOT_BYTES_PER_SECOND,
             ..Options::default()
         },
         log_options: jangada::wal::Options::default(),
