@@ -273,7 +273,11 @@ impl KeyIndex {
 
     /// The result pins the newest value in memory.
     pub(crate) fn shared_key(&self) -> Bytes {
-        self.pair.slice(..(self.key_bytes & !EVICTED) as usize)
+        match self.is_evicted() {
+            // Sharing allocates a counter, which would stay with every key that was ever listed.
+            true => Bytes::copy_from_slice(self.key()),
+            false => self.pair.slice(..self.key_bytes as usize),
+        }
     }
 }
 
