@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use crate::support::client::Client;
 use crate::support::cluster::{Cluster, Plan, Program};
 use crate::support::{run, until};
 
@@ -15,6 +16,19 @@ async fn write(cluster: &Cluster, written: &mut Vec<String>) {
             until(async || client.put_key(&key, &key.repeat(4096)).await.ok()).await;
             written.push(key);
         }
+    }
+}
+
+/// Writes without a pause, also while members stop and start. Records what was acknowledged.
+async fn load(mut clients: Vec<Client>, acknowledged: &mut Vec<String>) {
+    let mut attempts = 0;
+    loop {
+        let put = async || {
+            attempts += 1;
+            let (key, member) = (format!("load {attempts}"), attempts % clients.len());
+            clients[member].put_key(&key, &key.repeat(100)).await.ok().map(|_| key)
+        };
+        acknowledged.push(until(put).await);
     }
 }
 
@@ -77,14 +91,28 @@ fn a_rolling_upgrade_and_downgrade_lose_no_write() {
         let mut cluster = Plan::new(earlier.clone(), 3).start().await;
         let mut written = Vec::new();
         write(&cluster, &mut written).await;
-        cluster.program = Program::Jangada;
-        roll(&mut cluster, &[], &mut written).await;
-        // The way back that `docs/operations.md` describes.
-        roll(&mut cluster, &["--peer-proof=false"], &mut written).await;
-        cluster.program = earlier;
-        roll(&mut cluster, &[], &mut written).await;
-        cluster.program = Program::Jangada;
-        roll(&mut cluster, &[], &mut written).await;
-        convert(&mut cluster, &mut written).await;
+        let (clients, mut loaded) = ((0..3).map(|it| cluster.client(it)).collect(), Vec::new());
+        let steps = async {
+            cluster.program = Program::Jangada;
+            roll(&mut cluster, &[], &mut written).await;
+            // The way back that `docs/operations.md` describes.
+            roll(&mut cluster, &["--peer-proof=false"], &mut written).await;
+            cluster.program = earlier;
+            roll(&mut cluster, &[], &mut written).await;
+            cluster.program = Program::Jangada;
+            roll(&mut cluster, &[], &mut written).await;
+            convert(&mut cluster, &mut written).await;
+        };
+        tokio::select! {
+            () = load(clients, &mut loaded) => unreachable!("the load has no end"),
+            () = steps => {}
+        }
+        assert!(!loaded.is_empty());
+        // The members' hashes were equal.
+        let mut client = cluster.client(0);
+        for key in loaded {
+            let value = until(async || client.get_key(&key).await.ok()).await;
+            assert!(value == Some(key.repeat(100)), "{key} is lost");
+        }
     });
 }
