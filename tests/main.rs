@@ -6,6 +6,7 @@ mod support;
 mod auth;
 mod bad_input;
 mod bench;
+mod bulk_load;
 mod chaos;
 mod corruption;
 mod deployments;

@@ -5,7 +5,7 @@
 //! 1. Each connection and each address runs at most one piece of CPU-intensive work at a time.
 //! 2. Beyond a burst, one address takes at most a quarter of the time of the threads for such work.
 //!    A low priority is not enough: threads finish their time slices, and a cgroup's quota counts
-//!    all alike. Watches that only follow the writes are exempt.
+//!    all alike. Watches that follow the writes count less.
 //! 3. An address gains no time by closing its connections.
 
 use std::collections::HashMap;
@@ -48,6 +48,13 @@ const COMPRESSED_MESSAGES_MAX: usize = 16;
 /// One client's puts with `ignore_value` in flight, each of which may write a large value.
 const KEPT_VALUES_MAX: usize = 64;
 
+/// Shorter writes need no permit: thousands of them fit into the leader's queue.
+pub(crate) const LARGE_WRITE_BYTES: usize = 8 << 10;
+
+/// One client's large writes in flight; a member takes twice as much. Those of five members fit
+/// into the leader's queue, so it rejects none, and another client's write waits only for these.
+const LARGE_WRITES_BYTES_MAX: usize = 6 << 20;
+
 /// Each takes a thread, and memory for its response.
 const LONG_READS_MAX: usize = 4;
 
@@ -70,7 +77,10 @@ const CPU_PART: u32 = 4;
 const CONTENTION_MAX: u32 = 3;
 
 /// Sending old events takes about as long as reading them.
-const READ_AND_SEND_FACTOR: u32 = 2;
+const REPLAY_FACTOR: f64 = 2.0;
+
+/// A watch that is slower than the writes falls behind until a compaction cancels it.
+const FOLLOW_FACTOR: f64 = 0.5;
 
 const CPU_BURST: Duration = Duration::from_secs(1);
 
@@ -84,6 +94,7 @@ struct Member {
     permits: Arc<Semaphore>,
     threads: u32,
     large_responses: LargeResponses,
+    large_writes: Arc<Semaphore>,
     budget: Budget,
     watcher_bytes: AtomicUsize,
     clients: Mutex<Clients>,
@@ -122,6 +133,7 @@ struct Client {
     watcher_bytes: AtomicUsize,
     compressed_messages: Arc<Semaphore>,
     kept_values: Arc<Semaphore>,
+    large_writes: Arc<Semaphore>,
     /// When the client may next run work that blocks others.
     may_block: tokio::sync::Mutex<Option<Instant>>,
     /// Until when the client has spent its CPU time (invariant 2).
@@ -183,6 +195,11 @@ async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed")
 }
 
+async fn acquire_many(permits: &Arc<Semaphore>, count: usize) -> OwnedSemaphorePermit {
+    let count = u32::try_from(count).expect("the limits are small");
+    Arc::clone(permits).acquire_many_owned(count).await.expect("the semaphore is never closed")
+}
+
 fn thread_cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     time.try_into().unwrap_or_default()
@@ -199,7 +216,16 @@ impl Admission {
             LargeResponses::new([LONG_READS_MAX, SNAPSHOTS_MAX, DISK_READS_MAX, HISTORY_READS_MAX]);
         let (watcher_bytes, clients) = Default::default();
         let threads = u32::try_from(threads).unwrap_or(u32::MAX);
-        let member = Member { permits, threads, large_responses, budget, watcher_bytes, clients };
+        let large_writes = Arc::new(Semaphore::new(2 * LARGE_WRITES_BYTES_MAX));
+        let member = Member {
+            permits,
+            threads,
+            large_responses,
+            large_writes,
+            budget,
+            watcher_bytes,
+            clients,
+        };
         Admission { member: Arc::new(member) }
     }
 
@@ -229,6 +255,7 @@ impl Member {
             watcher_bytes: AtomicUsize::new(0),
             compressed_messages: Arc::new(Semaphore::new(COMPRESSED_MESSAGES_MAX)),
             kept_values: Arc::new(Semaphore::new(KEPT_VALUES_MAX)),
+            large_writes: Arc::new(Semaphore::new(LARGE_WRITES_BYTES_MAX)),
             may_block: tokio::sync::Mutex::default(),
             cpu_spent_until: Mutex::new(Instant::now()),
         }
@@ -275,20 +302,21 @@ impl Share {
     }
 
     pub(crate) fn charged<R, W: FnOnce() -> R>(&self, work: W) -> impl FnOnce() -> R + use<R, W> {
-        self.charged_times(1, CONTENTION_MAX, work)
+        self.charged_times(1.0, CONTENTION_MAX, work)
     }
 
     /// Waiting does not count: it is mostly for the disk.
     pub(crate) fn charged_with_sending<R, W: FnOnce() -> R>(
         &self,
+        is_replay: bool,
         read: W,
     ) -> impl FnOnce() -> R + use<R, W> {
-        self.charged_times(READ_AND_SEND_FACTOR, 1, read)
+        self.charged_times(if is_replay { REPLAY_FACTOR } else { FOLLOW_FACTOR }, 1, read)
     }
 
     fn charged_times<R, W: FnOnce() -> R>(
         &self,
-        factor: u32,
+        factor: f64,
         contention_max: u32,
         work: W,
     ) -> impl FnOnce() -> R + use<R, W> {
@@ -298,7 +326,7 @@ impl Share {
             let (began, before) = (std::time::Instant::now(), thread_cpu_time());
             let result = work();
             let cpu_time = thread_cpu_time().saturating_sub(before);
-            share.spend(factor * began.elapsed().min(contention_max * cpu_time));
+            share.spend(began.elapsed().min(contention_max * cpu_time).mul_f64(factor));
             result
         }
     }
@@ -356,9 +384,14 @@ impl Share {
 
     /// A transaction with more than the limit runs alone.
     pub(crate) async fn kept_values(&self, count: usize) -> OwnedSemaphorePermit {
-        let count = u32::try_from(count.min(KEPT_VALUES_MAX)).expect("the limit is small");
-        let permit = Arc::clone(&self.client.kept_values).acquire_many_owned(count).await;
-        permit.expect("the semaphore is never closed")
+        acquire_many(&self.client.kept_values, count.min(KEPT_VALUES_MAX)).await
+    }
+
+    /// A write above the limit is its client's only one.
+    pub(crate) async fn large_write(&self, bytes: usize) -> [OwnedSemaphorePermit; 2] {
+        let bytes = bytes.min(LARGE_WRITES_BYTES_MAX);
+        let of_client = acquire_many(&self.client.large_writes, bytes).await;
+        [of_client, acquire_many(&self.member.large_writes, bytes).await]
     }
 
     pub(crate) fn watcher_memory(&self) -> WatcherMemory {
@@ -391,6 +424,23 @@ mod tests {
 
     fn sleep(time: Duration) -> Pause {
         Box::pin(tokio::time::sleep(time))
+    }
+
+    #[test]
+    fn a_bulk_load_waits_and_leaves_room_for_another_client() {
+        let admission = admission(1);
+        let [bulk, other, third] = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"]
+            .map(|address| admission.connection(Some(&address.parse().expect("it is an address"))));
+        let held = poll(pin!(bulk.large_write(usize::MAX))).expect("nothing is in flight");
+        let mut waiting = pin!(bulk.large_write(1 << 20));
+        assert!(poll(waiting.as_mut()).is_none());
+        let _other = poll(pin!(other.large_write(usize::MAX))).expect("the member has room");
+        let mut third = pin!(third.large_write(LARGE_WRITES_BYTES_MAX));
+        assert!(poll(third.as_mut()).is_none());
+        drop(held);
+        assert!(poll(waiting.as_mut()).is_none(), "the other client was first at the member");
+        assert!(poll(third).is_some());
+        assert!(poll(waiting).is_some());
     }
 
     fn poll<P>(permit: std::pin::Pin<&mut impl Future<Output = P>>) -> Option<P> {

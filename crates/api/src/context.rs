@@ -148,11 +148,7 @@ impl<B: MemberApi> Context<B> {
 
     pub(crate) async fn read_history(&self, read: HistoryRead) -> Result<HistoryPart, WatchError> {
         let permit = self.share.history_read(|wait| self.api.pause(wait)).await;
-        // A watch that is slower than the writes would fall behind until a compaction cancels it.
-        if !read.is_replay() {
-            return self.read_with(permit, |_| read.run()).await;
-        }
-        let read = self.share.charged_with_sending(|| read.run());
+        let read = self.share.charged_with_sending(read.is_replay(), || read.run());
         self.read_with(permit, |_| read()).await
     }
 

@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::encoded_response::{self, EncodedResponse, RangeEncoder};
 use super::{Received, framing, header::header};
+use crate::admission::LARGE_WRITE_BYTES;
 use crate::auth::{Authorized, Credentials};
 use crate::backlog::COUNTED_BYTES;
 use crate::context::Context;
@@ -259,7 +260,12 @@ pub(crate) fn put<B: MemberApi>(
         jangada_kv::encode_put(&mut buffer, &put.key, &put.value, put.lease, flags);
         // Releases the receive buffer before the proposal waits.
         drop(put);
+        let room = match LARGE_WRITE_BYTES <= bytes {
+            true => Some(Box::pin(context.share.large_write(bytes)).await),
+            false => None,
+        };
         let reply = context.api.propose_encoded(buffer).await.map_err(ApiError::from)?;
+        drop(room);
         let (revision, answer) = answer(reply)?;
         let CommandResponse::Put(response) = answer else { panic!("a put is answered as a put") };
         context.metrics.puts.increment();
@@ -331,7 +337,12 @@ pub(crate) async fn txn<B: MemberApi>(
         // The store may have grown meanwhile.
         prepare(context, &txn).await?;
     }
+    let room = match LARGE_WRITE_BYTES <= request.bytes {
+        true => Some(Box::pin(context.share.large_write(request.bytes)).await),
+        false => None,
+    };
     let (revision, answer) = propose_for(context, credentials, Command::Txn(txn)).await?;
+    drop(room);
     let CommandResponse::Txn(response) = answer else {
         panic!("a transaction is answered as a transaction")
     };

@@ -93,7 +93,7 @@ impl std::fmt::Debug for HistoryPart {
 
 impl HistoryRead {
     /// Whether a watcher asked for these events after they had happened. Otherwise the stream only
-    /// follows the writes, whose rate limits its reads.
+    /// follows the writes.
     #[must_use]
     pub fn is_replay(&self) -> bool {
         self.is_replay
