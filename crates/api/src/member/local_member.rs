@@ -832,6 +832,10 @@ impl<T: Timer> LocalMember<T> {
         !self.are_files_missing() && 1 < self.handle().membership().configuration().voters.len()
     }
 
+    pub(super) fn snapshots_installed(&self) -> u64 {
+        self.handle().status().snapshots_installed
+    }
+
     fn expose_log_and_store(&self, exposition: &mut Exposition) {
         let LocalMemberOptions { metrics, store, .. } = &self.inner.member;
         let log_bytes = metrics.log_bytes.load(Ordering::Relaxed);

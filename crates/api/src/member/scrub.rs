@@ -17,11 +17,13 @@ const FIRST_PAUSE: Duration = Duration::from_secs(2);
 
 const ROUND_PAUSE: Duration = Duration::from_secs(6 * 3600);
 
+const INSTALL_POLL: Duration = Duration::from_secs(1);
+
 pub(super) async fn run(api: LocalMember) {
     warm_up(&api).await;
     tokio::time::sleep(FIRST_PAUSE).await;
     loop {
-        let began = Instant::now();
+        let (began, installed) = (Instant::now(), api.snapshots_installed());
         match round(&api).await {
             Ok(rows) => tracing::info!(rows, took = ?began.elapsed(), "verified the store's rows"),
             Err(error) if error.is_corruption() && api.can_be_repaired() => broken(&error),
@@ -29,7 +31,11 @@ pub(super) async fn run(api: LocalMember) {
                 "{error}; this member stops when it needs that row, and cannot start again"
             ),
         }
-        tokio::time::sleep(ROUND_PAUSE).await;
+        // An installation does not read its values back.
+        let next = Instant::now() + ROUND_PAUSE;
+        while Instant::now() < next && api.snapshots_installed() == installed {
+            tokio::time::sleep(INSTALL_POLL).await;
+        }
     }
 }
 

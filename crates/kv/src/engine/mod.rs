@@ -181,8 +181,6 @@ pub(crate) trait Transaction: Send {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Removed {
     pub(crate) bytes: u64,
-    /// The same without the values in the value log: what the transaction has changed.
-    pub(crate) table_bytes: usize,
     pub(crate) stats: TableStats,
 }
 

@@ -551,7 +551,6 @@ impl Transaction for RedbTransaction {
                 let stored = Stored::decode(row_key.as_bytes(), row.value())?;
                 let message = stored.sealed_bytes().saturating_sub(ROW_CRC_BYTES);
                 removed.bytes += (row_key.as_bytes().len() + message) as u64;
-                removed.table_bytes += row_key.as_bytes().len() + message.min(row.value().len());
                 removed.stats.add_checksum(stored.checksum());
                 if let Stored::Pointer(pointer) = stored {
                     usage.remove(pointer.location, row.value().len())?;

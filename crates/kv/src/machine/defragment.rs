@@ -144,6 +144,8 @@ struct Copying {
     /// To be copied before the next batch.
     owed_bytes: usize,
     has_caught_up: bool,
+    /// In a conversion, the last row that was read back, and all up to it.
+    verified: Option<(Option<RowKey>, TableStats)>,
 }
 
 /// What a copy would write and free.
@@ -352,6 +354,7 @@ impl EngineWriter {
             uncommitted_bytes: 0,
             owed_bytes: 0,
             has_caught_up: false,
+            verified: (is_requested && !self.engine.has_value_log()).then(Default::default),
         });
         self.reader.defragment_requests().lock().status.is_running = true;
         Ok(())
@@ -406,7 +409,19 @@ impl Copying {
 
     fn commit(&mut self) -> Result<(), EngineError> {
         self.uncommitted_bytes = 0;
-        self.transaction.take().map_or(Ok(()), Transaction::commit)
+        self.transaction.take().map_or(Ok(()), Transaction::commit)?;
+        let Some((last, stats)) = &mut self.verified else { return Ok(()) };
+        let after = *last;
+        self.engine.snapshot()?.rows_after(
+            Table::Rows,
+            after.as_ref(),
+            &mut |row_key, sealed| {
+                *last = Some(checked(row_key, sealed)?);
+                stats.add(sealed);
+                Ok(Next::Go)
+            },
+        )?;
+        stats.check(self.stats)
     }
 
     fn transaction(&mut self) -> Result<&mut dyn Transaction, EngineError> {

@@ -152,7 +152,7 @@ impl EngineWriter {
         let (mut last, mut sealed) = (None, Vec::new());
         guarded(|| {
             snapshot.stored_after(Table::Staged, after.as_ref(), &mut |row_key, stored| {
-                // As at a start, the other values are verified when they are read.
+                // The other values are left to the scrub, as after a start.
                 match Stored::decode(row_key, stored)? {
                     Stored::Pointer(pointer) if rebuild.caches(&pointer) => {
                         snapshot.follow(row_key, &pointer, &mut sealed)?;
@@ -204,7 +204,7 @@ impl EngineWriter {
         } else {
             let open = self.open()?;
             let removed = open.live()?.remove(Table::Staged, &rows)?;
-            open.bytes += removed.table_bytes;
+            open.bytes += usize::try_from(removed.bytes).expect("a slice fits in memory");
             store.release(0, removed.bytes);
             left.remove(removed.stats);
             sweep.removed(rows.len());

@@ -4,7 +4,7 @@
 //! 1. The engine receives a batch only once the log holds its last entry durably.
 //! 2. A commit contains a prefix of the log: all effects up to one index, and none after it.
 //! 3. A row is removed only by the transaction that records the compaction, or by a later one.
-//! 4. One transaction installs a snapshot, after it was staged durably and read back.
+//! 4. One transaction installs a snapshot, after it was staged durably and its table read back.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -150,7 +150,7 @@ impl EngineWriter {
             });
         }
         let waited_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
-        let open_bytes = self.transaction.as_ref().map_or(0, |open| open.bytes);
+        let open_bytes = self.transaction.as_ref().map_or(0, Open::weight);
         let full = self.options.commit_bytes <= open_bytes;
         if !full && 0 < self.sweep_slices_owed {
             self.sweep_slices_owed -= 1;
@@ -465,7 +465,6 @@ impl EngineWriter {
     fn remove(&mut self, rows: &[RowKey]) -> Result<(), EngineError> {
         let open = self.open()?;
         let removed = open.live()?.remove(Table::Rows, rows)?;
-        open.bytes += removed.table_bytes;
         open.removed_bytes += removed.bytes;
         open.removed.extend_from_slice(rows);
         self.next.stats.remove(removed.stats);
@@ -481,7 +480,7 @@ impl EngineWriter {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.bytes)
+        self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.weight())
     }
 
     pub(crate) fn begin_from(&mut self, meta: &Meta) {
@@ -539,5 +538,9 @@ impl Open {
             Some(transaction) => Ok(transaction.as_mut()),
             None => Err(EngineError::Unavailable),
         }
+    }
+
+    fn weight(&self) -> usize {
+        self.bytes + usize::try_from(self.removed_bytes).unwrap_or(usize::MAX - self.bytes)
     }
 }

@@ -344,6 +344,34 @@ fn a_crash_at_any_step_of_the_conversion_leaves_one_complete_format() {
 }
 
 #[test]
+fn a_conversion_that_reads_back_a_wrong_row_keeps_the_old_file() {
+    let directory = Directory::of(of_format_2());
+    let mut subject = open(&directory, LARGE);
+    fill(&mut subject);
+    let _requested = request(&subject);
+    while directory.file().values.bytes() == 0 {
+        subject.step();
+    }
+    let first = directory.file().values.lock().files.values().next().cloned();
+    lock(&first.expect("it has bytes")).bytes[100] ^= 1;
+    let failed = (0..1000).find_map(|_| subject.machine.engine_step(subject.now_ms).err());
+    assert!(failed.is_some_and(|error| error.is_corruption()));
+    let crashed = directory.file().crashed();
+    assert_eq!(format_of(&crashed), 2);
+    assert_recovers(&subject, &crashed);
+}
+
+#[test]
+fn an_installation_reads_back_only_the_values_that_the_cache_takes() {
+    let disk = Disk::default();
+    let options = Options { value_cache_bytes: 10 * VALUE_BYTES as u64, ..LARGE };
+    let mut subject = Subject::open_with(Some(&disk), options);
+    subject.restore(&filled().1.chunks(&[]));
+    assert_eq!(disk.values.lock().reads, 10);
+    (0..100).for_each(|at| assert_eq!(get(&subject, at), Ok(vec![at; VALUE_BYTES].into())));
+}
+
+#[test]
 fn all_rows_stay_readable_while_one_defragmentation_follows_another() {
     for seed in 1..=20 {
         let value_log = ValueLogOptions { value_bytes_min: 1, segment_bytes_min: seed * 3_000 };
