@@ -38,11 +38,16 @@ pub(crate) fn is_free(port: u16) -> bool {
 /// Ports up to 30,001 above the base must stay below the ephemeral range (32,768).
 const BASE_PORTS: std::ops::Range<u16> = 1100..2700;
 
+/// A benchmark's members take consecutive ports. Those of etcd start 1,000 higher.
+const BASE_STEP: u16 = 10;
+
 pub(crate) fn free_base_port() -> u16 {
     loop {
-        let base = fastrand::u16(BASE_PORTS);
-        let ports = [0, 1, 20_000, 20_001, 30_000, 30_001].map(|offset| base + offset);
-        if ports.into_iter().all(is_free) {
+        let base = fastrand::u16(BASE_PORTS) / BASE_STEP * BASE_STEP;
+        let others = [20_000, 20_001, 30_000, 30_001];
+        let mut ports = (0..BASE_STEP).chain(others).map(|offset| base + offset);
+        let mut taken = TAKEN.lock().expect("nothing panics under the lock");
+        if ports.all(is_free) && taken.insert(base) && taken.insert(base + 1_000) {
             return base;
         }
     }

@@ -208,10 +208,22 @@ impl Contestant {
 
     fn spawn(&self, member: usize) -> Result<Child, Failure> {
         let member = &self.plan.members[member];
-        let home = self.folder.join(format!("{}-{}", self.name, member.name));
+        let home = self.home(member);
         spawn(&self.program, &self.plan, member, &home, "new", &self.setup).map_err(|error| {
             Failure::Failed(format!("{} cannot be started: {error}", self.program.display()))
         })
+    }
+
+    fn home(&self, member: &Member) -> PathBuf {
+        self.folder.join(format!("{}-{}", self.name, member.name))
+    }
+
+    fn last_log_lines(&self) -> String {
+        let last = |member: &Member| {
+            let log = std::fs::read_to_string(self.home(member).with_extension("log"));
+            format!("{}: {}", member.name, log.unwrap_or_default().lines().last().unwrap_or(""))
+        };
+        self.plan.members.iter().map(last).collect::<Vec<_>>().join("\n")
     }
 
     /// Kills and restarts a follower, or the only member.
@@ -254,8 +266,9 @@ impl Contestant {
                 if patience <= begin.elapsed() {
                     return Err(Failure::Failed(format!(
                         "{name} does not serve on {} after {patience:?}: {reason}; other \
-                         --base-port may be free",
-                        member.endpoint()
+                         --base-port may be free; the members' logs end with:\n{}",
+                        member.endpoint(),
+                        self.last_log_lines()
                     )));
                 }
                 tokio::time::sleep(poll).await;
