@@ -863,6 +863,13 @@ impl<T: Timer> LocalMember<T> {
             .sample(&[], cache.bytes);
         exposition
             .family(
+                "jangada_value_cache_limit_bytes",
+                Kind::Gauge,
+                "The part of the memory budget for values.",
+            )
+            .sample(&[], cache.bytes_max);
+        exposition
+            .family(
                 "jangada_value_cache_evictions_total",
                 Kind::Counter,
                 "Values that did not fit into memory and were left to the storage engine.",

@@ -200,8 +200,8 @@ fn check_kind(path: &Path) -> Result<(), Failure> {
         _ if path.is_dir() => "is a directory; name a file that 'snapshot save' has written",
         [0x1f, 0x8b, ..] => "is compressed; unpack it with gunzip first",
         b"redb" => {
-            "is the store of a Jangada member, not a snapshot; to recover from its data directory, \
-             start the server there with --force-new-cluster"
+            "is the store of a Jangada member, not a snapshot; to recover from its whole data \
+             directory, start the server there with --force-new-cluster"
         }
         _ => return Ok(()),
     };
