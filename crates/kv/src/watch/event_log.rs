@@ -30,6 +30,10 @@ const OLDER_ROWS: usize = 512;
 /// Cached for other streams: after an outage, clients reconnect at about the same revision.
 const OLDER_MAX: usize = 8;
 
+/// A busy member applies many writes until a stream sees the result of a read. So a read that
+/// follows the writes also loads the next parts, as far as they stay cached.
+const PARTS_AHEAD: usize = OLDER_MAX - 1;
+
 /// Why events cannot be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -104,11 +108,20 @@ impl HistoryRead {
     /// # Errors
     /// [`WatchError::Store`].
     pub fn run(self) -> Result<HistoryPart, WatchError> {
-        let HistoryRead { watchable, from, prev_kv, .. } = self;
-        let part = watchable.events.load(&watchable, from).map_err(WatchError::Store)?;
-        if let Some(events) = part.events.as_ref().filter(|_| prev_kv) {
-            let prepared = events.prepare_full(&watchable, EngineAccess::Read);
-            prepared.map_err(WatchError::Store)?;
+        let part = self.load(self.from).map_err(WatchError::Store)?;
+        let mut last = part.events.as_ref().map(|events| events.last());
+        for _ in 0..if self.is_replay { 0 } else { PARTS_AHEAD } {
+            let Some(before) = last else { break };
+            let next = self.load(before + 1).map_err(WatchError::Store)?;
+            last = next.events.map(|events| events.last());
+        }
+        Ok(part)
+    }
+
+    fn load(&self, from: i64) -> Result<HistoryPart, KvError> {
+        let part = self.watchable.events.load(&self.watchable, from)?;
+        if let Some(events) = part.events.as_ref().filter(|_| self.prev_kv) {
+            events.prepare_full(&self.watchable, EngineAccess::Read)?;
         }
         Ok(part)
     }

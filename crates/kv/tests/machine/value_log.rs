@@ -427,6 +427,19 @@ fn a_watch_asks_the_disk_for_its_previous_values_together() {
 }
 
 #[test]
+fn a_watch_that_follows_the_writes_needs_fewer_reads_than_a_replay() {
+    let (_, mut subject) = filled();
+    let [mut following, mut replaying] =
+        [(); 2].map(|()| WatchStream::new(&subject.machine.reader()));
+    let next = subject.revision() + 1;
+    following.create(watch_all(0)).expect("the range is valid");
+    (0..3).for_each(|_| fill(&mut subject));
+    replaying.create(watch_all(next)).expect("the range is valid");
+    let [replayed, followed] = [&mut replaying, &mut following].map(|it| history_reads(it).len());
+    assert!(0 < followed && 4 * followed < replayed, "{followed} and {replayed} reads");
+}
+
+#[test]
 fn a_watch_that_fell_behind_replays_only_what_happened_before_it() {
     let (_, mut subject) = filled();
     let mut streams = [0, 1].map(|start_revision| {
