@@ -23,6 +23,9 @@ const INLINE_BYTES_MAX: usize = PAGE_BYTES / 4;
 /// A leaf that would leave more than this part of its pages empty takes further entries.
 const EMPTY_PART_MAX: usize = 8;
 
+/// The same for a leaf of several pages, as rows of kilobytes need.
+const OVERFLOW_EMPTY_PART_MAX: usize = 32;
+
 /// The layout of a file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Plan {
@@ -50,7 +53,7 @@ pub fn plan<E>(content: impl FnOnce(&mut Content<'_, E>) -> Result<(), E>) -> Re
     run(&mut discard, content)
 }
 
-/// Passes the file to `out` in order, in whole pages.
+/// Passes the file to `out` in order.
 ///
 /// # Errors
 /// Those of `out` and `content`.
@@ -157,9 +160,13 @@ struct Pages<'o, E> {
 impl<E> Pages<'_, E> {
     fn add(&mut self, open: &mut OpenPage, kind: u16) -> Result<u64, E> {
         let id = self.next;
-        let bytes = open.take(id, kind);
-        self.next += (bytes.len() / PAGE_BYTES) as u64;
-        (self.out)(&bytes)?;
+        let pages = open.bytes().div_ceil(PAGE_BYTES);
+        self.next += pages as u64;
+        (self.out)(&open.head(id, kind))?;
+        (self.out)(&open.data)?;
+        (self.out)(&[0; PAGE_BYTES][..pages * PAGE_BYTES - open.bytes()])?;
+        open.elements.clear();
+        open.data.clear();
         Ok(id)
     }
 }
@@ -240,7 +247,9 @@ impl Tree {
     fn inline(&self) -> Option<Vec<u8>> {
         match self.levels.as_slice() {
             [] => Some(page_header(0, LEAF, 0, 0).to_vec()),
-            [leaf] if leaf.bytes() <= INLINE_BYTES_MAX => Some(leaf.encode(0, LEAF)),
+            [leaf] if leaf.bytes() <= INLINE_BYTES_MAX => {
+                Some([&leaf.head(0, LEAF), &leaf.data[..]].concat())
+            }
             _ => None,
         }
     }
@@ -263,10 +272,11 @@ impl OpenPage {
         self.elements.is_empty() || self.bytes() + ELEMENT_BYTES + bytes <= PAGE_BYTES
     }
 
-    /// Always true from [`EMPTY_PART_MAX`] pages on.
+    /// Always true from [`OVERFLOW_EMPTY_PART_MAX`] pages on.
     fn is_dense(&self) -> bool {
         let taken = self.bytes().next_multiple_of(PAGE_BYTES);
-        taken - self.bytes() <= taken / EMPTY_PART_MAX
+        let part = if taken == PAGE_BYTES { EMPTY_PART_MAX } else { OVERFLOW_EMPTY_PART_MAX };
+        taken - self.bytes() <= taken / part
     }
 
     fn add(&mut self, key: &[u8], value: &[u8], words: [u32; 4]) {
@@ -292,11 +302,12 @@ impl OpenPage {
         (self.data.split_off(at), u64::from(high) << 32 | u64::from(low))
     }
 
-    fn encode(&self, id: u64, kind: u16) -> Vec<u8> {
+    /// All that precedes `data` in the page.
+    fn head(&self, id: u64, kind: u16) -> Vec<u8> {
         let pages = self.bytes().div_ceil(PAGE_BYTES);
         let overflow = length_of(pages - 1);
-        let count = u16::try_from(self.elements.len()).expect("eight pages have room for 2047");
-        let mut bytes = Vec::with_capacity(pages * PAGE_BYTES);
+        let count = u16::try_from(self.elements.len()).expect("32 pages have room for 8191");
+        let mut bytes = Vec::with_capacity(self.bytes() - self.data.len());
         bytes.extend_from_slice(&page_header(id, kind, count, overflow));
         let data_at = PAGE_HEADER_BYTES + self.elements.len() * ELEMENT_BYTES;
         for (offset, element) in &self.elements {
@@ -304,14 +315,6 @@ impl OpenPage {
             words[usize::from(kind == LEAF)] = length_of(data_at + offset - bytes.len());
             words.iter().for_each(|word| bytes.extend_from_slice(&word.to_le_bytes()));
         }
-        bytes.extend_from_slice(&self.data);
-        bytes
-    }
-
-    fn take(&mut self, id: u64, kind: u16) -> Vec<u8> {
-        let mut bytes = self.encode(id, kind);
-        bytes.resize(bytes.len().div_ceil(PAGE_BYTES) * PAGE_BYTES, 0);
-        *self = OpenPage::default();
         bytes
     }
 }

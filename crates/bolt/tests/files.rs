@@ -25,7 +25,6 @@ fn file_of(buckets: &Buckets) -> Vec<u8> {
     let Ok(plan) = plan(fill(buckets));
     let mut file = Vec::new();
     let mut out = |bytes: &[u8]| {
-        assert!(bytes.len().is_multiple_of(PAGE_BYTES));
         file.extend_from_slice(bytes);
         Ok(())
     };
@@ -101,6 +100,14 @@ fn entries_longer_than_a_page_come_back() {
     }
     let buckets = Buckets::from([(b"key".to_vec(), entries)]);
     assert_eq!(read(&file_of(&buckets)), Ok(buckets));
+}
+
+#[test]
+fn entries_of_kilobytes_leave_little_padding() {
+    for value_bytes in [2_100, 3_000, 4_130, 9_000] {
+        let file = file_of(&Buckets::from([(b"key".to_vec(), of_numbers(0..1000, value_bytes))]));
+        assert!(file.len() < 1070 * value_bytes, "{} bytes for {value_bytes}", file.len());
+    }
 }
 
 #[test]

@@ -25,7 +25,15 @@ pub struct SnapshotStatus {
 /// # Errors
 /// The file cannot be read, or is corrupted.
 pub fn status(path: &Path) -> Result<SnapshotStatus, SnapshotFileError> {
-    let file = SnapshotFile::open(path, Check::IfThere)?;
+    // Each reads the whole file. A wrong checksum explains any error of the walk.
+    std::thread::scope(|scope| {
+        let verified = scope.spawn(|| SnapshotFile::open(path, Check::IfThere));
+        let status = SnapshotFile::open(path, Check::Never).and_then(|file| walk(&file));
+        verified.join().expect("a checksum does not panic").and(status)
+    })
+}
+
+fn walk(file: &SnapshotFile) -> Result<SnapshotStatus, SnapshotFileError> {
     let reader = file.reader()?;
     let mut status = SnapshotStatus { total_bytes: reader.bytes(), ..SnapshotStatus::default() };
     let mut in_keys = false;
