@@ -770,7 +770,7 @@ fn a_member_whose_values_are_deleted_still_saves_a_snapshot() {
             assert!(remove.status().expect("sh runs").success());
             cluster.process(0).logged("was deleted or moved while it runs").await;
             for _ in 0..2 {
-                assert!(!jangada(cluster, 0, "defrag").status.success() || is_persisted);
+                assert!(!jangada(cluster, 0, "defrag").status.success());
             }
             let file = cluster.home().join("saved.db");
             let saved = jangada(cluster, 0, &format!("snapshot save {}", file.display()));

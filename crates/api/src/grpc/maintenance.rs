@@ -34,8 +34,7 @@ pub(crate) fn status<B: MemberApi>(
     }
     errors.extend(super::standby::refuse(context).err().map(|error| error.text().to_owned()));
     if context.api.are_files_missing() {
-        errors
-            .push("jangada: its data was deleted or moved; read its log before you stop it".into());
+        errors.push(FILES_MISSING.to_owned());
     }
     // The trailing space is etcd's.
     errors.extend(alarms.into_iter().map(|alarm| {
@@ -188,11 +187,17 @@ pub(crate) async fn hash<B: MemberApi>(
 
 const DEFRAGMENT_POLL: Duration = Duration::from_millis(10);
 
+const FILES_MISSING: &str =
+    "jangada: its data was deleted or moved; read its log before you stop it";
+
 /// As in etcd, only the client's deadline limits the call, and the work continues after it.
 pub(crate) async fn defragment<B: MemberApi>(
     context: &Context<B>,
     _: Received<pb::DefragmentRequest>,
 ) -> Result<Bytes, Status> {
+    if context.api.are_files_missing() {
+        return Err(Status::failed_precondition(FILES_MISSING));
+    }
     let began = Instant::now();
     let requested = context.api.store().defragment(context.api.status().applied_index);
     let result = loop {
