@@ -1,21 +1,29 @@
 //! Fields that few keys have: a lease and older versions.
 //!
 //! ```text
-//!  lease: two words | names: how many | a name: main revision in two, sub-revision | … | room
+//!  lease: two words | number of IDs | high word, or WIDE | an ID | ... | room
 //! ```
+//!
+//! A *wide* ID has three words: the main revision's high and low word, and the sub-revision. Most
+//! versions are the only put of their revision. While all are, an ID is just the low word.
 //!
 //! Invariants:
 //! 1. There are no words, or they are laid out as above.
 
 use super::key_index::{VersionId, pack_sub, unpack};
 
-const HEAD: usize = 3;
+const HEAD: usize = 4;
 
 const COUNT: usize = 2;
 
-const VERSION_ID: usize = 3;
+const HIGH: usize = 3;
 
-type Packed = [u32; VERSION_ID];
+/// No revision has this high word, since none is negative.
+const WIDE: u32 = u32::MAX;
+
+const WIDE_WORDS: usize = 3;
+
+type Packed = [u32; WIDE_WORDS];
 
 #[derive(Debug, Default)]
 pub(crate) struct ColdFields {
@@ -39,25 +47,41 @@ impl ColdFields {
     }
 
     pub(crate) fn version_ids(&self) -> impl DoubleEndedIterator<Item = VersionId> + '_ {
-        self.packed().iter().map(|packed| version_id(*packed))
+        (0..self.count()).map(|at| version_id(self.packed(at)))
     }
 
     pub(crate) fn at(&self, revision: i64) -> Option<VersionId> {
-        let packed = self.packed();
-        let end = packed.partition_point(|[high, low, _]| join(*high, *low) <= revision);
-        Some(version_id(packed[end.checked_sub(1)?]))
+        let ids = &self.words.get(HEAD..)?[..self.count() * self.width()];
+        let end = match self.words[HIGH] {
+            WIDE => ids
+                .as_chunks()
+                .0
+                .partition_point(|[high, low, _]: &Packed| join(*high, *low) <= revision),
+            high => ids.partition_point(|low| join(high, *low) <= revision),
+        };
+        Some(version_id(self.packed(end.checked_sub(1)?)))
     }
 
     /// The ID must be newer than all others.
     pub(crate) fn push(&mut self, version_id: VersionId) {
-        let count = self.packed().len();
-        let end = HEAD + count * VERSION_ID;
-        if self.words.len() <= end {
+        let (count, sub) = (self.count(), pack_sub(version_id));
+        let (high, low) = halves(version_id.revision.main);
+        if count == 0 {
+            self.resize(1);
+            self.words[HIGH] = high;
+        }
+        if self.words[HIGH] != WIDE && (self.words[HIGH], 0) != (high, sub) {
+            self.widen();
+        }
+        let end = HEAD + count * self.width();
+        if self.words.len() < end + self.width() {
             // Grows slowly, since most keys have few versions.
             self.resize(count + 1 + count / 4);
         }
-        let (high, low) = halves(version_id.revision.main);
-        self.words[end..end + VERSION_ID].copy_from_slice(&[high, low, pack_sub(version_id)]);
+        match self.words[HIGH] {
+            WIDE => self.words[end..end + WIDE_WORDS].copy_from_slice(&[high, low, sub]),
+            _ => self.words[end] = low,
+        }
         self.words[COUNT] += 1;
     }
 
@@ -65,24 +89,40 @@ impl ColdFields {
         if version_ids == 0 {
             return;
         }
-        let left = self.packed().len() - version_ids;
+        let left = self.count() - version_ids;
         if left == 0 && self.lease() == 0 {
             self.words = Box::default();
             return;
         }
-        self.words.copy_within(HEAD + version_ids * VERSION_ID.., HEAD);
+        let first = HEAD + version_ids * self.width();
+        self.words.copy_within(first.., HEAD);
         self.words[COUNT] = u32::try_from(left).expect("fewer than before");
         self.resize(left);
     }
 
-    fn packed(&self) -> &[Packed] {
-        let count = self.words.get(COUNT).map_or(0, |count| *count as usize);
-        let (version_ids, _) = self.words.get(HEAD..).unwrap_or_default().as_chunks();
-        &version_ids[..count]
+    fn count(&self) -> usize {
+        self.words.get(COUNT).map_or(0, |count| *count as usize)
+    }
+
+    /// The words of an ID.
+    fn width(&self) -> usize {
+        if self.words.get(HIGH) == Some(&WIDE) { WIDE_WORDS } else { 1 }
+    }
+
+    fn packed(&self, at: usize) -> Packed {
+        match self.words[HIGH] {
+            WIDE => self.words[HEAD..].as_chunks().0[at],
+            high => [high, self.words[HEAD + at], 0],
+        }
+    }
+
+    fn widen(&mut self) {
+        let ids = (0..self.count()).flat_map(|at| self.packed(at));
+        self.words = self.words[..HIGH].iter().copied().chain([WIDE]).chain(ids).collect();
     }
 
     fn resize(&mut self, version_ids: usize) {
-        let length = HEAD + version_ids * VERSION_ID;
+        let length = HEAD + version_ids * self.width();
         let mut words = std::mem::take(&mut self.words).into_vec();
         words.reserve_exact(length.saturating_sub(words.len()));
         words.resize(length, 0);
@@ -119,15 +159,28 @@ mod tests {
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
-            6 => (0..u32::MAX >> 1, any::<bool>()).prop_map(|(sub, gone)| Step::Push(sub, gone)),
+            8 => Just(Step::Push(0, false)),
+            1 => (0..u32::MAX >> 1, any::<bool>()).prop_map(|(sub, gone)| Step::Push(sub, gone)),
             1 => prop_oneof![Just(0), any::<i64>()].prop_map(Step::Lease),
             1 => any::<prop::sample::Index>().prop_map(Step::Forget),
         ]
     }
 
+    #[test]
+    fn the_only_put_of_a_revision_takes_one_word() {
+        let mut cold = ColdFields::default();
+        for main in 1..=100 {
+            cold.push(VersionId { revision: Revision { main, sub: 0 }, tombstone: false });
+        }
+        assert!(cold.words.len() <= HEAD + 125, "{} words", cold.words.len());
+    }
+
     proptest! {
         #[test]
-        fn holds_what_a_list_and_a_number_hold(first in 0i64..1 << 40, steps in vec(step(), 0..60)) {
+        fn holds_what_a_list_and_a_number_hold(
+            first in prop_oneof![0i64..1 << 40, (1i64 << 32) - 40..1 << 32],
+            steps in vec(step(), 0..60),
+        ) {
             let (mut cold, mut version_ids, mut lease) = (ColdFields::default(), Vec::new(), 0);
             for (at, step) in steps.into_iter().enumerate() {
                 match step {

@@ -17,6 +17,10 @@ use crate::index::key_index::{Content, VersionId};
 /// entry is durable.
 const JOIN_BYTES_MAX: usize = 64 << 10;
 
+/// From this length on, a value's row has its own allocation. Buffers of up to megabytes would be
+/// copied as they grow, and would not fit between the keys in the heap.
+const LARGE_VALUE_BYTES: usize = 1 << 10;
+
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum MetadataChange {
     Member(MemberAttributes),
@@ -37,6 +41,9 @@ pub(crate) struct Batch {
     /// The store's revision before the batch.
     pub(crate) since: i64,
     rows: Vec<u8>,
+    /// By position. They take no bytes of `rows`.
+    large_rows: Vec<(usize, Vec<u8>)>,
+    large_bytes: usize,
     entries: Vec<Entry>,
     pub(crate) metadata_changes: Vec<MetadataChange>,
     /// Kept only while a watcher wants previous values.
@@ -69,17 +76,29 @@ impl Batch {
         if let Some(last) = self.entries.last() {
             assert!(last.version_id.revision < version_id.revision, "effects invariant 1");
         }
-        let start = self.rows.len();
+        let start = self.sealed_bytes();
         let row_key = RowKey::new(version_id.revision, version_id.tombstone);
-        let crc = row.encode_sealed(&row_key, &mut self.rows);
+        let crc = if row.value.len() < LARGE_VALUE_BYTES {
+            row.encode_sealed(&row_key, &mut self.rows)
+        } else {
+            let mut sealed = Vec::with_capacity(row.encoded_bytes() + ROW_CRC_BYTES);
+            let crc = row.encode_sealed(&row_key, &mut sealed);
+            self.large_bytes += sealed.len();
+            self.large_rows.push((self.entries.len(), sealed));
+            crc
+        };
         self.entries.push(Entry { version_id, end: self.rows.len() });
-        let message = self.rows.len() - start - ROW_CRC_BYTES;
+        let message = self.sealed_bytes() - start - ROW_CRC_BYTES;
         (crc, (row_key.as_bytes().len() + message) as u64)
+    }
+
+    fn sealed_bytes(&self) -> usize {
+        self.rows.len() + self.large_bytes
     }
 
     /// Excludes the record, which may shrink: joining must not make a batch smaller.
     pub(crate) fn bytes(&self) -> usize {
-        self.rows.len()
+        self.sealed_bytes()
             + self.entries.len() * size_of::<Entry>()
             + self.metadata_changes.len() * size_of::<MetadataChange>()
             + self.replaced_bytes
@@ -87,7 +106,7 @@ impl Batch {
 
     /// About what its rows add to the store's size.
     pub(crate) fn row_bytes(&self) -> u64 {
-        (self.rows.len() + self.entries.len() * (ROW_KEY_BYTES - ROW_CRC_BYTES)) as u64
+        (self.sealed_bytes() + self.entries.len() * (ROW_KEY_BYTES - ROW_CRC_BYTES)) as u64
     }
 
     pub(crate) fn keep_replaced(&mut self, revision: i64, content: Content) {
@@ -116,7 +135,11 @@ impl Batch {
     pub(crate) fn row(&self, at: usize) -> (RowKey, &[u8]) {
         let start = if at == 0 { 0 } else { self.entries[at - 1].end };
         let Entry { version_id, end } = self.entries[at];
-        (RowKey::new(version_id.revision, version_id.tombstone), &self.rows[start..end])
+        let sealed = match start < end {
+            true => &self.rows[start..end],
+            false => &self.large_rows[self.large_rows.partition_point(|(it, _)| *it < at)].1,
+        };
+        (RowKey::new(version_id.revision, version_id.tombstone), sealed)
     }
 
     pub(crate) fn end(&self) -> Revision {
@@ -145,6 +168,8 @@ impl Batch {
             .extend(next.replaced.drain(..).map(|kept| Replaced { at: kept.at + count, ..kept }));
         self.replaced_bytes += std::mem::take(&mut next.replaced_bytes);
         self.rows.append(&mut next.rows);
+        self.large_rows.extend(next.large_rows.drain(..).map(|(at, row)| (at + count, row)));
+        self.large_bytes += std::mem::take(&mut next.large_bytes);
         self.entries
             .extend(next.entries.drain(..).map(|entry| Entry { end: entry.end + offset, ..entry }));
         self.metadata_changes.append(&mut next.metadata_changes);
@@ -171,6 +196,8 @@ impl Batch {
 
     pub(crate) fn clear(&mut self) {
         self.rows.clear();
+        self.large_rows.clear();
+        self.large_bytes = 0;
         self.entries.clear();
         self.metadata_changes.clear();
         self.replaced.clear();

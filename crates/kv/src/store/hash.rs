@@ -18,10 +18,9 @@ use bytes::Bytes;
 use super::Store;
 use super::history::History;
 use super::lock::StoreLock;
-use super::memory::MemoryRow;
 use super::range::ReadError;
 use crate::data::api::KvError;
-use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, unseal};
+use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, unseal};
 use crate::engine::pointer::Stored;
 use crate::engine::{EngineError, Next, Snapshot, Table};
 
@@ -109,7 +108,8 @@ pub(crate) struct HashPlan {
     is_known: bool,
     kept: Vec<Revision>,
     snapshot: Option<Box<dyn Snapshot>>,
-    rows: Vec<(RowKey, Vec<u8>)>,
+    /// The rows in memory, each with its checksum and the bytes that this covers.
+    rows: Vec<(RowKey, u32, usize)>,
     hash: u32,
     last: Option<RowKey>,
     reads_values: bool,
@@ -247,13 +247,8 @@ impl Store {
         kept.sort_unstable();
         let (snapshot, rows) = match self.history() {
             History::Memory(contents) => {
-                let sealed = self.memory_rows(contents).into_iter().map(|row| {
-                    let MemoryRow { version_id, key, content } = row;
-                    let mut message = Vec::new();
-                    content.row(&key, version_id).encode(&mut message);
-                    (RowKey::new(version_id.revision, version_id.tombstone), message)
-                });
-                (None, sealed.collect())
+                let (rows, mut sealed) = (self.memory_rows(contents), Vec::new());
+                (None, rows.iter().map(|row| summary(row.seal(&mut sealed), &sealed)).collect())
             }
             History::Engine { queue, .. } => {
                 let mut rows = Vec::new();
@@ -264,8 +259,7 @@ impl Store {
                         if answer.hash_revision < revision_of(&row_key).0.main {
                             break;
                         }
-                        let message = unseal(row_key.as_bytes(), sealed);
-                        rows.push((row_key, message.expect("effects: rows are sealed").to_vec()));
+                        rows.push(summary(row_key, sealed));
                     }
                 }
                 (Some(self.history().snapshot()?), rows)
@@ -319,10 +313,9 @@ impl HashPlan {
                 return Ok(None);
             }
         }
-        for (row_key, message) in std::mem::take(&mut self.rows) {
+        for (row_key, checksum, bytes) in std::mem::take(&mut self.rows) {
             if self.advance(row_key) {
-                self.hash = crc32c::crc32c_append(self.hash, row_key.as_bytes());
-                self.hash = crc32c::crc32c_append(self.hash, &message);
+                self.hash = combine(self.hash, checksum, bytes);
             }
         }
         Ok(Some(HashKv { hash: self.hash, ..self.answer }))
@@ -348,6 +341,10 @@ impl HashPlan {
         }
         !tombstone && self.kept.binary_search(&revision).is_ok()
     }
+}
+
+fn summary(row_key: RowKey, sealed: &[u8]) -> (RowKey, u32, usize) {
+    (row_key, checksum(sealed), row_key.as_bytes().len() + sealed.len() - ROW_CRC_BYTES)
 }
 
 /// The CRC of two texts from the CRC of each, and the second one's length. For rows, a
