@@ -25,3 +25,11 @@ fn more_large_writes_than_the_leader_queues_wait_and_succeed() {
         assert!(failed.is_empty(), "{} failed: {}", failed.len(), failed[0]);
     });
 }
+
+#[test]
+fn a_budget_above_the_memory_of_the_host_is_reported() {
+    run(LIMIT, async {
+        let plan = Plan::new(Program::Jangada, 1).flag("memory-budget", 1_u64 << 50);
+        plan.start().await.process(0).logged("lower --memory-budget").await;
+    });
+}

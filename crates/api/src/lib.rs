@@ -63,7 +63,7 @@ pub use member::{
     SpaceObservation, Timer, TokioTimer, broken, spawn_monitors,
 };
 pub use member_api::{MemberApi, Startup};
-pub use memory::default_memory_budget;
+pub use memory::{default_memory_budget, memory_limit};
 pub use metrics::Metrics;
 pub use rlimit::raise_open_files_limit;
 pub use settings::{Settings, WatchResponseLimits};

@@ -17,7 +17,8 @@ pub fn default_memory_budget() -> u64 {
 }
 
 /// The lower of the host's memory and the cgroup's limit, in bytes.
-pub(crate) fn memory_limit() -> Option<u64> {
+#[must_use]
+pub fn memory_limit() -> Option<u64> {
     limit_under(Path::new("/"))
 }
 

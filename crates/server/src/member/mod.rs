@@ -216,6 +216,14 @@ fn engine_options(config: &Config) -> jangada_kv::Options {
     let options = jangada_kv::Options::within(memory_budget);
     let value_cache_bytes = options.value_cache_bytes;
     tracing::info!(memory_budget, value_cache_bytes, "limited the store's memory");
+    if let Some(memory_limit) = jangada_api::memory_limit().filter(|it| *it <= memory_budget) {
+        tracing::warn!(
+            memory_budget,
+            memory_limit,
+            "the memory budget exceeds the memory of the host or cgroup, so the system may kill \
+             this member; lower --memory-budget"
+        );
+    }
     options
 }
 
@@ -334,6 +342,8 @@ fn node_config(
             leader_wait_us: micros(request_timeout(config)),
             trailing_bytes_max: config.snapshot_catchup_bytes,
             snapshot_bytes_per_second: SNAPSHOT_BYTES_PER_SECOND,
+            // A batch can exceed the store's memory budget by twice this: as entries, and as rows.
+            apply_bytes_max: 1 << 20,
             ..Options::default()
         },
         log_options: jangada::wal::Options::default(),
