@@ -1,13 +1,14 @@
 //! Drives a member for any runtime, which provides the [`Io`].
 
 use std::collections::BTreeMap;
-use std::task::Waker;
+use std::sync::Arc;
+use std::task::{Wake, Waker};
 use std::thread::JoinHandle;
 
 use jangada_net::PeerMessage;
 use jangada_raft::{Index, NodeId, SoftState};
 
-use crate::handle::{Handle, Inbox};
+use crate::handle::{Handle, Inbox, Shared};
 use crate::machine::{Placement, StateMachine};
 use crate::member::{
     Effect, Event, LogBatch, LogPurge, LogRead, Member, Now, Peers, RepairCommand, SnapshotWork,
@@ -52,10 +53,19 @@ pub(crate) struct Driver<M: StateMachine> {
     stop_reason: Option<StopReason>,
 }
 
+struct PrefetchWaker<M: StateMachine>(Arc<Shared<M>>);
+
+impl<M: StateMachine> Wake for PrefetchWaker<M> {
+    fn wake(self: Arc<Self>) {
+        self.0.push_unless_stopped(Event::Prefetched);
+    }
+}
+
 impl<M: StateMachine> Driver<M> {
-    pub(crate) fn new(boot_id: u64, group: u64, member: Member<M>) -> (Driver<M>, Handle<M>) {
+    pub(crate) fn new(boot_id: u64, group: u64, mut member: Member<M>) -> (Driver<M>, Handle<M>) {
         let (pending, handle) = PendingRequests::new(boot_id, group, member.status());
         handle.shared().confirm_startup();
+        member.set_waker(Arc::new(PrefetchWaker(handle.shared().clone())).into());
         let (events, effects) = (Vec::new(), Vec::new());
         (Driver { member, pending, worker: None, events, effects, stop_reason: None }, handle)
     }

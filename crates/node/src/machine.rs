@@ -1,5 +1,7 @@
 //! The state machine, which the cluster replicates.
 
+use std::task::{Poll, Waker};
+
 use bytes::Bytes;
 use jangada_entry::Entry;
 use jangada_raft::Index;
@@ -87,6 +89,16 @@ pub trait StateMachine: Send + 'static {
 
     /// Applies committed commands in order and pushes one result for each.
     fn apply(&mut self, commands: &[Entry], results: &mut Vec<ApplyResult<Self::Reply>>);
+
+    /// Lets an [inline](Placement::Inline) state machine read what the next batch needs on another
+    /// thread. `entries` may include entries that are no commands. No result may depend on it.
+    ///
+    /// After [`Poll::Pending`], the member goes on with all but applying. It asks again when
+    /// `waker` wakes, or earlier. A leader transfers leadership once it has waited for
+    /// [`Options::leader_wait_us`](crate::Options). Sessions do not pass this call on.
+    fn poll_prefetch(&mut self, _entries: &[Entry], _waker: &Waker) -> Poll<()> {
+        Poll::Ready(())
+    }
 
     /// A checksum of the whole state, computed every [`StateMachine::CHECKSUM_INTERVAL`] entries.
     /// It reveals differences that no [digest](ApplyResult::digest) shows. A member that differs

@@ -331,3 +331,25 @@ fn a_full_follower_leaves_forwarded_commands_in_doubt_after_an_election_timeout(
         assert_eq!(harness.observed, [Observed::InDoubt(1)]);
     }
 }
+
+#[test]
+fn a_batch_waits_for_its_own_prefetch_only_and_a_stuck_leader_transfers() {
+    let mut harness = Harness::leader();
+    let cold_from = harness.member.machine().cold_from.clone();
+    let set_cold_from = |index| *cold_from.lock().expect("no test panics with it") = Some(index);
+    let last = harness.member.status().last;
+    set_cold_from(last.next());
+    for sequence in [1, 2] {
+        harness.step([propose(sequence)]);
+        harness.step([matched(TWO, 1, last.0 + sequence)]);
+    }
+    assert_eq!(harness.observed, []);
+    assert!(harness.now_us < harness.member.next_step_us(), "the member does not spin");
+    set_cold_from(last.next().next());
+    harness.step([Event::Prefetched]);
+    assert_eq!(harness.observed, [Observed::Reply(1, 1)]);
+    pass(&mut harness, options().leader_wait_us * 9 / 10);
+    assert_eq!(summons(&harness), 0);
+    pass(&mut harness, options().leader_wait_us / 5);
+    assert!(0 < summons(&harness));
+}

@@ -8,6 +8,7 @@ pub mod tally;
 use std::fmt::Debug;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use jangada::{
@@ -210,6 +211,10 @@ impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
 
     fn log_durable(&mut self, index: Index) {
         self.machine.log_durable(index);
+    }
+
+    fn poll_prefetch(&mut self, entries: &[Entry], waker: &Waker) -> Poll<()> {
+        self.machine.poll_prefetch(entries, waker)
     }
 
     fn is_write_stalled(&self) -> bool {

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 
 use jangada_entry::{Entry, EntryType, ProposalId, decode_configuration, decode_version};
 use jangada_raft::{Configuration, Index};
@@ -74,6 +75,10 @@ impl<M: StateMachine> Applier<M> {
 
     pub(super) fn is_write_stalled(&self) -> bool {
         self.machine.is_write_stalled()
+    }
+
+    pub(super) fn poll_prefetch(&mut self, entries: &[Entry], waker: Option<&Waker>) -> Poll<()> {
+        self.machine.poll_prefetch(entries, waker.unwrap_or(Waker::noop()))
     }
 
     pub(super) fn apply_batch(

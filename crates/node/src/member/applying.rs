@@ -1,5 +1,7 @@
 //! Applies committed entries (member invariant 2).
 
+use std::task::Waker;
+
 use jangada_entry::{Entry, ProposalId};
 use jangada_raft::{Index, Input, RoleKind};
 
@@ -23,6 +25,10 @@ pub(super) struct Applying {
     has_more: bool,
     pub(super) is_reading: bool,
     pub(super) write_stall: Option<WriteStall>,
+    /// The batch for which the state machine prefetches. Later entries do not join it.
+    prefetching: Vec<Entry>,
+    /// Without one, the member polls as in a write stall.
+    waker: Option<Waker>,
 }
 
 impl Applying {
@@ -33,6 +39,10 @@ impl Applying {
 }
 
 impl<M: StateMachine> Member<M> {
+    pub(crate) fn set_waker(&mut self, waker: Waker) {
+        self.applying.waker = Some(waker);
+    }
+
     pub(super) fn apply(&mut self) {
         self.applying.has_more = false;
         let applied = self.applier.applied();
@@ -42,6 +52,7 @@ impl<M: StateMachine> Member<M> {
         let holds_back = self.raft.role() == RoleKind::Leader && self.proposals.holds_any();
         if applied == commit && !holds_back || self.applying.is_reading || waits {
             self.applying.write_stall = None;
+            self.applying.prefetching.clear();
             return;
         }
         if self.applier.is_busy() {
@@ -52,16 +63,20 @@ impl<M: StateMachine> Member<M> {
         if self.applier.is_write_stalled() {
             return self.wait_for_machine();
         }
+        let (from, batch) = (applied.next(), std::mem::take(&mut self.applying.prefetching));
+        if batch.first().is_some_and(|entry| entry.log_id().index == from) {
+            self.apply_entries(batch);
+            self.applying.has_more = self.can_apply_more();
+            return;
+        }
         self.applying.write_stall = None;
         if applied == commit {
             return;
         }
-        let from = applied.next();
         let bytes_max = self.options.apply_bytes_max;
         if self.log.entry_cache.holds(from) {
             self.apply_cached(from, commit);
-            self.applying.has_more =
-                !self.applier.is_busy() && self.applier.applied() < self.last_applicable();
+            self.applying.has_more = self.can_apply_more();
             return;
         }
         self.applying.is_reading = true;
@@ -71,6 +86,11 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::Read(read));
     }
 
+    fn can_apply_more(&self) -> bool {
+        let waits = self.applier.is_busy() || !self.applying.prefetching.is_empty();
+        !waits && self.applier.applied() < self.last_applicable()
+    }
+
     /// An inline state machine borrows the entries, since a clone costs two atomic operations.
     fn apply_cached(&mut self, from: Index, last: Index) {
         let (cache, bytes_max) = (&self.log.entry_cache, self.options.apply_bytes_max);
@@ -78,6 +98,10 @@ impl<M: StateMachine> Member<M> {
             && let Some(entries) = cache.slice(from, last, bytes_max)
         {
             let entries = &entries[..batch_len::<M>(entries)];
+            if applier.poll_prefetch(entries, self.applying.waker.as_ref()).is_pending() {
+                self.applying.prefetching = entries.to_vec();
+                return self.wait_for_machine();
+            }
             self.snapshots.saver.applied(bytes_of(entries));
             let changes = apply_for(self.boot_id, applier, entries, &mut self.effects);
             return self.follow_changes(changes);
@@ -102,7 +126,12 @@ impl<M: StateMachine> Member<M> {
         let begun = WriteStall { since_us: now_us, asked_us: now_us, has_transferred: false };
         let write_stall = self.applying.write_stall.get_or_insert(begun);
         write_stall.asked_us = now_us;
-        let is_due = write_stall.since_us + self.options.election_timeout_us <= now_us;
+        // All members prefetch the same, so only a stuck read is a reason.
+        let patience_us = match self.applying.prefetching.is_empty() {
+            true => self.options.election_timeout_us,
+            false => self.options.leader_wait_us,
+        };
+        let is_due = write_stall.since_us + patience_us <= now_us;
         if is_due && !write_stall.has_transferred && self.raft.role() == RoleKind::Leader {
             write_stall.has_transferred = true;
             self.input(Input::TransferLeadership { to: None });
@@ -111,6 +140,13 @@ impl<M: StateMachine> Member<M> {
 
     pub(super) fn apply_entries(&mut self, mut entries: Vec<Entry>) {
         entries.truncate(batch_len::<M>(&entries));
+        if let Some(applier) = self.applier.inline()
+            && applier.poll_prefetch(&entries, self.applying.waker.as_ref()).is_pending()
+        {
+            self.applying.prefetching = entries;
+            return self.wait_for_machine();
+        }
+        self.applying.write_stall = None;
         let last = entries.last().expect("at least one entry is read").log_id();
         self.snapshots.saver.applied(bytes_of(&entries));
         assert!(last.index <= self.raft.commit_index(), "member invariant 2: only committed");

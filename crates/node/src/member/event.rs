@@ -141,6 +141,8 @@ pub enum Event {
     },
     /// The driver has called [`Member::return_machine`](super::Member::return_machine).
     MachineReturned,
+    /// The state machine has ended a [prefetch](crate::StateMachine::poll_prefetch).
+    Prefetched,
 }
 
 /// What the application knows about disk space, other than the log's.

@@ -302,6 +302,8 @@ impl<M: StateMachine> Member<M> {
             Event::SnapshotsLost(peer) => self.snapshots_lost(peer),
             Event::SnapshotWorked(work) => self.snapshot_worked(work),
             Event::MachineReturned => self.machine_returned(),
+            // Each step polls the state machine.
+            Event::Prefetched => {}
             Event::View(request) => self.view_requested(request),
             Event::StateSaved(saved) => self.state_saved(saved),
             Event::Repaired(result) => self.log_repaired(result),

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
@@ -30,6 +31,8 @@ pub(crate) struct Journal {
     pub(crate) record: Option<Bytes>,
     pub(crate) log_durable: Arc<Mutex<u64>>,
     pub(crate) is_write_stalled: Arc<AtomicBool>,
+    /// A batch with this index or a later one waits for its prefetch.
+    pub(crate) cold_from: Arc<Mutex<Option<Index>>>,
 }
 
 impl StateMachine for Journal {
@@ -45,6 +48,12 @@ impl StateMachine for Journal {
     /// Commands that begin with an exclamation mark free space.
     fn is_essential(&self, _: u16, command: &[u8]) -> bool {
         command.first() == Some(&b'!')
+    }
+
+    fn poll_prefetch(&mut self, entries: &[Entry], _: &Waker) -> Poll<()> {
+        let cold_from = *self.cold_from.lock().expect("nothing panics under the lock");
+        let is_cold = |entry: &Entry| cold_from.is_some_and(|it| it <= entry.log_id().index);
+        if entries.iter().any(is_cold) { Poll::Pending } else { Poll::Ready(()) }
     }
 
     fn is_write_stalled(&self) -> bool {

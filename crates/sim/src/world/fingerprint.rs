@@ -125,7 +125,11 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         Event::CallLeader { request_id, bytes } => (request_id, bytes).hash(into),
         Event::RespondToCall { to, outcome } => (to, outcome).hash(into),
         Event::SpaceReported(report) => report.hash(into),
-        Event::LeaveLeadership | Event::MachineReturned | Event::LogFull | Event::LogHasSpace => {}
+        Event::LeaveLeadership
+        | Event::MachineReturned
+        | Event::Prefetched
+        | Event::LogFull
+        | Event::LogHasSpace => {}
         Event::PeerUp(peer)
         | Event::PeerDown(peer)
         | Event::ConnectionLost(peer)
