@@ -1,21 +1,25 @@
 //! The key-value store as the node's state machine.
 
+mod prefetcher;
 mod reports;
 mod snapshots;
 
 use std::sync::Arc;
+use std::task::{Poll, Waker, ready};
 
 use bytes::Bytes;
 use jangada::{
     ApplyResult, Entry, Index, Placement, SnapshotError, SnapshotReader, SnapshotStage,
     SnapshotSupport, StateMachine, StateView,
 };
+use jangada_entry::EntryType;
 use jangada_kv::{
     Command, CommittedCommand, LeaseCommand, ReadHandle, Reply, RequestOp, StandbyCommand,
     TxnRequest, WriteHandle,
 };
 
 use crate::metrics::Metrics;
+use prefetcher::Prefetcher;
 use reports::Timing;
 
 /// The store's file in the data directory.
@@ -25,6 +29,7 @@ pub const STORE_FILE: &str = "db";
 pub struct KvMachine {
     machine: WriteHandle,
     reader: ReadHandle,
+    prefetcher: Prefetcher,
     before_change: Option<BeforeChange>,
     metrics: Option<Arc<Metrics>>,
 }
@@ -43,7 +48,16 @@ impl KvMachine {
     #[must_use]
     pub fn new(machine: WriteHandle) -> KvMachine {
         let reader = machine.reader();
-        KvMachine { machine, reader, before_change: None, metrics: None }
+        let prefetcher = Prefetcher::default();
+        KvMachine { machine, reader, prefetcher, before_change: None, metrics: None }
+    }
+
+    /// Reads the evicted values that commands need on a thread of its own.
+    ///
+    /// # Errors
+    /// The thread cannot be started.
+    pub fn with_prefetch_thread(self) -> std::io::Result<KvMachine> {
+        Ok(KvMachine { prefetcher: Prefetcher::with_thread()?, ..self })
     }
 
     /// Runs a callback once, before the first entry or snapshot changes the state.
@@ -71,6 +85,17 @@ impl KvMachine {
     }
 }
 
+fn committed(entry: &Entry) -> CommittedCommand<'_> {
+    let (header, payload) = (entry.header(), entry.payload());
+    CommittedCommand {
+        index: header.log_id.index.0,
+        term: header.log_id.term.0,
+        time_ms: header.time_ms,
+        version: header.version,
+        payload,
+    }
+}
+
 fn puts(transaction: &TxnRequest) -> bool {
     transaction.success.iter().chain(&transaction.failure).any(|operation| match operation {
         RequestOp::Put(_) => true,
@@ -95,14 +120,7 @@ impl StateMachine for KvMachine {
             if let Some(timing) = &mut timing {
                 timing.next();
             }
-            let (header, payload) = (entry.header(), entry.payload());
-            CommittedCommand {
-                index: header.log_id.index.0,
-                term: header.log_id.term.0,
-                time_ms: header.time_ms,
-                version: header.version,
-                payload,
-            }
+            committed(entry)
         });
         let had_auth = self.reader.is_auth_enabled();
         let applied = self.machine.apply(entries).unwrap_or_else(|error| panic!("{error}"));
@@ -112,6 +130,15 @@ impl StateMachine for KvMachine {
         }
         let result = |o: jangada_kv::ApplyResult| ApplyResult { reply: o.reply, digest: o.digest };
         results.extend(applied.into_iter().map(result));
+    }
+
+    fn poll_prefetch(&mut self, entries: &[Entry], waker: &Waker) -> Poll<()> {
+        let commands = entries.iter().filter(|entry| entry.kind() == EntryType::Command);
+        let plan = || self.machine.plan_prefetch(commands.map(committed));
+        if let Some(prefetched) = ready!(self.prefetcher.poll(waker, plan)) {
+            self.machine.set_prefetched(prefetched);
+        }
+        Poll::Ready(())
     }
 
     /// Essential commands are accepted while disk space is low.

@@ -66,6 +66,7 @@ pub use lease::LeaseChange;
 pub use machine::defragment::{DefragmentStatus, Defragmentation};
 pub use machine::export::Export;
 pub use machine::list_part::ListPart;
+pub use machine::prefetch::{Prefetch, Prefetched};
 pub use machine::read_handle::{ReadGuard, ReadHandle, ValueCacheMetrics};
 pub use machine::restoring::Restoration;
 pub use machine::runtime::{EngineThread, Reopen};

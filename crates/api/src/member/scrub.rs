@@ -39,8 +39,7 @@ pub(super) async fn run(api: LocalMember) {
     }
 }
 
-/// A command that needs an evicted value waits for the disk on the event thread, and a start leaves
-/// all large values evicted. A scan loads them while there is room.
+/// A start leaves all large values evicted. A scan loads them while there is room.
 async fn warm_up(api: &LocalMember) {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
     let mut slices = RangeSlices::new(all);

@@ -181,6 +181,8 @@ pub(crate) trait Transaction: Send {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Removed {
     pub(crate) bytes: u64,
+    /// What the rows took in the table, where a large one has only its pointer.
+    pub(crate) table_bytes: usize,
     pub(crate) stats: TableStats,
 }
 

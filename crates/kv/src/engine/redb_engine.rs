@@ -3,6 +3,7 @@
 //! All commits are durable, and opening verifies every page's checksum. Large values are not in
 //! those pages, but in the value log.
 
+use std::cell::RefCell;
 use std::fmt;
 use std::io;
 use std::ops::Bound;
@@ -22,7 +23,7 @@ use super::page_checksums::PageChecksums;
 use super::pointer::{Pointer, Stored};
 use super::table_stats::TableStats;
 use super::usage::Usage;
-use super::value_log::{Appender, Segments, StoredRow, ValueLog};
+use super::value_log::{Appender, ReadAhead, Segments, StoredRow, ValueLog};
 use super::{
     Engine, EngineError, FoundRow, Meta, Next, Removed, Snapshot, Table, Transaction, Visit,
     io_error,
@@ -117,6 +118,7 @@ struct RedbSnapshot {
     transaction: Guarded<ReadTransaction>,
     log: Arc<ValueLog>,
     segments: Segments,
+    read_ahead: RefCell<ReadAhead>,
     _counted: Arc<()>,
 }
 
@@ -305,6 +307,7 @@ impl Engine for RedbEngine {
                 transaction: Guarded::new(transaction),
                 log: Arc::clone(&self.values.log),
                 segments: Arc::clone(&committed.segments),
+                read_ahead: RefCell::default(),
                 _counted: Arc::clone(&self.snapshots),
             };
             Ok(Box::new(snapshot) as Box<dyn Snapshot>)
@@ -403,9 +406,10 @@ impl Snapshot for RedbSnapshot {
         pointer: &Pointer<'_>,
         sealed: &mut Vec<u8>,
     ) -> Result<(), EngineError> {
-        sealed.clear();
+        sealed.resize(pointer.location.bytes as usize, 0);
         let segment = self.segments.get(&pointer.location.segment);
-        self.log.read(segment, row_key, (pointer.location, pointer.checksum), sealed)
+        let ahead = &mut self.read_ahead.borrow_mut();
+        self.log.read(segment, row_key, (pointer.location, pointer.checksum), ahead, sealed)
     }
 
     fn stored_after(
@@ -551,6 +555,7 @@ impl Transaction for RedbTransaction {
                 let stored = Stored::decode(row_key.as_bytes(), row.value())?;
                 let message = stored.sealed_bytes().saturating_sub(ROW_CRC_BYTES);
                 removed.bytes += (row_key.as_bytes().len() + message) as u64;
+                removed.table_bytes += row_key.as_bytes().len() + row.value().len();
                 removed.stats.add_checksum(stored.checksum());
                 if let Stored::Pointer(pointer) = stored {
                     usage.remove(pointer.location, row.value().len())?;

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -24,6 +25,12 @@ const SUSPECT: &str = "verify";
 const BLOCK_BYTES: u64 = 4096;
 
 const WRITE_BYTES: usize = 128 << 10;
+
+/// Larger reads save few system calls, and leave the CPU's cache.
+const READ_AHEAD_BYTES_MAX: usize = 128 << 10;
+
+/// A scan counts as sequential across this much garbage, which costs less to copy than to skip.
+const GAP_BYTES_MAX: u64 = 8 << 10;
 
 /// Segments grow with the log, so that few files are open.
 const SEGMENT_PART: u64 = 32;
@@ -81,25 +88,45 @@ impl Segment {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
+}
 
-    fn read(
-        &self,
-        row_key: &[u8],
-        location: Location,
-        crc: u32,
-        buffer: &mut Vec<u8>,
-    ) -> Result<(), EngineError> {
-        let start = buffer.len();
-        buffer.resize(start + location.bytes as usize, 0);
-        let sealed = &mut buffer[start..];
-        self.file.read(location.offset.into(), sealed).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => incomplete(location.segment),
-            _ => io_error(error),
-        })?;
-        if checksum(sealed) != crc || unseal(row_key, sealed).is_err() {
-            return Err(EngineError::corrupted_at(row_key, RowError::Checksum));
+/// Joins the reads of a scan. Its window doubles while the rows follow each other.
+///
+/// Use it only for rows that were committed before its first read (invariant 2).
+#[derive(Default)]
+pub(crate) struct ReadAhead {
+    segment: u64,
+    /// The bytes of the last read. If it was for a single row, `window` is empty.
+    span: Range<u64>,
+    window: Vec<u8>,
+}
+
+impl ReadAhead {
+    fn read(&mut self, segment: &Segment, location: Location, out: &mut [u8]) -> io::Result<()> {
+        let (start, is_same) = (u64::from(location.offset), self.segment == location.segment);
+        let follows = is_same && (self.span.start..=self.span.end + GAP_BYTES_MAX).contains(&start);
+        if follows
+            && let Some(rest) = self.window.get((start - self.span.start) as usize..)
+            && let Some(row) = rest.get(..out.len())
+        {
+            out.copy_from_slice(row);
+            return Ok(());
         }
-        Ok(())
+        let doubled = if follows { 2 * (self.span.end - self.span.start) } else { 0 };
+        let left = segment.bytes().saturating_sub(start);
+        let bytes = doubled.min(left).min(READ_AHEAD_BYTES_MAX as u64);
+        (self.segment, self.span) = (location.segment, start..start + bytes);
+        if (out.len() as u64) < bytes {
+            self.window.resize(bytes as usize, 0);
+            // A bad sector after the row must not fail its read.
+            if segment.file.read(start, &mut self.window).is_ok() {
+                out.copy_from_slice(&self.window[..out.len()]);
+                return Ok(());
+            }
+        }
+        self.window.clear();
+        self.span.end = start + out.len() as u64;
+        segment.file.read(start, out)
     }
 }
 
@@ -133,9 +160,16 @@ impl StoredRow {
         self.log.folder.read_ahead(&name_of(segment), offset.into(), bytes.into());
     }
 
-    pub(crate) fn append_message(&self, buffer: &mut Vec<u8>) -> Result<(), EngineError> {
+    pub(crate) fn append_message(
+        &self,
+        ahead: &mut ReadAhead,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), EngineError> {
         let StoredRow { log, segment, row_key, location, crc } = self;
-        log.read(segment.as_ref(), row_key.as_bytes(), (*location, *crc), buffer)?;
+        let start = buffer.len();
+        buffer.resize(start + location.bytes as usize, 0);
+        let sealed = &mut buffer[start..];
+        log.read(segment.as_ref(), row_key.as_bytes(), (*location, *crc), ahead, sealed)?;
         buffer.truncate(buffer.len() - ROW_CRC_BYTES);
         Ok(())
     }
@@ -211,16 +245,26 @@ impl ValueLog {
         }
     }
 
-    /// Appends the sealed row to the buffer.
+    /// Fills `sealed`, which has the row's length.
     pub(crate) fn read(
         &self,
         segment: Option<&Arc<Segment>>,
         row_key: &[u8],
         (location, crc): (Location, u32),
-        buffer: &mut Vec<u8>,
+        ahead: &mut ReadAhead,
+        sealed: &mut [u8],
     ) -> Result<(), EngineError> {
         let segment = segment.ok_or_else(|| incomplete(location.segment));
-        let read = segment.and_then(|segment| segment.read(row_key, location, crc, buffer));
+        let read = segment.and_then(|segment| {
+            ahead.read(segment, location, sealed).map_err(|error| match error.kind() {
+                io::ErrorKind::UnexpectedEof => incomplete(location.segment),
+                _ => io_error(error),
+            })?;
+            if checksum(sealed) != crc || unseal(row_key, sealed).is_err() {
+                return Err(EngineError::corrupted_at(row_key, RowError::Checksum));
+            }
+            Ok(())
+        });
         if read.is_err() && !self.is_suspect.swap(true, Ordering::Relaxed) {
             // Invariant 4. Without the file, the member fails at this row again, and retries.
             drop(self.folder.create(SUSPECT));

@@ -157,6 +157,12 @@ impl KeyIndex {
         self.replace(version_id, row);
     }
 
+    /// Like [`KeyIndex::overwrite`], but keeps only the value's length.
+    pub(crate) fn overwrite_evicted(&mut self, version_id: VersionId, row: &RowView<'_>) {
+        self.overwrite(version_id, &RowView { value: &length_bytes(row.value.len()), ..*row });
+        self.key_bytes |= EVICTED;
+    }
+
     pub(crate) fn delete(&mut self, version_id: VersionId) -> Content {
         let key = Bytes::copy_from_slice(self.key());
         self.push(version_id, &RowView { key: &key, ..RowView::default() })

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::read_handle::ReadHandle;
 use crate::data::api::{KeyValue, KvError};
 use crate::data::row::{RowView, decode_message, put_varint, varint_bytes};
+use crate::engine::value_log::ReadAhead;
 use crate::store::range::{ListedRow, SLICE_BYTES};
 
 /// Field 2 (`kvs`), length-delimited.
@@ -96,6 +97,7 @@ impl ListPart {
         let mut buffer = Vec::with_capacity(self.encoded_bytes + size_of::<u32>());
         let has_room = |_: &u64| reader.read().store().cache.has_room_for(self.stored_bytes as u64);
         let (caches_in, mut read) = (self.caches_in.filter(has_room), Vec::new());
+        let ahead = &mut ReadAhead::default();
         for row in &self.rows {
             buffer.push(KVS_TAG);
             match row {
@@ -107,7 +109,9 @@ impl ListPart {
                 ListedRow::Stored(stored) => {
                     put_varint(&mut buffer, stored.message_bytes() as u64);
                     let start = buffer.len();
-                    stored.append_message(&mut buffer).map_err(|error| reader.fail(error))?;
+                    stored
+                        .append_message(ahead, &mut buffer)
+                        .map_err(|error| reader.fail(error))?;
                     read.extend(caches_in.map(|_| start..buffer.len()));
                 }
             }

@@ -11,6 +11,7 @@ pub(crate) mod export;
 mod hash_kv;
 mod keys_examined;
 pub(crate) mod list_part;
+pub(crate) mod prefetch;
 pub(crate) mod read_handle;
 pub(crate) mod restoring;
 pub(crate) mod runtime;

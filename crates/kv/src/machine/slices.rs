@@ -270,6 +270,7 @@ impl ReadHandle {
     /// # Panics
     /// If the transaction is not [read-only](crate::is_read_only).
     pub fn txn_in_slices(&self, txn: &TxnRequest) -> (i64, Result<TxnResponse, KvError>) {
+        self.prefetch_compared(&txn.compare);
         restart_if_compacted(true, || {
             let (revision, chosen) = self.chosen(txn);
             let mut fetched = Some(Fetched::default());

@@ -150,7 +150,7 @@ impl EngineWriter {
             });
         }
         let waited_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
-        let open_bytes = self.transaction.as_ref().map_or(0, Open::weight);
+        let open_bytes = self.transaction.as_ref().map_or(0, |open| open.bytes);
         let full = self.options.commit_bytes <= open_bytes;
         if !full && 0 < self.sweep_slices_owed {
             self.sweep_slices_owed -= 1;
@@ -465,6 +465,7 @@ impl EngineWriter {
     fn remove(&mut self, rows: &[RowKey]) -> Result<(), EngineError> {
         let open = self.open()?;
         let removed = open.live()?.remove(Table::Rows, rows)?;
+        open.bytes += removed.table_bytes;
         open.removed_bytes += removed.bytes;
         open.removed.extend_from_slice(rows);
         self.next.stats.remove(removed.stats);
@@ -480,7 +481,7 @@ impl EngineWriter {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.weight())
+        self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.bytes)
     }
 
     pub(crate) fn begin_from(&mut self, meta: &Meta) {
@@ -538,9 +539,5 @@ impl Open {
             Some(transaction) => Ok(transaction.as_mut()),
             None => Err(EngineError::Unavailable),
         }
-    }
-
-    fn weight(&self) -> usize {
-        self.bytes + usize::try_from(self.removed_bytes).unwrap_or(usize::MAX - self.bytes)
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod history;
 mod leases;
 pub(crate) mod lock;
 pub(crate) mod memory;
+mod prefetch;
 pub(crate) mod range;
 pub(crate) mod rebuild;
 mod standby;
@@ -54,6 +55,8 @@ const NEVER_COMPACTED: i64 = -1;
 pub(crate) struct Store {
     keys: MvccIndex,
     pub(crate) cache: ValueCache,
+    /// Rows of the engine that were read for the open batch.
+    pub(crate) prefetched: BTreeMap<Revision, Content>,
     revision: i64,
     compact_revision: i64,
     bytes: u64,
@@ -113,6 +116,7 @@ impl Store {
         Store {
             keys: MvccIndex::new(),
             cache: ValueCache::unlimited(),
+            prefetched: BTreeMap::new(),
             revision: FIRST_REVISION,
             compact_revision: NEVER_COMPACTED,
             bytes: 0,
@@ -220,6 +224,9 @@ impl Store {
     }
 
     pub(crate) fn lookup(&self, revision: Revision) -> Lookup {
+        if let Some(content) = self.prefetched.get(&revision) {
+            return Lookup::Here(content.clone());
+        }
         match self.open.content(revision) {
             Some(content) if matches!(self.history, History::Engine { .. }) => {
                 Lookup::Here(content)
@@ -255,7 +262,6 @@ impl Store {
         }
         let Store { keys, cache, open, history, bytes, leases, interest, .. } = self;
         let mut add_row = |row: &RowView<'_>| {
-            cache.bytes += cache.weight(row.value.len());
             let (crc, added) = open.push(version_id, row);
             changes.mix_row(version_id, crc);
             *bytes += added;
@@ -267,6 +273,7 @@ impl Store {
                 let lease = lease.unwrap_or_default();
                 let row = RowView { key, create: main, main, version: 1, value, lease };
                 add_row(&row);
+                cache.bytes += cache.weight(value.len());
                 leases.moved(key, 0, lease);
                 keys.insert(cursor, KeyIndex::new(version_id, &row));
                 return None;
@@ -286,6 +293,15 @@ impl Store {
             if held != lease {
                 leases.moved(key, held, lease);
             }
+            let weight = cache.weight(value.len());
+            // A value that is only written must not displace those that are read.
+            if !is_before_wanted && record.is_evicted() && 0 < weight && !cache.has_room_for(weight)
+            {
+                record.overwrite_evicted(version_id, &row);
+                cache.evictions += 1;
+                return (was, loaded_bytes, None);
+            }
+            cache.bytes += weight;
             if is_before_wanted {
                 return (was, loaded_bytes, Some(record.push(version_id, &row)));
             }
@@ -385,6 +401,7 @@ impl Store {
         let History::Engine { queue, .. } = &mut self.history else {
             unreachable!("store: only an engine's batches are closed");
         };
+        self.prefetched.clear();
         self.open.applied = applied;
         self.open.record = record;
         self.open.revision = self.revision;

@@ -13,7 +13,7 @@ use super::history::Lookup;
 use crate::data::api::{KeyValue, KvError, RangeRequest, RangeResponse, SortOrder, SortTarget};
 use crate::data::interval::Interval;
 use crate::data::row::{Revision, decode_message};
-use crate::engine::value_log::StoredRow;
+use crate::engine::value_log::{ReadAhead, StoredRow};
 use crate::engine::{EngineError, FoundRow, Snapshot};
 use crate::index::key_index::{Content, Found, KeyIndex};
 
@@ -262,6 +262,10 @@ impl Plan {
         self.count
     }
 
+    pub(crate) fn cold_rows(&self) -> impl Iterator<Item = Revision> {
+        self.pending.iter().map(|(_, revision)| *revision)
+    }
+
     pub(crate) fn needs_engine(&self) -> bool {
         self.snapshot.is_some()
     }
@@ -273,7 +277,7 @@ impl Plan {
         else {
             return Ok(self.finish(range, None)?.kvs.into_iter().map(ListedRow::Loaded).collect());
         };
-        let found = snapshot.find(&mut self.pending.iter().map(|(_, revision)| *revision))?;
+        let found = snapshot.find(&mut self.cold_rows())?;
         let mut rows: Vec<_> = self.kvs.into_iter().map(ListedRow::Loaded).collect();
         for ((at, revision), found) in self.pending.into_iter().zip(found) {
             match (found, &mut rows[at]) {
@@ -346,7 +350,7 @@ fn content(found: FoundRow, revision: Revision) -> Result<Content, EngineError> 
         FoundRow::Message(message) => message,
         FoundRow::Stored(stored) => {
             let mut message = Vec::new();
-            stored.append_message(&mut message)?;
+            stored.append_message(&mut ReadAhead::default(), &mut message)?;
             message
         }
     });

@@ -1,14 +1,19 @@
 //! Finds the rows that a compaction removes.
 //!
-//! Versions leave memory first, then the engine.
+//! Versions leave memory first, in key order. Then they leave the engine, in revision order: in key
+//! order, nearly every row would rewrite a page of its own.
+//!
+//! Invariants:
+//! 1. A key's rows are removed oldest first, so that no crash brings a deleted key back.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
 use super::Store;
 use crate::data::row::RowKey;
 use crate::engine::Meta;
+use crate::index::key_index::{VersionId, pack_sub, unpack};
 
 const SLICE_KEYS: usize = 1024;
 
@@ -17,11 +22,23 @@ pub(crate) const SLICE_NAMES: usize = 32 << 10;
 
 const SLICE_ROWS: usize = 512;
 
+/// Limits a [`VersionSet`] to about 3 MB, which hold up to four million versions.
+const WORDS_MAX: usize = 1 << 16;
+
+/// The revisions in one word of a [`VersionSet`].
+const WORD_REVISIONS: i64 = u64::BITS as i64;
+
 pub(crate) struct Sweep {
     revision: i64,
     walk: Walk,
+    forgotten: VersionSet,
+    /// The next rows to remove. The walk pauses until these and `forgotten` are removed.
     pending: VecDeque<RowKey>,
 }
+
+/// A sparse bitmap. A word's key is its first main revision, and the packed sub-revision.
+#[derive(Default)]
+struct VersionSet(BTreeMap<(i64, u32), u64>);
 
 enum Walk {
     Start,
@@ -31,7 +48,8 @@ enum Walk {
 
 impl Sweep {
     pub(crate) fn new(revision: i64) -> Sweep {
-        Sweep { revision, walk: Walk::Start, pending: VecDeque::new() }
+        let (forgotten, pending) = Default::default();
+        Sweep { revision, walk: Walk::Start, forgotten, pending }
     }
 
     pub(crate) fn due(meta: &Meta) -> Option<Sweep> {
@@ -41,7 +59,7 @@ impl Sweep {
     }
 
     pub(crate) fn again(revision: i64, rows: Vec<RowKey>) -> Sweep {
-        Sweep { revision, walk: Walk::Done, pending: rows.into() }
+        Sweep { walk: Walk::Done, pending: rows.into(), ..Sweep::new(revision) }
     }
 
     pub(crate) fn revision(&self) -> i64 {
@@ -52,6 +70,8 @@ impl Sweep {
         if self.revision < revision {
             self.revision = revision;
             self.walk = Walk::Start;
+            // Frequent compactions may never let the walk end.
+            self.refill();
         }
     }
 
@@ -72,6 +92,7 @@ impl Sweep {
 
     pub(crate) fn removed(&mut self, rows: usize) {
         self.pending.drain(..rows);
+        self.refill();
     }
 
     pub(crate) fn look(&mut self, store: &mut Store) {
@@ -82,9 +103,63 @@ impl Sweep {
         let mut forgotten = Vec::new();
         let next = store.forget(self.revision, start, SLICE_KEYS, SLICE_NAMES, &mut forgotten);
         self.walk = next.map_or(Walk::Done, Walk::From);
-        let row_keys = forgotten
-            .iter()
-            .map(|version_id| RowKey::new(version_id.revision, version_id.tombstone));
-        self.pending.extend(row_keys);
+        forgotten.into_iter().for_each(|version_id| self.forgotten.insert(version_id));
+        if matches!(self.walk, Walk::Done) || WORDS_MAX <= self.forgotten.0.len() {
+            self.refill();
+        }
+    }
+
+    fn refill(&mut self) {
+        while self.pending.len() < SLICE_ROWS
+            && let Some(oldest) = self.forgotten.pop_oldest()
+        {
+            self.pending.extend(oldest.iter().map(|it| RowKey::new(it.revision, it.tombstone)));
+        }
+    }
+}
+
+impl VersionSet {
+    fn insert(&mut self, version_id: VersionId) {
+        let main = version_id.revision.main;
+        let bit = main.rem_euclid(WORD_REVISIONS);
+        *self.0.entry((main - bit, pack_sub(version_id))).or_default() |= 1 << bit;
+    }
+
+    /// Takes the versions of the oldest [`WORD_REVISIONS`] revisions, in order (invariant 1).
+    fn pop_oldest(&mut self) -> Option<Vec<VersionId>> {
+        let (&(first, _), mut versions) = (self.0.keys().next()?, Vec::new());
+        while let Some(entry) = self.0.first_entry().filter(|entry| entry.key().0 == first) {
+            let ((_, sub), word) = entry.remove_entry();
+            let bits = (0..WORD_REVISIONS).filter(|bit| word >> bit & 1 == 1);
+            versions.extend(bits.map(|bit| unpack(first + bit, sub)));
+        }
+        versions.sort_unstable_by_key(|version_id| version_id.revision);
+        Some(versions)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::btree_map;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::data::row::Revision;
+
+    proptest! {
+        #[test]
+        fn versions_leave_the_set_in_revision_order(
+            rows in btree_map((1i64..300, 0u32..4), any::<bool>(), 0..200),
+        ) {
+            let version_id = |((main, sub), tombstone)| VersionId {
+                revision: Revision { main, sub },
+                tombstone,
+            };
+            let sorted: Vec<_> = rows.into_iter().map(version_id).collect();
+            let mut set = VersionSet::default();
+            sorted.iter().rev().for_each(|version_id| set.insert(*version_id));
+            let popped: Vec<_> = std::iter::from_fn(|| set.pop_oldest()).flatten().collect();
+            prop_assert_eq!(popped, sorted);
+        }
     }
 }

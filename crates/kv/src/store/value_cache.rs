@@ -11,10 +11,9 @@
 use bytes::Bytes;
 
 use super::Store;
-use super::apply::Branch;
 use super::history::Lookup;
 use super::range::fetch;
-use crate::data::api::{Compare, CompareTarget, RequestOp, TxnRequest};
+use crate::data::api::{Compare, CompareTarget};
 use crate::data::interval::Interval;
 use crate::data::row::RowView;
 use crate::engine::{EngineError, Snapshot};
@@ -158,40 +157,5 @@ impl Store {
         };
         let bounds = Interval::new(key, range_end).bounds();
         bounds.is_some_and(|bounds| self.keys.range(bounds).any(KeyIndex::is_evicted))
-    }
-
-    /// Neither scans intervals nor waits for the disk.
-    pub(crate) fn evicted_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
-        let mut holds = Some(true);
-        for compare in &txn.compare {
-            if !compare.range_end.is_empty() {
-                holds = None;
-            } else if self.compares_evicted(compare) {
-                keys.push(compare.key.clone());
-                holds = None;
-            } else {
-                holds = holds.map(|so_far| so_far && self.holds(compare) == Ok(true));
-            }
-        }
-        let branches: &[Branch] = match holds {
-            Some(true) => &[Branch::Success],
-            Some(false) => &[Branch::Failure],
-            None => &[Branch::Success, Branch::Failure],
-        };
-        for op in branches.iter().flat_map(|branch| branch.of(txn)) {
-            let key = match op {
-                RequestOp::Put(put) if put.prev_kv || put.ignore_value => &put.key,
-                RequestOp::DeleteRange(delete) if delete.prev_kv => &delete.key,
-                RequestOp::Range(range) if !range.keys_only && !range.count_only => &range.key,
-                RequestOp::Txn(nested) => {
-                    self.evicted_keys(nested, keys);
-                    continue;
-                }
-                RequestOp::Put(_) | RequestOp::DeleteRange(_) | RequestOp::Range(_) => continue,
-            };
-            if self.keys.get(key).is_some_and(KeyIndex::is_evicted) {
-                keys.push(key.clone());
-            }
-        }
     }
 }

@@ -36,6 +36,7 @@ pub(crate) struct File {
     synced: Vec<u8>,
     bytes_max: Option<u64>,
     reads: u64,
+    written_bytes: usize,
 }
 
 impl Disk {
@@ -86,6 +87,11 @@ impl Disk {
 
     pub(crate) fn reads(&self) -> u64 {
         lock(&self.file).reads + self.values.lock().reads
+    }
+
+    /// Of the engine's file alone.
+    pub(crate) fn written_bytes(&self) -> usize {
+        lock(&self.file).written_bytes
     }
 
     pub(crate) fn handles(&self) -> usize {
@@ -256,6 +262,7 @@ impl StorageBackend for Disk {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut file = lock(&self.file);
         let start = usize::try_from(offset).map_err(io::Error::other)?;
+        file.written_bytes += data.len();
         file.bytes[start..start + data.len()].copy_from_slice(data);
         Ok(())
     }

@@ -20,7 +20,7 @@ const REFUSED: [&str; 6] = [
     "users_are_forgotten_at_a_restart",
 ];
 
-fn subject(disk: Option<&Disk>) -> Subject {
+pub(crate) fn subject(disk: Option<&Disk>) -> Subject {
     let mut subject = Subject::open(disk);
     let text = str::to_owned;
     let add = |name: &str| AuthCommand::UserAdd {

@@ -1,13 +1,15 @@
 //! Eviction of values.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use jangada_kv::auth::AuthInfo;
 use jangada_kv::{
-    Command, CommandResponse, Compare, CompareResult, CompareTarget, EngineError, KvError, Options,
-    PutRequest, RangeRequest, RangeSlices, ReadHandle, RequestOp, TxnRequest,
+    COMMAND_VERSION, Command, CommandResponse, CommittedCommand, Compare, CompareResult,
+    CompareTarget, DeleteRangeRequest, EngineError, KvError, Options, Prefetch, PutRequest,
+    RangeRequest, RangeSlices, ReadHandle, RequestOp, TxnRequest,
 };
 
 use crate::harness::disk::Disk;
-use crate::harness::{INLINE, OPTIONS, Subject};
+use crate::harness::{INLINE, OPTIONS, Subject, users};
 
 const KEYS: usize = 1_200;
 const VALUE_BYTES: usize = 9_000;
@@ -216,4 +218,104 @@ fn commands_read_evicted_values_while_the_disk_is_full() {
 #[test]
 fn a_small_budget_is_raised_to_the_minimum() {
     assert_eq!(Options::within(0), Options::within(jangada_kv::MEMORY_BUDGET_MIN));
+}
+
+fn plan(subject: &Subject, command: &Command) -> Option<Prefetch> {
+    let (mut payload, version) = (BytesMut::new(), COMMAND_VERSION);
+    command.encode_into(&mut payload);
+    let command = CommittedCommand { index: 0, term: 1, time_ms: 0, version, payload: &payload };
+    subject.machine.plan_prefetch([command])
+}
+
+fn put_with_previous(at: usize) -> Command {
+    Command::Put(PutRequest { key: key(at).into(), prev_kv: true, ..PutRequest::default() })
+}
+
+#[test]
+fn after_a_prefetch_commands_do_not_read_the_disk() {
+    let (disk, other_disk) = (Disk::default(), Disk::default());
+    let [(mut subject, _), (mut other, _)] = [&disk, &other_disk].map(filled);
+    let (revision, key) = (subject.revision(), |at| Bytes::from(key(at)));
+    let txn = |compare, op| TxnRequest { compare, success: vec![op], failure: Vec::new() };
+    let (result, target) = (CompareResult::NotEqual, CompareTarget::Value(Bytes::new()));
+    let compare = Compare { result, target, key: key(10), range_end: key(20) };
+    let range = RequestOp::Range(RangeRequest { range_end: key(60), limit: 5, ..get(30) });
+    for command in [
+        put_with_previous(0),
+        Command::Put(PutRequest { key: key(1), ignore_value: true, ..PutRequest::default() }),
+        Command::Txn(txn(vec![compare], RequestOp::Range(get(25)))),
+        Command::Txn(txn(Vec::new(), RequestOp::Txn(txn(Vec::new(), range)))),
+        Command::DeleteRange(DeleteRangeRequest {
+            key: key(99),
+            range_end: key(500),
+            prev_kv: true,
+        }),
+        Command::Txn(txn(Vec::new(), RequestOp::Range(RangeRequest { revision, ..get(200) }))),
+    ] {
+        let reads = disk.reads();
+        let prefetch = plan(&subject, &command).expect("the values are evicted");
+        assert_eq!(disk.reads(), reads, "planning reads nothing");
+        subject.machine.set_prefetched(prefetch.run());
+        let (reads, other_reads) = (disk.reads(), other_disk.reads());
+        assert!(subject.reply(&command) == other.reply(&command), "{command:?}");
+        assert!(disk.reads() == reads && other_reads < other_disk.reads(), "{command:?}");
+    }
+    let plain = Command::Put(PutRequest { key: key(2), ..PutRequest::default() });
+    assert!(plan(&subject, &plain).is_none());
+}
+
+#[test]
+fn a_prefetch_from_before_a_snapshot_is_dropped() {
+    let [mut subject, sender] = [1, 2].map(|value| {
+        let mut subject = Subject::open(Some(&Disk::default()));
+        subject.put(&key(0), &[value; 1000]);
+        subject.settle();
+        subject
+    });
+    let prefetched = plan(&subject, &put_with_previous(0)).expect("the value is evicted").run();
+    subject.restore(&sender.chunks(&[]));
+    subject.machine.set_prefetched(prefetched);
+    let read = subject.machine.reader().range(&get(0)).1.expect("the disk is well");
+    assert_eq!(read.kvs[0].value, [2; 1000][..]);
+}
+
+#[test]
+fn a_branch_that_may_not_run_prefetches_only_a_few_single_keys() {
+    let disk = Disk::default();
+    let (subject, _) = filled(&disk);
+    let (result, target) = (CompareResult::Equal, CompareTarget::Version(0));
+    let compare = vec![Compare { result, target, key: "x".into(), range_end: "y".into() }];
+    let failure = [all()].into_iter().chain((0..100).map(get)).map(RequestOp::Range).collect();
+    let command = Command::Txn(TxnRequest { compare, success: Vec::new(), failure });
+    drop(plan(&subject, &command).expect("the values are evicted").run());
+    assert_eq!(disk.values.lock().reads, 16);
+}
+
+#[test]
+fn a_command_without_permission_prefetches_nothing() {
+    let mut subject = users::subject(Some(&Disk::default()));
+    let revision = subject.machine.reader().read().auth().revision();
+    let by = |user: &str, command| {
+        Command::Authenticated(AuthInfo { user: user.to_owned(), revision }, Box::new(command))
+    };
+    let put = PutRequest { key: key(0).into(), value: value(0), ..PutRequest::default() };
+    subject.apply(&by("root", Command::Put(put)));
+    subject.settle();
+    assert!(plan(&subject, &by("root", put_with_previous(0))).is_some());
+    assert!(plan(&subject, &by("u", put_with_previous(0))).is_none());
+}
+
+#[test]
+fn overwrites_of_evicted_values_displace_none() {
+    let (mut subject, reader) = filled(&Disk::default());
+    let before = evicted(&reader);
+    before.iter().for_each(|at| subject.put(&key(*at), &value(at + 1)[6..]));
+    assert_eq!(evicted(&reader), before);
+    for at in &before[..2] {
+        assert_eq!(
+            reader.range(&get(*at)).1.expect("the disk is well").kvs[0].value,
+            value(at + 1)[6..]
+        );
+        subject.settle();
+    }
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use jangada_kv::{
-    EngineError, KvError, ListPart, Options, RangeRequest, RangeSlices, SortOrder, ValueLogOptions,
-    WatchRequest, WatchStep, WatchStream, WriteHandle,
+    EngineError, KvError, ListPart, Options, RangeRequest, RangeSlices, SortOrder, StepResult,
+    ValueLogOptions, WatchRequest, WatchStep, WatchStream, WriteHandle,
 };
 use redb::{Database, ReadableDatabase, TableDefinition};
 
@@ -454,4 +454,38 @@ fn a_watch_that_fell_behind_replays_only_what_happened_before_it() {
         replays
     });
     assert_eq!(kinds, [vec![false], vec![true, false]]);
+}
+
+#[test]
+fn a_compaction_after_scattered_overwrites_writes_less_than_the_puts_did() {
+    let disk = Disk::default();
+    let mut subject = Subject::open_with(Some(&disk), Options { commit_bytes: 64 << 10, ..LARGE });
+    for _ in 0..20_000 {
+        let key = format!("key {}", subject.roll(5_000));
+        subject.put(&key, &[7; 512]);
+    }
+    let mut writer = subject.machine.take_writer().expect("the machine has an engine");
+    subject.machine.log_durable(subject.index);
+    writer.flush().expect("the disk is well");
+    let (by_puts, size) = (disk.written_bytes(), subject.machine.reader().read().size_in_use());
+    subject.compact(subject.revision());
+    subject.machine.log_durable(subject.index);
+    while writer.step(0).expect("the disk is well") != StepResult::Idle {}
+    assert!(subject.machine.reader().read().size_in_use() < size / 3);
+    let by_compaction = disk.written_bytes() - by_puts;
+    assert!(by_compaction < by_puts, "{by_compaction} bytes after {by_puts}");
+}
+
+#[test]
+fn a_snapshot_and_a_backup_read_many_rows_at_once() {
+    let disk = Disk::default();
+    let mut subject = Subject::open_with(Some(&disk), Options::DEFAULT);
+    (0..1000).for_each(|at| subject.put(&format!("key {at}"), &[at as u8; 4096]));
+    subject.settle();
+    let take_reads = || std::mem::take(&mut disk.values.lock().reads);
+    subject.chunks(&[]);
+    assert!((1..50).contains(&take_reads()));
+    let export = subject.machine.reader().export().expect("the disk is well");
+    export.rows::<EngineError>(&mut |_, _| Ok(())).expect("the disk is well");
+    assert!((1..50).contains(&take_reads()));
 }

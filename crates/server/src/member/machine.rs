@@ -60,7 +60,7 @@ pub(super) fn open(
     let failed = |error: &EngineError| broken(error);
     let thread = EngineThread::start(&mut machine, reopen, committed, failed);
     let thread = thread.map_err(io)?.expect("a machine with an engine has its writer once");
-    Ok((KvMachine::new(machine), thread))
+    Ok((KvMachine::new(machine).with_prefetch_thread().map_err(io)?, thread))
 }
 
 fn open_machine(path: &Path, options: Options) -> Result<WriteHandle, EngineError> {

@@ -1,0 +1,70 @@
+//! Runs one prefetch at a time, so that the event thread does not wait for the disk.
+
+use std::io;
+use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
+use std::task::{Poll, Waker};
+
+use jangada_kv::{Prefetch, Prefetched};
+
+const THREAD_LIVES: &str = "the prefetch thread outlives the state machine";
+
+#[derive(Default)]
+pub(super) struct Prefetcher {
+    /// Without a thread, as in the simulator, a job runs at once.
+    thread: Option<Sender<Job>>,
+    in_flight: Option<Receiver<Prefetched>>,
+}
+
+struct Job {
+    prefetch: Prefetch,
+    result: Sender<Prefetched>,
+    waker: Waker,
+}
+
+impl Prefetcher {
+    /// Not one of the clients' threads, whose priority is lower.
+    pub(super) fn with_thread() -> io::Result<Prefetcher> {
+        let (sender, jobs) = mpsc::channel();
+        let thread = std::thread::Builder::new().name("prefetch".to_owned());
+        thread.spawn(move || jobs.into_iter().for_each(Job::run))?;
+        Ok(Prefetcher { thread: Some(sender), ..Prefetcher::default() })
+    }
+
+    /// Calls `plan` unless a prefetch is in flight.
+    pub(super) fn poll(
+        &mut self,
+        waker: &Waker,
+        plan: impl FnOnce() -> Option<Prefetch>,
+    ) -> Poll<Option<Prefetched>> {
+        let Some(in_flight) = &self.in_flight else {
+            let Some(prefetch) = plan() else { return Poll::Ready(None) };
+            self.start(prefetch, waker);
+            return Poll::Pending;
+        };
+        match in_flight.try_recv() {
+            Err(TryRecvError::Empty) => Poll::Pending,
+            received => {
+                self.in_flight = None;
+                Poll::Ready(Some(received.expect(THREAD_LIVES)))
+            }
+        }
+    }
+
+    fn start(&mut self, prefetch: Prefetch, waker: &Waker) {
+        let (result, in_flight) = mpsc::channel();
+        self.in_flight = Some(in_flight);
+        let job = Job { prefetch, result, waker: waker.clone() };
+        match &self.thread {
+            Some(thread) => thread.send(job).expect(THREAD_LIVES),
+            None => job.run(),
+        }
+    }
+}
+
+impl Job {
+    fn run(self) {
+        if self.result.send(self.prefetch.run()).is_ok() {
+            self.waker.wake();
+        }
+    }
+}
