@@ -15,8 +15,8 @@ use crate::index::key_index::Content;
 use crate::store::Store;
 use crate::store::range::fetch_all;
 
-/// Further values are only brought into the system's cache.
-const HELD_BYTES_MAX: usize = 16 << 20;
+/// A response holds its values anyway. Further ones are only brought into the system's cache.
+const HELD_BYTES_MAX: usize = 256 << 20;
 
 /// The reads that the disk may work on side by side.
 const QUEUE_DEPTH: usize = 16;
