@@ -27,6 +27,9 @@ const TYPE_DELETE: [u8; 2] = [1 << 3, 1];
 const KV_TAG: u8 = 2 << 3 | 2;
 const PREV_KV_TAG: u8 = 3 << 3 | 2;
 
+/// The most that the tags, lengths and numbers of a previous value take.
+const FRAMING_BYTES: usize = 64;
+
 /// What happened to a key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EventKind {
@@ -201,9 +204,11 @@ impl Events {
         self.entries[at].kind
     }
 
+    /// The memory that it holds, which rises with [`Events::prepare_full`].
     pub(super) fn weight(&self) -> usize {
-        let full = if self.replaced.is_empty() { 0 } else { self.bytes.len() };
-        self.bytes.len() + full + 2 * self.replaced_bytes + self.entries.len() * size_of::<Entry>()
+        let full = self.full.get().map_or(0, |full| full.bytes.len() + size_of_val(&*full.ends));
+        let entries = self.entries.capacity() * size_of::<Entry>();
+        size_of::<Events>() + entries + self.bytes.len() + self.replaced_bytes + full
     }
 
     fn end(&self, at: usize) -> usize {
@@ -241,12 +246,15 @@ impl Events {
         let Some(replaced) = self.find_replaced(watchable, access)? else { return Ok(false) };
         // Another stream may have been faster, with the same result.
         let _ = self.full.set(self.with_replaced(replaced));
+        watchable.events.recount(self.first);
         Ok(true)
     }
 
     fn with_replaced(&self, replaced: VecDeque<Replaced>) -> Full {
         let (mut ends, mut replaced) = (Vec::with_capacity(self.len()), replaced);
-        let mut bytes = Vec::with_capacity(self.weight());
+        let added = |it: &Replaced| self.key(it.at).len() + it.content.value.len() + FRAMING_BYTES;
+        let mut bytes =
+            Vec::with_capacity(self.bytes.len() + replaced.iter().map(added).sum::<usize>());
         for (at, entry) in self.entries.iter().enumerate() {
             match replaced.front() {
                 Some(before) if before.at == at => {

@@ -30,6 +30,9 @@ const OLDER_ROWS: usize = 512;
 /// Cached for other streams: after an outage, clients reconnect at about the same revision.
 const OLDER_MAX: usize = 8;
 
+/// Limits these parts once they have loaded their previous values.
+const OLDER_BYTES_MAX: usize = 16 << 20;
+
 /// A busy member applies many writes until a stream sees the result of a read. So a read that
 /// follows the writes also loads the next parts, as far as they stay cached.
 const PARTS_AHEAD: usize = OLDER_MAX - 1;
@@ -141,7 +144,8 @@ pub(crate) struct EventLog {
 #[derive(Default)]
 struct Inner {
     generation: u64,
-    recent: VecDeque<Arc<Events>>,
+    /// Each with what it counts in `bytes`.
+    recent: VecDeque<(Arc<Events>, usize)>,
     bytes: usize,
     older: VecDeque<Arc<Events>>,
 }
@@ -207,6 +211,23 @@ impl EventLog {
         Ok(HistoryPart { from, generation, events: Some(events) })
     }
 
+    /// Counts the previous values that the part at `first` has loaded. Those of deletions may be
+    /// thousands of times larger than the events.
+    pub(super) fn recount(&self, first: i64) {
+        let inner = &mut *self.inner();
+        let at = inner.recent.partition_point(|(part, _)| part.last() < first);
+        if let Some((part, counted)) = inner.recent.get_mut(at) {
+            let weight = part.weight();
+            inner.bytes += weight - std::mem::replace(counted, weight);
+            inner.evict();
+        }
+        while OLDER_BYTES_MAX < inner.older.iter().map(|part| part.weight()).sum()
+            && 1 < inner.older.len()
+        {
+            inner.older.pop_front();
+        }
+    }
+
     pub(super) fn clear(&self) {
         *self.inner() = Inner::default();
     }
@@ -225,7 +246,7 @@ impl Inner {
 
     fn extend(&mut self, store: &Store, from: i64) {
         let batches = store.closed_batches();
-        let end = self.recent.back().map_or(from - 1, |events| events.last());
+        let end = self.recent.back().map_or(from - 1, |(events, _)| events.last());
         if end == store.last_closed() {
             return;
         }
@@ -257,8 +278,8 @@ impl Inner {
     }
 
     fn recent(&self, from: i64) -> Option<Arc<Events>> {
-        let at = self.recent.partition_point(|part| part.last() < from);
-        self.recent.get(at).filter(|part| covers(part, from)).map(Arc::clone)
+        let at = self.recent.partition_point(|(part, _)| part.last() < from);
+        self.recent.get(at).map(|(part, _)| part).filter(|part| covers(part, from)).map(Arc::clone)
     }
 
     fn older(&self, from: i64) -> Option<Arc<Events>> {
@@ -273,13 +294,18 @@ impl Inner {
     }
 
     fn push(&mut self, events: Events) {
-        let follows = self.recent.back().is_none_or(|back| back.last() + 1 == events.first());
+        let follows = self.recent.back().is_none_or(|(back, _)| back.last() + 1 == events.first());
         assert!(follows, "event log invariant 1");
-        self.bytes += events.weight();
-        self.recent.push_back(Arc::new(events));
+        let weight = events.weight();
+        self.bytes += weight;
+        self.recent.push_back((Arc::new(events), weight));
+        self.evict();
+    }
+
+    fn evict(&mut self) {
         while EVENT_LOG_BYTES_MAX < self.bytes && 1 < self.recent.len() {
             let gone = self.recent.pop_front();
-            self.bytes -= gone.map_or(0, |events| events.weight());
+            self.bytes -= gone.map_or(0, |(_, weight)| weight);
         }
     }
 }

@@ -22,6 +22,7 @@ pub(crate) struct ValueFiles {
     /// How many more bytes fit.
     room: Option<u64>,
     pub(crate) reads: u64,
+    pub(crate) read_bytes: usize,
     /// The offsets that were announced and not read since.
     announced: Vec<u64>,
     pub(crate) announced_reads: u64,
@@ -153,6 +154,7 @@ impl StorageBackend for ValueFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let mut values = self.0.values.lock();
         values.reads += 1;
+        values.read_bytes += out.len();
         if let Some(at) = values.announced.iter().position(|it| *it == offset) {
             values.announced.swap_remove(at);
             values.announced_reads += 1;

@@ -146,9 +146,9 @@ fn a_slow_read_does_not_cache_a_value_that_was_replaced_meanwhile() {
     };
     let replacements: [&dyn Fn(&mut Subject); 2] = [
         &|subject| {
+            subject.put("other", &[0; 300]);
             subject.put(&key(0), &[2; 200]);
-            subject.put("other", &[0; 300]);
-            subject.put("other", &[0; 300]);
+            subject.delete("other");
         },
         &|subject| subject.restore(&with(2).chunks(&[])),
     ];

@@ -241,7 +241,8 @@ fn the_start_after_a_failed_read_finds_the_corruption() {
     drop(Subject::open_with(Some(&repaired), LARGE));
     let again = repaired.crashed();
     drop(Subject::open_with(Some(&again), LARGE));
-    assert_eq!([repaired, again].map(|disk| disk.values.lock().reads), [100, 0]);
+    let [first, second] = [repaired, again].map(|disk| disk.values.lock().read_bytes);
+    assert!(100 * VALUE_BYTES < first && second == 0, "{first} and {second} bytes");
 }
 
 /// The other row is intact, and has the same revision, key and length.
@@ -367,7 +368,7 @@ fn an_installation_reads_back_only_the_values_that_the_cache_takes() {
     let options = Options { value_cache_bytes: 10 * VALUE_BYTES as u64, ..LARGE };
     let mut subject = Subject::open_with(Some(&disk), options);
     subject.restore(&filled().1.chunks(&[]));
-    assert_eq!(disk.values.lock().reads, 10);
+    assert_eq!(disk.values.lock().read_bytes / VALUE_BYTES, 10);
     (0..100).for_each(|at| assert_eq!(get(&subject, at), Ok(vec![at; VALUE_BYTES].into())));
 }
 
@@ -488,4 +489,25 @@ fn a_snapshot_and_a_backup_read_many_rows_at_once() {
     let export = subject.machine.reader().export().expect("the disk is well");
     export.rows::<EngineError>(&mut |_, _| Ok(())).expect("the disk is well");
     assert!((1..50).contains(&take_reads()));
+}
+
+#[test]
+fn previous_values_from_the_disk_count_towards_the_limit_of_recent_events() {
+    let disk = Disk::default();
+    let mut subject = Subject::open_with(Some(&disk), LARGE);
+    let value = vec![7; jangada_kv::EVENT_LOG_BYTES_MAX / 16];
+    (0..24).for_each(|at| subject.put(&format!("key {at}"), &value));
+    subject.settle();
+    let [mut prompt, mut late] = [(); 2].map(|()| {
+        let mut stream = WatchStream::new(&subject.machine.reader());
+        stream.create(watch_all(0)).expect("the range is valid");
+        stream
+    });
+    for at in 0..24 {
+        subject.delete(&format!("key {at}"));
+        history_reads(&mut prompt);
+    }
+    assert_eq!(disk.values.lock().reads, 24);
+    history_reads(&mut late);
+    assert!(24 + 8 <= disk.values.lock().reads, "the oldest values have left memory");
 }
