@@ -9,13 +9,13 @@ use std::process::Command;
 
 const VARIABLE: &str = "GLIBC_TUNABLES";
 
-const TUNABLES: [(&str, &str); 4] = [
+/// `tcache_count` keeps its default. With objects of many sizes, more cached blocks pin the free
+/// space around them, and the heap grows by megabytes a minute.
+const TUNABLES: [(&str, &str); 3] = [
     // Huge pages: TLB misses otherwise cost a fifth to a third of a request.
     ("glibc.malloc.hugetlb", "1"),
     // No fast bins: they are merged long after their memory has left the CPU cache.
     ("glibc.malloc.mxfast", "0"),
-    // Batches of calls overflow the default cache of 7 blocks per size.
-    ("glibc.malloc.tcache_count", "256"),
     // By default there are eight arenas for each core. Each grows to the peak of the threads that
     // read lists and events in it, and cached values keep it from shrinking.
     ("glibc.malloc.arena_max", "2"),
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn existing_glibc_tunables_are_kept() {
         let next = |now: &str| with_ours(Some(now.as_ref()));
-        let others = "glibc.malloc.mxfast=0:glibc.malloc.tcache_count=256:glibc.malloc.arena_max=2";
+        let others = "glibc.malloc.mxfast=0:glibc.malloc.arena_max=2";
         let ours = &format!("glibc.malloc.hugetlb=1:{others}");
         assert_eq!(with_ours(None), Some(ours.into()));
         assert_eq!(next("a.b=2"), Some(format!("a.b=2:{ours}").into()));
