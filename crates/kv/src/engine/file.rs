@@ -13,6 +13,7 @@ use redb::backends::FileBackend;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::closer::LastHandle;
 use super::redb_engine::RedbEngine;
 use super::value_log::Folder;
 use super::{EngineError, Storage};
@@ -51,7 +52,8 @@ impl OpenFolder {
     fn file(&self, name: &str, flags: OFlags) -> rustix::io::Result<Box<dyn StorageBackend>> {
         let flags = flags | OFlags::RDWR | OFlags::CLOEXEC;
         let file = rustix::fs::openat(&self.0, name, flags, Mode::RUSR | Mode::WUSR)?;
-        Ok(Box::new(InPieces::new(PlainFile(file.into()), PIECE_BYTES_MAX)))
+        let file = Arc::new(File::from(file));
+        Ok(Box::new(InPieces::of_file(PlainFile(Arc::clone(&file)), file)))
     }
 }
 
@@ -89,7 +91,7 @@ impl Folder for OpenFolder {
 }
 
 #[derive(Debug)]
-struct PlainFile(File);
+struct PlainFile(Arc<File>);
 
 impl StorageBackend for PlainFile {
     fn len(&self) -> io::Result<u64> {
@@ -209,8 +211,9 @@ fn open_as_it_is(path: &Path) -> io::Result<Box<dyn StorageBackend>> {
     options.read(true).write(true).create(true).truncate(false);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let backend = FileBackend::new(options.open(path)?).map_err(std::io::Error::other)?;
-    Ok(Box::new(InPieces::new(backend, PIECE_BYTES_MAX)))
+    let file = Arc::new(options.open(path)?);
+    let backend = FileBackend::new(file.try_clone()?).map_err(std::io::Error::other)?;
+    Ok(Box::new(InPieces::of_file(backend, file)))
 }
 
 /// The target time for the bytes of one sync. The log's syncs queue behind it, so a longer one
@@ -248,6 +251,8 @@ struct InPieces<B> {
     piece_bytes: AtomicU64,
     piece_bytes_max: u64,
     latency_us: AtomicU64,
+    /// Dropped after `backend`.
+    _file: LastHandle,
 }
 
 impl<B> InPieces<B> {
@@ -258,7 +263,12 @@ impl<B> InPieces<B> {
             piece_bytes: PIECE_BYTES_MIN.into(),
             piece_bytes_max,
             latency_us: 0.into(),
+            _file: LastHandle::default(),
         }
+    }
+
+    fn of_file(backend: B, file: Arc<File>) -> InPieces<B> {
+        InPieces { _file: LastHandle(Some(file)), ..InPieces::new(backend, PIECE_BYTES_MAX) }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The storage engine's interface.
 
+mod closer;
 pub(crate) mod file;
 pub(crate) mod guard;
 pub(crate) mod import;

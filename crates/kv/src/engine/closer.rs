@@ -1,0 +1,54 @@
+//! Closes removed files on a thread of their own.
+//!
+//! The last `close` frees a file's blocks. If the file system also discards them, gigabytes take
+//! seconds, and a leader whose engine waited that long would transfer its leadership.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::sync::mpsc::{self, SyncSender};
+use std::sync::{Arc, LazyLock};
+
+/// Beyond this many waiting files, the owner closes its own.
+const FILES_MAX: usize = 256;
+
+static CLOSER: LazyLock<SyncSender<Arc<File>>> = LazyLock::new(|| {
+    let (sender, files) = mpsc::sync_channel(FILES_MAX);
+    // Without the thread, sending fails, which closes the file too.
+    _ = std::thread::Builder::new()
+        .name("close".to_owned())
+        .spawn(|| files.into_iter().for_each(drop));
+    sender
+});
+
+/// Must be dropped after the file's other handles.
+#[derive(Debug, Default)]
+pub(super) struct LastHandle(pub(super) Option<Arc<File>>);
+
+impl LastHandle {
+    /// A file that still has a name is closed at once, since it may be locked.
+    fn take_if_removed(&mut self) -> Option<Arc<File>> {
+        self.0.take_if(|file| file.metadata().is_ok_and(|it| it.nlink() == 0))
+    }
+}
+
+impl Drop for LastHandle {
+    fn drop(&mut self) {
+        if let Some(file) = self.take_if_removed() {
+            _ = CLOSER.try_send(file);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_removed_file_goes_to_the_thread() {
+        let (file, path) = tempfile::NamedTempFile::new().expect("it is created").into_parts();
+        let mut handle = LastHandle(Some(Arc::new(file)));
+        assert!(handle.take_if_removed().is_none());
+        path.close().expect("it is removed");
+        assert!(handle.take_if_removed().is_some());
+    }
+}
