@@ -35,8 +35,12 @@ const SLICES_PER_COMMIT: usize = 8;
 
 const COMMITS_JOINED: usize = 4;
 
-/// Bytes copied per byte committed, so that a copy ends under any load.
+/// Bytes copied per byte that the table grows, so that a copy ends under any load.
 const COPY_PACE: usize = 2;
+
+/// New large values need no copy, so a busy member copies only this part of their bytes. With more,
+/// a follower falls behind until its clients time out.
+const COPY_PART: usize = 8;
 
 /// A row takes up to twice its size, since page sizes are powers of two.
 const PAGE_OVERHEAD: u64 = 2;
@@ -49,6 +53,10 @@ const SPARSE_PERCENT: u64 = 50;
 
 /// The same for a requested defragmentation.
 const REQUESTED_SPARSE_PERCENT: u64 = 90;
+
+/// Garbage in the value log may stay while it is below this many times the bytes written since the
+/// last compaction. Under such writes, the next one frees whole segments.
+const REGROWTH_FACTOR: u64 = 2;
 
 /// The progress of this member's defragmentations.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -124,6 +132,11 @@ pub(crate) struct Defragmenter {
     /// The most bytes of rows that the file has had room for.
     peak_bytes: u64,
     file_bytes: u64,
+    /// As of the last commit.
+    table_bytes: u64,
+    compacted: Option<i64>,
+    /// Committed since that compaction.
+    regrown_bytes: u64,
     is_fragmented: bool,
     fragmented_since_ms: Option<u64>,
     copy: Option<Copying>,
@@ -251,8 +264,10 @@ impl EngineWriter {
         }
         let Estimate { table_bytes, moved_bytes, freed_bytes, .. } = self.estimate(SPARSE_PERCENT);
         let this = &mut self.defragmenter;
+        let grown =
+            table_bytes.saturating_sub(std::mem::replace(&mut this.table_bytes, table_bytes));
         if let Some(copy) = &mut this.copy {
-            copy.owed_bytes += COPY_PACE * committed_bytes + 1;
+            copy.owed_bytes += (COPY_PACE * grown as usize).max(committed_bytes / COPY_PART) + 1;
         }
         let file_bytes = self.engine.file_bytes();
         // The peak is unknown after a restart. The file also grows while a snapshot keeps pages.
@@ -260,6 +275,11 @@ impl EngineWriter {
             this.peak_bytes = this.peak_bytes.max(file_bytes / FILE_OVERHEAD);
         }
         this.peak_bytes = this.peak_bytes.max(table_bytes);
+        let compacted = self.durable.compact_scheduled;
+        let is_same = std::mem::replace(&mut this.compacted, compacted) == compacted;
+        this.regrown_bytes = if is_same { this.regrown_bytes + committed_bytes as u64 } else { 0 };
+        let freed_bytes =
+            if freed_bytes < REGROWTH_FACTOR * this.regrown_bytes { 0 } else { freed_bytes };
         // So an automatic copy writes at most as many rows as compactions have removed.
         let freed_bytes = freed_bytes + this.peak_bytes - table_bytes;
         this.is_fragmented =

@@ -511,3 +511,16 @@ fn previous_values_from_the_disk_count_towards_the_limit_of_recent_events() {
     history_reads(&mut late);
     assert!(24 + 8 <= disk.values.lock().reads, "the oldest values have left memory");
 }
+
+#[test]
+fn sparse_segments_are_not_copied_while_overwrites_will_empty_them() {
+    for (overwrites, copies) in [(0, 1), (100, 0)] {
+        let mut subject = open(&Directory::default(), LARGE);
+        fill(&mut subject);
+        delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 != 0));
+        (0..100).for_each(|_| _ = subject.step());
+        (0..overwrites).for_each(|at| subject.put(&format!("key {at}"), &[at; VALUE_BYTES]));
+        subject.settle();
+        assert_eq!(subject.machine.reader().defragment_status().ended, copies);
+    }
+}

@@ -342,8 +342,6 @@ fn node_config(
             leader_wait_us: micros(request_timeout(config)),
             trailing_bytes_max: config.snapshot_catchup_bytes,
             snapshot_bytes_per_second: SNAPSHOT_BYTES_PER_SECOND,
-            // A batch can exceed the store's memory budget by twice this: as entries, and as rows.
-            apply_bytes_max: 1 << 20,
             ..Options::default()
         },
         log_options: jangada::wal::Options::default(),
