@@ -267,6 +267,7 @@ fn settings_are_checked_against_one_another() {
     refused("--initial-advertise-peer-urls http://localhost", "URLs with a port");
     refused("--reported-version 3.6.0-rc.1", "three numbers divided by dots");
     refused("--max-txn-ops 0", "a whole number from 1");
+    refused("--memory-budget 64MiB", "without a unit");
 }
 
 #[test]

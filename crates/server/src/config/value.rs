@@ -37,7 +37,7 @@ impl Value {
             Kind::Integer { min, max } => parse_integer(text)
                 .filter(|number| min <= *number && *number <= max)
                 .map(Value::Integer)
-                .ok_or_else(|| integer_range(min, max)),
+                .ok_or_else(|| integer_range(min, max) + unit_hint(text)),
             Kind::Duration => parse_duration(text)
                 .map(Value::Duration)
                 .ok_or_else(|| "a duration such as 300ms, 5s or 1h30m".to_owned()),
@@ -64,6 +64,12 @@ fn integer_range(min: i64, max: i64) -> String {
         (min, i64::MAX) => format!("a whole number of at least {min}"),
         (min, max) => format!("a whole number from {min} to {max}"),
     }
+}
+
+fn unit_hint(text: &str) -> &'static str {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let has_unit = number != text && number.trim_end().parse::<f64>().is_ok();
+    if has_unit { ", without a unit" } else { "" }
 }
 
 fn choice_list(words: &[&str]) -> String {
