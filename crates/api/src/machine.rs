@@ -168,6 +168,10 @@ impl StateMachine for KvMachine {
         self.machine.log_durable(index.0);
     }
 
+    fn is_write_delayed(&self) -> bool {
+        self.machine.is_write_delayed()
+    }
+
     fn is_write_stalled(&self) -> bool {
         self.machine.is_write_stalled()
     }

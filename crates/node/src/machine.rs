@@ -81,8 +81,8 @@ pub trait StateMachine: Send + 'static {
     /// Where the state machine runs. Asked once, at the start.
     ///
     /// Methods are never called concurrently. [`StateMachine::is_essential`],
-    /// [`StateMachine::is_write_stalled`] and [`StateMachine::durable_index`] always run on the
-    /// member's thread, and must return at once.
+    /// [`StateMachine::is_write_delayed`], [`StateMachine::is_write_stalled`] and
+    /// [`StateMachine::durable_index`] always run on the member's thread, and must return at once.
     fn placement(&self) -> Placement {
         Placement::Worker
     }
@@ -130,7 +130,14 @@ pub trait StateMachine: Send + 'static {
     /// The entries up to `index` are committed, and durable in this member's log.
     fn log_durable(&mut self, _index: Index) {}
 
-    /// Whether the state machine's disk lags. While it does, the node begins no batch.
+    /// Whether a write stall is near. A leader then holds new commands back, but applies those in
+    /// its log, so that reads go on. It transfers leadership after an election timeout of this.
+    fn is_write_delayed(&self) -> bool {
+        false
+    }
+
+    /// Whether the state machine's disk lags too far. The node then begins no batch, so
+    /// linearizable reads may wait as well as commands.
     fn is_write_stalled(&self) -> bool {
         false
     }

@@ -301,6 +301,36 @@ fn commands_wait_in_order_during_a_write_stall() {
 }
 
 #[test]
+fn a_write_delay_holds_new_commands_but_applies_those_in_the_log() {
+    let mut harness = Harness::leader();
+    let is_write_delayed = harness.member.machine().is_write_delayed.clone();
+    harness.step([propose(1)]);
+    let last = harness.member.status().last;
+    is_write_delayed.store(true, Ordering::SeqCst);
+    harness.step([propose(2)]);
+    harness.step([matched(TWO, 1, last.0)]);
+    assert_eq!(harness.observed, [Observed::Reply(1, 1)]);
+    assert!(harness.member.next_step_us() <= harness.now_us + 10_000, "the member polls");
+    harness.step([]);
+    assert!(harness.now_us < harness.member.next_step_us(), "the member does not spin");
+    assert_eq!(harness.member.status().last, last);
+    is_write_delayed.store(false, Ordering::SeqCst);
+    pass(&mut harness, 10_000);
+    assert_eq!(harness.member.status().last, last.next());
+}
+
+#[test]
+fn a_leader_transfers_leadership_after_a_long_write_delay() {
+    let mut harness = Harness::leader();
+    harness.member.machine().is_write_delayed.store(true, Ordering::SeqCst);
+    harness.step([propose(1)]);
+    pass(&mut harness, options().election_timeout_us * 9 / 10);
+    assert_eq!(summons(&harness), 0);
+    pass(&mut harness, options().election_timeout_us / 5);
+    assert!(0 < summons(&harness));
+}
+
+#[test]
 fn only_what_does_not_fit_into_the_queue_is_refused_as_busy() {
     let (mut harness, _) = leader_behind();
     let large = vec![0; 30 << 20];

@@ -47,6 +47,11 @@ const SEPARATING: u64 = 2;
 
 const SEGMENT_BYTES_MAX: u64 = 64 << 10;
 
+/// One process in this many delays and stalls writes after a few commands.
+const DELAYING: u64 = 8;
+
+const DELAYING_COMMIT_BYTES: usize = 512;
+
 const FULL_RETRY_US: u64 = 200_000;
 
 /// The application that replicates the store.
@@ -155,6 +160,10 @@ fn draw_options(seed: u64) -> Options {
         let segment_bytes_min = choices.below(SEGMENT_BYTES_MAX);
         options.value_log = ValueLogOptions { value_bytes_min, segment_bytes_min };
     }
+    if choices.below(DELAYING) == 0 {
+        options.commit_bytes = DELAYING_COMMIT_BYTES;
+        options.engine_lag_bytes_max = 2 * DELAYING_COMMIT_BYTES as u64;
+    }
     options
 }
 
@@ -213,7 +222,7 @@ impl Application for StoreApplication {
 
     fn bounds(&self, machine: &KvMachine) -> Vec<Bound> {
         let held = machine.reader().engine_lag_bytes();
-        let max = COMMIT.engine_lag_bytes_max;
+        let max = COMMIT.write_stall_bytes();
         // Commands accepted before the limit was reached are still applied.
         vec![Bound { name: "engine lag, bytes", held, max, overshoot: Overshoot::Step }]
     }

@@ -217,6 +217,10 @@ impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
         self.machine.poll_prefetch(entries, waker)
     }
 
+    fn is_write_delayed(&self) -> bool {
+        self.machine.is_write_delayed()
+    }
+
     fn is_write_stalled(&self) -> bool {
         self.machine.is_write_stalled()
     }

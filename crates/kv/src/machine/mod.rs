@@ -58,6 +58,9 @@ const ENGINE_BYTES: u64 = 16 << 20;
 
 const LAG_PART: u64 = 4;
 
+/// Commands that are already in the log may exceed the engine's lag by this part.
+const IN_FLIGHT_PART: u64 = 8;
+
 /// Commit, defragmentation and memory settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Options {
@@ -66,7 +69,7 @@ pub struct Options {
     pub commit_bytes: usize,
     /// Commit once a change has waited this long. Limits replay after a restart.
     pub commit_after_ms: u64,
-    /// Above this many pending bytes, proposals should be rejected as busy.
+    /// Above this many pending bytes, a leader should hold new commands back.
     pub engine_lag_bytes_max: u64,
     /// Defragment once compactions have removed half of the rows and at least this many bytes.
     pub defragment_bytes_min: u64,
@@ -99,8 +102,15 @@ impl Options {
     pub fn within(budget: u64) -> Options {
         let budget = budget.max(MEMORY_BUDGET_MIN);
         let engine_lag_bytes_max = (budget / LAG_PART).min(Options::DEFAULT.engine_lag_bytes_max);
-        let others = engine_lag_bytes_max + EVENT_LOG_BYTES_MAX as u64 + ENGINE_BYTES;
-        Options { engine_lag_bytes_max, value_cache_bytes: budget - others, ..Options::DEFAULT }
+        let options = Options { engine_lag_bytes_max, ..Options::DEFAULT };
+        let others = options.write_stall_bytes() + EVENT_LOG_BYTES_MAX as u64 + ENGINE_BYTES;
+        Options { value_cache_bytes: budget - others, ..options }
+    }
+
+    /// Above this many pending bytes, applying should pause.
+    #[must_use]
+    pub fn write_stall_bytes(&self) -> u64 {
+        self.engine_lag_bytes_max.saturating_add(self.engine_lag_bytes_max / IN_FLIGHT_PART)
     }
 }
 
@@ -138,7 +148,7 @@ pub struct WriteHandle {
     pub(crate) recovered: Option<Bytes>,
     pub(crate) applied: u64,
     pub(crate) keeping: HistoryStorage,
-    lag_bytes_max: u64,
+    options: Options,
     writer: Option<EngineWriter>,
 }
 
@@ -206,7 +216,7 @@ impl WriteHandle {
             applied: meta.as_ref().map_or(0, |meta| meta.applied),
             recovered: meta.map(|meta| meta.record),
             keeping,
-            lag_bytes_max: options.engine_lag_bytes_max,
+            options,
             writer,
         }
     }
@@ -220,10 +230,16 @@ impl WriteHandle {
         writer.set_replacement(replacement);
     }
 
+    /// Whether a leader should hold new commands back, so that applying need not pause.
+    #[must_use]
+    pub fn is_write_delayed(&self) -> bool {
+        self.options.engine_lag_bytes_max < self.reader.engine_lag_bytes()
+    }
+
     /// Whether applying should pause until the engine catches up.
     #[must_use]
     pub fn is_write_stalled(&self) -> bool {
-        self.lag_bytes_max < self.reader.engine_lag_bytes()
+        self.options.write_stall_bytes() < self.reader.engine_lag_bytes()
     }
 
     /// A handle for readers.

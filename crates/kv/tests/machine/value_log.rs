@@ -524,3 +524,37 @@ fn sparse_segments_are_not_copied_while_overwrites_will_empty_them() {
         assert_eq!(subject.machine.reader().defragment_status().ended, copies);
     }
 }
+
+#[test]
+fn a_copy_of_large_values_yields_to_a_saturating_load_and_still_ends() {
+    let mut subject = open(&Directory::default(), Options { commit_bytes: 20_000, ..LARGE });
+    fill(&mut subject);
+    delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 == 0));
+    let (requested, reader) = (start(&mut subject), subject.machine.reader());
+    let mut puts = 0;
+    while requested.result().is_none() {
+        while reader.engine_lag_bytes() < 50 * VALUE_BYTES as u64 {
+            subject.put(&format!("load {puts}"), &[7; VALUE_BYTES]);
+            puts += 1;
+        }
+        subject.step();
+        assert!(puts < 2_000, "the copy has not ended");
+    }
+    assert_eq!(requested.result(), Some(Ok(())));
+    assert!(300 < puts, "only {puts} puts while 80 rows were moved");
+}
+
+#[test]
+fn writes_are_delayed_before_they_stall() {
+    let (_, mut subject) = filled();
+    let state = |it: &Subject| (it.machine.is_write_delayed(), it.machine.is_write_stalled());
+    let mut states = Vec::new();
+    for at in 0..200 {
+        subject.put("key", &[at; VALUE_BYTES]);
+        states.push(state(&subject));
+    }
+    subject.settle();
+    states.push(state(&subject));
+    states.dedup();
+    assert_eq!(states, [(false, false), (true, false), (true, true), (false, false)]);
+}

@@ -73,6 +73,10 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
+    pub(super) fn is_write_delayed(&self) -> bool {
+        self.machine.is_write_delayed() || self.is_write_stalled()
+    }
+
     pub(super) fn is_write_stalled(&self) -> bool {
         self.machine.is_write_stalled()
     }

@@ -49,8 +49,7 @@ impl<M: StateMachine> Member<M> {
         let commit = self.last_applicable();
         // A snapshot will replace the state.
         let waits = self.is_paused() || self.is_quarantined();
-        let holds_back = self.raft.role() == RoleKind::Leader && self.proposals.holds_any();
-        if applied == commit && !holds_back || self.applying.is_reading || waits {
+        if applied == commit && !self.delays_commands() || self.applying.is_reading || waits {
             self.applying.write_stall = None;
             self.applying.prefetching.clear();
             return;
@@ -60,23 +59,20 @@ impl<M: StateMachine> Member<M> {
             self.applying.write_stall.iter_mut().for_each(|it| it.asked_us = self.now.monotonic_us);
             return;
         }
-        if self.applier.is_write_stalled() {
+        if applied == commit || self.applier.is_write_stalled() {
             return self.wait_for_machine();
         }
         let (from, batch) = (applied.next(), std::mem::take(&mut self.applying.prefetching));
         if batch.first().is_some_and(|entry| entry.log_id().index == from) {
             self.apply_entries(batch);
-            self.applying.has_more = self.can_apply_more();
+            self.applying.has_more = self.needs_another_step();
             return;
         }
         self.applying.write_stall = None;
-        if applied == commit {
-            return;
-        }
         let bytes_max = self.options.apply_bytes_max;
         if self.log.entry_cache.holds(from) {
             self.apply_cached(from, commit);
-            self.applying.has_more = self.can_apply_more();
+            self.applying.has_more = self.needs_another_step();
             return;
         }
         self.applying.is_reading = true;
@@ -86,9 +82,15 @@ impl<M: StateMachine> Member<M> {
         self.effects.push(Effect::Read(read));
     }
 
-    fn can_apply_more(&self) -> bool {
+    fn delays_commands(&self) -> bool {
+        let holds_back = self.raft.role() == RoleKind::Leader && self.proposals.holds_any();
+        holds_back && self.applier.is_write_delayed()
+    }
+
+    /// For the next batch, or to start polling for the end of a write delay.
+    fn needs_another_step(&self) -> bool {
         let waits = self.applier.is_busy() || !self.applying.prefetching.is_empty();
-        !waits && self.applier.applied() < self.last_applicable()
+        !waits && (self.applier.applied() < self.last_applicable() || self.delays_commands())
     }
 
     /// An inline state machine borrows the entries, since a clone costs two atomic operations.

@@ -85,7 +85,7 @@ struct Summary {
     state: AppliedState,
     hashes: RecentHashes,
     durable_index: Index,
-    is_write_stalled: bool,
+    is_write_delayed: bool,
 }
 
 impl<M: StateMachine> ApplierSlot<M> {
@@ -150,11 +150,16 @@ impl<M: StateMachine> ApplierSlot<M> {
         }
     }
 
-    pub(super) fn is_write_stalled(&self) -> bool {
+    pub(super) fn is_write_delayed(&self) -> bool {
         match &self.location {
-            Location::Here(applier) => applier.is_write_stalled(),
-            Location::Lent(summary) => summary.is_write_stalled,
+            Location::Here(applier) => applier.is_write_delayed(),
+            Location::Lent(summary) => summary.is_write_delayed,
         }
+    }
+
+    /// `false` while the state machine is lent, when no batch begins anyway.
+    pub(super) fn is_write_stalled(&self) -> bool {
+        self.here().is_some_and(Applier::is_write_stalled)
     }
 
     pub(super) fn durable_index(&self) -> Index {
@@ -215,7 +220,7 @@ impl<M: StateMachine> Member<M> {
             state: applier.state().clone(),
             hashes: applier.take_hashes(),
             durable_index: applier.durable_index(),
-            is_write_stalled: applier.is_write_stalled(),
+            is_write_delayed: applier.is_write_delayed(),
         });
         let Location::Here(applier) = std::mem::replace(&mut slot.location, summary) else {
             unreachable!("the applier was just seen here")

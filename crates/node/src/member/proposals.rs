@@ -195,7 +195,7 @@ impl<M: StateMachine> Member<M> {
     /// Other members may commit entries while the leader's own disk or state machine lags.
     fn room_bytes(&self) -> u64 {
         let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
-        if unsettled_bytes_max < self.log.entry_cache.bytes() || self.applier.is_write_stalled() {
+        if unsettled_bytes_max < self.log.entry_cache.bytes() || self.applier.is_write_delayed() {
             return 0;
         }
         // While space is short, the state machine decides which commands may enter the log.

@@ -307,6 +307,10 @@ impl<M: StateMachine<Reply: StoredReply>> StateMachine for Sessions<M> {
         self.machine.log_durable(index);
     }
 
+    fn is_write_delayed(&self) -> bool {
+        self.machine.is_write_delayed()
+    }
+
     fn is_write_stalled(&self) -> bool {
         self.machine.is_write_stalled()
     }

@@ -30,6 +30,7 @@ pub(crate) struct Journal {
     pub(crate) has_snapshots: bool,
     pub(crate) record: Option<Bytes>,
     pub(crate) log_durable: Arc<Mutex<u64>>,
+    pub(crate) is_write_delayed: Arc<AtomicBool>,
     pub(crate) is_write_stalled: Arc<AtomicBool>,
     /// A batch with this index or a later one waits for its prefetch.
     pub(crate) cold_from: Arc<Mutex<Option<Index>>>,
@@ -54,6 +55,10 @@ impl StateMachine for Journal {
         let cold_from = *self.cold_from.lock().expect("nothing panics under the lock");
         let is_cold = |entry: &Entry| cold_from.is_some_and(|it| it <= entry.log_id().index);
         if entries.iter().any(is_cold) { Poll::Pending } else { Poll::Ready(()) }
+    }
+
+    fn is_write_delayed(&self) -> bool {
+        self.is_write_delayed.load(Ordering::SeqCst)
     }
 
     fn is_write_stalled(&self) -> bool {
