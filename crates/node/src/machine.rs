@@ -131,7 +131,8 @@ pub trait StateMachine: Send + 'static {
     fn log_durable(&mut self, _index: Index) {}
 
     /// Whether a write stall is near. A leader then holds new commands back, but applies those in
-    /// its log, so that reads go on. It transfers leadership after an election timeout of this.
+    /// its log, so that reads go on. It transfers leadership if the
+    /// [durable index](StateMachine::durable_index) stands still for an election timeout meanwhile.
     fn is_write_delayed(&self) -> bool {
         false
     }

@@ -320,12 +320,16 @@ fn a_write_delay_holds_new_commands_but_applies_those_in_the_log() {
 }
 
 #[test]
-fn a_leader_transfers_leadership_after_a_long_write_delay() {
+fn a_leader_transfers_leadership_after_a_write_delay_without_progress() {
     let mut harness = Harness::leader();
     harness.member.machine().is_write_delayed.store(true, Ordering::SeqCst);
     harness.step([propose(1)]);
-    pass(&mut harness, options().election_timeout_us * 9 / 10);
-    assert_eq!(summons(&harness), 0);
+    for durable in [0, 1] {
+        harness.member.machine().durable.store(durable, Ordering::SeqCst);
+        harness.step([]);
+        pass(&mut harness, options().election_timeout_us * 9 / 10);
+        assert_eq!(summons(&harness), 0);
+    }
     pass(&mut harness, options().election_timeout_us / 5);
     assert!(0 < summons(&harness));
 }

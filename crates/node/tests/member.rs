@@ -1,5 +1,7 @@
 //! A single member, which the test drives.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use jangada::entry::Entry;
 use jangada::net::{ForwardRefusal, PeerMessage};
@@ -331,12 +333,13 @@ fn a_durable_machine_without_snapshots_is_warned_of() {
         Harness::start_with(PROCESS, MemoryLog::default(), range, machine).member.startup_warning()
     };
     assert_eq!(warning(0, Journal::default()), None, "its state is rebuilt from its log");
-    let durable = Journal { durable: 1, ..Journal::default() };
+    let durable = Journal { durable: Arc::new(1.into()), ..Journal::default() };
     let concerned = warning(0, durable).expect("its log may lose its beginning");
     assert_eq!(concerned, StartupWarning::NoSnapshots);
     assert!(concerned.to_string().contains("offers no snapshots"), "{concerned}");
     let record = AppliedState { applied: at(5, 1), ..AppliedState::default() }.encode();
-    let stranding = Journal { durable: 5, record: Some(record), ..Journal::default() };
+    let stranding =
+        Journal { durable: Arc::new(5.into()), record: Some(record), ..Journal::default() };
     let concerned = warning(5, stranding).expect("the log begins after entry 5");
     assert_eq!(concerned, StartupWarning::NewMembersCannotCatchUp { begins: Index(5) });
     assert!(concerned.to_string().contains("after entry 5"), "{concerned}");

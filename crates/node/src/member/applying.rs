@@ -17,6 +17,7 @@ const WRITE_STALL_US: u64 = 10_000;
 pub(super) struct WriteStall {
     since_us: u64,
     asked_us: u64,
+    durable_index: Index,
     has_transferred: bool,
 }
 
@@ -125,9 +126,19 @@ impl<M: StateMachine> Member<M> {
     /// A stalled leader transfers leadership only once, since other disks may be no better.
     fn wait_for_machine(&mut self) {
         let now_us = self.now.monotonic_us;
-        let begun = WriteStall { since_us: now_us, asked_us: now_us, has_transferred: false };
+        let durable_index = self.applier.durable_index();
+        let begun = WriteStall {
+            since_us: now_us,
+            asked_us: now_us,
+            durable_index,
+            has_transferred: false,
+        };
         let write_stall = self.applying.write_stall.get_or_insert(begun);
         write_stall.asked_us = now_us;
+        // A state machine that persists entries is busy, not stuck.
+        if std::mem::replace(&mut write_stall.durable_index, durable_index) < durable_index {
+            write_stall.since_us = now_us;
+        }
         // All members prefetch the same, so only a stuck read is a reason.
         let patience_us = match self.applying.prefetching.is_empty() {
             true => self.options.election_timeout_us,

@@ -1,5 +1,7 @@
 //! Chosen histories of one member.
 
+use std::sync::Arc;
+
 use jangada::entry::{Entry, EntryBuilder, EntryType, ProposalId};
 use jangada::net::PeerMessage;
 use jangada::raft::{
@@ -110,7 +112,8 @@ pub(crate) fn a_durable_entry_can_be_overwritten_before_it_is_committed() {
 
 /// Three entries are applied, and only the first is persisted (like etcd #10219).
 pub(crate) fn the_log_is_purged_up_to_the_persisted_state() {
-    let machine = Journal { durable: 1, has_snapshots: true, ..Journal::default() };
+    let machine =
+        Journal { durable: Arc::new(1.into()), has_snapshots: true, ..Journal::default() };
     let (log, range) = (MemoryLog::default(), LogIdRange::empty(LogId::default()));
     let mut harness = Harness::start_with(PROCESS, log, range, machine);
     harness.connect();

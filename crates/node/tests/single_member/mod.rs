@@ -1,6 +1,6 @@
 //! A single member whose log, clock and two peers the test provides.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 
@@ -26,7 +26,7 @@ pub(crate) const PROCESS: u64 = 77;
 #[derive(Default)]
 pub(crate) struct Journal {
     pub(crate) commands: Vec<Vec<u8>>,
-    pub(crate) durable: u64,
+    pub(crate) durable: Arc<AtomicU64>,
     pub(crate) has_snapshots: bool,
     pub(crate) record: Option<Bytes>,
     pub(crate) log_durable: Arc<Mutex<u64>>,
@@ -79,7 +79,7 @@ impl StateMachine for Journal {
     }
 
     fn durable_index(&self) -> Index {
-        Index(self.durable)
+        Index(self.durable.load(Ordering::SeqCst))
     }
 }
 
