@@ -112,11 +112,15 @@ impl HistoryRead {
     /// [`WatchError::Store`].
     pub fn run(self) -> Result<HistoryPart, WatchError> {
         let part = self.load(self.from).map_err(WatchError::Store)?;
-        let mut last = part.events.as_ref().map(|events| events.last());
+        let (mut last, mut bytes) = (part.events.clone(), 0);
         for _ in 0..if self.is_replay { 0 } else { PARTS_AHEAD } {
             let Some(before) = last else { break };
-            let next = self.load(before + 1).map_err(WatchError::Store)?;
-            last = next.events.map(|events| events.last());
+            bytes += before.weight();
+            // More would evict the parts that the stream needs next.
+            if OLDER_BYTES_MAX / 2 < bytes {
+                break;
+            }
+            last = self.load(before.last() + 1).map_err(WatchError::Store)?.events;
         }
         Ok(part)
     }
