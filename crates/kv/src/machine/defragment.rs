@@ -39,7 +39,8 @@ const COMMITS_JOINED: usize = 4;
 const COPY_PACE: usize = 2;
 
 /// New large values need no copy, so a busy member copies only this part of their bytes. With more,
-/// a follower falls behind until its clients time out.
+/// a follower falls behind until its clients time out. A waiting compaction lifts this limit, since
+/// its garbage counts towards the quota.
 const COPY_PART: usize = 8;
 
 /// A row takes up to twice its size, since page sizes are powers of two.
@@ -54,8 +55,8 @@ const SPARSE_PERCENT: u64 = 50;
 /// The same for a requested defragmentation.
 const REQUESTED_SPARSE_PERCENT: u64 = 90;
 
-/// Garbage in the value log may stay while it is below this many times the bytes written since the
-/// last compaction. Under such writes, the next one frees whole segments.
+/// Garbage in the value log may stay while it is below this many times the bytes written during the
+/// delay before a copy. Under such writes, the next compaction frees whole segments.
 const REGROWTH_FACTOR: u64 = 2;
 
 /// The progress of this member's defragmentations.
@@ -134,9 +135,9 @@ pub(crate) struct Defragmenter {
     file_bytes: u64,
     /// As of the last commit.
     table_bytes: u64,
-    compacted: Option<i64>,
-    /// Committed since that compaction.
+    /// Committed since `fragmented_since_ms`.
     regrown_bytes: u64,
+    is_regrowing: bool,
     is_fragmented: bool,
     fragmented_since_ms: Option<u64>,
     copy: Option<Copying>,
@@ -180,6 +181,19 @@ impl Defragmenter {
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_fragmented || !self.retired.is_empty()
     }
+
+    fn is_overdue(&self, now_ms: u64, delay_ms: u64) -> bool {
+        self.fragmented_since_ms.is_some_and(|since_ms| delay_ms <= now_ms.saturating_sub(since_ms))
+    }
+
+    /// Starts the delay before an automatic copy, and repeats it while heavy writes go on.
+    fn tick(&mut self, now_ms: u64, delay_ms: u64) {
+        let repeats = self.is_regrowing && self.is_overdue(now_ms, delay_ms);
+        if !self.is_fragmented || self.fragmented_since_ms.is_none() || repeats {
+            self.fragmented_since_ms = self.is_fragmented.then_some(now_ms);
+            (self.regrown_bytes, self.is_regrowing) = (0, false);
+        }
+    }
 }
 
 impl EngineWriter {
@@ -193,11 +207,10 @@ impl EngineWriter {
 
     /// Runs before each transaction. Returns whether it did any work.
     pub(crate) fn defragment_first(&mut self, now_ms: u64) -> Result<bool, EngineError> {
-        let Defragmenter { is_fragmented, fragmented_since_ms, retired, .. } =
-            &mut self.defragmenter;
-        *fragmented_since_ms = is_fragmented.then(|| fragmented_since_ms.unwrap_or(now_ms));
+        self.defragmenter.tick(now_ms, self.options.defragment_after_ms);
         // Freeing a large file takes long, so this thread drops the last reference.
-        retired
+        self.defragmenter
+            .retired
             .extract_if(.., |engine| Arc::strong_count(engine) == 1 && !engine.has_snapshots())
             .for_each(|engine| engine.discard());
         self.log.close_retired();
@@ -263,11 +276,12 @@ impl EngineWriter {
             return;
         }
         let Estimate { table_bytes, moved_bytes, freed_bytes, .. } = self.estimate(SPARSE_PERCENT);
+        let part = if self.is_sweeping() { 1 } else { COPY_PART };
         let this = &mut self.defragmenter;
         let grown =
             table_bytes.saturating_sub(std::mem::replace(&mut this.table_bytes, table_bytes));
         if let Some(copy) = &mut this.copy {
-            copy.owed_bytes += (COPY_PACE * grown as usize).max(committed_bytes / COPY_PART) + 1;
+            copy.owed_bytes += (COPY_PACE * grown as usize).max(committed_bytes / part) + 1;
         }
         let file_bytes = self.engine.file_bytes();
         // The peak is unknown after a restart. The file also grows while a snapshot keeps pages.
@@ -275,15 +289,13 @@ impl EngineWriter {
             this.peak_bytes = this.peak_bytes.max(file_bytes / FILE_OVERHEAD);
         }
         this.peak_bytes = this.peak_bytes.max(table_bytes);
-        let compacted = self.durable.compact_scheduled;
-        let is_same = std::mem::replace(&mut this.compacted, compacted) == compacted;
-        this.regrown_bytes = if is_same { this.regrown_bytes + committed_bytes as u64 } else { 0 };
-        let freed_bytes =
-            if freed_bytes < REGROWTH_FACTOR * this.regrown_bytes { 0 } else { freed_bytes };
+        this.regrown_bytes += committed_bytes as u64;
         // So an automatic copy writes at most as many rows as compactions have removed.
-        let freed_bytes = freed_bytes + this.peak_bytes - table_bytes;
-        this.is_fragmented =
-            (table_bytes + moved_bytes).max(self.options.defragment_bytes_min) <= freed_bytes;
+        let cost_bytes = (table_bytes + moved_bytes).max(self.options.defragment_bytes_min);
+        let shrunk_bytes = this.peak_bytes - table_bytes;
+        this.is_fragmented = cost_bytes <= freed_bytes + shrunk_bytes;
+        this.is_regrowing =
+            shrunk_bytes < cost_bytes && freed_bytes < REGROWTH_FACTOR * this.regrown_bytes;
     }
 
     fn estimate(&self, sparse_percent: u64) -> Estimate {
@@ -332,10 +344,8 @@ impl EngineWriter {
             return false;
         }
         let Requests { requested, served, applied, .. } = *self.reader.defragment_requests().lock();
-        let is_overdue =
-            |since_ms: u64| self.options.defragment_after_ms <= now_ms.saturating_sub(since_ms);
         (served < requested && applied <= self.durable.applied)
-            || self.defragmenter.fragmented_since_ms.is_some_and(is_overdue)
+            || self.defragmenter.is_overdue(now_ms, self.options.defragment_after_ms)
     }
 
     fn begin_copy(&mut self) -> Result<(), EngineError> {

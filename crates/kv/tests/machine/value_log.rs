@@ -513,35 +513,61 @@ fn previous_values_from_the_disk_count_towards_the_limit_of_recent_events() {
 }
 
 #[test]
-fn sparse_segments_are_not_copied_while_overwrites_will_empty_them() {
-    for (overwrites, copies) in [(0, 1), (100, 0)] {
-        let mut subject = open(&Directory::default(), LARGE);
+fn sparse_segments_are_copied_only_once_heavy_writes_end() {
+    let mut subject = open(&Directory::default(), LARGE);
+    fill(&mut subject);
+    delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 != 0));
+    let reader = subject.machine.reader();
+    for _ in 0..10 {
+        (0..30).for_each(|at| subject.put(&format!("key {at}"), &[at; VALUE_BYTES]));
+        let until_ms = subject.now_ms + LARGE.defragment_after_ms / 3;
+        while subject.now_ms < until_ms {
+            subject.step();
+        }
+    }
+    assert_eq!(reader.defragment_status().ended, 0);
+    subject.settle();
+    assert_eq!(reader.defragment_status().ended, 1);
+}
+
+#[test]
+fn a_copy_of_large_values_yields_to_a_saturating_load_unless_a_compaction_waits() {
+    for (compacts, expected_puts) in [(false, 300..2_000), (true, 0..200)] {
+        let mut subject = open(&Directory::default(), Options { commit_bytes: 20_000, ..LARGE });
         fill(&mut subject);
-        delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 != 0));
-        (0..100).for_each(|_| _ = subject.step());
-        (0..overwrites).for_each(|at| subject.put(&format!("key {at}"), &[at; VALUE_BYTES]));
-        subject.settle();
-        assert_eq!(subject.machine.reader().defragment_status().ended, copies);
+        delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 == 0));
+        let (requested, reader) = (start(&mut subject), subject.machine.reader());
+        if compacts {
+            delete_and_compact(&mut subject, 1..2);
+        }
+        let mut puts = 0;
+        while requested.result().is_none() && puts < expected_puts.end {
+            while reader.engine_lag_bytes() < 50 * VALUE_BYTES as u64 {
+                subject.put(&format!("load {puts}"), &[7; VALUE_BYTES]);
+                puts += 1;
+            }
+            subject.step();
+        }
+        assert_eq!(requested.result(), Some(Ok(())));
+        assert!(expected_puts.contains(&puts), "{puts} puts while 80 rows were moved");
     }
 }
 
 #[test]
-fn a_copy_of_large_values_yields_to_a_saturating_load_and_still_ends() {
-    let mut subject = open(&Directory::default(), Options { commit_bytes: 20_000, ..LARGE });
-    fill(&mut subject);
-    delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 == 0));
-    let (requested, reader) = (start(&mut subject), subject.machine.reader());
-    let mut puts = 0;
-    while requested.result().is_none() {
-        while reader.engine_lag_bytes() < 50 * VALUE_BYTES as u64 {
-            subject.put(&format!("load {puts}"), &[7; VALUE_BYTES]);
-            puts += 1;
-        }
-        subject.step();
-        assert!(puts < 2_000, "the copy has not ended");
-    }
-    assert_eq!(requested.result(), Some(Ok(())));
-    assert!(300 < puts, "only {puts} puts while 80 rows were moved");
+fn a_lagging_watch_reads_the_previous_values_of_deletions_once() {
+    let disk = Disk::default();
+    let value_log = ValueLogOptions::DEFAULT;
+    let mut subject = Subject::open_with(Some(&disk), Options { value_log, ..LARGE });
+    let keys = || (0..4_000).map(|at| format!("key {at}"));
+    keys().for_each(|key| subject.put(&key, &[7; VALUE_BYTES]));
+    subject.settle();
+    let mut stream = WatchStream::new(&subject.machine.reader());
+    stream.create(watch_all(0)).expect("the range is valid");
+    keys().for_each(|key| subject.delete(&key));
+    subject.settle();
+    history_reads(&mut stream);
+    let values = disk.values.lock().read_bytes / VALUE_BYTES;
+    assert!((4_000..5_000).contains(&values), "{values} values were read");
 }
 
 #[test]
