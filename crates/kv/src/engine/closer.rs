@@ -7,18 +7,31 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc::{self, SyncSender};
 use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
 
 /// Beyond this many waiting files, the owner closes its own.
 const FILES_MAX: usize = 256;
+
+/// Discards delay the log's syncs. A pause of this many times their duration follows each file.
+const PAUSE_FACTOR: u32 = 3;
+
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 static CLOSER: LazyLock<SyncSender<Arc<File>>> = LazyLock::new(|| {
     let (sender, files) = mpsc::sync_channel(FILES_MAX);
     // Without the thread, sending fails, which closes the file too.
     _ = std::thread::Builder::new()
         .name("close".to_owned())
-        .spawn(|| files.into_iter().for_each(drop));
+        .spawn(|| files.into_iter().for_each(close));
     sender
 });
+
+fn close(file: Arc<File>) {
+    #[expect(clippy::disallowed_methods, reason = "it paces a real disk, and changes no state")]
+    let began = Instant::now();
+    drop(file);
+    std::thread::sleep((PAUSE_FACTOR * began.elapsed()).min(PAUSE_MAX));
+}
 
 /// Must be dropped after the file's other handles.
 #[derive(Debug, Default)]
