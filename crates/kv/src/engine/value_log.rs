@@ -160,16 +160,28 @@ impl StoredRow {
         self.log.folder.read_ahead(&name_of(segment), offset.into(), bytes.into());
     }
 
+    /// Whether [`ReadAhead`] joins the reads of both.
+    pub(crate) fn follows(&self, earlier: &StoredRow) -> bool {
+        let Location { segment, offset, bytes } = earlier.location;
+        let end = u64::from(offset) + u64::from(bytes);
+        self.location.segment == segment
+            && (end..=end + GAP_BYTES_MAX).contains(&self.location.offset.into())
+    }
+
+    /// Fills `sealed`, which has the row's length.
+    pub(crate) fn read(&self, ahead: &mut ReadAhead, sealed: &mut [u8]) -> Result<(), EngineError> {
+        let StoredRow { log, segment, row_key, location, crc } = self;
+        log.read(segment.as_ref(), row_key.as_bytes(), (*location, *crc), ahead, sealed)
+    }
+
     pub(crate) fn append_message(
         &self,
         ahead: &mut ReadAhead,
         buffer: &mut Vec<u8>,
     ) -> Result<(), EngineError> {
-        let StoredRow { log, segment, row_key, location, crc } = self;
         let start = buffer.len();
-        buffer.resize(start + location.bytes as usize, 0);
-        let sealed = &mut buffer[start..];
-        log.read(segment.as_ref(), row_key.as_bytes(), (*location, *crc), ahead, sealed)?;
+        buffer.resize(start + self.location.bytes as usize, 0);
+        self.read(ahead, &mut buffer[start..])?;
         buffer.truncate(buffer.len() - ROW_CRC_BYTES);
         Ok(())
     }

@@ -15,6 +15,7 @@
 //! 3. The replacement receives no commit of its own before its name is durable.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use redb::StorageBackend;
@@ -27,7 +28,8 @@ use crate::engine::file::Replacement;
 use crate::engine::pointer::Stored;
 use crate::engine::redb_engine::{FORMAT_VERSION, INLINE_FORMAT_VERSION, RedbEngine};
 use crate::engine::table_stats::TableStats;
-use crate::engine::{Engine, EngineError, Meta, Next, Table, Transaction, io_error};
+use crate::engine::value_log::{ReadAhead, StoredRow, ValueLog};
+use crate::engine::{Engine, EngineError, Meta, Next, Snapshot, Table, Transaction, io_error};
 use crate::snapshot::stream::checked;
 use crate::store::effects::Batch;
 
@@ -38,9 +40,8 @@ const COMMITS_JOINED: usize = 4;
 /// Bytes copied per byte that the table grows, so that a copy ends under any load.
 const COPY_PACE: usize = 2;
 
-/// New large values need no copy, so a busy member copies only this part of their bytes. With more,
-/// a follower falls behind until its clients time out. A waiting compaction lifts this limit, since
-/// its garbage counts towards the quota.
+/// New large values need no copy, so a busy member copies only this part of their bytes. A waiting
+/// compaction lifts this limit, since its garbage counts towards the quota.
 const COPY_PART: usize = 8;
 
 /// A row takes up to twice its size, since page sizes are powers of two.
@@ -56,8 +57,8 @@ const SPARSE_PERCENT: u64 = 50;
 const REQUESTED_SPARSE_PERCENT: u64 = 90;
 
 /// Garbage in the value log may stay while it is below this many times the bytes written during the
-/// delay before a copy. Under such writes, the next compaction frees whole segments.
-const REGROWTH_FACTOR: u64 = 2;
+/// delay before a copy. Under such writes, the next two compactions free whole segments.
+const REGROWTH_FACTOR: u64 = 4;
 
 /// The progress of this member's defragmentations.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -152,6 +153,10 @@ struct Copying {
     engine: RedbEngine,
     file: Arc<dyn StorageBackend>,
     sparse: BTreeSet<u64>,
+    /// To be moved before the copy may skip the other sparse rows, so that each copy progresses.
+    must_move_bytes: u64,
+    /// The member has stalled while a compaction waited.
+    is_hurried: bool,
     after: Option<RowKey>,
     stats: TableStats,
     uncommitted_bytes: usize,
@@ -160,6 +165,18 @@ struct Copying {
     has_caught_up: bool,
     /// In a conversion, the last row that was read back, and all up to it.
     verified: Option<(Option<RowKey>, TableStats)>,
+}
+
+struct Slice {
+    rows: Vec<(RowKey, Range<usize>)>,
+    sealed: Vec<u8>,
+}
+
+#[derive(Clone, Copy)]
+struct Pressure {
+    /// Applying waited for the last commit.
+    has_stalled: bool,
+    compaction_waits: bool,
 }
 
 /// What a copy would write and free.
@@ -237,24 +254,10 @@ impl EngineWriter {
         let Some(copy) = &mut self.defragmenter.copy else { return Ok(false) };
         let snapshot = self.engine.snapshot()?;
         let slice_bytes = self.options.commit_bytes.div_ceil(SLICES_PER_COMMIT).max(1);
-        let (mut rows, mut sealed, mut moved) = (Vec::new(), Vec::new(), Vec::new());
-        snapshot.stored_after(Table::Rows, copy.after.as_ref(), &mut |row_key, row| {
-            let stored = Stored::decode(row_key, row)?;
-            copy.stats.add_checksum(stored.checksum());
-            let row = match stored {
-                Stored::Pointer(pointer) if copy.sparse.contains(&pointer.location.segment) => {
-                    snapshot.follow(row_key, &pointer, &mut moved)?;
-                    &moved
-                }
-                Stored::Pointer(_) | Stored::Row(_) => row,
-            };
-            rows.push((checked(row_key, row)?, sealed.len()..sealed.len() + row.len()));
-            sealed.extend_from_slice(row);
-            Ok(if sealed.len() < slice_bytes { Next::Go } else { Next::Stop })
-        })?;
-        copy.has_caught_up = sealed.len() < slice_bytes;
+        let slice = copy.read(snapshot.as_ref(), &self.log, slice_bytes)?;
+        copy.has_caught_up = slice.sealed.len() < slice_bytes;
         let is_last = copy.has_caught_up && !is_open;
-        let mut written = copy.append(&rows, &sealed);
+        let mut written = copy.append(&slice);
         if written.is_ok() && is_last {
             let commits = snapshot.commits()?;
             let meta = snapshot.meta()?.unwrap_or_else(|| Meta { commits, ..Meta::default() });
@@ -276,12 +279,14 @@ impl EngineWriter {
             return;
         }
         let Estimate { table_bytes, moved_bytes, freed_bytes, .. } = self.estimate(SPARSE_PERCENT);
-        let part = if self.is_sweeping() { 1 } else { COPY_PART };
+        let lag_bytes = self.reader.engine_lag_bytes() + committed_bytes as u64;
+        let has_stalled = self.options.write_stall_bytes() < lag_bytes;
+        let pressure = Pressure { has_stalled, compaction_waits: self.is_sweeping() };
         let this = &mut self.defragmenter;
         let grown =
             table_bytes.saturating_sub(std::mem::replace(&mut this.table_bytes, table_bytes));
         if let Some(copy) = &mut this.copy {
-            copy.owed_bytes += (COPY_PACE * grown as usize).max(committed_bytes / part) + 1;
+            copy.pace(grown as usize, committed_bytes, pressure);
         }
         let file_bytes = self.engine.file_bytes();
         // The peak is unknown after a restart. The file also grows while a snapshot keeps pages.
@@ -379,6 +384,8 @@ impl EngineWriter {
             engine,
             file,
             sparse,
+            must_move_bytes: if is_requested { u64::MAX } else { table_bytes },
+            is_hurried: false,
             after: None,
             stats: TableStats::default(),
             uncommitted_bytes: 0,
@@ -420,11 +427,59 @@ impl EngineWriter {
 }
 
 impl Copying {
-    fn append(
+    fn read(
         &mut self,
-        rows: &[(RowKey, std::ops::Range<usize>)],
-        sealed: &[u8],
-    ) -> Result<(), EngineError> {
+        snapshot: &dyn Snapshot,
+        log: &Arc<ValueLog>,
+        slice_bytes: usize,
+    ) -> Result<Slice, EngineError> {
+        if self.is_hurried && self.must_move_bytes == 0 {
+            // The next copy moves the rest, unless the compaction removes it.
+            self.sparse.clear();
+        }
+        let (mut rows, mut sealed, mut moved) = (Vec::new(), Vec::new(), Vec::new());
+        let segments = log.segments();
+        snapshot.stored_after(Table::Rows, self.after.as_ref(), &mut |key, row| {
+            let (row_key, stored) = (checked(key, row)?, Stored::decode(key, row)?);
+            let start = sealed.len();
+            self.stats.add_checksum(stored.checksum());
+            match stored {
+                Stored::Pointer(pointer) if self.sparse.contains(&pointer.location.segment) => {
+                    sealed.resize(start + stored.sealed_bytes(), 0);
+                    let row = StoredRow::new(log, &segments, row_key, &pointer);
+                    // The disk reads scattered rows side by side.
+                    if !moved.last().is_some_and(|(earlier, _)| row.follows(earlier)) {
+                        row.read_ahead();
+                    }
+                    moved.push((row, start..sealed.len()));
+                }
+                Stored::Pointer(_) | Stored::Row(_) => sealed.extend_from_slice(row),
+            }
+            rows.push((row_key, start..sealed.len()));
+            Ok(if sealed.len() < slice_bytes { Next::Go } else { Next::Stop })
+        })?;
+        let ahead = &mut ReadAhead::default();
+        for (row, place) in moved {
+            self.must_move_bytes = self.must_move_bytes.saturating_sub(place.len() as u64);
+            row.read(ahead, &mut sealed[place])?;
+        }
+        Ok(Slice { rows, sealed })
+    }
+
+    /// Sets the work before the next batch. A member that has stalled falls behind its cluster,
+    /// and its clients would time out.
+    fn pace(&mut self, grown_bytes: usize, committed_bytes: usize, pressure: Pressure) {
+        let Pressure { has_stalled, compaction_waits } = pressure;
+        self.is_hurried |= has_stalled && compaction_waits;
+        let share = match (compaction_waits, has_stalled) {
+            (true, _) => committed_bytes,
+            (false, false) => committed_bytes / COPY_PART,
+            (false, true) => 0,
+        };
+        self.owed_bytes += (COPY_PACE * grown_bytes).max(share) + 1;
+    }
+
+    fn append(&mut self, Slice { rows, sealed }: &Slice) -> Result<(), EngineError> {
         self.after = rows.last().map(|(row_key, _)| *row_key).or(self.after);
         let mut rows = rows.iter().map(|(row_key, place)| (*row_key, &sealed[place.clone()]));
         self.uncommitted_bytes += sealed.len();

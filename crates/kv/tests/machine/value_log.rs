@@ -553,6 +553,70 @@ fn a_copy_of_large_values_yields_to_a_saturating_load_unless_a_compaction_waits(
     }
 }
 
+/// 20 scattered rows wait to be moved.
+fn copying(is_requested: bool) -> (Disk, Subject) {
+    let directory = Directory::default();
+    let mut subject = open(&directory, Options { commit_bytes: 20_000, ..LARGE });
+    fill(&mut subject);
+    delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 != 0));
+    drop(is_requested.then(|| request(&subject)));
+    while !subject.machine.reader().defragment_status().is_running {
+        subject.step();
+    }
+    (directory.file(), subject)
+}
+
+/// Applies as a follower that is behind, until the copy ends. Returns the number of puts.
+fn stall_during_copy(subject: &mut Subject) -> usize {
+    let mut puts = 0;
+    while subject.machine.reader().defragment_status().is_running {
+        while !subject.machine.is_write_stalled() {
+            subject.put(&format!("load {puts}"), &[7; VALUE_BYTES]);
+            puts += 1;
+        }
+        assert!(puts < 10_000, "a copy ends under any load");
+        subject.step();
+    }
+    puts
+}
+
+#[test]
+fn a_copy_lets_the_disk_read_scattered_rows_ahead() {
+    let (disk, mut subject) = copying(false);
+    subject.settle();
+    assert_eq!(disk.values.lock().announced_reads, 20);
+}
+
+#[test]
+fn a_stalled_member_copies_as_little_as_it_can() {
+    let directory = Directory::default();
+    let mut subject = open(&directory, Options { commit_bytes: 100_000, ..LARGE });
+    fill(&mut subject);
+    delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 == 0));
+    drop(start(&mut subject));
+    let puts = stall_during_copy(&mut subject);
+    assert!(16 * 80 < puts, "{puts} puts while 80 rows were moved");
+}
+
+#[test]
+fn a_stalled_member_cuts_an_automatic_copy_short_for_a_compaction() {
+    for (is_requested, expected_rows) in [(false, 1..10), (true, 20..21)] {
+        let (disk, mut subject) = copying(is_requested);
+        let sparse = names(&disk);
+        subject.put("other", b"value");
+        subject.compact(subject.revision());
+        stall_during_copy(&mut subject);
+        let moved = disk.values.lock().reads;
+        assert!(expected_rows.contains(&moved), "{moved} rows were moved");
+        subject.settle();
+        // New rows have filled the last one.
+        assert!(names(&disk).iter().filter(|name| sparse.contains(name)).count() <= 1);
+        for at in (0..100).step_by(5) {
+            assert_eq!(get(&subject, at), Ok(vec![at; VALUE_BYTES].into()));
+        }
+    }
+}
+
 #[test]
 fn a_lagging_watch_reads_the_previous_values_of_deletions_once() {
     let disk = Disk::default();
