@@ -148,12 +148,15 @@ fn overwrite(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure>
         }
     };
     let writes = || drive(&puts(&cluster, options), &|_| {});
+    let term_before = term(&cluster)?;
     let (report, memory) = with_memory(&cluster, || periodically(interval, compactor, writes));
     let report = report?;
     let (first, second) = memory.split_at(memory.len() / 2);
     let metrics = vec![
         ("puts /s", report.rate),
         ("p99, ms", report.latency.p99_us as f64 / 1e3),
+        ("slowest, ms", report.latency.max_us as f64 / 1e3),
+        ("elections", (term(&cluster)? - term_before) as f64),
         ("CPU per put, us", cpu_us(&report)),
         ("memory, MB", peak(&memory)),
         ("first half, MB", peak(first)),
