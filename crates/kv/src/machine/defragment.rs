@@ -38,11 +38,14 @@ const SLICES_PER_COMMIT: usize = 8;
 const COMMITS_JOINED: usize = 4;
 
 /// Bytes copied per byte that the table grows, so that a copy ends under any load.
-const COPY_PACE: usize = 2;
+const COPY_PACE: u64 = 2;
 
-/// New large values need no copy, so a busy member copies only this part of their bytes. A waiting
-/// compaction lifts this limit, since its garbage counts towards the quota.
-const COPY_PART: usize = 8;
+/// New large values need no copy, so a busy member copies only this part of their bytes.
+const COPY_PART: u64 = 8;
+
+/// A waiting compaction's garbage counts towards the quota. So a copy speeds up, at most to the pace
+/// of the writes, to end before the store has grown by this part.
+const GROWTH_PART: u64 = 4;
 
 /// A row takes up to twice its size, since page sizes are powers of two.
 const PAGE_OVERHEAD: u64 = 2;
@@ -153,7 +156,10 @@ struct Copying {
     engine: RedbEngine,
     file: Arc<dyn StorageBackend>,
     sparse: BTreeSet<u64>,
-    /// To be moved before the copy may skip the other sparse rows, so that each copy progresses.
+    /// The rows in `sparse` at the start.
+    move_bytes: u64,
+    /// To be moved before the copy may skip the rest, so that each copy progresses. All, if it was
+    /// requested.
     must_move_bytes: u64,
     /// The member has stalled while a compaction waited.
     is_hurried: bool,
@@ -172,9 +178,12 @@ struct Slice {
     sealed: Vec<u8>,
 }
 
-#[derive(Clone, Copy)]
+/// What sets a copy's pace after a commit.
 struct Pressure {
-    /// Applying waited for the last commit.
+    /// What the commit has added to the store, and to its table.
+    committed_bytes: u64,
+    grown_bytes: u64,
+    /// Applying waited for the commit. Such a member falls behind its cluster.
     has_stalled: bool,
     compaction_waits: bool,
 }
@@ -182,6 +191,7 @@ struct Pressure {
 /// What a copy would write and free.
 #[derive(Default)]
 struct Estimate {
+    used_bytes: u64,
     /// Rows and pointers in the engine's file.
     table_bytes: u64,
     sparse: BTreeSet<u64>,
@@ -278,15 +288,20 @@ impl EngineWriter {
         if self.defragmenter.replacement.is_none() {
             return;
         }
-        let Estimate { table_bytes, moved_bytes, freed_bytes, .. } = self.estimate(SPARSE_PERCENT);
-        let lag_bytes = self.reader.engine_lag_bytes() + committed_bytes as u64;
-        let has_stalled = self.options.write_stall_bytes() < lag_bytes;
-        let pressure = Pressure { has_stalled, compaction_waits: self.is_sweeping() };
+        let estimate = self.estimate(SPARSE_PERCENT);
+        let Estimate { table_bytes, moved_bytes, freed_bytes, .. } = estimate;
+        let committed_bytes = committed_bytes as u64;
+        let lag_bytes = self.reader.engine_lag_bytes() + committed_bytes;
+        let pressure = Pressure {
+            committed_bytes,
+            grown_bytes: table_bytes.saturating_sub(self.defragmenter.table_bytes),
+            has_stalled: self.options.write_stall_bytes() < lag_bytes,
+            compaction_waits: self.is_sweeping(),
+        };
         let this = &mut self.defragmenter;
-        let grown =
-            table_bytes.saturating_sub(std::mem::replace(&mut this.table_bytes, table_bytes));
+        this.table_bytes = table_bytes;
         if let Some(copy) = &mut this.copy {
-            copy.pace(grown as usize, committed_bytes, pressure);
+            copy.pace(&pressure, &estimate);
         }
         let file_bytes = self.engine.file_bytes();
         // The peak is unknown after a restart. The file also grows while a snapshot keeps pages.
@@ -294,7 +309,7 @@ impl EngineWriter {
             this.peak_bytes = this.peak_bytes.max(file_bytes / FILE_OVERHEAD);
         }
         this.peak_bytes = this.peak_bytes.max(table_bytes);
-        this.regrown_bytes += committed_bytes as u64;
+        this.regrown_bytes += committed_bytes;
         // So an automatic copy writes at most as many rows as compactions have removed.
         let cost_bytes = (table_bytes + moved_bytes).max(self.options.defragment_bytes_min);
         let shrunk_bytes = this.peak_bytes - table_bytes;
@@ -305,7 +320,8 @@ impl EngineWriter {
 
     fn estimate(&self, sparse_percent: u64) -> Estimate {
         let (segments, mut estimate) = (self.log.segments(), Estimate::default());
-        let mut table_bytes = self.committed_bytes();
+        let used_bytes = self.committed_bytes();
+        let mut table_bytes = used_bytes;
         for (number, usage) in self.engine.usage().0 {
             table_bytes = (table_bytes + usage.pointer_bytes).saturating_sub(usage.row_bytes);
             let bytes = segments.get(&number).map_or(0, |segment| segment.bytes());
@@ -315,7 +331,7 @@ impl EngineWriter {
                 estimate.freed_bytes += bytes - usage.row_bytes;
             }
         }
-        Estimate { table_bytes, ..estimate }
+        Estimate { used_bytes, table_bytes, ..estimate }
     }
 
     /// The size in use, without the rows that wait for the engine.
@@ -384,6 +400,7 @@ impl EngineWriter {
             engine,
             file,
             sparse,
+            move_bytes: moved_bytes,
             must_move_bytes: if is_requested { u64::MAX } else { table_bytes },
             is_hurried: false,
             after: None,
@@ -466,17 +483,20 @@ impl Copying {
         Ok(Slice { rows, sealed })
     }
 
-    /// Sets the work before the next batch. A member that has stalled falls behind its cluster,
-    /// and its clients would time out.
-    fn pace(&mut self, grown_bytes: usize, committed_bytes: usize, pressure: Pressure) {
-        let Pressure { has_stalled, compaction_waits } = pressure;
+    /// Sets the work before the next batch.
+    fn pace(&mut self, pressure: &Pressure, estimate: &Estimate) {
+        let Pressure { committed_bytes, grown_bytes, has_stalled, compaction_waits } = *pressure;
         self.is_hurried |= has_stalled && compaction_waits;
-        let share = match (compaction_waits, has_stalled) {
-            (true, _) => committed_bytes,
-            (false, false) => committed_bytes / COPY_PART,
-            (false, true) => 0,
-        };
-        self.owed_bytes += (COPY_PACE * grown_bytes).max(share) + 1;
+        let mut share = if has_stalled { 0 } else { committed_bytes / COPY_PART };
+        if compaction_waits {
+            let moved_bytes = match self.is_hurried {
+                true => self.move_bytes.min(self.must_move_bytes),
+                false => self.move_bytes,
+            };
+            let part = estimate.used_bytes / GROWTH_PART / (estimate.table_bytes + moved_bytes + 1);
+            share = share.max(committed_bytes / part.max(1));
+        }
+        self.owed_bytes += (COPY_PACE * grown_bytes).max(share) as usize + 1;
     }
 
     fn append(&mut self, Slice { rows, sealed }: &Slice) -> Result<(), EngineError> {

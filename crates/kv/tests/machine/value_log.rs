@@ -618,6 +618,16 @@ fn a_stalled_member_cuts_an_automatic_copy_short_for_a_compaction() {
 }
 
 #[test]
+fn a_copy_of_pointers_is_spread_over_many_commits_while_a_compaction_waits() {
+    let mut subject = open(&Directory::default(), Options { commit_bytes: 20_000, ..LARGE });
+    (0..40).for_each(|_| fill(&mut subject));
+    drop(start(&mut subject));
+    subject.compact(subject.revision());
+    let puts = stall_during_copy(&mut subject);
+    assert!((400..1_500).contains(&puts), "{puts} puts while 4,000 pointers were copied");
+}
+
+#[test]
 fn a_lagging_watch_reads_the_previous_values_of_deletions_once() {
     let disk = Disk::default();
     let value_log = ValueLogOptions::DEFAULT;
