@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
+use jangada_kv::{Command, Options, PutRequest, WriteHandle};
+use prost::Message;
+
 use super::raw::{
     ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAME_BYTES_MAX, GOAWAY, HEADERS, PING,
-    RST_STREAM, Raw, SETTINGS, frame, head, message,
+    RST_STREAM, Raw, SETTINGS, WINDOW_UPDATE, frame, head, message,
 };
-use super::support::Server;
+use super::support::{Fake, Server};
 use super::watch_support::{Watching, on};
 use crate::Settings;
+use crate::proto::etcdserverpb::RangeRequest;
 
 const MAX_CONCURRENT_STREAMS: u16 = 3;
 
@@ -84,6 +88,36 @@ async fn a_message_that_does_not_arrive_is_refused() {
         let end = raw.until(|frame| frame.kind == HEADERS && frame.flags & END_STREAM != 0).await;
         let end = end.expect("the server goes on").payload;
         assert!(end.windows(11).any(|word| word == b"grpc-status"), "{end:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_list_from_the_disk_ends_if_its_client_stops_reading_for_minutes() {
+    let folder = tempfile::tempdir().expect("it is created");
+    let storage = jangada_kv::open_storage(&folder.path().join("db")).expect("it is created");
+    let options = Options { value_cache_bytes: 0, ..Options::DEFAULT };
+    let mut machine = WriteHandle::open(Some(storage), options).expect("it is new");
+    let mut writer = machine.take_writer().expect("it has an engine");
+    let server = Server::serving(Fake::of(machine), Settings::default(), |it| it).await;
+    for at in 0..200 {
+        let (key, value) = (format!("key {at}").into(), vec![7; 64 << 10].into());
+        server.fake.apply(&Command::Put(PutRequest { key, value, ..PutRequest::default() }));
+    }
+    writer.flush().expect("the disk is well");
+    let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+    let all = message(all.encoded_len() as u32, &all.encode_to_vec());
+    for (minutes, is_ended) in [(1, false), (3, true)] {
+        let mut raw = Raw::open(&server.address.to_string()).await;
+        raw.call(1, "/etcdserverpb.KV/Range", &all).await;
+        raw.until(|frame| frame.kind == DATA).await.expect("the list begins");
+        tokio::time::pause();
+        tokio::time::sleep(Duration::from_secs(60 * minutes)).await;
+        tokio::time::resume();
+        for stream in [0, 1] {
+            raw.send(&frame(WINDOW_UPDATE, 0, stream, &(1_u32 << 30).to_be_bytes())).await;
+        }
+        let end = raw.until(|frame| frame.kind == HEADERS).await.expect("it has trailers").payload;
+        assert_eq!(end.windows(6).any(|word| word == b"slowly"), is_ended, "{end:?}");
     }
 }
 

@@ -72,7 +72,10 @@ pub(crate) struct Script {
 
 impl Fake {
     pub(crate) fn new() -> Fake {
-        let machine = WriteHandle::open(None, Options::default()).expect("memory can be opened");
+        Fake::of(WriteHandle::open(None, Options::default()).expect("memory can be opened"))
+    }
+
+    pub(crate) fn of(machine: WriteHandle) -> Fake {
         let script = Script {
             leader: Some(MEMBER_ID),
             startup: Startup::CaughtUp,
@@ -166,6 +169,7 @@ impl Fake {
         };
         let result = machine.0.apply_one(entry).expect("the command is one of this version");
         machine.0.end_batch(index, Bytes::new());
+        machine.0.log_durable(index);
         machine.1 = index;
         result.reply
     }
@@ -361,7 +365,14 @@ impl Server {
         settings: Settings,
         make: impl FnOnce(ApiService<Fake>) -> ApiService<Fake>,
     ) -> Server {
-        let fake = Fake::new();
+        Server::serving(Fake::new(), settings, make).await
+    }
+
+    pub(crate) async fn serving(
+        fake: Fake,
+        settings: Settings,
+        make: impl FnOnce(ApiService<Fake>) -> ApiService<Fake>,
+    ) -> Server {
         let service = make(ApiService::new(fake.clone(), settings, Arc::new(Metrics::default())));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let address = listener.local_addr().expect("the listener is bound");
