@@ -7,7 +7,7 @@ use prost::Message;
 
 use super::raw::{
     ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, FRAME_BYTES_MAX, GOAWAY, HEADERS, PING,
-    RST_STREAM, Raw, SETTINGS, WINDOW_UPDATE, frame, head, message,
+    RST_STREAM, Raw, SETTINGS, frame, head, message,
 };
 use super::support::{Fake, Server};
 use super::watch_support::{Watching, on};
@@ -15,6 +15,8 @@ use crate::Settings;
 use crate::proto::etcdserverpb::RangeRequest;
 
 const MAX_CONCURRENT_STREAMS: u16 = 3;
+
+const WINDOW_UPDATE: u8 = 8;
 
 const REFUSED_STREAM: u32 = 7;
 
