@@ -17,7 +17,10 @@ const PAUSE_FACTOR: u32 = 3;
 
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-static CLOSER: LazyLock<SyncSender<Arc<File>>> = LazyLock::new(|| {
+/// Files that have waited this long are closed without pauses, since they still take space.
+const BACKLOG_MAX: Duration = Duration::from_secs(15);
+
+static CLOSER: LazyLock<SyncSender<(Arc<File>, Instant)>> = LazyLock::new(|| {
     let (sender, files) = mpsc::sync_channel(FILES_MAX);
     // Without the thread, sending fails, which closes the file too.
     _ = std::thread::Builder::new()
@@ -26,11 +29,12 @@ static CLOSER: LazyLock<SyncSender<Arc<File>>> = LazyLock::new(|| {
     sender
 });
 
-fn close(file: Arc<File>) {
-    #[expect(clippy::disallowed_methods, reason = "it paces a real disk, and changes no state")]
-    let began = Instant::now();
+fn close((file, queued): (Arc<File>, Instant)) {
+    let waited = queued.elapsed();
     drop(file);
-    std::thread::sleep((PAUSE_FACTOR * began.elapsed()).min(PAUSE_MAX));
+    if waited < BACKLOG_MAX {
+        std::thread::sleep((PAUSE_FACTOR * (queued.elapsed() - waited)).min(PAUSE_MAX));
+    }
 }
 
 /// Must be dropped after the file's other handles.
@@ -47,7 +51,9 @@ impl LastHandle {
 impl Drop for LastHandle {
     fn drop(&mut self) {
         if let Some(file) = self.take_if_removed() {
-            _ = CLOSER.try_send(file);
+            #[expect(clippy::disallowed_methods, reason = "it paces a disk, and changes no state")]
+            let queued = Instant::now();
+            _ = CLOSER.try_send((file, queued));
         }
     }
 }
