@@ -14,13 +14,13 @@
 //!    crash leaves the same state under that name, whether the rename survives or not.
 //! 3. The replacement receives no commit of its own before its name is durable.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use redb::StorageBackend;
 
 use super::read_handle::ReadHandle;
+use super::sparse_segments::SparseSegments;
 use super::stage::Stage;
 use super::writer::EngineWriter;
 use crate::data::row::RowKey;
@@ -43,8 +43,8 @@ const COPY_PACE: u64 = 2;
 /// New large values need no copy, so a busy member copies only this part of their bytes.
 const COPY_PART: u64 = 8;
 
-/// A waiting compaction's garbage counts towards the quota. So a copy speeds up, at most to the pace
-/// of the writes, to end before the store has grown by this part.
+/// A waiting compaction's garbage counts towards the quota. So a copy speeds up, at most to the
+/// pace of the writes. It aims to end before the store grows by this part, or halfway to its quota.
 const GROWTH_PART: u64 = 4;
 
 /// A row takes up to twice its size, since page sizes are powers of two.
@@ -60,7 +60,7 @@ const SPARSE_PERCENT: u64 = 50;
 const REQUESTED_SPARSE_PERCENT: u64 = 90;
 
 /// Garbage in the value log may stay while it is below this many times the bytes written during the
-/// delay before a copy. Under such writes, the next two compactions free whole segments.
+/// delay before a copy, and below the quota. Under such writes, compactions free whole segments.
 const REGROWTH_FACTOR: u64 = 4;
 
 /// The progress of this member's defragmentations.
@@ -155,14 +155,9 @@ struct Copying {
     transaction: Option<Box<dyn Transaction>>,
     engine: RedbEngine,
     file: Arc<dyn StorageBackend>,
-    sparse: BTreeSet<u64>,
-    /// The rows in `sparse` at the start.
-    move_bytes: u64,
-    /// To be moved before the copy may skip the rest, so that each copy progresses. All, if it was
-    /// requested.
-    must_move_bytes: u64,
-    /// The member has stalled while a compaction waited.
-    is_hurried: bool,
+    sparse: SparseSegments,
+    /// Replaces `sparse` if the member stalls while a compaction waits. A request has none.
+    sparsest: Option<SparseSegments>,
     after: Option<RowKey>,
     stats: TableStats,
     uncommitted_bytes: usize,
@@ -186,18 +181,16 @@ struct Pressure {
     /// Applying waited for the commit. Such a member falls behind its cluster.
     has_stalled: bool,
     compaction_waits: bool,
+    /// What the store may grow by while a compaction waits.
+    room_bytes: u64,
 }
 
 /// What a copy would write and free.
-#[derive(Default)]
 struct Estimate {
     used_bytes: u64,
     /// Rows and pointers in the engine's file.
     table_bytes: u64,
-    sparse: BTreeSet<u64>,
-    /// The rows in the sparse segments, and the rest of these.
-    moved_bytes: u64,
-    freed_bytes: u64,
+    sparse: SparseSegments,
 }
 
 impl Defragmenter {
@@ -288,8 +281,9 @@ impl EngineWriter {
         if self.defragmenter.replacement.is_none() {
             return;
         }
-        let estimate = self.estimate(SPARSE_PERCENT);
-        let Estimate { table_bytes, moved_bytes, freed_bytes, .. } = estimate;
+        let Estimate { used_bytes, table_bytes, sparse } = self.estimate(SPARSE_PERCENT);
+        let (moved_bytes, freed_bytes) = (sparse.row_bytes(), sparse.garbage_bytes());
+        let quota_left_bytes = self.options.quota_bytes.saturating_sub(used_bytes);
         let committed_bytes = committed_bytes as u64;
         let lag_bytes = self.reader.engine_lag_bytes() + committed_bytes;
         let pressure = Pressure {
@@ -297,11 +291,12 @@ impl EngineWriter {
             grown_bytes: table_bytes.saturating_sub(self.defragmenter.table_bytes),
             has_stalled: self.options.write_stall_bytes() < lag_bytes,
             compaction_waits: self.is_sweeping(),
+            room_bytes: (used_bytes / GROWTH_PART).min(quota_left_bytes / 2),
         };
         let this = &mut self.defragmenter;
         this.table_bytes = table_bytes;
         if let Some(copy) = &mut this.copy {
-            copy.pace(&pressure, &estimate);
+            copy.pace(&pressure, table_bytes);
         }
         let file_bytes = self.engine.file_bytes();
         // The peak is unknown after a restart. The file also grows while a snapshot keeps pages.
@@ -314,24 +309,22 @@ impl EngineWriter {
         let cost_bytes = (table_bytes + moved_bytes).max(self.options.defragment_bytes_min);
         let shrunk_bytes = this.peak_bytes - table_bytes;
         this.is_fragmented = cost_bytes <= freed_bytes + shrunk_bytes;
-        this.is_regrowing =
-            shrunk_bytes < cost_bytes && freed_bytes < REGROWTH_FACTOR * this.regrown_bytes;
+        let garbage_bytes_max = self.options.quota_bytes.min(REGROWTH_FACTOR * this.regrown_bytes);
+        this.is_regrowing = shrunk_bytes < cost_bytes && freed_bytes < garbage_bytes_max;
     }
 
     fn estimate(&self, sparse_percent: u64) -> Estimate {
-        let (segments, mut estimate) = (self.log.segments(), Estimate::default());
+        let (segments, mut sparse) = (self.log.segments(), SparseSegments::default());
         let used_bytes = self.committed_bytes();
         let mut table_bytes = used_bytes;
         for (number, usage) in self.engine.usage().0 {
             table_bytes = (table_bytes + usage.pointer_bytes).saturating_sub(usage.row_bytes);
             let bytes = segments.get(&number).map_or(0, |segment| segment.bytes());
             if usage.row_bytes * 100 < bytes * sparse_percent {
-                estimate.sparse.insert(number);
-                estimate.moved_bytes += usage.row_bytes;
-                estimate.freed_bytes += bytes - usage.row_bytes;
+                sparse.insert(number, usage.row_bytes, bytes);
             }
         }
-        Estimate { used_bytes, table_bytes, ..estimate }
+        Estimate { used_bytes, table_bytes, sparse }
     }
 
     /// The size in use, without the rows that wait for the engine.
@@ -373,9 +366,9 @@ impl EngineWriter {
         let Requests { requested, served, applied, .. } = *self.reader.defragment_requests().lock();
         let serves = if applied <= self.durable.applied { requested } else { served };
         let is_requested = served < serves;
-        let Estimate { table_bytes, sparse, moved_bytes, .. } =
+        let Estimate { table_bytes, sparse, .. } =
             self.estimate(if is_requested { REQUESTED_SPARSE_PERCENT } else { SPARSE_PERCENT });
-        let bytes = PAGE_OVERHEAD * table_bytes + moved_bytes;
+        let bytes = PAGE_OVERHEAD * table_bytes + sparse.row_bytes();
         let file: Arc<dyn StorageBackend> = match self.replacement().create(bytes) {
             Ok(file) => Arc::from(file),
             Err(error) => {
@@ -399,10 +392,8 @@ impl EngineWriter {
             transaction: None,
             engine,
             file,
+            sparsest: (!is_requested).then(|| sparse.sparsest()),
             sparse,
-            move_bytes: moved_bytes,
-            must_move_bytes: if is_requested { u64::MAX } else { table_bytes },
-            is_hurried: false,
             after: None,
             stats: TableStats::default(),
             uncommitted_bytes: 0,
@@ -450,10 +441,6 @@ impl Copying {
         log: &Arc<ValueLog>,
         slice_bytes: usize,
     ) -> Result<Slice, EngineError> {
-        if self.is_hurried && self.must_move_bytes == 0 {
-            // The next copy moves the rest, unless the compaction removes it.
-            self.sparse.clear();
-        }
         let (mut rows, mut sealed, mut moved) = (Vec::new(), Vec::new(), Vec::new());
         let segments = log.segments();
         snapshot.stored_after(Table::Rows, self.after.as_ref(), &mut |key, row| {
@@ -461,7 +448,7 @@ impl Copying {
             let start = sealed.len();
             self.stats.add_checksum(stored.checksum());
             match stored {
-                Stored::Pointer(pointer) if self.sparse.contains(&pointer.location.segment) => {
+                Stored::Pointer(pointer) if self.sparse.contains(pointer.location.segment) => {
                     sealed.resize(start + stored.sealed_bytes(), 0);
                     let row = StoredRow::new(log, &segments, row_key, &pointer);
                     // The disk reads scattered rows side by side.
@@ -477,23 +464,20 @@ impl Copying {
         })?;
         let ahead = &mut ReadAhead::default();
         for (row, place) in moved {
-            self.must_move_bytes = self.must_move_bytes.saturating_sub(place.len() as u64);
             row.read(ahead, &mut sealed[place])?;
         }
         Ok(Slice { rows, sealed })
     }
 
     /// Sets the work before the next batch.
-    fn pace(&mut self, pressure: &Pressure, estimate: &Estimate) {
-        let Pressure { committed_bytes, grown_bytes, has_stalled, compaction_waits } = *pressure;
-        self.is_hurried |= has_stalled && compaction_waits;
+    fn pace(&mut self, pressure: &Pressure, table_bytes: u64) {
+        let Pressure { committed_bytes, grown_bytes, has_stalled, .. } = *pressure;
         let mut share = if has_stalled { 0 } else { committed_bytes / COPY_PART };
-        if compaction_waits {
-            let moved_bytes = match self.is_hurried {
-                true => self.move_bytes.min(self.must_move_bytes),
-                false => self.move_bytes,
-            };
-            let part = estimate.used_bytes / GROWTH_PART / (estimate.table_bytes + moved_bytes + 1);
+        if pressure.compaction_waits {
+            if let Some(sparsest) = self.sparsest.take_if(|_| has_stalled) {
+                self.sparse = sparsest;
+            }
+            let part = pressure.room_bytes / (table_bytes + self.sparse.row_bytes()).max(1);
             share = share.max(committed_bytes / part.max(1));
         }
         self.owed_bytes += (COPY_PACE * grown_bytes).max(share) as usize + 1;

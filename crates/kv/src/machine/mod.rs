@@ -18,6 +18,7 @@ pub(crate) mod runtime;
 pub(crate) mod scrub;
 mod signal;
 pub(crate) mod slices;
+mod sparse_segments;
 mod stage;
 pub(crate) mod writer;
 
@@ -75,6 +76,8 @@ pub struct Options {
     pub defragment_bytes_min: u64,
     /// The delay before an automatic defragmentation. A busy store soon reuses the space.
     pub defragment_after_ms: u64,
+    /// The store's quota, or `u64::MAX`. It only paces defragmentation, and refuses no write.
+    pub quota_bytes: u64,
     /// The memory for the keys' newest values.
     pub value_cache_bytes: u64,
     /// Shorter values stay in memory and do not count.
@@ -91,6 +94,7 @@ impl Options {
         engine_lag_bytes_max: 256 << 20,
         defragment_bytes_min: 8 << 20,
         defragment_after_ms: 30_000,
+        quota_bytes: u64::MAX,
         value_cache_bytes: 512 << 20,
         evicted_value_bytes_min: 128,
         value_log: ValueLogOptions::DEFAULT,

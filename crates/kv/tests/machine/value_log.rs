@@ -513,21 +513,23 @@ fn previous_values_from_the_disk_count_towards_the_limit_of_recent_events() {
 }
 
 #[test]
-fn sparse_segments_are_copied_only_once_heavy_writes_end() {
-    let mut subject = open(&Directory::default(), LARGE);
-    fill(&mut subject);
-    delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 != 0));
-    let reader = subject.machine.reader();
-    for _ in 0..10 {
-        (0..30).for_each(|at| subject.put(&format!("key {at}"), &[at; VALUE_BYTES]));
-        let until_ms = subject.now_ms + LARGE.defragment_after_ms / 3;
-        while subject.now_ms < until_ms {
-            subject.step();
+fn sparse_segments_wait_for_the_end_of_heavy_writes_unless_they_exceed_the_quota() {
+    for (quota_bytes, expected_copies) in [(u64::MAX, 0), (700_000, 1)] {
+        let mut subject = open(&Directory::default(), Options { quota_bytes, ..LARGE });
+        fill(&mut subject);
+        delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 != 0));
+        let reader = subject.machine.reader();
+        for _ in 0..10 {
+            (0..12).for_each(|at| subject.put(&format!("key {at}"), &[at; VALUE_BYTES]));
+            let until_ms = subject.now_ms + LARGE.defragment_after_ms / 3;
+            while subject.now_ms < until_ms {
+                subject.step();
+            }
         }
+        assert_eq!(reader.defragment_status().ended, expected_copies);
+        subject.settle();
+        assert_eq!(reader.defragment_status().ended, 1);
     }
-    assert_eq!(reader.defragment_status().ended, 0);
-    subject.settle();
-    assert_eq!(reader.defragment_status().ended, 1);
 }
 
 #[test]
@@ -553,15 +555,19 @@ fn a_copy_of_large_values_yields_to_a_saturating_load_unless_a_compaction_waits(
     }
 }
 
-/// 20 scattered rows wait to be moved.
+fn is_kept(at: u8) -> bool {
+    at % 10 == 1 || at < 50 && [4, 7].contains(&(at % 10))
+}
+
+/// 20 scattered rows wait to be moved: three in each older segment, one in each newer one.
 fn copying(is_requested: bool) -> (Disk, Subject) {
     let directory = Directory::default();
     let mut subject = open(&directory, Options { commit_bytes: 20_000, ..LARGE });
     fill(&mut subject);
-    delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 != 0));
+    delete_and_compact(&mut subject, (0..100).filter(|at| !is_kept(*at)));
     drop(is_requested.then(|| request(&subject)));
     while !subject.machine.reader().defragment_status().is_running {
-        subject.step();
+        assert!(subject.step() != StepResult::Idle, "a copy is due");
     }
     (directory.file(), subject)
 }
@@ -599,32 +605,33 @@ fn a_stalled_member_copies_as_little_as_it_can() {
 }
 
 #[test]
-fn a_stalled_member_cuts_an_automatic_copy_short_for_a_compaction() {
-    for (is_requested, expected_rows) in [(false, 1..10), (true, 20..21)] {
+fn a_stalled_member_frees_only_the_sparsest_segments_if_a_compaction_waits() {
+    for (is_requested, expected_left) in [(false, 3..6), (true, 0..1)] {
         let (disk, mut subject) = copying(is_requested);
         let sparse = names(&disk);
+        let left = |of: &[String]| names(&disk).iter().filter(|name| of.contains(name)).count();
         subject.put("other", b"value");
         subject.compact(subject.revision());
         stall_during_copy(&mut subject);
-        let moved = disk.values.lock().reads;
-        assert!(expected_rows.contains(&moved), "{moved} rows were moved");
-        subject.settle();
-        // New rows have filled the last one.
-        assert!(names(&disk).iter().filter(|name| sparse.contains(name)).count() <= 1);
-        for at in (0..100).step_by(5) {
+        assert!(expected_left.contains(&left(&sparse)), "{:?}", names(&disk));
+        assert_eq!(left(&sparse[5..]), 0);
+        for at in (0..100).filter(|at| is_kept(*at)) {
             assert_eq!(get(&subject, at), Ok(vec![at; VALUE_BYTES].into()));
         }
     }
 }
 
 #[test]
-fn a_copy_of_pointers_is_spread_over_many_commits_while_a_compaction_waits() {
-    let mut subject = open(&Directory::default(), Options { commit_bytes: 20_000, ..LARGE });
-    (0..40).for_each(|_| fill(&mut subject));
-    drop(start(&mut subject));
-    subject.compact(subject.revision());
-    let puts = stall_during_copy(&mut subject);
-    assert!((400..1_500).contains(&puts), "{puts} puts while 4,000 pointers were copied");
+fn a_compaction_lets_a_copy_of_pointers_take_its_time_unless_the_quota_is_near() {
+    for (quota_bytes, expected_puts) in [(u64::MAX, 400..1_500), (44_000_000, 0..380)] {
+        let options = Options { commit_bytes: 20_000, quota_bytes, ..LARGE };
+        let mut subject = open(&Directory::default(), options);
+        (0..40).for_each(|_| fill(&mut subject));
+        drop(start(&mut subject));
+        subject.compact(subject.revision());
+        let puts = stall_during_copy(&mut subject);
+        assert!(expected_puts.contains(&puts), "{puts} puts while 4,000 pointers were copied");
+    }
 }
 
 #[test]

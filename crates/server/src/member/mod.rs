@@ -213,7 +213,8 @@ fn find_start(
 
 fn engine_options(config: &Config) -> jangada_kv::Options {
     let memory_budget = config.memory_budget.unwrap_or_else(jangada_api::default_memory_budget);
-    let options = jangada_kv::Options::within(memory_budget);
+    let quota_bytes = config.limits.quota_backend_bytes.unwrap_or(u64::MAX);
+    let options = jangada_kv::Options { quota_bytes, ..jangada_kv::Options::within(memory_budget) };
     let value_cache_bytes = options.value_cache_bytes;
     tracing::info!(memory_budget, value_cache_bytes, "limited the store's memory");
     if let Some(memory_limit) = jangada_api::memory_limit().filter(|it| *it <= memory_budget) {
