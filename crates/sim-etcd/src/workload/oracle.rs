@@ -33,6 +33,9 @@ use super::service::{Answered, CLUSTER_ID, CallId, Ordered, Refusal};
 use super::users::Caller;
 use answers::{decode, members_are_right, names_no_member, shown, without_full_disks};
 
+/// Without credentials, a larger one is rejected undecoded, even if invalid (`docs/security.md`).
+const ANONYMOUS_TXN_BYTES_MAX: usize = 4 << 10;
+
 const NAME: &str = "every answer is the model's";
 
 struct Open {
@@ -448,6 +451,8 @@ impl Oracle {
         answered: &Answered,
     ) -> Result<(), Violation> {
         let kind = open.request.kind();
+        let is_large_txn = matches!(*open.request, Request::Txn(_))
+            && ANONYMOUS_TXN_BYTES_MAX < open.request.encoded_bytes();
         match error {
             // Rejected early, according to the users that the member knew.
             ApiError::UserEmpty | ApiError::UserNotFound | ApiError::PermissionDenied
@@ -456,7 +461,9 @@ impl Oracle {
                 require(self.could_be(open, answered, Err(error)), || "he may".to_owned())?;
                 self.never_happened(open)?;
             }
-            ApiError::UserEmpty if open.proposal_id.is_none() && kind.is_logged() => {
+            ApiError::UserEmpty
+                if open.proposal_id.is_none() && (kind.is_logged() || is_large_txn) =>
+            {
                 let credential = open.credential.clone().unwrap_or_default();
                 let is_stranger = |moment| {
                     let users = self.model.users_at(moment);
