@@ -344,6 +344,9 @@ pub(crate) struct Compare {
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
     pub(crate) val_size: usize,
+    /// For each Jangada member [default: the server's]
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(67_108_864..))]
+    pub(crate) memory_budget: Option<u64>,
     /// Directory on the disk to measure
     #[arg(long, default_value = ".")]
     pub(crate) dir: PathBuf,

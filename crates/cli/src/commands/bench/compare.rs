@@ -31,7 +31,8 @@ const STALL: Duration = Duration::from_secs(20);
 pub(crate) fn run(client: &arguments::Client, compare: &Compare) -> Result<(), Failure> {
     let folder = Workspace::make(&compare.dir)?;
     let baseline = baseline::measure(&folder.path)?;
-    let servers = contestants(&folder.path, Some(&compare.etcd), compare.base_port)?;
+    let servers =
+        contestants(&folder.path, Some(&compare.etcd), compare.base_port, compare.memory_budget)?;
     let mut scenarios = Vec::new();
     for operation in compare.operations.iter().copied().map(operation_of) {
         for clients in &compare.clients {
@@ -58,6 +59,7 @@ pub(super) fn contestants(
     folder: &Path,
     etcd: Option<&Path>,
     base_port: u16,
+    memory_budget: Option<u64>,
 ) -> Result<Vec<(String, Contestant)>, Failure> {
     let mut servers = Vec::new();
     if let Some(program) = etcd
@@ -66,7 +68,9 @@ pub(super) fn contestants(
         let port = base_port.saturating_add(PORT_STEP);
         servers.push((name, Contestant::start(folder, "etcd", program, port)?));
     }
-    let jangada = Contestant::start(folder, "jangada", &own_program()?, base_port)?;
+    let flags = memory_budget.iter().map(|bytes| format!("--memory-budget={bytes}")).collect();
+    let setup = Setup { flags, ..Setup::plain(3) };
+    let jangada = Contestant::start_with(folder, "jangada", &own_program()?, base_port, setup)?;
     servers.push(("jangada".to_owned(), jangada));
     Ok(servers)
 }

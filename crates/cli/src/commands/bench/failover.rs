@@ -70,7 +70,7 @@ struct Kills {
 
 fn run_many(client: &arguments::Client, bench: &Failover, kills: u32) -> Result<(), Failure> {
     let folder = Workspace::make(&bench.work_dir)?;
-    let mut servers = contestants(&folder.path, bench.etcd.as_deref(), bench.base_port)?;
+    let mut servers = contestants(&folder.path, bench.etcd.as_deref(), bench.base_port, None)?;
     let names = servers.iter().map(|(name, _)| name.clone());
     let mut killed: Vec<Kills> =
         names.map(|server| Kills { server, reports: Vec::new() }).collect();

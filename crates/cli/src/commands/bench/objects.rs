@@ -210,7 +210,8 @@ fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Met
     let (first, last) = tenths(&samples.take(), options.keys);
     cluster.patience = PATIENCE;
     let restart = cluster.restart()?;
-    let snapshot = save_snapshot(&cluster.endpoints[0], folder)?;
+    let updates = load::Options { rate: Some(200.0), ..puts(&cluster, options) };
+    let (updated, snapshot) = during(&updates, || save_snapshot(&cluster.endpoints[0], folder))?;
     let metrics = vec![
         ("puts /s", report.rate),
         ("first tenth /s", first),
@@ -221,8 +222,9 @@ fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Met
         ("memory, MB", peak(&memory)),
         ("restart, s", restart.as_secs_f64()),
         ("snapshot, s", snapshot.as_secs_f64()),
+        ("its put p99, ms", updated.latency.p99_us as f64 / 1e3),
     ];
-    Ok(with_errors(metrics, &[report, read, renewed]))
+    Ok(with_errors(metrics, &[report, read, renewed, updated]))
 }
 
 fn list(cluster: Contestant, options: &Objects) -> Result<Metrics, Failure> {

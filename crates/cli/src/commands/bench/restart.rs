@@ -18,7 +18,7 @@ struct Measured {
 
 pub(crate) fn run(client: &arguments::Client, options: &Restart) -> Result<(), Failure> {
     let folder = Workspace::make(&options.dir)?;
-    let mut servers = contestants(&folder.path, Some(&options.etcd), options.base_port)?;
+    let mut servers = contestants(&folder.path, Some(&options.etcd), options.base_port, None)?;
     for (_, cluster) in &servers {
         fill(cluster, options.keys, options.val_size)?;
     }
