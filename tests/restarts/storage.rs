@@ -31,23 +31,43 @@ fn file_bytes(cluster: &Cluster) -> i64 {
     i64::try_from(bytes).expect("it is small")
 }
 
+/// Leaves only the first and the last key.
+async fn fragment(client: &mut Client) {
+    fill(client, KEYS).await;
+    let delete = pb::DeleteRangeRequest {
+        key: key(1).into(),
+        range_end: key(KEYS - 1).into(),
+        ..Default::default()
+    };
+    let deleted = client.delete_range(delete).await.expect("it serves");
+    let revision = deleted.header.expect("it has a header").revision;
+    let before = client.status().await.expect("it serves");
+    assert!(24_000_000 < before.db_size_in_use, "{before:?}");
+    let compaction = pb::CompactionRequest { revision, physical: true };
+    client.compact(compaction).await.expect("it serves");
+}
+
+#[test]
+#[ignore = "long"]
+fn the_files_shrink_without_a_request() {
+    run(LIMIT, async {
+        let cluster = Plan::new(Program::Jangada, 1).start().await;
+        let mut client = cluster.client(0);
+        fragment(&mut client).await;
+        assert!(10_000_000 < file_bytes(&cluster), "the compaction alone frees too little");
+        until(async || (file_bytes(&cluster) < 10_000_000).then_some(())).await;
+        for at in [0, KEYS - 1] {
+            assert!(client.get_key(&key(at)).await.expect("it serves") == Some(value(at)));
+        }
+    });
+}
+
 #[test]
 fn defragment_shrinks_the_file_and_keeps_concurrent_writes() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 1).start().await;
         let mut client = cluster.client(0);
-        fill(&mut client, KEYS).await;
-        let delete = pb::DeleteRangeRequest {
-            key: key(1).into(),
-            range_end: key(KEYS - 1).into(),
-            ..Default::default()
-        };
-        let deleted = client.delete_range(delete).await.expect("it serves");
-        let revision = deleted.header.expect("it has a header").revision;
-        let before = client.status().await.expect("it serves");
-        assert!(24_000_000 < before.db_size_in_use, "{before:?}");
-        let compaction = pb::CompactionRequest { revision, physical: true };
-        client.compact(compaction).await.expect("it serves");
+        fragment(&mut client).await;
 
         let (mut maintenance, mut written) = (cluster.client(0), 0);
         let defragmenting = tokio::spawn(async move { maintenance.defragment().await });
