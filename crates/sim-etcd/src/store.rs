@@ -52,6 +52,11 @@ const DELAYING: u64 = 8;
 
 const DELAYING_COMMIT_BYTES: usize = 512;
 
+/// One process in this many paces its defragmentations as if the store were almost full.
+const NEAR_QUOTA: u64 = 4;
+
+const NEAR_QUOTA_BYTES_MAX: u64 = 16 << 10;
+
 const FULL_RETRY_US: u64 = 200_000;
 
 /// The application that replicates the store.
@@ -163,6 +168,9 @@ fn draw_options(seed: u64) -> Options {
     if choices.below(DELAYING) == 0 {
         options.commit_bytes = DELAYING_COMMIT_BYTES;
         options.engine_lag_bytes_max = 2 * DELAYING_COMMIT_BYTES as u64;
+    }
+    if choices.below(NEAR_QUOTA) == 0 {
+        options.quota_bytes = choices.below(NEAR_QUOTA_BYTES_MAX);
     }
     options
 }
