@@ -375,8 +375,11 @@ async fn within<T>(
     response.map_err(|_| Attempt::Open(late(time)))?.map_err(classify)
 }
 
+/// The usual cause of a timeout. A command that takes long by itself replaces it.
+pub(crate) const TIMEOUT_HINT: &str = ", as without a leader";
+
 fn late(time: Duration) -> String {
-    format!("it runs, but has not answered within {:.1} s, as without a leader", time.as_secs_f64())
+    format!("it runs, but has not answered within {:.1} s{TIMEOUT_HINT}", time.as_secs_f64())
 }
 
 fn classify(status: Status) -> Attempt {

@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::{member, status};
 use crate::arguments::{self, Defrag, Endpoint, EndpointCommand, Format, Status};
-use crate::client::Client;
+use crate::client::{Client, TIMEOUT_HINT};
 use crate::failure::Failure;
 use crate::output;
 
@@ -260,7 +260,8 @@ pub(crate) fn defrag(options: &arguments::Client, defrag: &Defrag) -> Result<(),
                 MaintenanceClient::new(channel).defragment(request).await.map(drop)
             };
             let answer = client.ask(&endpoint, ask).await.map(|()| begin.elapsed());
-            answers.push((endpoint, answer));
+            let hint = "; a defragmentation continues once started, and a longer --timeout waits";
+            answers.push((endpoint, answer.map_err(|error| error.replace(TIMEOUT_HINT, hint))));
         }
         Ok::<_, Failure>(answers)
     })?;
