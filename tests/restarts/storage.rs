@@ -54,7 +54,7 @@ fn the_files_shrink_without_a_request() {
         let cluster = Plan::new(Program::Jangada, 1).start().await;
         let mut client = cluster.client(0);
         fragment(&mut client).await;
-        assert!(10_000_000 < file_bytes(&cluster), "the compaction alone frees too little");
+        assert!(10_000_000 < file_bytes(&cluster), "nothing is left to defragment");
         until(async || (file_bytes(&cluster) < 10_000_000).then_some(())).await;
         for at in [0, KEYS - 1] {
             assert!(client.get_key(&key(at)).await.expect("it serves") == Some(value(at)));

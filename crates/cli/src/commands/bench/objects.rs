@@ -222,7 +222,7 @@ fn bulk(mut cluster: Contestant, options: &Objects, folder: &Path) -> Result<Met
         ("memory, MB", peak(&memory)),
         ("restart, s", restart.as_secs_f64()),
         ("snapshot, s", snapshot.as_secs_f64()),
-        ("its put p99, ms", updated.latency.p99_us as f64 / 1e3),
+        ("snapshot put p99, ms", updated.latency.p99_us as f64 / 1e3),
     ];
     Ok(with_errors(metrics, &[report, read, renewed, updated]))
 }
