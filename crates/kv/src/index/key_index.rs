@@ -27,21 +27,51 @@ pub(crate) struct VersionId {
     pub(crate) tombstone: bool,
 }
 
-/// A key has at most 1 GiB, so this bit is free.
-const EVICTED: u32 = 1 << 31;
-
 #[derive(Debug, Default)]
 pub(crate) struct KeyIndex {
     main: i64,
     create: i64,
     version: i64,
-    /// The key, then the newest value or, if evicted, its length.
-    pair: Bytes,
-    /// The key's length, and the bit [`EVICTED`].
-    key_bytes: u32,
+    pair: Pair,
+    value_bytes: u32,
     /// The sub-revision and the tombstone bit.
     sub: u32,
     cold: ColdFields,
+}
+
+/// The key, then the newest value.
+#[derive(Debug)]
+enum Pair {
+    Resident(Bytes),
+    /// From its first eviction on, the key stays where it is. Keys that were allocated again and
+    /// again would scatter over the heap, and pin the free space between values.
+    Evictable {
+        key: Box<[u8]>,
+        loaded: Option<Box<Bytes>>,
+    },
+}
+
+impl Default for Pair {
+    fn default() -> Pair {
+        Pair::Resident(Bytes::new())
+    }
+}
+
+impl Pair {
+    fn loaded(&self) -> Option<&Bytes> {
+        match self {
+            Pair::Resident(pair) => Some(pair),
+            Pair::Evictable { loaded, .. } => loaded.as_deref(),
+        }
+    }
+
+    /// Empty if the value was evicted. The caller must fill it.
+    fn slot(&mut self) -> &mut Bytes {
+        match self {
+            Pair::Resident(pair) => pair,
+            Pair::Evictable { loaded, .. } => loaded.get_or_insert_default(),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,7 +98,10 @@ impl KeyIndex {
     }
 
     pub(crate) fn key(&self) -> &[u8] {
-        &self.pair[..(self.key_bytes & !EVICTED) as usize]
+        match &self.pair {
+            Pair::Resident(pair) => &pair[..pair.len() - self.value_bytes()],
+            Pair::Evictable { key, .. } => key,
+        }
     }
 
     pub(crate) fn evicted(
@@ -76,31 +109,32 @@ impl KeyIndex {
         row: &RowView<'_>,
         value_bytes: usize,
     ) -> KeyIndex {
-        let length = length_bytes(value_bytes);
-        let mut record = KeyIndex::new(version_id, &RowView { value: &length, ..*row });
-        record.key_bytes |= EVICTED;
+        let pair = Pair::Evictable { key: row.key.into(), loaded: None };
+        let mut record = KeyIndex { pair, ..KeyIndex::default() };
+        record.set_fields(version_id, row, value_bytes);
         record
     }
 
     pub(crate) fn is_evicted(&self) -> bool {
-        self.key_bytes & EVICTED != 0
+        self.pair.loaded().is_none()
     }
 
     pub(crate) fn evict(&mut self) {
-        let length = length_bytes(self.loaded_value().len());
-        self.pair = [self.key(), &length].concat().into();
-        self.key_bytes |= EVICTED;
+        match &mut self.pair {
+            Pair::Evictable { loaded, .. } => *loaded = None,
+            Pair::Resident(_) => {
+                self.pair = Pair::Evictable { key: self.key().into(), loaded: None }
+            }
+        }
     }
 
     pub(crate) fn load(&mut self, value: &[u8]) {
         assert!(self.is_evicted() && self.value_bytes() == value.len(), "record: another value");
-        self.pair = [self.key(), value].concat().into();
-        self.key_bytes &= !EVICTED;
+        *self.pair.slot() = [self.key(), value].concat().into();
     }
 
     pub(crate) fn value_bytes(&self) -> usize {
-        let evicted = || self.pair.last_chunk().map_or(0, |length| u32::from_le_bytes(*length));
-        self.value().map_or_else(|| evicted() as usize, <[u8]>::len)
+        self.value_bytes as usize
     }
 
     pub(crate) fn newest(&self) -> VersionId {
@@ -120,7 +154,7 @@ impl KeyIndex {
     }
 
     pub(crate) fn value(&self) -> Option<&[u8]> {
-        (!self.is_evicted()).then(|| &self.pair[self.key_bytes as usize..])
+        self.pair.loaded().map(|pair| &pair[pair.len() - self.value_bytes()..])
     }
 
     fn loaded_value(&self) -> &[u8] {
@@ -132,11 +166,11 @@ impl KeyIndex {
     }
 
     pub(crate) fn content(&self) -> Content {
-        assert!(!self.is_evicted(), "record invariant 3");
+        let pair = self.pair.loaded().expect("record invariant 3");
         Content {
             create: self.create,
             version: self.version,
-            value: self.pair.slice(self.key_bytes as usize..),
+            value: pair.slice(pair.len() - self.value_bytes()..),
             lease: self.lease(),
         }
     }
@@ -144,28 +178,36 @@ impl KeyIndex {
     /// Returns the superseded content, without an evicted value.
     pub(crate) fn push(&mut self, version_id: VersionId, row: &RowView<'_>) -> Content {
         let (create, version, lease) = (self.create, self.version, self.lease());
-        let mut value = std::mem::take(&mut self.pair);
-        value.advance(if self.is_evicted() { value.len() } else { self.key_bytes as usize });
+        let mut value = std::mem::take(self.pair.slot());
+        value.advance(value.len().saturating_sub(self.value_bytes()));
         self.overwrite(version_id, row);
         Content { create, version, value, lease }
     }
 
     pub(crate) fn overwrite(&mut self, version_id: VersionId, row: &RowView<'_>) {
-        let newest = self.newest();
-        assert!(newest.revision < version_id.revision, "record invariant 1");
-        self.cold.push(newest);
+        self.supersede(version_id);
         self.replace(version_id, row);
     }
 
     /// Like [`KeyIndex::overwrite`], but keeps only the value's length.
     pub(crate) fn overwrite_evicted(&mut self, version_id: VersionId, row: &RowView<'_>) {
-        self.overwrite(version_id, &RowView { value: &length_bytes(row.value.len()), ..*row });
-        self.key_bytes |= EVICTED;
+        self.supersede(version_id);
+        self.evict();
+        self.set_fields(version_id, row, row.value.len());
+    }
+
+    fn supersede(&mut self, by: VersionId) {
+        let newest = self.newest();
+        assert!(newest.revision < by.revision, "record invariant 1");
+        self.cold.push(newest);
     }
 
     pub(crate) fn delete(&mut self, version_id: VersionId) -> Content {
         let key = Bytes::copy_from_slice(self.key());
-        self.push(version_id, &RowView { key: &key, ..RowView::default() })
+        let before = self.push(version_id, &RowView { key: &key, ..RowView::default() });
+        // A tombstone is never evicted, so one copy of its key is enough.
+        self.pair = Pair::Resident(key);
+        before
     }
 
     /// Appends the versions of `later`, all of which must be newer.
@@ -182,21 +224,25 @@ impl KeyIndex {
     }
 
     fn replace(&mut self, version_id: VersionId, row: &RowView<'_>) {
-        let bare = row.create == 0 && row.version == 0 && row.lease == 0;
-        assert!(!version_id.tombstone || (bare && row.value.is_empty()), "record invariant 2");
-        self.main = version_id.revision.main;
-        self.sub = pack_sub(version_id);
-        self.create = row.create;
-        self.version = row.version;
-        self.pair = match std::mem::take(&mut self.pair).try_into_mut() {
+        self.set_fields(version_id, row, row.value.len());
+        let pair = self.pair.slot();
+        *pair = match std::mem::take(pair).try_into_mut() {
             Ok(mut unshared) if unshared.len() == row.key.len() + row.value.len() => {
                 unshared[row.key.len()..].copy_from_slice(row.value);
                 unshared.freeze()
             }
             _ => [row.key, row.value].concat().into(),
         };
-        self.key_bytes =
-            i32::try_from(row.key.len()).expect("a key is shorter than a request").cast_unsigned();
+    }
+
+    fn set_fields(&mut self, version_id: VersionId, row: &RowView<'_>, value_bytes: usize) {
+        let bare = row.create == 0 && row.version == 0 && row.lease == 0;
+        assert!(!version_id.tombstone || (bare && value_bytes == 0), "record invariant 2");
+        self.main = version_id.revision.main;
+        self.sub = pack_sub(version_id);
+        self.create = row.create;
+        self.version = row.version;
+        self.value_bytes = u32::try_from(value_bytes).expect("a value is shorter than a request");
         self.cold.set_lease(row.lease);
     }
 
@@ -279,16 +325,11 @@ impl KeyIndex {
 
     /// The result pins the newest value in memory.
     pub(crate) fn shared_key(&self) -> Bytes {
-        match self.is_evicted() {
-            // Sharing allocates a counter, which would stay with every key that was ever listed.
-            true => Bytes::copy_from_slice(self.key()),
-            false => self.pair.slice(..self.key_bytes as usize),
+        match self.pair.loaded() {
+            Some(pair) => pair.slice(..pair.len() - self.value_bytes()),
+            None => Bytes::copy_from_slice(self.key()),
         }
     }
-}
-
-fn length_bytes(length: usize) -> [u8; 4] {
-    u32::try_from(length).expect("a value is shorter than a request").to_le_bytes()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -327,4 +368,25 @@ fn row_view<'a>(
 ) -> RowView<'a> {
     let main = if version_id.tombstone { 0 } else { version_id.revision.main };
     RowView { key, create, main, version, value, lease }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_stays_in_place_while_its_values_come_and_go() {
+        assert_eq!(size_of::<Pair>(), size_of::<Bytes>(), "the second form costs no memory");
+        let row = |value| RowView { key: b"key", value, version: 1, ..RowView::default() };
+        let mut record = KeyIndex::new(unpack(2, 0), &row(b"first"));
+        record.evict();
+        let address = record.key().as_ptr();
+        record.load(b"first");
+        assert_eq!(record.push(unpack(3, 0), &row(b"second")).value, "first");
+        assert_eq!((record.key().as_ptr(), record.value()), (address, Some(&b"second"[..])));
+        record.overwrite_evicted(unpack(4, 0), &row(b"the third"));
+        assert_eq!((record.key().as_ptr(), record.value_bytes()), (address, 9));
+        assert_eq!(record.delete(unpack(5, SUB_END)).value, "");
+        assert_eq!((record.key(), record.value()), (&b"key"[..], Some(&[][..])));
+    }
 }
