@@ -19,10 +19,12 @@ use super::Store;
 use super::history::History;
 use super::lock::StoreLock;
 use super::range::ReadError;
+use super::sweep::VersionSet;
 use crate::data::api::KvError;
 use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, unseal};
 use crate::engine::pointer::Stored;
 use crate::engine::{EngineError, Next, Snapshot, Table};
+use crate::index::key_index::VersionId;
 
 /// The response to HashKV.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,16 +99,16 @@ pub(crate) struct HashWalk {
     compaction: Option<Unhashed>,
     next: Option<Bound<Bytes>>,
     any: bool,
-    kept: Vec<Revision>,
+    kept: VersionSet,
     /// If a compaction at the hashed revision would keep nothing, etcd counts the rows that the
     /// last one kept.
-    kept_last: Vec<Revision>,
+    kept_last: VersionSet,
 }
 
 pub(crate) struct HashPlan {
     answer: HashKv,
     is_known: bool,
-    kept: Vec<Revision>,
+    kept: VersionSet,
     snapshot: Option<Box<dyn Snapshot>>,
     /// The rows in memory, each with its checksum and the bytes that this covers.
     rows: Vec<(RowKey, u32, usize)>,
@@ -182,12 +184,14 @@ impl HashWalk {
             let live_at = |at: i64| record.kept(at).filter(|version_id| !version_id.tombstone);
             if let Some(version_id) = live_at(hash_revision) {
                 self.any = true;
-                let compacted = version_id.revision.main <= compact_revision;
-                self.kept.extend(compacted.then_some(version_id.revision));
+                if version_id.revision.main <= compact_revision {
+                    self.kept.insert(version_id);
+                }
             }
-            if !self.any {
-                self.kept_last
-                    .extend(live_at(compact_revision).map(|version_id| version_id.revision));
+            if !self.any
+                && let Some(version_id) = live_at(compact_revision)
+            {
+                self.kept_last.insert(version_id);
             }
             last = Some(record.key());
         }
@@ -233,7 +237,7 @@ impl Store {
         let plan = HashPlan {
             answer,
             is_known,
-            kept: Vec::new(),
+            kept: VersionSet::default(),
             snapshot: None,
             rows: Vec::new(),
             hash,
@@ -243,8 +247,7 @@ impl Store {
         if is_known {
             return Ok(plan);
         }
-        let mut kept = if any { kept } else { kept_last };
-        kept.sort_unstable();
+        let kept = if any { kept } else { kept_last };
         let (snapshot, rows) = match self.history() {
             History::Memory(contents) => {
                 let (rows, mut sealed) = (self.memory_rows(contents), Vec::new());
@@ -339,7 +342,7 @@ impl HashPlan {
         if self.answer.compact_revision < revision.main {
             return true;
         }
-        !tombstone && self.kept.binary_search(&revision).is_ok()
+        self.kept.contains(VersionId { revision, tombstone })
     }
 }
 

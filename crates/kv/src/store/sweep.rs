@@ -38,7 +38,7 @@ pub(crate) struct Sweep {
 
 /// A sparse bitmap. A word's key is its first main revision, and the packed sub-revision.
 #[derive(Default)]
-struct VersionSet(BTreeMap<(i64, u32), u64>);
+pub(super) struct VersionSet(BTreeMap<(i64, u32), u64>);
 
 enum Walk {
     Start,
@@ -119,10 +119,20 @@ impl Sweep {
 }
 
 impl VersionSet {
-    fn insert(&mut self, version_id: VersionId) {
+    pub(super) fn insert(&mut self, version_id: VersionId) {
+        let (key, bit) = VersionSet::position(version_id);
+        *self.0.entry(key).or_default() |= bit;
+    }
+
+    pub(super) fn contains(&self, version_id: VersionId) -> bool {
+        let (key, bit) = VersionSet::position(version_id);
+        self.0.get(&key).is_some_and(|word| word & bit != 0)
+    }
+
+    fn position(version_id: VersionId) -> ((i64, u32), u64) {
         let main = version_id.revision.main;
         let bit = main.rem_euclid(WORD_REVISIONS);
-        *self.0.entry((main - bit, pack_sub(version_id))).or_default() |= 1 << bit;
+        ((main - bit, pack_sub(version_id)), 1 << bit)
     }
 
     /// Takes the versions of the oldest [`WORD_REVISIONS`] revisions, in order (invariant 1).
