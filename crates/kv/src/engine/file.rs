@@ -41,8 +41,23 @@ pub fn open_storage(path: &Path) -> io::Result<Storage> {
     if !folder.exists() {
         std::fs::DirBuilder::new().mode(0o700).create(&folder)?;
     }
+    #[cfg(target_os = "linux")]
+    drop(read_ahead(path));
     // `open_file` syncs the folder's name.
     Ok(Storage { values: Box::new(OpenFolder(File::open(folder)?)), file: open_file(path)? })
+}
+
+/// A start reads all pages in the order of the tree, which compactions scatter over the file.
+#[cfg(target_os = "linux")]
+fn read_ahead(path: &Path) -> io::Result<()> {
+    use rustix::fs::{Advice, fadvise};
+    /// Linux shortens a request to the disk's read-ahead window, by default this.
+    const WINDOW_BYTES: u64 = 128 << 10;
+    let file = File::open(path)?;
+    for offset in (0..file.metadata()?.len()).step_by(WINDOW_BYTES as usize) {
+        fadvise(&file, offset, WINDOW_BYTES.try_into().ok(), Advice::WillNeed)?;
+    }
+    Ok(())
 }
 
 /// Holds the folder open, so that it never touches another store that takes its path.

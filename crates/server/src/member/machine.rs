@@ -35,6 +35,8 @@ pub(super) fn open(
 ) -> Result<(KvMachine, EngineThread), EngineError> {
     let io = |error: io::Error| EngineError::Io(error.into());
     let path: Arc<Path> = directory.join(STORE_FILE).into();
+    let bytes = path.metadata().map_or(0, |file| file.len());
+    tracing::info!(bytes, "verifying and loading the index of keys");
     let mut machine = match open_machine(&path, options) {
         Err(error) if error.is_corruption() && others() => {
             let aside = jangada_kv::rename_corrupt_file(&path).map_err(io)?;
