@@ -25,7 +25,8 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-const SYNC_BYTES: u64 = 32 << 20;
+/// On a member's disk, the syncs of its log queue behind this much.
+const SYNC_BYTES: u64 = 4 << 20;
 
 pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Result<(), Failure> {
     match &snapshot.command {
