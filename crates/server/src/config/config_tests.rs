@@ -277,6 +277,7 @@ fn a_memory_budget_below_the_minimum_is_an_error() {
     assert_eq!(budget("--memory-budget 67108864").expect("a good line"), Some(64 << 20));
     let error = budget("--memory-budget 512").expect_err("it is no number of megabytes");
     assert!(error.to_string().contains("at least 67108864 bytes"), "{error}");
+    assert!(invoke("--memory-budget 512 --print-config", &[]).is_err());
 }
 
 #[test]

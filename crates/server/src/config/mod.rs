@@ -93,7 +93,11 @@ impl Invocation {
         Ok(match settings.action() {
             Some("help") => Invocation::Print(help::help()),
             Some("version") => Invocation::Print(help::version(settings.text("reported-version"))),
-            Some(_) => Invocation::Print(help::print_config(&settings)),
+            Some(_) => {
+                // The table checks the range of all other numbers.
+                memory_budget(&settings)?;
+                Invocation::Print(help::print_config(&settings))
+            }
             None => Invocation::Serve(Box::new(Config::from_settings(&settings)?)),
         })
     }

@@ -247,7 +247,7 @@ const LIMITS: &[Setting] = &[
         "memory-budget",
         COUNT,
         "0",
-        "bytes of memory for values and buffers (0: a quarter, at most 1 GiB)",
+        "bytes for values and buffers, 64 MiB or more (0: RAM / 4, up to 1 GiB)",
     ),
     Setting::supported(
         "max-txn-ops",
