@@ -48,12 +48,18 @@ const COMPRESSED_MESSAGES_MAX: usize = 16;
 /// One client's puts with `ignore_value` in flight, each of which may write a large value.
 const KEPT_VALUES_MAX: usize = 64;
 
-/// Shorter writes need no permit: thousands of them fit into the leader's queue.
-pub(crate) const LARGE_WRITE_BYTES: usize = 8 << 10;
+/// Longer writes always take their turn.
+const SMALL_WRITE_BYTES: usize = 8 << 10;
 
-/// One client's large writes in flight; a member takes twice as much. Those of five members fit
-/// into the leader's queue, so it rejects none, and another client's write waits only for these.
-const LARGE_WRITES_BYTES_MAX: usize = 6 << 20;
+/// A member's small writes in flight that bypass the queues, which saves them two locks.
+const BYPASS_BYTES_MAX: usize = 512 << 10;
+
+/// What a log entry may add to a request.
+const WRITE_OVERHEAD_BYTES: usize = 128;
+
+/// One client's writes in flight; a member takes twice as much. Those of five members fit into the
+/// leader's queue, so it rejects none, and another client's write waits only for these.
+const WRITES_BYTES_MAX: usize = 6 << 20;
 
 /// Each takes a thread, and memory for its response.
 const LONG_READS_MAX: usize = 4;
@@ -94,7 +100,8 @@ struct Member {
     permits: Arc<Semaphore>,
     threads: u32,
     large_responses: LargeResponses,
-    large_writes: Arc<Semaphore>,
+    writes: Arc<Semaphore>,
+    bypassing_bytes: AtomicUsize,
     budget: Budget,
     watcher_bytes: AtomicUsize,
     clients: Mutex<Clients>,
@@ -133,7 +140,7 @@ struct Client {
     watcher_bytes: AtomicUsize,
     compressed_messages: Arc<Semaphore>,
     kept_values: Arc<Semaphore>,
-    large_writes: Arc<Semaphore>,
+    writes: Arc<Semaphore>,
     /// When the client may next run work that blocks others.
     may_block: tokio::sync::Mutex<Option<Instant>>,
     /// Until when the client has spent its CPU time (invariant 2).
@@ -157,6 +164,25 @@ pub(crate) struct Permit {
 #[derive(Debug)]
 pub(crate) struct LargeResponsePermit {
     _permits: [OwnedSemaphorePermit; 2],
+}
+
+#[derive(Debug)]
+pub(crate) struct WritePermit<'a> {
+    share: &'a Share,
+    bytes: u32,
+    has_queued: bool,
+}
+
+impl Drop for WritePermit<'_> {
+    fn drop(&mut self) {
+        let (Share { client, member, .. }, bytes) = (self.share, self.bytes as usize);
+        if self.has_queued {
+            member.writes.add_permits(bytes);
+            client.writes.add_permits(bytes);
+        } else {
+            member.bypassing_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -214,14 +240,15 @@ impl Admission {
         let budget = Budget::new(CLIENTS_AT_ONCE * client_bytes, client_bytes);
         let large_responses =
             LargeResponses::new([LONG_READS_MAX, SNAPSHOTS_MAX, DISK_READS_MAX, HISTORY_READS_MAX]);
-        let (watcher_bytes, clients) = Default::default();
+        let (bypassing_bytes, watcher_bytes, clients) = Default::default();
         let threads = u32::try_from(threads).unwrap_or(u32::MAX);
-        let large_writes = Arc::new(Semaphore::new(2 * LARGE_WRITES_BYTES_MAX));
+        let writes = Arc::new(Semaphore::new(2 * WRITES_BYTES_MAX));
         let member = Member {
             permits,
             threads,
             large_responses,
-            large_writes,
+            writes,
+            bypassing_bytes,
             budget,
             watcher_bytes,
             clients,
@@ -255,7 +282,7 @@ impl Member {
             watcher_bytes: AtomicUsize::new(0),
             compressed_messages: Arc::new(Semaphore::new(COMPRESSED_MESSAGES_MAX)),
             kept_values: Arc::new(Semaphore::new(KEPT_VALUES_MAX)),
-            large_writes: Arc::new(Semaphore::new(LARGE_WRITES_BYTES_MAX)),
+            writes: Arc::new(Semaphore::new(WRITES_BYTES_MAX)),
             may_block: tokio::sync::Mutex::default(),
             cpu_spent_until: Mutex::new(Instant::now()),
         }
@@ -387,11 +414,21 @@ impl Share {
         acquire_many(&self.client.kept_values, count.min(KEPT_VALUES_MAX)).await
     }
 
+    /// Admits a small write at once, unless many are in flight.
+    pub(crate) fn bypass_write(&self, bytes: usize) -> Option<WritePermit<'_>> {
+        let bytes = Some(bytes + WRITE_OVERHEAD_BYTES).filter(|it| *it < SMALL_WRITE_BYTES)?;
+        let add = |all| Some(all + bytes).filter(|all| *all <= BYPASS_BYTES_MAX);
+        self.member.bypassing_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(WritePermit { share: self, bytes: bytes as u32, has_queued: false })
+    }
+
     /// A write above the limit is its client's only one.
-    pub(crate) async fn large_write(&self, bytes: usize) -> [OwnedSemaphorePermit; 2] {
-        let bytes = bytes.min(LARGE_WRITES_BYTES_MAX);
-        let of_client = acquire_many(&self.client.large_writes, bytes).await;
-        [of_client, acquire_many(&self.member.large_writes, bytes).await]
+    pub(crate) async fn write(&self, bytes: usize) -> WritePermit<'_> {
+        let bytes = (bytes + WRITE_OVERHEAD_BYTES).min(WRITES_BYTES_MAX);
+        let of_client = acquire_many(&self.client.writes, bytes).await;
+        acquire_many(&self.member.writes, bytes).await.forget();
+        of_client.forget();
+        WritePermit { share: self, bytes: bytes as u32, has_queued: true }
     }
 
     pub(crate) fn watcher_memory(&self) -> WatcherMemory {
@@ -431,16 +468,30 @@ mod tests {
         let admission = admission(1);
         let [bulk, other, third] = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"]
             .map(|address| admission.connection(Some(&address.parse().expect("it is an address"))));
-        let held = poll(pin!(bulk.large_write(usize::MAX))).expect("nothing is in flight");
-        let mut waiting = pin!(bulk.large_write(1 << 20));
+        let held = poll(pin!(bulk.write(1 << 30))).expect("nothing is in flight");
+        let mut waiting = pin!(bulk.write(1 << 20));
         assert!(poll(waiting.as_mut()).is_none());
-        let _other = poll(pin!(other.large_write(usize::MAX))).expect("the member has room");
-        let mut third = pin!(third.large_write(LARGE_WRITES_BYTES_MAX));
+        let _other = poll(pin!(other.write(1 << 30))).expect("the member has room");
+        let mut third = pin!(third.write(WRITES_BYTES_MAX));
         assert!(poll(third.as_mut()).is_none());
         drop(held);
         assert!(poll(waiting.as_mut()).is_none(), "the other client was first at the member");
         assert!(poll(third).is_some());
         assert!(poll(waiting).is_some());
+    }
+
+    #[test]
+    fn a_flood_of_small_writes_waits_too() {
+        let admission = admission(1);
+        let [bulk, other] =
+            ["10.0.0.1", "10.0.0.2"].map(|it| admission.connection(Some(&from(it))));
+        for _ in 0..2 {
+            let bytes = 1024 - WRITE_OVERHEAD_BYTES;
+            let write = |_| bulk.bypass_write(bytes).or_else(|| poll(pin!(bulk.write(bytes))));
+            let held: Vec<_> = (0..100_000).map_while(write).collect();
+            assert_eq!(held.len() * 1024, BYPASS_BYTES_MAX + WRITES_BYTES_MAX);
+            assert!(poll(pin!(other.write(1024))).is_some());
+        }
     }
 
     fn poll<P>(permit: std::pin::Pin<&mut impl Future<Output = P>>) -> Option<P> {

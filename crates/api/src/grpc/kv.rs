@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::encoded_response::{self, EncodedResponse, RangeEncoder};
 use super::{Received, framing, header::header};
-use crate::admission::LARGE_WRITE_BYTES;
+use crate::admission::WritePermit;
 use crate::auth::{Authorized, Credentials};
 use crate::backlog::COUNTED_BYTES;
 use crate::context::Context;
@@ -225,6 +225,36 @@ async fn prefetch<B: MemberApi>(
     }
 }
 
+/// A waiting write looks for a leader after this many election timeouts, about a request timeout.
+const WRITE_WAIT_ELECTIONS: u32 = 7;
+
+/// Waits for room in the leader's queue, as long as there is a leader.
+async fn admit_write<B: MemberApi>(
+    context: &Context<B>,
+    bytes: usize,
+) -> Result<WritePermit<'_>, ApiError> {
+    if let Some(permit) = context.share.bypass_write(bytes) {
+        return Ok(permit);
+    }
+    // Boxed to keep every put's future small.
+    Box::pin(async move {
+        let mut permit = std::pin::pin!(context.share.write(bytes));
+        let wait = WRITE_WAIT_ELECTIONS * context.settings.election_timeout;
+        loop {
+            tokio::select! {
+                biased;
+                permit = &mut permit => return Ok(permit),
+                // Most writes do not wait, and need no timer.
+                () = async { context.api.pause(wait).await } => {}
+            }
+            if context.api.status().leader.is_none() {
+                return Err(ApiError::NotProposed);
+            }
+        }
+    })
+    .await
+}
+
 pub(crate) fn put<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
@@ -260,10 +290,7 @@ pub(crate) fn put<B: MemberApi>(
         jangada_kv::encode_put(&mut buffer, &put.key, &put.value, put.lease, flags);
         // Releases the receive buffer before the proposal waits.
         drop(put);
-        let room = match LARGE_WRITE_BYTES <= bytes {
-            true => Some(Box::pin(context.share.large_write(bytes)).await),
-            false => None,
-        };
+        let room = admit_write(context, bytes).await?;
         let reply = context.api.propose_encoded(buffer).await.map_err(ApiError::from)?;
         drop(room);
         let (revision, answer) = answer(reply)?;
@@ -295,8 +322,14 @@ pub(crate) async fn delete_range<B: MemberApi>(
         let access = Access::Read(&delete.key, &[]);
         Box::pin(prefetch(context, credentials, access, vec![delete.key.clone()])).await;
     }
-    let (revision, answer) =
-        propose_for(context, credentials, Command::DeleteRange(delete)).await?;
+    // A stranger must not hold a permit.
+    let command = context
+        .guard
+        .add_auth_info(&context.api, credentials, Command::DeleteRange(delete))
+        .await?;
+    let room = admit_write(context, request.bytes).await?;
+    let (revision, answer) = propose(context, command).await?;
+    drop(room);
     let CommandResponse::DeleteRange(response) = answer else {
         panic!("a deletion is answered as a deletion")
     };
@@ -337,10 +370,7 @@ pub(crate) async fn txn<B: MemberApi>(
         // The store may have grown meanwhile.
         prepare(context, &txn).await?;
     }
-    let room = match LARGE_WRITE_BYTES <= request.bytes {
-        true => Some(Box::pin(context.share.large_write(request.bytes)).await),
-        false => None,
-    };
+    let room = admit_write(context, request.bytes).await?;
     let (revision, answer) = propose_for(context, credentials, Command::Txn(txn)).await?;
     drop(room);
     let CommandResponse::Txn(response) = answer else {
