@@ -11,6 +11,7 @@ use tonic::Status;
 
 use crate::admission::{Admission, Share};
 use crate::auth::{Credentials, Guard};
+use crate::backlog::Backlog;
 use crate::connection_slots::ConnectionSlots;
 use crate::context::{Context, Rare, Remote, Transport};
 use crate::gateway;
@@ -60,7 +61,9 @@ impl<B: MemberApi> ApiService<B> {
     #[must_use]
     pub fn new(api: B, settings: Settings, metrics: Arc<Metrics>) -> ApiService<B> {
         let guard = Arc::new(Guard::new(&settings.auth));
-        let (shutdown, backlog) = Default::default();
+        let reservable_bytes = api.store().read().reservable_cache_bytes();
+        let backlog = Backlog::new(reservable_bytes, api.store().cache_reservations());
+        let shutdown = Default::default();
         let settings = Arc::new(settings);
         let admission = Admission::new(&settings, client_threads());
         let share = admission.connection(None);

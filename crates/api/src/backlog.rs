@@ -6,16 +6,21 @@
 //! 2. A client builds one multi-part response at a time. A partly built response delays only new
 //!    ones.
 //! 3. A response counts until its memory is freed.
+//! 4. Its encoded bytes take room in the value cache. Only those that invariant 1 admits, and the
+//!    last of each connection, exceed the memory budget.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use jangada_kv::{CacheReservation, CacheReservations};
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
 pub(crate) const CONNECTION_BYTES_MAX: usize = 32 << 20;
 
-pub(crate) const TOTAL_BYTES_MAX: usize = 512 << 20;
+/// Between these, the limit for all responses is what the value cache can lend.
+const TOTAL_BYTES_MIN: u64 = 4 << 20;
+const TOTAL_BYTES_MAX: usize = 512 << 20;
 
 /// Needed because a client can open any number of connections.
 pub(crate) const CLIENT_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;
@@ -42,6 +47,8 @@ impl Responses {
 
 #[derive(Debug, Default)]
 struct Total {
+    bytes_max: usize,
+    reservations: CacheReservations,
     responses: Responses,
     taken: Notify,
 }
@@ -52,7 +59,7 @@ pub(crate) struct Unread {
     making: Mutex<()>,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Backlog {
     own: Arc<Own>,
 }
@@ -96,6 +103,7 @@ pub(crate) struct Count {
 struct Counted {
     /// Dropped first (invariant 3).
     part: Bytes,
+    _reservation: CacheReservation,
     _count: Count,
 }
 
@@ -107,7 +115,8 @@ impl AsRef<[u8]> for Counted {
 
 impl Count {
     pub(crate) fn attach(self, part: Bytes) -> Bytes {
-        Bytes::from_owner(Counted { part, _count: self })
+        let _reservation = self.own.total.reservations.reserve(part.len());
+        Bytes::from_owner(Counted { part, _reservation, _count: self })
     }
 }
 
@@ -121,6 +130,12 @@ impl Drop for Count {
 }
 
 impl Backlog {
+    pub(crate) fn new(reservable_bytes: u64, reservations: CacheReservations) -> Backlog {
+        let bytes_max = reservable_bytes.clamp(TOTAL_BYTES_MIN, TOTAL_BYTES_MAX as u64) as usize;
+        let total = Arc::new(Total { bytes_max, reservations, ..Total::default() });
+        Backlog { own: Arc::new(Own { total, ..Own::default() }) }
+    }
+
     pub(crate) fn of_another(&self, client: &Arc<Unread>) -> Backlog {
         let (client, total) = (Arc::clone(client), Arc::clone(&self.own.total));
         let own = Own { client, total, ..Own::default() };
@@ -130,7 +145,7 @@ impl Backlog {
     fn has_room(&self, counted: fn(&Responses) -> usize) -> bool {
         let [own, client, total] = self.own.levels().map(counted);
         client < CLIENT_BYTES_MAX
-            && (own == 0 || (own < CONNECTION_BYTES_MAX && total < TOTAL_BYTES_MAX))
+            && (own == 0 || (own < CONNECTION_BYTES_MAX && total < self.own.total.bytes_max))
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -201,13 +216,29 @@ mod tests {
         future.poll(&mut Context::from_waker(Waker::noop())) == Poll::Ready(())
     }
 
+    fn largest() -> Backlog {
+        Backlog::new(u64::MAX, CacheReservations::default())
+    }
+
+    #[test]
+    fn responses_share_the_memory_of_the_value_cache() {
+        let reservations = CacheReservations::default();
+        let backlog = Backlog::new(10 << 20, reservations.clone());
+        let first = backlog.counted(answer(9 << 20));
+        assert!(!backlog.is_full());
+        let second = backlog.counted(answer(1 << 20));
+        assert!(backlog.is_full() && reservations.bytes() == 10 << 20);
+        drop((first, second));
+        assert_eq!(reservations.bytes(), 0);
+    }
+
     fn answer(bytes: usize) -> Bytes {
         vec![0; bytes].into()
     }
 
     #[tokio::test]
     async fn a_connection_waits_only_for_its_own_responses() {
-        let first = Backlog::default();
+        let first = largest();
         let second = first.of_another(&Arc::default());
         let small = first.count_text(answer(COUNTED_BYTES / 2));
         assert_eq!(first.own.responses.all(), 0, "small ones are not counted");
@@ -230,7 +261,7 @@ mod tests {
 
     #[tokio::test]
     async fn responses_in_progress_delay_new_ones_but_not_each_other() {
-        let backlog = Backlog::default();
+        let backlog = largest();
         let first = backlog.permit(CONNECTION_BYTES_MAX).await;
         assert!(!is_ready(backlog.room()), "nothing more is begun");
         let second = tokio::spawn({
@@ -246,7 +277,7 @@ mod tests {
 
     #[tokio::test]
     async fn connections_of_one_client_have_a_bound_together() {
-        let (first, client) = (Backlog::default(), Arc::default());
+        let (first, client) = (largest(), Arc::default());
         let connections: Vec<Backlog> = (0..9).map(|_| first.of_another(&client)).collect();
         let answers = connections.iter().map(|one| one.count_text(answer(CONNECTION_BYTES_MAX)));
         let mut answers: Vec<Bytes> = answers.take(8).collect();
@@ -263,7 +294,7 @@ mod tests {
 
     #[tokio::test]
     async fn responses_begun_on_many_connections_delay_new_ones_of_the_client() {
-        let (first, client) = (Backlog::default(), Arc::default());
+        let (first, client) = (largest(), Arc::default());
         let connections: Vec<Backlog> = (0..9).map(|_| first.of_another(&client)).collect();
         let (idle, other) = (&connections[8], first.of_another(&Arc::default()));
         let permit = connections[0].permit(CONNECTION_BYTES_MAX).await;
@@ -283,7 +314,7 @@ mod tests {
     #[test]
     fn together_connections_have_no_more_than_a_bound_and_one_answer_each() {
         let backlogs: Vec<Backlog> = {
-            let first = Backlog::default();
+            let first = largest();
             (0..3).map(|_| first.of_another(&Arc::default())).collect()
         };
         backlogs[0].own.total.responses.complete.store(TOTAL_BYTES_MAX, Ordering::SeqCst);

@@ -14,8 +14,8 @@ use jangada::{
 };
 use jangada_entry::EntryType;
 use jangada_kv::{
-    Command, CommittedCommand, LeaseCommand, ReadHandle, Reply, RequestOp, StandbyCommand,
-    TxnRequest, WriteHandle,
+    Command, CommittedCommand, LeaseCommand, PrefetchPlan, ReadHandle, Reply, RequestOp,
+    StandbyCommand, TxnRequest, WriteHandle,
 };
 
 use crate::metrics::Metrics;
@@ -132,13 +132,21 @@ impl StateMachine for KvMachine {
         results.extend(applied.into_iter().map(result));
     }
 
-    fn poll_prefetch(&mut self, entries: &[Entry], waker: &Waker) -> Poll<()> {
-        let commands = entries.iter().filter(|entry| entry.kind() == EntryType::Command);
-        let plan = || self.machine.plan_prefetch(commands.map(committed));
-        if let Some(prefetched) = ready!(self.prefetcher.poll(waker, plan)) {
+    fn poll_prefetch(&mut self, entries: &[Entry], waker: &Waker) -> Poll<usize> {
+        if let Some(prefetched) = ready!(self.prefetcher.poll()) {
             self.machine.set_prefetched(prefetched);
         }
-        Poll::Ready(())
+        let commands = entries.iter().filter(|entry| entry.kind() == EntryType::Command);
+        match self.machine.plan_prefetch(commands.map(committed)) {
+            PrefetchPlan::Ready => Poll::Ready(entries.len()),
+            PrefetchPlan::ReadyBefore(index) => {
+                Poll::Ready(entries.partition_point(|entry| entry.log_id().index.0 < index))
+            }
+            PrefetchPlan::Read(prefetch) => {
+                self.prefetcher.start(prefetch, waker);
+                Poll::Pending
+            }
+        }
     }
 
     /// Essential commands are accepted while disk space is low.

@@ -66,7 +66,7 @@ pub use lease::LeaseChange;
 pub use machine::defragment::{DefragmentStatus, Defragmentation};
 pub use machine::export::Export;
 pub use machine::list_part::ListPart;
-pub use machine::prefetch::{Prefetch, Prefetched};
+pub use machine::prefetch::{Prefetch, PrefetchPlan, Prefetched};
 pub use machine::read_handle::{ReadGuard, ReadHandle, ValueCacheMetrics};
 pub use machine::restoring::Restoration;
 pub use machine::runtime::{EngineThread, Reopen};
@@ -79,6 +79,7 @@ pub use snapshot::chunk::ChunkError;
 pub use snapshot::restore::{RestoreError, RestoreState};
 pub use snapshot::stream::{CHUNK_BYTES, SnapshotStream};
 pub use store::hash::HashKv;
+pub use store::value_cache::{CacheReservation, CacheReservations};
 pub use watch::{
     EVENT_LOG_BYTES_MAX, EventKind, Events, HistoryPart, HistoryRead, RangeWatch, WATCHERS_MAX,
     WatchError, WatchMetrics, WatchOutput, WatchRefusal, WatchRequest, WatchResponse,

@@ -93,11 +93,14 @@ pub trait StateMachine: Send + 'static {
     /// Lets an [inline](Placement::Inline) state machine read what the next batch needs on another
     /// thread. `entries` may include entries that are no commands. No result may depend on it.
     ///
+    /// Returns how many of the entries are ready, at least one. The member applies these as a
+    /// batch, and then asks about the rest.
+    ///
     /// After [`Poll::Pending`], the member goes on with all but applying. It asks again when
     /// `waker` wakes, or earlier. A leader transfers leadership once it has waited for
     /// [`Options::leader_wait_us`](crate::Options). Sessions do not pass this call on.
-    fn poll_prefetch(&mut self, _entries: &[Entry], _waker: &Waker) -> Poll<()> {
-        Poll::Ready(())
+    fn poll_prefetch(&mut self, entries: &[Entry], _waker: &Waker) -> Poll<usize> {
+        Poll::Ready(entries.len())
     }
 
     /// A checksum of the whole state, computed every [`StateMachine::CHECKSUM_INTERVAL`] entries.

@@ -387,3 +387,17 @@ fn a_batch_waits_for_its_own_prefetch_only_and_a_stuck_leader_transfers() {
     pass(&mut harness, options().leader_wait_us / 5);
     assert!(0 < summons(&harness));
 }
+
+#[test]
+fn commands_do_not_wait_for_the_prefetch_of_a_later_one() {
+    let mut harness = Harness::leader();
+    let (cold_from, last) =
+        (harness.member.machine().cold_from.clone(), harness.member.status().last);
+    *cold_from.lock().expect("no test panics with it") = Some(last.next().next());
+    harness.step([1, 2, 3].map(propose));
+    harness.step([matched(TWO, 1, last.0 + 3)]);
+    assert_eq!(harness.observed, [Observed::Reply(1, 1)]);
+    *cold_from.lock().expect("no test panics with it") = None;
+    harness.step([Event::Prefetched]);
+    assert_eq!(harness.observed[1..], [Observed::Reply(2, 2), Observed::Reply(3, 3)]);
+}

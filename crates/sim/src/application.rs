@@ -213,7 +213,7 @@ impl<M: StateMachine<Reply: Debug>> StateMachine for Witness<M> {
         self.machine.log_durable(index);
     }
 
-    fn poll_prefetch(&mut self, entries: &[Entry], waker: &Waker) -> Poll<()> {
+    fn poll_prefetch(&mut self, entries: &[Entry], waker: &Waker) -> Poll<usize> {
         self.machine.poll_prefetch(entries, waker)
     }
 

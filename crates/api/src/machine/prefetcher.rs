@@ -30,17 +30,9 @@ impl Prefetcher {
         Ok(Prefetcher { thread: Some(sender), ..Prefetcher::default() })
     }
 
-    /// Calls `plan` unless a prefetch is in flight.
-    pub(super) fn poll(
-        &mut self,
-        waker: &Waker,
-        plan: impl FnOnce() -> Option<Prefetch>,
-    ) -> Poll<Option<Prefetched>> {
-        let Some(in_flight) = &self.in_flight else {
-            let Some(prefetch) = plan() else { return Poll::Ready(None) };
-            self.start(prefetch, waker);
-            return Poll::Pending;
-        };
+    /// `None` if no prefetch is in flight.
+    pub(super) fn poll(&mut self) -> Poll<Option<Prefetched>> {
+        let Some(in_flight) = &self.in_flight else { return Poll::Ready(None) };
         match in_flight.try_recv() {
             Err(TryRecvError::Empty) => Poll::Pending,
             received => {
@@ -50,7 +42,7 @@ impl Prefetcher {
         }
     }
 
-    fn start(&mut self, prefetch: Prefetch, waker: &Waker) {
+    pub(super) fn start(&mut self, prefetch: Prefetch, waker: &Waker) {
         let (result, in_flight) = mpsc::channel();
         self.in_flight = Some(in_flight);
         let job = Job { prefetch, result, waker: waker.clone() };

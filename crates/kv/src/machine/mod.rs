@@ -107,7 +107,8 @@ impl Options {
         let budget = budget.max(MEMORY_BUDGET_MIN);
         let engine_lag_bytes_max = (budget / LAG_PART).min(Options::DEFAULT.engine_lag_bytes_max);
         let options = Options { engine_lag_bytes_max, ..Options::DEFAULT };
-        let others = options.write_stall_bytes() + EVENT_LOG_BYTES_MAX as u64 + ENGINE_BYTES;
+        let fixed = (EVENT_LOG_BYTES_MAX + prefetch::BATCH_BYTES) as u64 + ENGINE_BYTES;
+        let others = options.write_stall_bytes() + fixed;
         Options { value_cache_bytes: budget - others, ..options }
     }
 
@@ -154,6 +155,7 @@ pub struct WriteHandle {
     pub(crate) keeping: HistoryStorage,
     options: Options,
     writer: Option<EngineWriter>,
+    prefetch_rounds: prefetch::Rounds,
 }
 
 impl std::fmt::Debug for WriteHandle {
@@ -222,6 +224,7 @@ impl WriteHandle {
             keeping,
             options,
             writer,
+            prefetch_rounds: prefetch::Rounds::default(),
         }
     }
 
@@ -325,6 +328,7 @@ impl WriteHandle {
             }
             HistoryStorage::Engine => {
                 let added = store.close_batch(applied, record);
+                self.prefetch_rounds = prefetch::Rounds::default();
                 store.evict();
                 let last_closed = store.last_closed();
                 drop(store);

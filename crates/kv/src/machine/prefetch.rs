@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! 1. No result depends on a prefetch: a row never changes, unless a snapshot replaces the store.
+//! 2. After at most [`ROUNDS_MAX`] prefetches, at least one command is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,16 +16,49 @@ use crate::index::key_index::Content;
 use crate::store::Store;
 use crate::store::range::fetch_all;
 
-/// A response holds its values anyway. Further ones are only brought into the system's cache.
+/// Above this, a prefetch starts no more reads for later commands.
+pub(super) const BATCH_BYTES: usize = 1 << 20;
+
+/// For one command, whose response holds its values anyway. Further ones are only brought into the
+/// system's cache.
 const HELD_BYTES_MAX: usize = 256 << 20;
+
+/// Each level of conditions that needs the disk takes a round, and each round scans again.
+const ROUNDS_MAX: usize = 4;
+
+/// Limits the planning that is wasted if the batch ends early.
+const PLANNED_ROWS: usize = 256;
 
 /// The reads that the disk may work on side by side.
 const QUEUE_DEPTH: usize = 16;
 
+/// What must happen before the next commands are applied.
+#[derive(Debug)]
+pub enum PrefetchPlan {
+    /// Nothing: all can be applied.
+    Ready,
+    /// Only the commands before this log index can be applied, as a batch. There is at least one.
+    ReadyBefore(u64),
+    /// Read these rows, then plan again.
+    Read(Prefetch),
+}
+
+/// The prefetches for the open batch.
+#[derive(Default)]
+pub(super) struct Rounds {
+    count: usize,
+    bytes: usize,
+}
+
 /// Rows to read, on any thread.
 pub struct Prefetch {
     snapshot: Box<dyn Snapshot>,
+    /// In the order of their commands.
     rows: Vec<Revision>,
+    /// The number of the first command's rows.
+    required: usize,
+    /// The bytes of earlier rounds.
+    bytes: usize,
     generation: u64,
 }
 
@@ -38,36 +72,64 @@ impl std::fmt::Debug for Prefetch {
 #[derive(Debug)]
 pub struct Prefetched {
     rows: BTreeMap<Revision, Content>,
+    bytes: usize,
     generation: u64,
 }
 
 impl WriteHandle {
-    /// The rows that these commands will probably read from the disk, if any. A store that has
-    /// never evicted a value plans nothing.
+    /// Finds the commands that need no read of the disk. A store that has never evicted a value
+    /// plans nothing.
     #[must_use]
     pub fn plan_prefetch<'a>(
         &self,
         commands: impl IntoIterator<Item = CommittedCommand<'a>>,
-    ) -> Option<Prefetch> {
-        let (guard, mut rows) = (self.reader.read(), BTreeSet::new());
-        let store = Some(guard.store()).filter(|store| store.cache.has_evicted())?;
-        for CommittedCommand { payload, version, .. } in commands {
-            let put = view_put(payload, version).ok()?;
-            if put.is_none_or(|put| put.prev_kv || put.ignore_value) {
-                store.cold_rows(&Command::decode_copied(payload, version).ok()?, &mut rows);
+    ) -> PrefetchPlan {
+        let (guard, mut commands) = (self.reader.read(), commands.into_iter());
+        let (store, Rounds { count, bytes }) = (guard.store(), &self.prefetch_rounds);
+        let Some(first) = commands.next().filter(|_| store.cache.has_evicted()) else {
+            return PrefetchPlan::Ready;
+        };
+        // Invariant 2.
+        if *count < ROUNDS_MAX
+            && *bytes <= HELD_BYTES_MAX
+            && let Some(rows) = cold_rows(store, &first, true)
+            && let Some(mut prefetch) = Prefetch::new(store, rows)
+        {
+            let later = commands.map_while(|command| cold_rows(store, &command, false));
+            for row in later.flatten().take(PLANNED_ROWS.saturating_sub(prefetch.required)) {
+                if !prefetch.rows.contains(&row) {
+                    prefetch.rows.push(row);
+                }
             }
+            return PrefetchPlan::Read(Prefetch { bytes: *bytes, ..prefetch });
         }
-        Prefetch::new(store, rows)
+        let waits = commands.find(|it| cold_rows(store, it, false).is_none_or(|it| !it.is_empty()));
+        waits.map_or(PrefetchPlan::Ready, |command| PrefetchPlan::ReadyBefore(command.index))
     }
 
     /// Keeps the rows in memory until the next batch ends.
-    pub fn set_prefetched(&mut self, prefetched: Prefetched) {
+    pub fn set_prefetched(&mut self, mut prefetched: Prefetched) {
         let mut store = self.reader.write();
         // Invariant 1.
         if prefetched.generation == store.cache.generation {
-            store.prefetched = prefetched.rows;
+            store.prefetched.append(&mut prefetched.rows);
+            self.prefetch_rounds.count += 1;
+            self.prefetch_rounds.bytes = prefetched.bytes;
         }
     }
+}
+
+/// `None` if the command must begin a batch, or cannot be decoded.
+#[inline]
+fn cold_rows(
+    store: &Store,
+    &CommittedCommand { payload, version, .. }: &CommittedCommand<'_>,
+    is_first: bool,
+) -> Option<BTreeSet<Revision>> {
+    if view_put(payload, version).ok()?.is_some_and(|put| !put.prev_kv && !put.ignore_value) {
+        return Some(BTreeSet::new());
+    }
+    store.cold_rows(&Command::decode_copied(payload, version).ok()?, is_first)
 }
 
 impl ReadHandle {
@@ -88,7 +150,8 @@ impl Prefetch {
             return None;
         }
         let (snapshot, generation) = (store.history().snapshot().ok()?, store.cache.generation);
-        Some(Prefetch { snapshot, rows: rows.into_iter().collect(), generation })
+        let (required, rows) = (rows.len(), rows.into_iter().collect());
+        Some(Prefetch { snapshot, rows, required, bytes: 0, generation })
     }
 
     /// Reads the rows. It stops at an error, which the command that needs the row reports.
@@ -98,14 +161,18 @@ impl Prefetch {
     }
 
     fn read(self, held_bytes_max: usize) -> Prefetched {
-        let (mut rows, mut bytes) = (BTreeMap::new(), 0);
+        let (mut rows, mut bytes, mut required) = (BTreeMap::new(), self.bytes, self.required);
         for revisions in self.rows.chunks(QUEUE_DEPTH) {
+            if required == 0 && BATCH_BYTES < bytes {
+                break;
+            }
+            required = required.saturating_sub(revisions.len());
             let Ok(contents) = fetch_all(&*self.snapshot, revisions) else { break };
             for (revision, content) in revisions.iter().zip(contents) {
                 bytes += size_of::<Content>() + content.value.len();
                 rows.extend((bytes <= held_bytes_max).then_some((*revision, content)));
             }
         }
-        Prefetched { rows, generation: self.generation }
+        Prefetched { rows, bytes, generation: self.generation }
     }
 }

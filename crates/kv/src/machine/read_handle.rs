@@ -28,7 +28,7 @@ use crate::store::effects::Batch;
 use crate::store::history::History;
 use crate::store::lock::StoreLock;
 use crate::store::range::{Fetched, Plan, ReadError, Slice, is_plain};
-use crate::store::value_cache::ValueCache;
+use crate::store::value_cache::{CacheReservations, ValueCache};
 use crate::watch::{RangeWatch, StreamRegistry, WatchMetrics, WatchStream, WatchableStore};
 
 /// etcd reports a similar size for an empty store, and tools take 0 for a missing field.
@@ -159,6 +159,12 @@ impl ReadHandle {
             return None;
         }
         Some((revision, plan.and_then(|plan| self.finish_txn(plan))))
+    }
+
+    /// For buffers that share the memory of the value cache.
+    #[must_use]
+    pub fn cache_reservations(&self) -> CacheReservations {
+        self.read().store.cache.reservations.clone()
     }
 
     /// Loads evicted values, so that commands need not read the disk under the lock. They may be
@@ -516,6 +522,12 @@ impl ReadGuard<'_> {
     pub fn value_cache(&self) -> ValueCacheMetrics {
         let ValueCache { bytes, bytes_max, evictions, .. } = self.store.cache;
         ValueCacheMetrics { bytes, bytes_max, evictions }
+    }
+
+    /// The most that values yield to [reservations](ReadHandle::cache_reservations).
+    #[must_use]
+    pub fn reservable_cache_bytes(&self) -> u64 {
+        self.store.cache.reservable_bytes()
     }
 
     /// Whether the key's newest value is evicted.

@@ -1,7 +1,7 @@
 //! Predicts which rows commands will read from the engine.
 //!
-//! A prediction sees the state before the batch, so it may be wrong. The command then reads the
-//! engine itself.
+//! A prediction sees the state before the batch. So a command whose reads depend on earlier ones
+//! must begin a batch. A condition that needs the disk hides its branches until its rows are read.
 //!
 //! Invariants:
 //! 1. A prediction scans only what its command may scan, which admission control has charged.
@@ -16,15 +16,12 @@ use super::apply::Branch;
 use super::history::Lookup;
 use super::range::Plan;
 use crate::data::api::{
-    CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    Compare, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use crate::data::command::Command;
 use crate::data::interval::Interval;
 use crate::data::row::Revision;
 use crate::index::key_index::KeyIndex;
-
-/// The single keys that a transaction reads for branches that may not run.
-const SPECULATIVE_READS_MAX: usize = 16;
 
 /// A part of a command that needs values.
 #[derive(Clone, Copy)]
@@ -34,18 +31,57 @@ enum ValueRead<'a> {
     Range(&'a RangeRequest),
 }
 
-/// Whether a branch will run.
-#[derive(Clone, Copy)]
-enum Certainty {
-    Expected,
-    Speculative,
+/// Which values a transaction may read, in either branch.
+enum ValueReads {
+    None,
+    /// Earlier commands can only bring them into memory.
+    Independent,
+    /// Earlier commands may change which are read.
+    Dependent,
+}
+
+impl ValueReads {
+    fn of(txn: &TxnRequest) -> ValueReads {
+        let ops = txn.success.iter().chain(&txn.failure);
+        if ops.clone().any(|op| matches!(op, RequestOp::Txn(_))) {
+            return ValueReads::Dependent;
+        }
+        let compared = txn.compare.iter().filter_map(ValueRead::of_compare);
+        let mut reads = compared.chain(ops.filter_map(ValueRead::of_op)).peekable();
+        // As with Kubernetes: a write that changes the condition leaves the value in memory.
+        let is_only_one_compared =
+            |key| txn.compare.iter().all(|it| it.key == key && it.range_end.is_empty());
+        if reads.peek().is_none() {
+            ValueReads::None
+        } else if reads.all(|read| read.newest_of_one_key().is_some_and(is_only_one_compared)) {
+            ValueReads::Independent
+        } else {
+            ValueReads::Dependent
+        }
+    }
 }
 
 impl<'a> ValueRead<'a> {
-    fn is_single_key(self) -> bool {
+    fn newest_of_one_key(self) -> Option<&'a Bytes> {
         match self {
-            ValueRead::Newest(_, end) => end.is_empty(),
-            ValueRead::Range(range) => range.range_end.is_empty(),
+            ValueRead::Newest(key, end) => end.is_empty().then_some(key),
+            ValueRead::Range(range) => {
+                (range.range_end.is_empty() && range.revision == 0).then_some(&range.key)
+            }
+        }
+    }
+
+    fn of_compare(compare: &'a Compare) -> Option<ValueRead<'a>> {
+        let is_of_values = matches!(compare.target, CompareTarget::Value(_));
+        is_of_values.then_some(ValueRead::Newest(&compare.key, &compare.range_end))
+    }
+
+    fn of_op(op: &'a RequestOp) -> Option<ValueRead<'a>> {
+        match op {
+            RequestOp::Put(put) => ValueRead::of_put(put),
+            RequestOp::DeleteRange(delete) => ValueRead::of_delete(delete),
+            RequestOp::Range(range) => Some(ValueRead::Range(range)),
+            RequestOp::Txn(_) => None,
         }
     }
 
@@ -61,7 +97,8 @@ impl<'a> ValueRead<'a> {
 impl Store {
     /// Neither scans intervals nor waits for the disk.
     pub(crate) fn evicted_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
-        self.visit_value_reads(txn, &mut |read| {
+        let is_open = |it: &Compare| !it.range_end.is_empty() || self.compares_evicted(it);
+        self.visit_value_reads(txn, &is_open, &mut |read| {
             let key = match read {
                 ValueRead::Range(range) if range.keys_only || range.count_only => return,
                 ValueRead::Range(RangeRequest { key, .. }) | ValueRead::Newest(key, _) => key,
@@ -72,17 +109,22 @@ impl Store {
         });
     }
 
-    /// Adds the rows that `command` would read from the engine now.
-    pub(crate) fn cold_rows(&self, command: &Command, rows: &mut BTreeSet<Revision>) {
+    /// The rows that `command` would read from the engine now. `None` if it must begin a batch.
+    pub(crate) fn cold_rows(
+        &self,
+        command: &Command,
+        is_first: bool,
+    ) -> Option<BTreeSet<Revision>> {
+        let mut rows = BTreeSet::new();
         let (auth_info, command) = match command {
             Command::Authenticated(auth_info, command) => (Some(auth_info), &**command),
             command => (None, command),
         };
-        // Invariant 2.
+        // Invariant 2. An earlier command may grant the permission.
         if self.auth.is_enabled()
             && self.access_control().permit_command(auth_info, command).is_err()
         {
-            return;
+            return is_first.then_some(rows);
         }
         let mut add = |read: ValueRead<'_>| match read {
             ValueRead::Newest(key, end) => rows.extend(self.cold_rows_in(key, end)),
@@ -93,10 +135,24 @@ impl Store {
         };
         match command {
             Command::Put(put) => ValueRead::of_put(put).into_iter().for_each(add),
+            // Invariant 1: the prefetch of each earlier command would scan it again.
+            Command::DeleteRange(it) if it.prev_kv && !it.range_end.is_empty() && !is_first => {
+                return None;
+            }
             Command::DeleteRange(delete) => ValueRead::of_delete(delete).into_iter().for_each(add),
-            Command::Txn(txn) => self.visit_value_reads(txn, &mut add),
+            Command::Txn(txn) => match ValueReads::of(txn) {
+                ValueReads::None => {}
+                ValueReads::Dependent if !is_first => return None,
+                _ => self.visit_value_reads(txn, &|it| self.compares_cold_rows(it), &mut add),
+            },
             _ => {}
         }
+        Some(rows)
+    }
+
+    fn compares_cold_rows(&self, compare: &Compare) -> bool {
+        ValueRead::of_compare(compare).is_some()
+            && self.cold_rows_in(&compare.key, &compare.range_end).next().is_some()
     }
 
     /// The newest rows of an interval that only the engine has.
@@ -111,50 +167,28 @@ impl Store {
         revisions.filter(|revision| matches!(self.lookup(*revision), Lookup::Engine))
     }
 
-    /// Invariant 1.
-    fn visit_value_reads(&self, txn: &TxnRequest, visit: &mut dyn FnMut(ValueRead<'_>)) {
-        let mut left = SPECULATIVE_READS_MAX;
-        self.visit_txn(txn, Certainty::Expected, &mut |read, certainty| match certainty {
-            Certainty::Expected => visit(read),
-            Certainty::Speculative if 0 < left && read.is_single_key() => {
-                left -= 1;
-                visit(read);
-            }
-            Certainty::Speculative => {}
-        });
-    }
-
-    /// Visits both branches if the condition needs a scan or the disk.
-    fn visit_txn(
+    /// Visits no branch while the condition `is_open` (invariant 1).
+    fn visit_value_reads(
         &self,
         txn: &TxnRequest,
-        outer: Certainty,
-        visit: &mut dyn FnMut(ValueRead<'_>, Certainty),
+        is_open: &dyn Fn(&Compare) -> bool,
+        visit: &mut dyn FnMut(ValueRead<'_>),
     ) {
-        let (mut branches, mut certainty) = (&[Branch::Success][..], outer);
+        let mut branch = Some(Branch::Success);
         for compare in &txn.compare {
-            if !compare.range_end.is_empty() || self.compares_evicted(compare) {
-                (branches, certainty) =
-                    (&[Branch::Success, Branch::Failure], Certainty::Speculative);
-                if let CompareTarget::Value(_) = compare.target {
-                    visit(ValueRead::Newest(&compare.key, &compare.range_end), outer);
-                }
+            if is_open(compare) {
+                branch = None;
+                ValueRead::of_compare(compare).into_iter().for_each(&mut *visit);
             } else if self.holds(compare) != Ok(true) {
-                (branches, certainty) = (&[Branch::Failure], outer);
+                branch = Some(Branch::Failure);
                 break;
             }
         }
-        for op in branches.iter().flat_map(|branch| branch.of(txn)) {
-            let read = match op {
-                RequestOp::Put(put) => ValueRead::of_put(put),
-                RequestOp::DeleteRange(delete) => ValueRead::of_delete(delete),
-                RequestOp::Range(range) => Some(ValueRead::Range(range)),
-                RequestOp::Txn(nested) => {
-                    self.visit_txn(nested, certainty, visit);
-                    None
-                }
-            };
-            read.into_iter().for_each(|read| visit(read, certainty));
+        for op in branch.into_iter().flat_map(|branch| branch.of(txn)) {
+            match op {
+                RequestOp::Txn(nested) => self.visit_value_reads(nested, is_open, visit),
+                op => ValueRead::of_op(op).into_iter().for_each(&mut *visit),
+            }
         }
     }
 }

@@ -8,6 +8,9 @@
 //! 2. `bytes` is the sum of the values in the index that have at least `value_bytes_min` bytes.
 //! 3. A store without an engine evicts nothing.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use bytes::Bytes;
 
 use super::Store;
@@ -20,8 +23,41 @@ use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::KeyIndex;
 use crate::index::mvcc_index::Cursor;
 
-#[derive(Clone, Copy, Debug)]
+/// Charges other buffers to the value cache, so that one budget covers both.
+#[derive(Clone, Debug, Default)]
+pub struct CacheReservations(Arc<AtomicU64>);
+
+impl CacheReservations {
+    /// Values make room at the next write, or the next read of an evicted key.
+    #[must_use]
+    pub fn reserve(&self, bytes: usize) -> CacheReservation {
+        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
+        CacheReservation { all: self.clone(), bytes: bytes as u64 }
+    }
+
+    /// The sum of all reservations.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Room in the value cache, until it is dropped.
+#[derive(Debug)]
+pub struct CacheReservation {
+    all: CacheReservations,
+    bytes: u64,
+}
+
+impl Drop for CacheReservation {
+    fn drop(&mut self) {
+        self.all.0.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+#[derive(Debug)]
 pub(crate) struct ValueCache {
+    pub(crate) reservations: CacheReservations,
     pub(crate) bytes_max: u64,
     /// Shorter values stay in memory and do not count.
     value_bytes_min: usize,
@@ -34,8 +70,15 @@ pub(crate) struct ValueCache {
 
 impl ValueCache {
     pub(crate) fn new(bytes_max: u64, value_bytes_min: usize) -> ValueCache {
-        let (value_bytes_min, hand) = (value_bytes_min.max(1), Cursor::default());
-        ValueCache { bytes_max, value_bytes_min, bytes: 0, evictions: 0, hand, generation: 0 }
+        ValueCache {
+            reservations: CacheReservations::default(),
+            bytes_max,
+            value_bytes_min: value_bytes_min.max(1),
+            bytes: 0,
+            evictions: 0,
+            hand: Cursor::default(),
+            generation: 0,
+        }
     }
 
     /// Invariant 3.
@@ -44,11 +87,12 @@ impl ValueCache {
     }
 
     pub(crate) fn remainder(&self) -> ValueCache {
-        ValueCache::new(self.bytes_max.saturating_sub(self.bytes), self.value_bytes_min)
+        ValueCache::new(self.unreserved_bytes().saturating_sub(self.bytes), self.value_bytes_min)
     }
 
     pub(crate) fn succeed(&mut self, replaced: &ValueCache) {
         self.bytes_max = replaced.bytes_max;
+        self.reservations = replaced.reservations.clone();
         self.evictions += replaced.evictions;
         self.generation = replaced.generation + 1;
     }
@@ -58,7 +102,16 @@ impl ValueCache {
     }
 
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
-        self.bytes + bytes <= self.bytes_max
+        self.bytes + bytes <= self.unreserved_bytes()
+    }
+
+    fn unreserved_bytes(&self) -> u64 {
+        self.bytes_max - self.reservations.bytes().min(self.reservable_bytes())
+    }
+
+    /// A client that does not read its responses must not empty the cache.
+    pub(crate) fn reservable_bytes(&self) -> u64 {
+        self.bytes_max / 2
     }
 
     /// False if all values are certain to be in memory.
@@ -95,7 +148,8 @@ impl ValueReader<'_> {
 impl Store {
     pub(crate) fn evict(&mut self) {
         let Store { keys, cache, .. } = self;
-        if cache.has_room_for(0) {
+        let bytes_max = cache.unreserved_bytes();
+        if cache.bytes <= bytes_max {
             return;
         }
         let mut hand = cache.hand;
@@ -106,10 +160,10 @@ impl Store {
                 cache.bytes -= weight;
                 cache.evictions += 1;
             }
-            cache.has_room_for(0)
+            cache.bytes <= bytes_max
         });
         cache.hand = hand;
-        assert!(cache.has_room_for(0), "value cache invariant 2");
+        assert!(cache.bytes <= bytes_max, "value cache invariant 2");
     }
 
     pub(crate) fn cache_values<'a>(

@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::AuthInfo;
 use jangada_kv::{
     COMMAND_VERSION, Command, CommandResponse, CommittedCommand, Compare, CompareResult,
-    CompareTarget, DeleteRangeRequest, EngineError, KvError, Options, Prefetch, PutRequest,
-    RangeRequest, RangeSlices, ReadHandle, RequestOp, TxnRequest,
+    CompareTarget, DeleteRangeRequest, EngineError, KvError, Options, Prefetch, PrefetchPlan,
+    PutRequest, RangeRequest, RangeSlices, ReadHandle, RequestOp, TxnRequest,
 };
 
 use crate::harness::disk::Disk;
@@ -220,11 +220,43 @@ fn a_small_budget_is_raised_to_the_minimum() {
     assert_eq!(Options::within(0), Options::within(jangada_kv::MEMORY_BUDGET_MIN));
 }
 
+/// The commands' indexes count from 0.
+fn plan_all(subject: &Subject, commands: &[Command]) -> PrefetchPlan {
+    let mut payloads = vec![BytesMut::new(); commands.len()];
+    commands.iter().zip(&mut payloads).for_each(|(command, payload)| command.encode_into(payload));
+    subject.machine.plan_prefetch((0..).zip(&payloads).map(|(index, payload)| CommittedCommand {
+        index,
+        term: 1,
+        time_ms: 0,
+        version: COMMAND_VERSION,
+        payload,
+    }))
+}
+
 fn plan(subject: &Subject, command: &Command) -> Option<Prefetch> {
-    let (mut payload, version) = (BytesMut::new(), COMMAND_VERSION);
-    command.encode_into(&mut payload);
-    let command = CommittedCommand { index: 0, term: 1, time_ms: 0, version, payload: &payload };
-    subject.machine.plan_prefetch([command])
+    match plan_all(subject, std::slice::from_ref(command)) {
+        PrefetchPlan::Read(prefetch) => Some(prefetch),
+        _ => None,
+    }
+}
+
+/// Returns how many of the commands are ready.
+fn prefetch(subject: &mut Subject, disk: &Disk, commands: &[Command]) -> usize {
+    loop {
+        let (reads, plan) = (disk.reads(), plan_all(subject, commands));
+        assert_eq!(disk.reads(), reads, "planning reads nothing");
+        match plan {
+            PrefetchPlan::Read(prefetch) => subject.machine.set_prefetched(prefetch.run()),
+            PrefetchPlan::ReadyBefore(index) => return index as usize,
+            PrefetchPlan::Ready => return commands.len(),
+        }
+    }
+}
+
+fn if_equal(at: usize, target: CompareTarget, success: RequestOp) -> TxnRequest {
+    let (result, key, range_end) = (CompareResult::Equal, key(at).into(), Bytes::new());
+    let compare = vec![Compare { result, target, key, range_end }];
+    TxnRequest { compare, success: vec![success], failure: Vec::new() }
 }
 
 fn put_with_previous(at: usize) -> Command {
@@ -240,7 +272,10 @@ fn after_a_prefetch_commands_do_not_read_the_disk() {
     let (result, target) = (CompareResult::NotEqual, CompareTarget::Value(Bytes::new()));
     let compare = Compare { result, target, key: key(10), range_end: key(20) };
     let range = RequestOp::Range(RangeRequest { range_end: key(60), limit: 5, ..get(30) });
+    let if_unchanged = |at, op| if_equal(at, CompareTarget::Value(value(at)), op);
+    let inner = if_unchanged(61, RequestOp::Range(RangeRequest { range_end: key(90), ..get(62) }));
     for command in [
+        Command::Txn(if_unchanged(60, RequestOp::Txn(inner))),
         put_with_previous(0),
         Command::Put(PutRequest { key: key(1), ignore_value: true, ..PutRequest::default() }),
         Command::Txn(txn(vec![compare], RequestOp::Range(get(25)))),
@@ -252,10 +287,7 @@ fn after_a_prefetch_commands_do_not_read_the_disk() {
         }),
         Command::Txn(txn(Vec::new(), RequestOp::Range(RangeRequest { revision, ..get(200) }))),
     ] {
-        let reads = disk.reads();
-        let prefetch = plan(&subject, &command).expect("the values are evicted");
-        assert_eq!(disk.reads(), reads, "planning reads nothing");
-        subject.machine.set_prefetched(prefetch.run());
+        prefetch(&mut subject, &disk, std::slice::from_ref(&command));
         let (reads, other_reads) = (disk.reads(), other_disk.reads());
         assert!(subject.reply(&command) == other.reply(&command), "{command:?}");
         assert!(disk.reads() == reads && other_reads < other_disk.reads(), "{command:?}");
@@ -280,15 +312,63 @@ fn a_prefetch_from_before_a_snapshot_is_dropped() {
 }
 
 #[test]
-fn a_branch_that_may_not_run_prefetches_only_a_few_single_keys() {
+fn a_branch_that_does_not_run_prefetches_nothing() {
     let disk = Disk::default();
     let (subject, _) = filled(&disk);
     let (result, target) = (CompareResult::Equal, CompareTarget::Version(0));
     let compare = vec![Compare { result, target, key: "x".into(), range_end: "y".into() }];
     let failure = [all()].into_iter().chain((0..100).map(get)).map(RequestOp::Range).collect();
     let command = Command::Txn(TxnRequest { compare, success: Vec::new(), failure });
-    drop(plan(&subject, &command).expect("the values are evicted").run());
-    assert_eq!(disk.values.lock().reads, 16);
+    assert!(plan(&subject, &command).is_none());
+}
+
+#[test]
+fn a_command_whose_reads_depend_on_an_earlier_one_begins_a_batch() {
+    let disk = Disk::default();
+    let (mut subject, _) = filled(&disk);
+    let put = Command::Put(PutRequest { key: key(0).into(), ..PutRequest::default() });
+    let then =
+        |range| Command::Txn(if_equal(0, CompareTarget::Version(2), RequestOp::Range(range)));
+    let old = RangeRequest { revision: subject.revision(), ..get(0) };
+    for (range, ready) in [(get(0), 2), (get(1), 1), (old, 1), (all(), 1)] {
+        assert_eq!(prefetch(&mut subject, &disk, &[put.clone(), then(range)]), ready);
+    }
+    assert!(plan(&subject, &then(get(1))).is_none());
+    subject.apply(&put);
+    assert!(plan(&subject, &then(get(1))).is_some());
+}
+
+#[test]
+fn a_batch_holds_about_a_megabyte_of_prefetched_values() {
+    let disk = Disk::default();
+    let (mut subject, reader) = filled(&disk);
+    let commands: Vec<_> = evicted(&reader).into_iter().map(put_with_previous).collect();
+    let bytes = prefetch(&mut subject, &disk, &commands) * VALUE_BYTES;
+    assert!((1_000_000..1_200_000).contains(&bytes), "{bytes} bytes");
+}
+
+#[test]
+fn a_prefetch_that_fails_leaves_the_error_to_its_command() {
+    let disk = Disk::default();
+    let (mut subject, _) = filled(&disk);
+    disk.corruption(&value(1));
+    assert_eq!(prefetch(&mut subject, &disk, &[put_with_previous(1)]), 1);
+}
+
+#[test]
+fn values_make_room_for_a_reservation_until_it_ends() {
+    let (mut subject, reader) = filled(&Disk::default());
+    let (reservations, cached) = (reader.cache_reservations(), || KEYS - evicted(&reader).len());
+    let reservation = reservations.reserve(40 * VALUE_BYTES);
+    subject.put("a short one", &[2]);
+    assert_eq!(cached(), 60);
+    let excess = reservations.reserve(KEYS * VALUE_BYTES);
+    subject.restore(&subject.chunks(&[]));
+    reader.prefetch((0..KEYS).map(|at| key(at).into()).collect());
+    assert_eq!(cached(), 50, "half of the cache stays");
+    drop((reservation, excess));
+    reader.prefetch((0..KEYS).map(|at| key(at).into()).collect());
+    assert_eq!(cached(), 100);
 }
 
 #[test]

@@ -81,7 +81,11 @@ impl<M: StateMachine> Applier<M> {
         self.machine.is_write_stalled()
     }
 
-    pub(super) fn poll_prefetch(&mut self, entries: &[Entry], waker: Option<&Waker>) -> Poll<()> {
+    pub(super) fn poll_prefetch(
+        &mut self,
+        entries: &[Entry],
+        waker: Option<&Waker>,
+    ) -> Poll<usize> {
         self.machine.poll_prefetch(entries, waker.unwrap_or(Waker::noop()))
     }
 

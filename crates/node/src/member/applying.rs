@@ -1,6 +1,7 @@
 //! Applies committed entries (member invariant 2).
 
-use std::task::Waker;
+use std::collections::VecDeque;
+use std::task::{Poll, Waker};
 
 use jangada_entry::{Entry, ProposalId};
 use jangada_raft::{Index, Input, RoleKind};
@@ -27,7 +28,7 @@ pub(super) struct Applying {
     pub(super) is_reading: bool,
     pub(super) write_stall: Option<WriteStall>,
     /// The batch for which the state machine prefetches. Later entries do not join it.
-    prefetching: Vec<Entry>,
+    prefetching: VecDeque<Entry>,
     /// Without one, the member polls as in a write stall.
     waker: Option<Waker>,
 }
@@ -36,6 +37,26 @@ impl Applying {
     pub(super) fn next_us(&self, now: Now) -> Option<u64> {
         let machine = self.write_stall.map(|write_stall| write_stall.asked_us + WRITE_STALL_US);
         if self.has_more { Some(now.monotonic_us) } else { machine }
+    }
+
+    /// Applies entries until one must wait for a prefetch. Returns their number and changes.
+    fn apply_ready<M: StateMachine>(
+        &mut self,
+        boot_id: u64,
+        applier: &mut Applier<M>,
+        entries: &[Entry],
+        effects: &mut Vec<Effect<M::Reply>>,
+    ) -> (usize, Vec<Change>) {
+        let (mut rest, mut changes) = (entries, Vec::new());
+        while !rest.is_empty()
+            && let Poll::Ready(count) = applier.poll_prefetch(rest, self.waker.as_ref())
+        {
+            let ready = rest.split_off(..count).filter(|ready| !ready.is_empty());
+            let ready = ready.expect("poll_prefetch returns from 1 to the number of entries");
+            self.write_stall = None;
+            changes.append(&mut apply_for(boot_id, applier, ready, effects));
+        }
+        (entries.len() - rest.len(), changes)
     }
 }
 
@@ -64,8 +85,8 @@ impl<M: StateMachine> Member<M> {
             return self.wait_for_machine();
         }
         let (from, batch) = (applied.next(), std::mem::take(&mut self.applying.prefetching));
-        if batch.first().is_some_and(|entry| entry.log_id().index == from) {
-            self.apply_entries(batch);
+        if batch.front().is_some_and(|entry| entry.log_id().index == from) {
+            self.apply_inline(batch);
             self.applying.has_more = self.needs_another_step();
             return;
         }
@@ -101,13 +122,10 @@ impl<M: StateMachine> Member<M> {
             && let Some(entries) = cache.slice(from, last, bytes_max)
         {
             let entries = &entries[..batch_len::<M>(entries)];
-            if applier.poll_prefetch(entries, self.applying.waker.as_ref()).is_pending() {
-                self.applying.prefetching = entries.to_vec();
-                return self.wait_for_machine();
-            }
-            self.snapshots.saver.applied(bytes_of(entries));
-            let changes = apply_for(self.boot_id, applier, entries, &mut self.effects);
-            return self.follow_changes(changes);
+            let (count, changes) =
+                self.applying.apply_ready(self.boot_id, applier, entries, &mut self.effects);
+            self.applying.prefetching.extend(entries[count..].iter().cloned());
+            return self.applied_inline(bytes_of(&entries[..count]), changes);
         }
         self.apply_entries(cache.read(from, last, bytes_max));
     }
@@ -153,21 +171,14 @@ impl<M: StateMachine> Member<M> {
 
     pub(super) fn apply_entries(&mut self, mut entries: Vec<Entry>) {
         entries.truncate(batch_len::<M>(&entries));
-        if let Some(applier) = self.applier.inline()
-            && applier.poll_prefetch(&entries, self.applying.waker.as_ref()).is_pending()
-        {
-            self.applying.prefetching = entries;
-            return self.wait_for_machine();
-        }
-        self.applying.write_stall = None;
         let last = entries.last().expect("at least one entry is read").log_id();
-        self.snapshots.saver.applied(bytes_of(&entries));
         assert!(last.index <= self.raft.commit_index(), "member invariant 2: only committed");
         let boot_id = self.boot_id;
-        if let Some(applier) = self.applier.inline() {
-            let changes = apply_for(boot_id, applier, &entries, &mut self.effects);
-            return self.follow_changes(changes);
+        if self.applier.inline().is_some() {
+            return self.apply_inline(entries.into());
         }
+        self.applying.write_stall = None;
+        self.snapshots.saver.applied(bytes_of(&entries));
         let task = move |applier: &mut Applier<M>| {
             let mut replies = Vec::new();
             let changes = apply_for(boot_id, applier, &entries, &mut replies);
@@ -180,6 +191,26 @@ impl<M: StateMachine> Member<M> {
             }
             member.follow_changes(changes);
         });
+    }
+
+    /// Each entry may wait for its own prefetch, so the rest is neither copied nor scanned.
+    fn apply_inline(&mut self, mut batch: VecDeque<Entry>) {
+        let applier = self.applier.inline().expect("only an inline state machine prefetches");
+        let entries = batch.make_contiguous();
+        let (count, changes) =
+            self.applying.apply_ready(self.boot_id, applier, entries, &mut self.effects);
+        let bytes = bytes_of(&entries[..count]);
+        batch.drain(..count);
+        self.applying.prefetching = batch;
+        self.applied_inline(bytes, changes);
+    }
+
+    fn applied_inline(&mut self, bytes: u64, changes: Vec<Change>) {
+        self.snapshots.saver.applied(bytes);
+        self.follow_changes(changes);
+        if !self.applying.prefetching.is_empty() {
+            self.wait_for_machine();
+        }
     }
 
     fn follow_changes(&mut self, changes: Vec<Change>) {

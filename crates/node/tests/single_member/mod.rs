@@ -32,7 +32,7 @@ pub(crate) struct Journal {
     pub(crate) log_durable: Arc<Mutex<u64>>,
     pub(crate) is_write_delayed: Arc<AtomicBool>,
     pub(crate) is_write_stalled: Arc<AtomicBool>,
-    /// A batch with this index or a later one waits for its prefetch.
+    /// An entry with this index or a later one waits for its prefetch.
     pub(crate) cold_from: Arc<Mutex<Option<Index>>>,
 }
 
@@ -51,10 +51,13 @@ impl StateMachine for Journal {
         command.first() == Some(&b'!')
     }
 
-    fn poll_prefetch(&mut self, entries: &[Entry], _: &Waker) -> Poll<()> {
+    fn poll_prefetch(&mut self, entries: &[Entry], _: &Waker) -> Poll<usize> {
         let cold_from = *self.cold_from.lock().expect("nothing panics under the lock");
         let is_cold = |entry: &Entry| cold_from.is_some_and(|it| it <= entry.log_id().index);
-        if entries.iter().any(is_cold) { Poll::Pending } else { Poll::Ready(()) }
+        match entries.iter().position(is_cold) {
+            Some(0) => Poll::Pending,
+            cold => Poll::Ready(cold.unwrap_or(entries.len())),
+        }
     }
 
     fn is_write_delayed(&self) -> bool {
