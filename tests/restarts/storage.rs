@@ -151,8 +151,8 @@ fn values_beyond_the_memory_budget_are_served_from_the_file() {
                 let previous = client.put(put).await.expect("it serves").prev_kv;
                 assert!(previous.is_some_and(|kv| kv.value == value));
             }
-            assert!(metric(&cluster, 0, "jangada_value_cache_bytes").await <= 14 << 20);
-            assert_eq!(metric(&cluster, 0, "jangada_value_cache_limit_bytes").await, 14 << 20);
+            assert!(metric(&cluster, 0, "jangada_value_cache_bytes").await <= 13 << 20);
+            assert_eq!(metric(&cluster, 0, "jangada_value_cache_limit_bytes").await, 13 << 20);
             cluster.kill(0).await;
             cluster.start_all().await;
         }
