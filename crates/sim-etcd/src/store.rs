@@ -57,6 +57,11 @@ const NEAR_QUOTA: u64 = 4;
 
 const NEAR_QUOTA_BYTES_MAX: u64 = 16 << 10;
 
+/// One process in this many writes no checkpoints of its small index.
+const WITHOUT_CHECKPOINTS: u64 = 3;
+
+const CHECKPOINT_ROWS_MAX: u64 = 64;
+
 const FULL_RETRY_US: u64 = 200_000;
 
 /// The application that replicates the store.
@@ -171,6 +176,9 @@ fn draw_options(seed: u64) -> Options {
     }
     if choices.below(NEAR_QUOTA) == 0 {
         options.quota_bytes = choices.below(NEAR_QUOTA_BYTES_MAX);
+    }
+    if choices.below(WITHOUT_CHECKPOINTS) != 0 {
+        options.checkpoint_rows = choices.below(CHECKPOINT_ROWS_MAX);
     }
     options
 }

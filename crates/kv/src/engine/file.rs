@@ -41,13 +41,16 @@ pub fn open_storage(path: &Path) -> io::Result<Storage> {
     if !folder.exists() {
         std::fs::DirBuilder::new().mode(0o700).create(&folder)?;
     }
+    let values = Box::new(OpenFolder(File::open(folder)?));
     #[cfg(target_os = "linux")]
-    drop(read_ahead(path));
+    if !values.list()?.iter().any(|name| name.starts_with(super::checkpoint::PREFIX)) {
+        drop(read_ahead(path));
+    }
     // `open_file` syncs the folder's name.
-    Ok(Storage { values: Box::new(OpenFolder(File::open(folder)?)), file: open_file(path)? })
+    Ok(Storage { values, file: open_file(path)? })
 }
 
-/// A start reads all pages in the order of the tree, which compactions scatter over the file.
+/// Without a checkpoint, a start reads all pages, which compactions scatter over the file.
 #[cfg(target_os = "linux")]
 fn read_ahead(path: &Path) -> io::Result<()> {
     use rustix::fs::{Advice, fadvise};

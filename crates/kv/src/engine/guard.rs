@@ -7,7 +7,7 @@ use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::EngineError;
-use super::page_checksums::verifying;
+use super::page_checksums::{Purpose, reading_for};
 
 pub(crate) fn guarded<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
     catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|panic| {
@@ -20,7 +20,7 @@ pub(crate) fn guarded<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result
 
 /// Like [`guarded`], but also verifies the pages read.
 pub(crate) fn verified<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
-    verifying(|| guarded(act))
+    reading_for(Purpose::Commit, || guarded(act))
 }
 
 pub(crate) struct Guarded<T> {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::redb_engine::RedbEngine;
+use super::redb_engine::{RedbEngine, Verify};
 use super::table_stats::TableStats;
 use super::value_log::{ValueLog, ValueLogOptions};
 use super::{Engine, EngineError, Meta, Storage, Table, Transaction};
@@ -130,7 +130,7 @@ impl Import {
     /// The file cannot be written, or is not empty.
     pub fn begin(storage: Storage) -> Result<Import, ImportError> {
         let log = ValueLog::open(storage.values, ValueLogOptions::DEFAULT)?;
-        let engine = RedbEngine::open(Arc::from(storage.file), log)?;
+        let engine = RedbEngine::open(Arc::from(storage.file), log, Verify::AtOnce)?;
         if engine.snapshot()?.meta()?.is_some() {
             return Err(ImportError::Exists);
         }

@@ -1,9 +1,11 @@
 //! The storage engine's interface.
 
+pub(crate) mod checkpoint;
 mod closer;
 pub(crate) mod file;
 pub(crate) mod guard;
 pub(crate) mod import;
+mod merkle_tree;
 mod overlay;
 mod page_checksums;
 pub(crate) mod pointer;
@@ -22,6 +24,7 @@ use crate::auth::{Auth, AuthRow};
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::lease::Lease;
 use crate::data::row::{Revision, RowError, RowKey};
+use checkpoint::Checkpoint;
 use pointer::{Pointer, Stored};
 use table_stats::TableStats;
 use usage::Usage;
@@ -52,6 +55,9 @@ pub(crate) struct Meta {
     pub(crate) compact_scheduled: Option<i64>,
     pub(crate) compact_finished: Option<i64>,
     pub(crate) stats: TableStats,
+    pub(crate) checkpoint: Option<Checkpoint>,
+    /// The size of all rows. It is stored only with a checkpoint.
+    pub(crate) row_bytes: u64,
     pub(crate) members: Vec<MemberAttributes>,
     pub(crate) alarms: Vec<Alarm>,
     /// Ordered by ID. Omitted from the writer's copy.
@@ -70,7 +76,7 @@ pub(crate) trait Engine: Send + Sync {
     /// Whether large values go to the value log. A file of format 2 has none.
     fn has_value_log(&self) -> bool;
     fn file_bytes(&self) -> u64;
-    /// The file and the value log.
+    /// The file, the value log and the checkpoints.
     fn size(&self) -> u64;
     /// What the committed rows use of the value log.
     fn usage(&self) -> Usage;
@@ -140,6 +146,8 @@ pub(crate) trait Snapshot: Send {
             }
         })
     }
+    /// Makes the next start verify everything, if the error is corruption.
+    fn report(&self, error: &EngineError);
     /// `None` in a new engine.
     fn meta(&self) -> Result<Option<Meta>, EngineError>;
     /// Counted even before there is any metadata.
@@ -153,8 +161,13 @@ pub(crate) trait Transaction: Send {
         table: Table,
         rows: &mut dyn Iterator<Item = (RowKey, &[u8])>,
     ) -> Result<(), EngineError>;
-    /// A missing row means corruption.
-    fn remove(&mut self, table: Table, rows: &[RowKey]) -> Result<Removed, EngineError>;
+    /// A missing row means corruption, unless it is before the revision `compacted`.
+    fn remove(
+        &mut self,
+        table: Table,
+        rows: &[RowKey],
+        compacted: Option<i64>,
+    ) -> Result<Removed, EngineError>;
     /// Also drops the rows that a staged state replaced.
     fn drop_staged(&mut self) -> Result<(), EngineError>;
     /// Replaces the rows with the staged ones.

@@ -1,4 +1,4 @@
-//! Verifies the pages that redb reads while it opens, commits or closes.
+//! Verifies the pages that redb reads for the first time, or while it opens, commits or closes.
 //!
 //! redb trusts its pages. A corrupt free list would make a commit free live pages, or abort the
 //! process with a double panic.
@@ -10,18 +10,29 @@ use std::cell::Cell;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use super::merkle_tree::MerkleTree;
+
 /// redb's smallest page.
 const PAGE_BYTES: usize = 4096;
 
-thread_local! {
-    static IS_VERIFYING: Cell<bool> = const { Cell::new(false) };
+/// Why this thread reads pages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Also opening and closing.
+    Commit,
+    Snapshot,
+    Other,
 }
 
-/// Verifies the pages that `act` reads. `act` must not unwind.
-pub(crate) fn verifying<T>(act: impl FnOnce() -> T) -> T {
-    let outer = IS_VERIFYING.replace(true);
+thread_local! {
+    static PURPOSE: Cell<Purpose> = const { Cell::new(Purpose::Other) };
+}
+
+/// `act` must not unwind.
+pub(super) fn reading_for<T>(purpose: Purpose, act: impl FnOnce() -> T) -> T {
+    let outer = PURPOSE.replace(purpose);
     let result = act();
-    IS_VERIFYING.set(outer);
+    PURPOSE.set(outer);
     result
 }
 
@@ -29,6 +40,7 @@ pub(crate) fn verifying<T>(act: impl FnOnce() -> T) -> T {
 #[derive(Default)]
 pub(crate) struct PageChecksums {
     by_page: Mutex<Vec<u32>>,
+    tree: Mutex<MerkleTree>,
 }
 
 const UNKNOWN: u32 = 0;
@@ -41,7 +53,13 @@ impl PageChecksums {
     /// # Errors
     /// [`io::ErrorKind::InvalidData`] if a page has changed on the disk.
     pub(crate) fn read(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let Some(first) = first_page(offset, bytes).filter(|_| IS_VERIFYING.get()) else {
+        let is_first = self.tree().read(offset, bytes);
+        if let (Err(error), Purpose::Snapshot) = (&is_first, PURPOSE.get()) {
+            // The snapshot's guard turns this into an error, and redb goes on serving other pages.
+            std::panic::resume_unwind(Box::new(error.to_string()));
+        }
+        let is_verifying = is_first? || PURPOSE.get() == Purpose::Commit;
+        let Some(first) = first_page(offset, bytes).filter(|_| is_verifying) else {
             return Ok(());
         };
         let mut by_page = self.covering(offset, bytes);
@@ -58,6 +76,7 @@ impl PageChecksums {
 
     /// May precede the write: redb never reads back a page that it failed to write.
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) {
+        self.tree().write(offset..offset + bytes.len() as u64);
         let mut by_page = self.covering(offset, bytes);
         let Some(first) = first_page(offset, bytes) else {
             // redb's header is shorter than a page.
@@ -70,6 +89,14 @@ impl PageChecksums {
 
     pub(crate) fn set_len(&self, len: u64) {
         self.lock().truncate(len as usize / PAGE_BYTES);
+    }
+
+    pub(crate) fn verifies_first_reads(&self) -> bool {
+        self.tree().has_roots()
+    }
+
+    fn tree(&self) -> MutexGuard<'_, MerkleTree> {
+        self.tree.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn covering(&self, offset: u64, bytes: &[u8]) -> MutexGuard<'_, Vec<u32>> {

@@ -1,7 +1,7 @@
 //! The storage engine on redb (`docs/store-format.md`).
 //!
-//! All commits are durable, and opening verifies every page's checksum. Large values are not in
-//! those pages, but in the value log.
+//! All commits are durable, and each page is verified before its first use. Large values are not
+//! in those pages, but in the value log.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -17,9 +17,10 @@ use redb::{
     TransactionError, WriteTransaction,
 };
 
+use super::checkpoint::Checkpoint;
 use super::guard::{Guarded, guarded, verified};
 use super::overlay::{Overlay, closed};
-use super::page_checksums::PageChecksums;
+use super::page_checksums::{PageChecksums, Purpose, reading_for};
 use super::pointer::{Pointer, Stored};
 use super::table_stats::TableStats;
 use super::usage::Usage;
@@ -63,6 +64,7 @@ const META_FINISHED: &str = "finished_compact_revision";
 const META_ROWS: &str = "rows";
 const META_ROWS_SUM: &str = "rows_sum";
 const META_SEGMENTS: &str = "segments";
+const META_CHECKPOINT: &str = "checkpoint";
 
 pub(crate) struct RedbEngine {
     database: Guarded<Database>,
@@ -130,12 +132,23 @@ struct RedbTransaction {
     usage: TableUsage,
 }
 
+/// When the pages of a file are verified.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verify {
+    AtOnce,
+    OnFirstRead,
+}
+
 impl RedbEngine {
     pub(crate) fn open(
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
+        verify: Verify,
     ) -> Result<RedbEngine, EngineError> {
-        let engine = RedbEngine::open_if(file, log, FORMAT_VERSION, |database| {
+        let engine = RedbEngine::open_if(file, log, FORMAT_VERSION, |database, checksums| {
+            if verify == Verify::OnFirstRead && checksums.verifies_first_reads() {
+                return Ok(());
+            }
             // A misdirected write leaves an older page, which only its parents' checksums reveal. A
             // corrupt two-phase commit is an error, never rolled back.
             database.check_integrity().map(|_| ()).map_err(database_error)
@@ -146,14 +159,13 @@ impl RedbEngine {
         Ok(engine)
     }
 
-    /// Skips the page checks, for a file that this process has opened before. An empty file gets
-    /// `format`.
+    /// For a new file, which gets `format`, or one that this process has opened before.
     pub(crate) fn open_unchecked(
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
         format: u64,
     ) -> Result<RedbEngine, EngineError> {
-        RedbEngine::open_if(file, log, format, |_| Ok(()))
+        RedbEngine::open_if(file, log, format, |_, _| Ok(()))
     }
 
     /// Writes an empty store.
@@ -168,13 +180,13 @@ impl RedbEngine {
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
         format: u64,
-        check: impl FnOnce(&mut Database) -> Result<(), EngineError>,
+        check: impl FnOnce(&mut Database, &PageChecksums) -> Result<(), EngineError>,
     ) -> Result<RedbEngine, EngineError> {
         verified(|| {
             let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
             let backend = Sized { backend: Arc::clone(&file), state: Arc::clone(&state) };
             let mut database = database(backend)?;
-            check(&mut database)?;
+            check(&mut database, &state.checksums)?;
             let (format, usage) = prepare(&database, format)?;
             usage.0.iter().try_for_each(|(number, usage)| log.check_length(*number, usage.end))?;
             let (values, has_value_log) = (Values::new(log, usage), format == FORMAT_VERSION);
@@ -347,7 +359,7 @@ impl Engine for RedbEngine {
     }
 
     fn size(&self) -> u64 {
-        self.file_bytes() + self.values.log.bytes()
+        self.file_bytes() + self.values.log.bytes() + self.values.log.checkpoints.bytes()
     }
 
     fn usage(&self) -> Usage {
@@ -379,7 +391,7 @@ impl Snapshot for RedbSnapshot {
         &self,
         revisions: &mut dyn Iterator<Item = Revision>,
     ) -> Result<Vec<FoundRow>, EngineError> {
-        guarded(|| {
+        self.read(|| {
             let table = self.transaction.open_table(KEY).map_err(table_error)?;
             let find = |revision| {
                 let row_key = RowKey::new(revision, false);
@@ -418,7 +430,7 @@ impl Snapshot for RedbSnapshot {
         after: Option<&RowKey>,
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError> {
-        guarded(|| {
+        self.read(|| {
             let table = match self.transaction.open_table(definition(table)) {
                 Err(TableError::TableDoesNotExist(_)) if table == Table::Staged => return Ok(()),
                 opened => opened.map_err(table_error)?,
@@ -435,15 +447,19 @@ impl Snapshot for RedbSnapshot {
         })
     }
 
+    fn report(&self, error: &EngineError) {
+        self.log.checkpoints.remove_if_corrupt(error);
+    }
+
     fn commits(&self) -> Result<u64, EngineError> {
-        guarded(|| {
+        self.read(|| {
             let table = self.transaction.open_table(META).map_err(table_error)?;
             Ok(number(&table, META_COMMITS)?.unwrap_or_default())
         })
     }
 
     fn meta(&self) -> Result<Option<Meta>, EngineError> {
-        guarded(|| {
+        self.read(|| {
             let table = self.transaction.open_table(META).map_err(table_error)?;
             let Some(applied) = number(&table, META_APPLIED)? else {
                 return Ok(None);
@@ -455,8 +471,14 @@ impl Snapshot for RedbSnapshot {
             let record = table.get(META_RECORD).map_err(storage_error)?;
             let record =
                 record.ok_or_else(|| EngineError::Meta("no record is noted".to_owned()))?;
+            let commits = required(META_COMMITS)?;
+            let stored = table.get(META_CHECKPOINT).map_err(storage_error)?;
+            let (checkpoint, row_bytes) =
+                stored.and_then(|it| Checkpoint::decode(unsealed(it.value())?, commits)).unzip();
             let mut meta = Meta {
-                commits: required(META_COMMITS)?,
+                commits,
+                checkpoint,
+                row_bytes: row_bytes.unwrap_or_default(),
                 applied,
                 record: Bytes::copy_from_slice(record.value()),
                 revision: required(META_REVISION)? as i64,
@@ -500,6 +522,10 @@ impl Snapshot for RedbSnapshot {
 }
 
 impl RedbSnapshot {
+    fn read<T>(&self, act: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
+        reading_for(Purpose::Snapshot, || guarded(act)).inspect_err(|error| self.report(error))
+    }
+
     fn auth(&self) -> Result<Auth, EngineError> {
         let table = self.transaction.open_table(AUTH).map_err(table_error)?;
         let mut rows = Vec::new();
@@ -540,7 +566,12 @@ impl Transaction for RedbTransaction {
         })
     }
 
-    fn remove(&mut self, table: Table, rows: &[RowKey]) -> Result<Removed, EngineError> {
+    fn remove(
+        &mut self,
+        table: Table,
+        rows: &[RowKey],
+        compacted: Option<i64>,
+    ) -> Result<Removed, EngineError> {
         guarded(|| {
             let usage = self.usage.of(table);
             let mut table = self.transaction.open_table(definition(table)).map_err(table_error)?;
@@ -550,6 +581,9 @@ impl Transaction for RedbTransaction {
                 let Some(row) = row else {
                     let (revision, _) = RowKey::decode(row_key.as_bytes())
                         .expect("row: a key is what it was made as");
+                    if Some(revision.main) < compacted {
+                        continue;
+                    }
                     return Err(EngineError::Missing(revision));
                 };
                 let stored = Stored::decode(row_key.as_bytes(), row.value())?;
@@ -669,8 +703,12 @@ impl Transaction for RedbTransaction {
             insert(&mut table, META_REVISION, &meta.revision.to_le_bytes())?;
             insert(&mut table, META_ROWS, &meta.stats.rows.to_le_bytes())?;
             insert(&mut table, META_ROWS_SUM, &meta.stats.sum.to_le_bytes())?;
-            insert_or_remove(&mut table, META_SCHEDULED, meta.compact_scheduled)?;
-            insert_or_remove(&mut table, META_FINISHED, meta.compact_finished)
+            let checkpoint = meta.checkpoint.map(|it| it.encode(meta.commits, meta.row_bytes));
+            insert_or_remove(&mut table, META_CHECKPOINT, checkpoint.map(seal))?;
+            let [scheduled, finished] =
+                [meta.compact_scheduled, meta.compact_finished].map(|it| it.map(i64::to_le_bytes));
+            insert_or_remove(&mut table, META_SCHEDULED, scheduled)?;
+            insert_or_remove(&mut table, META_FINISHED, finished)
         })
     }
 
@@ -683,10 +721,8 @@ impl Transaction for RedbTransaction {
         let is_changed = values.lock().usage.rows != usage.rows;
         verified(|| {
             if is_changed {
-                let mut sealed = usage.rows.encode();
-                sealed.put_u32_le(crc32c::crc32c(&sealed));
                 let mut table = transaction.open_table(META).map_err(table_error)?;
-                insert(&mut table, META_SEGMENTS, &sealed)?;
+                insert(&mut table, META_SEGMENTS, &seal(usage.rows.encode()))?;
             }
             transaction.into_inner().commit().map_err(commit_error)
         })?;
@@ -725,14 +761,14 @@ fn insert(
     Ok(())
 }
 
-/// An installed state may lack a revision that the replaced one had.
+/// An installed state may lack a value that the replaced one had.
 fn insert_or_remove(
     table: &mut redb::Table<'_, &'static str, &'static [u8]>,
     name: &str,
-    revision: Option<i64>,
+    value: Option<impl AsRef<[u8]>>,
 ) -> Result<(), EngineError> {
-    if let Some(revision) = revision {
-        return insert(table, name, &revision.to_le_bytes());
+    if let Some(value) = value {
+        return insert(table, name, value.as_ref());
     }
     table.remove(name).map_err(storage_error)?;
     Ok(())
@@ -766,6 +802,11 @@ fn number(
 
 fn decode_sealed_member(sealed: &[u8]) -> Option<MemberAttributes> {
     decode_member(unsealed(sealed)?).ok()
+}
+
+fn seal(mut row: Vec<u8>) -> Vec<u8> {
+    row.put_u32_le(crc32c::crc32c(&row));
+    row
 }
 
 fn unsealed(sealed: &[u8]) -> Option<&[u8]> {

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use redb::StorageBackend;
 
+use super::checkpoint::CheckpointFiles;
 use super::pointer::{Location, Pointer};
 use super::{EngineError, io_error};
 use crate::data::row::{ROW_CRC_BYTES, RowError, RowKey, checksum, unseal};
@@ -22,7 +23,7 @@ use crate::data::row::{ROW_CRC_BYTES, RowError, RowKey, checksum, unseal};
 const SUSPECT: &str = "verify";
 
 /// A power failure may destroy the whole block that is being written.
-const BLOCK_BYTES: u64 = 4096;
+pub(super) const BLOCK_BYTES: u64 = 4096;
 
 const WRITE_BYTES: usize = 128 << 10;
 
@@ -37,7 +38,7 @@ const SEGMENT_PART: u64 = 32;
 
 const SEGMENT_BYTES_MAX: u64 = 256 << 20;
 
-/// The files of the value log. Writing past a file's end extends it.
+/// The files of the value log, and the index's checkpoints. Writing past a file's end extends it.
 pub trait Folder: Send + Sync {
     /// The files' names.
     ///
@@ -192,7 +193,9 @@ pub(crate) type Segments = Arc<BTreeMap<u64, Arc<Segment>>>;
 
 /// Shared by all engines of a store: the current one, its copy, and those that were replaced.
 pub(crate) struct ValueLog {
-    folder: Box<dyn Folder>,
+    folder: Arc<dyn Folder>,
+    /// They share the folder.
+    pub(crate) checkpoints: CheckpointFiles,
     pub(crate) options: ValueLogOptions,
     segments: Mutex<Segments>,
     /// Removed, but still open. Freeing a file takes long, so no reader should close it.
@@ -219,7 +222,9 @@ impl ValueLog {
             let bytes = file.len().map_err(io_error)?.into();
             segments.insert(number, Arc::new(Segment { file, bytes }));
         }
+        let folder = Arc::from(folder);
         Ok(Arc::new(ValueLog {
+            checkpoints: CheckpointFiles::open(Arc::clone(&folder), &names).map_err(io_error)?,
             folder,
             options,
             last_number: segments.keys().next_back().copied().unwrap_or_default().into(),
@@ -323,6 +328,11 @@ impl ValueLog {
     }
 }
 
+/// Never retried, even if the disk was only full.
+pub(super) fn failed_sync(error: io::Error) -> EngineError {
+    io_error(io::Error::other(format!("the sync failed: {error}")))
+}
+
 fn incomplete(number: u64) -> EngineError {
     EngineError::Corrupted(format!(
         "values/{} is missing, too short, or in values.damaged",
@@ -380,9 +390,7 @@ impl Appender {
         }
         self.buffer.resize(self.buffer.len().next_multiple_of(BLOCK_BYTES as usize), 0);
         self.write(self.buffer.len())?;
-        // Never retried, even if the disk was only full.
-        let failed = |error| io_error(io::Error::other(format!("the sync failed: {error}")));
-        self.segment().file.sync_data().map_err(failed)
+        self.segment().file.sync_data().map_err(failed_sync)
     }
 
     fn write(&mut self, bytes: usize) -> Result<(), EngineError> {

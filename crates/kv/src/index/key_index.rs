@@ -115,6 +115,25 @@ impl KeyIndex {
         record
     }
 
+    /// Keeps the value only if `row` has it, and it is too short for the value cache.
+    pub(crate) fn uncached(
+        version_id: VersionId,
+        row: &RowView<'_>,
+        value_bytes: usize,
+        evicted_bytes_min: usize,
+    ) -> KeyIndex {
+        match row.value.len() == value_bytes && value_bytes < evicted_bytes_min {
+            true => KeyIndex::new(version_id, row),
+            false => KeyIndex::evicted(version_id, row, value_bytes),
+        }
+    }
+
+    /// Gives a new record its older versions, which must ascend.
+    pub(crate) fn after(mut self, older: impl Iterator<Item = VersionId>) -> KeyIndex {
+        older.for_each(|version_id| self.cold.push(version_id));
+        self
+    }
+
     pub(crate) fn is_evicted(&self) -> bool {
         self.pair.loaded().is_none()
     }

@@ -10,13 +10,16 @@
 //! 4. `live` is the number of the chunk's keys that exist. No key of a chunk has changed after the
 //!    revision `changed`.
 //! 5. A chunk whose `evicted_at` equals `changed` has no value to evict.
+//! 6. A chunk that is still encoded has no value to evict, and no key with a lease.
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 
+use super::block::{Block, Summary};
 use super::hints::Hints;
 use super::key_index::{KeyIndex, Remainder};
+use super::lazy_keys::LazyKeys;
 use crate::data::interval::Bounds;
 
 /// Larger chunks make counting faster and inserting slower.
@@ -32,8 +35,7 @@ pub(crate) struct MvccIndex<const MAX: usize = CHUNK_KEYS> {
 }
 
 struct Chunk {
-    records: Vec<KeyIndex>,
-    hints: Hints,
+    keys: LazyKeys,
     live: u64,
     changed: i64,
     evicted_at: Option<i64>,
@@ -50,9 +52,46 @@ impl<const MAX: usize> MvccIndex<MAX> {
         MvccIndex { chunks: Vec::new(), separators: Vec::new(), separator_hints: Hints::default() }
     }
 
+    /// The blocks must ascend.
+    pub(crate) fn of_blocks(blocks: Vec<Block>) -> MvccIndex<MAX> {
+        let separators: Vec<Box<[u8]>> = blocks.iter().map(|it| it.first_key[..].into()).collect();
+        let separator_hints = Hints::of(separators.iter().skip(1).map(|separator| &**separator));
+        let chunks = blocks.into_iter().map(Chunk::encoded).collect();
+        MvccIndex { chunks, separators, separator_hints }
+    }
+
+    /// Adds the next row after a checkpoint, if possible without decoding its chunk. Its value must
+    /// not count towards the value cache.
+    pub(crate) fn replay(&mut self, row: KeyIndex) {
+        let at = self.chunk_of(row.key());
+        if let Some(chunk) = self.chunks.get_mut(at)
+            && chunk.keys.if_decoded().is_none()
+            && chunk.keys.len_max() < MAX
+            && row.lease() == 0
+        {
+            chunk.note(row.version() != 1, row.is_live(), row.newest().revision.main);
+            chunk.evicted_at = Some(chunk.changed);
+            return chunk.keys.defer(row);
+        }
+        match self.find(row.key()) {
+            Ok(cursor) => self.change(cursor, |record| record.append(row)),
+            Err(cursor) => self.insert(cursor, row),
+        }
+    }
+
+    /// Decodes the chunk at this position. Returns whether there is one.
+    pub(crate) fn decode(&self, chunk: usize) -> bool {
+        self.chunks.get(chunk).map(|chunk| chunk.keys.force()).is_some()
+    }
+
+    /// Includes all keys with a lease or a cached value (invariant 6).
+    pub(crate) fn decoded(&self) -> impl Iterator<Item = &KeyIndex> {
+        self.chunks.iter().filter_map(|chunk| chunk.keys.if_decoded()).flat_map(|it| &it.records)
+    }
+
     pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyIndex> {
         let cursor = self.find(key).ok()?;
-        Some(&self.chunks[cursor.chunk].records[cursor.record])
+        Some(&self.chunks[cursor.chunk].keys.records[cursor.record])
     }
 
     pub(crate) fn change<T>(
@@ -61,7 +100,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
         change: impl FnOnce(&mut KeyIndex) -> T,
     ) -> T {
         let chunk = &mut self.chunks[cursor.chunk];
-        let record = &mut chunk.records[cursor.record];
+        let record = &mut chunk.keys.records[cursor.record];
         let was_live = record.is_live();
         let result = change(record);
         let (is_live, main) = (record.is_live(), record.newest().revision.main);
@@ -72,7 +111,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8]) {
         let cursor = self.find(key).expect("keys: a key with an evicted value is in the index");
         let chunk = &mut self.chunks[cursor.chunk];
-        chunk.records[cursor.record].load(value);
+        chunk.keys.records[cursor.record].load(value);
         chunk.evicted_at = None;
     }
 
@@ -89,7 +128,9 @@ impl<const MAX: usize> MvccIndex<MAX> {
             hand.chunk %= chunks.max(1);
             let Some(chunk) = self.chunks.get_mut(hand.chunk) else { return };
             if chunk.evicted_at != Some(chunk.changed) {
-                if let Some(at) = chunk.records.iter_mut().skip(hand.record).position(&mut evict) {
+                if let Some(at) =
+                    chunk.keys.records.iter_mut().skip(hand.record).position(&mut evict)
+                {
                     hand.record += at + 1;
                     return;
                 }
@@ -104,16 +145,16 @@ impl<const MAX: usize> MvccIndex<MAX> {
     pub(crate) fn insert(&mut self, mut cursor: Cursor, record: KeyIndex) {
         if self.chunks.is_empty() {
             self.add_chunk(0, record.key(), Vec::new());
-        } else if self.chunks[cursor.chunk].records.len() == MAX {
+        } else if self.chunks[cursor.chunk].keys.records.len() == MAX {
             cursor = self.split(cursor, record.key());
         }
         let chunk = &mut self.chunks[cursor.chunk];
-        if chunk.records.len() == chunk.records.capacity() {
-            chunk.records.reserve_exact((MAX / GROWTH).max(1));
+        if chunk.keys.records.len() == chunk.keys.records.capacity() {
+            chunk.keys.records.reserve_exact((MAX / GROWTH).max(1));
         }
         chunk.note(false, record.is_live(), record.newest().revision.main);
-        let hinted = chunk.hints.insert(cursor.record, record.key());
-        chunk.records.insert(cursor.record, record);
+        let hinted = chunk.keys.hints.insert(cursor.record, record.key());
+        chunk.keys.records.insert(cursor.record, record);
         if !hinted {
             chunk.hint();
         }
@@ -129,7 +170,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             separators.push(Box::default());
         }
         let mut ends = separators.iter().skip(1);
-        for (chunk, separator) in chunks.into_iter().zip(&separators) {
+        for (mut chunk, separator) in chunks.into_iter().zip(&separators) {
             let end = ends.next();
             let belongs = |record: &&KeyIndex| end.is_none_or(|end| *record.key() < **end);
             let ours = coming.as_slice().iter().take_while(belongs);
@@ -139,8 +180,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
                 self.separators.push(separator.clone());
                 continue;
             }
-            let mut merged = Vec::with_capacity(chunk.records.len() + places.len());
-            let mut here = chunk.records.into_iter();
+            let mut merged = Vec::with_capacity(chunk.keys.records.len() + places.len());
+            let mut here = std::mem::take(&mut chunk.keys.records).into_iter();
             let length = here.len();
             for (place, record) in places.into_iter().zip(coming.by_ref()) {
                 let (Ok(at) | Err(at)) = place;
@@ -181,11 +222,11 @@ impl<const MAX: usize> MvccIndex<MAX> {
     pub(crate) fn assert_invariants(&self) {
         let mut last: Option<&[u8]> = None;
         for (at, chunk) in self.chunks.iter().enumerate() {
-            assert!((1..=MAX).contains(&chunk.records.len()), "keys invariant 1");
-            let live = chunk.records.iter().filter(|record| record.is_live()).count() as u64;
+            assert!((1..=MAX).contains(&chunk.keys.records.len()), "keys invariant 1");
+            let live = chunk.keys.records.iter().filter(|record| record.is_live()).count() as u64;
             assert_eq!(chunk.live, live, "keys invariant 4");
-            assert_eq!(chunk.hints.len(), chunk.records.len(), "keys invariant 3");
-            for record in &chunk.records {
+            assert_eq!(chunk.keys.hints.len(), chunk.keys.records.len(), "keys invariant 3");
+            for record in &chunk.keys.records {
                 let key = record.key();
                 assert!(last.is_none_or(|last| last < key), "keys invariant 1");
                 assert!(at == 0 || *self.separators[at] <= *key, "keys invariant 2");
@@ -211,26 +252,29 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
         let mut count = 0;
-        for (at, chunk) in chunks.iter().enumerate() {
-            let part = chunk.part(at + start.chunk, start, end);
-            count += if part.len() == chunk.records.len() && chunk.changed <= revision {
+        for (at, chunk) in (start.chunk..).zip(chunks) {
+            count += if start.chunk < at && at < end.chunk && chunk.changed <= revision {
                 chunk.live
             } else {
+                let part = chunk.part(at, start, end);
                 part.iter().filter(|record| record.find(revision).is_some()).count() as u64
             };
         }
         count
     }
 
+    /// May count too many while chunks are encoded.
     pub(crate) fn records(&self, bounds: Bounds<'_>) -> u64 {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
-        let parts = chunks.iter().enumerate();
-        parts.map(|(at, chunk)| chunk.part(at + start.chunk, start, end).len() as u64).sum()
+        let parts =
+            (start.chunk..).zip(chunks).map(|(at, it)| cut(it.keys.len_max(), at, start, end));
+        parts.map(|(from, to)| (to - from) as u64).sum()
     }
 
+    /// May count too many while chunks are encoded.
     pub(crate) fn len(&self) -> u64 {
-        self.chunks.iter().map(|chunk| chunk.records.len() as u64).sum()
+        self.chunks.iter().map(|chunk| chunk.keys.len_max() as u64).sum()
     }
 
     pub(crate) fn live(&self) -> u64 {
@@ -241,7 +285,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get_mut(start.chunk..=end.chunk).unwrap_or_default();
         for (at, chunk) in chunks.iter_mut().enumerate() {
-            let Chunk { records, live, changed, .. } = chunk;
+            let Chunk { keys, live, changed, .. } = chunk;
+            let records = &mut keys.records;
             let (from, to) = cut(records.len(), at + start.chunk, start, end);
             for record in &mut records[from..to] {
                 let was_live = record.is_live();
@@ -263,17 +308,17 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let first = start.map_or(0, |key| self.chunk_of(key));
         let (mut seen, mut end, mut again) = (0, first, false);
         for chunk in self.chunks.iter_mut().skip(first) {
-            seen += chunk.records.len();
+            seen += chunk.keys.records.len();
             end += 1;
-            chunk.records.retain_mut(|record| {
+            chunk.keys.records.retain_mut(|record| {
                 let remainder = keep(record);
                 again |= remainder == Remainder::More;
                 remainder != Remainder::Nothing
             });
-            if chunk.records.len() < chunk.hints.len() {
+            if chunk.keys.records.len() < chunk.keys.hints.len() {
                 chunk.hint();
             }
-            chunk.live = chunk.records.iter().filter(|record| record.is_live()).count() as u64;
+            chunk.live = chunk.keys.records.iter().filter(|record| record.is_live()).count() as u64;
             if seen >= keys || again {
                 break;
             }
@@ -281,15 +326,15 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let next = self
             .chunks
             .get(end - usize::from(again))
-            .map(|chunk| Bytes::copy_from_slice(chunk.records[0].key()));
+            .map(|chunk| Bytes::copy_from_slice(chunk.keys.records[0].key()));
         self.join(first, end);
         next
     }
 
     fn join(&mut self, first: usize, end: usize) {
         for at in (first..end).rev() {
-            let length = self.chunks[at].records.len();
-            let before = at.checked_sub(1).map(|before| self.chunks[before].records.len());
+            let length = self.chunks[at].keys.records.len();
+            let before = at.checked_sub(1).map(|before| self.chunks[before].keys.records.len());
             if length > 0 && before.is_none_or(|before| length + before > MAX / 2) {
                 continue;
             }
@@ -301,7 +346,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             }
             if length > 0 {
                 let into = &mut self.chunks[at - 1];
-                into.records.append(&mut chunk.records);
+                into.keys.records.append(&mut chunk.keys.records);
                 into.hint();
                 into.live += chunk.live;
                 into.evicted_at = None;
@@ -319,8 +364,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         }
         let half = MAX / 2;
         let chunk = &mut self.chunks[at];
-        let tail = chunk.records.split_off(half);
-        chunk.records.shrink_to_fit();
+        let tail = chunk.keys.records.split_off(half);
+        chunk.keys.records.shrink_to_fit();
         chunk.hint();
         let changed = chunk.changed;
         let live = tail.iter().filter(|record| record.is_live()).count() as u64;
@@ -338,9 +383,7 @@ impl<const MAX: usize> MvccIndex<MAX> {
             let looked_at = self.separators[1..].iter();
             self.separator_hints = Hints::of(looked_at.map(|separator| &**separator));
         }
-        let mut chunk =
-            Chunk { records, hints: Hints::default(), live: 0, changed: 0, evicted_at: None };
-        chunk.hint();
+        let chunk = Chunk { keys: LazyKeys::of(records), live: 0, changed: 0, evicted_at: None };
         self.chunks.insert(at, chunk);
     }
 
@@ -386,26 +429,29 @@ impl<const MAX: usize> MvccIndex<MAX> {
 }
 
 impl Chunk {
+    fn encoded(block: Block) -> Chunk {
+        let (Summary { live, leased, changed, .. }, keys) =
+            (block.summary, LazyKeys::encoded(block));
+        // Invariant 6.
+        if 0 < leased {
+            keys.force();
+        }
+        Chunk { keys, live, changed, evicted_at: Some(changed) }
+    }
+
     fn of(records: Vec<KeyIndex>) -> Chunk {
         let live = records.iter().filter(|record| record.is_live()).count() as u64;
         let changed = records.iter().map(|record| record.newest().revision.main).max();
-        let mut chunk = Chunk {
-            records,
-            hints: Hints::default(),
-            live,
-            changed: changed.unwrap_or(0),
-            evicted_at: None,
-        };
-        chunk.hint();
-        chunk
+        Chunk { keys: LazyKeys::of(records), live, changed: changed.unwrap_or(0), evicted_at: None }
     }
 
     fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        self.hints.find(key, |at| self.records[at].key())
+        let keys = self.keys.force();
+        keys.hints.find(key, |at| keys.records[at].key())
     }
 
     fn hint(&mut self) {
-        self.hints = Hints::of(self.records.iter().map(KeyIndex::key));
+        self.keys.hints = Hints::of(self.keys.records.iter().map(KeyIndex::key));
     }
 
     fn note(&mut self, was_live: bool, is_live: bool, main: i64) {
@@ -414,8 +460,8 @@ impl Chunk {
     }
 
     fn part(&self, at: usize, start: Cursor, end: Cursor) -> &[KeyIndex] {
-        let (from, to) = cut(self.records.len(), at, start, end);
-        &self.records[from..to]
+        let (from, to) = cut(self.keys.records.len(), at, start, end);
+        &self.keys.records[from..to]
     }
 }
 

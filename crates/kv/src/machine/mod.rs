@@ -6,6 +6,7 @@
 //! 2. The write lock is taken once for a run of commands.
 //! 3. No command is applied while a snapshot is being installed.
 
+mod checkpoint;
 pub(crate) mod defragment;
 pub(crate) mod export;
 mod hash_kv;
@@ -13,6 +14,7 @@ mod keys_examined;
 pub(crate) mod list_part;
 pub(crate) mod prefetch;
 pub(crate) mod read_handle;
+mod recovery;
 pub(crate) mod restoring;
 pub(crate) mod runtime;
 pub(crate) mod scrub;
@@ -22,30 +24,25 @@ mod sparse_segments;
 mod stage;
 pub(crate) mod writer;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use redb::StorageBackend;
 
-use crate::auth::Auth;
 use crate::data::command::{CommittedCommand, DecodeError};
 use crate::data::reply::ApplyResult;
 use crate::engine::file::Replacement;
-use crate::engine::guard::guarded;
-use crate::engine::pointer::Stored;
-use crate::engine::redb_engine::RedbEngine;
 use crate::engine::value_log::{ValueLog, ValueLogOptions};
-use crate::engine::{Engine, EngineError, Meta, Next, Storage, Table};
+use crate::engine::{Engine, EngineError, Meta, Storage};
 use crate::store::Store;
 use crate::store::hash::hash_of_compaction;
 use crate::store::history::History;
-use crate::store::rebuild::Rebuild;
 use crate::store::sweep::SLICE_NAMES;
-use crate::store::value_cache::ValueCache;
 use crate::watch::EVENT_LOG_BYTES_MAX;
 use read_handle::ReadHandle;
+use recovery::{Recovered, recover};
 use signal::Signal;
 use writer::{EngineWriter, StepResult};
 
@@ -72,6 +69,9 @@ pub struct Options {
     pub commit_after_ms: u64,
     /// Above this many pending bytes, a leader should hold new commands back.
     pub engine_lag_bytes_max: u64,
+    /// Write a checkpoint of the index after at least this many changed rows. A start reads only
+    /// the later ones. A store with fewer rows has no checkpoint.
+    pub checkpoint_rows: u64,
     /// Defragment once compactions have removed half of the rows and at least this many bytes.
     pub defragment_bytes_min: u64,
     /// The delay before an automatic defragmentation. A busy store soon reuses the space.
@@ -92,6 +92,7 @@ impl Options {
         commit_bytes: 2 << 20,
         commit_after_ms: 2_000,
         engine_lag_bytes_max: 256 << 20,
+        checkpoint_rows: 200_000,
         defragment_bytes_min: 8 << 20,
         defragment_after_ms: 30_000,
         quota_bytes: u64::MAX,
@@ -156,6 +157,7 @@ pub struct WriteHandle {
     options: Options,
     writer: Option<EngineWriter>,
     prefetch_rounds: prefetch::Rounds,
+    rows_read: u64,
 }
 
 impl std::fmt::Debug for WriteHandle {
@@ -189,17 +191,13 @@ impl WriteHandle {
         };
         let file: Arc<dyn StorageBackend> = Arc::from(file);
         let log = ValueLog::open(values, options.value_log)?;
-        let engine: Arc<dyn Engine> =
-            Arc::new(RedbEngine::open(Arc::clone(&file), Arc::clone(&log))?);
-        let history = History::Engine { engine: Arc::clone(&engine), queue: VecDeque::new() };
-        let cache = ValueCache::new(options.value_cache_bytes, options.evicted_value_bytes_min);
-        let rebuild = Rebuild::new(history).with_cache(cache);
-        // Corruption can leave valid rows that break the store's invariants.
-        let (store, meta, durable) = guarded(|| restart(rebuild, engine.as_ref(), &log))?;
-        let reader = ReadHandle::new(store);
-        reader.gauges().durable.store(durable.applied, Ordering::Release);
-        let writer = EngineWriter::new(reader.clone(), engine, file, log, options, durable);
-        Ok(WriteHandle::new(reader, options, meta, Some(writer)))
+        let (engine, Recovered { store, meta, checkpointer }) = recover(&file, &log, options)?;
+        let (reader, rows_read) = (ReadHandle::new(store), checkpointer.changed_rows);
+        reader.gauges().durable.store(meta.applied, Ordering::Release);
+        let mut writer = EngineWriter::new(reader.clone(), engine, file, log, options);
+        writer.begin_from(&meta, checkpointer);
+        let meta = (0 < meta.applied).then_some(meta);
+        Ok(WriteHandle { rows_read, ..WriteHandle::new(reader, options, meta, Some(writer)) })
     }
 
     fn new(
@@ -225,6 +223,7 @@ impl WriteHandle {
             options,
             writer,
             prefetch_rounds: prefetch::Rounds::default(),
+            rows_read: 0,
         }
     }
 
@@ -268,6 +267,12 @@ impl WriteHandle {
         let guard = self.reader.read();
         let is_old = |engine: &Arc<dyn Engine>| !engine.has_value_log() && !engine.is_read_only();
         guard.store().history().engine().is_some_and(is_old)
+    }
+
+    /// The rows that [`WriteHandle::open`] read: those after the index's checkpoint, or else all.
+    #[must_use]
+    pub fn rows_read_at_start(&self) -> u64 {
+        self.rows_read
     }
 
     /// The node's record, as recovered from the engine.
@@ -403,31 +408,4 @@ impl CompactionProgress {
             };
         }
     }
-}
-
-/// Returns the store, the stored metadata, and the metadata to continue from.
-fn restart(
-    mut rebuild: Rebuild,
-    engine: &dyn Engine,
-    log: &ValueLog,
-) -> Result<(Store, Option<Meta>, Meta), EngineError> {
-    let snapshot = engine.snapshot()?;
-    let meta = snapshot.meta()?;
-    let mut visit = |row_key: &[u8], stored: &[u8]| {
-        rebuild.stored(row_key, Stored::decode(row_key, stored)?).map(|()| Next::Go)
-    };
-    if log.is_suspect() {
-        snapshot.rows_after(Table::Rows, None, &mut visit)?;
-        log.clear_suspicion();
-    } else {
-        snapshot.stored_after(Table::Rows, None, &mut visit)?;
-    }
-    let Some(meta) = meta else {
-        let durable = Meta { commits: snapshot.commits()?, ..Meta::default() };
-        return Ok((rebuild.finish_empty()?, None, durable));
-    };
-    rebuild.check_stats(meta.stats)?;
-    let store = rebuild.finish(&meta)?;
-    let durable = Meta { leases: Vec::new(), auth: Auth::default(), ..meta };
-    Ok((store, Some(durable.clone()), durable))
 }

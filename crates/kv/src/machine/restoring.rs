@@ -64,6 +64,7 @@ impl WriteHandle {
             alarms: store.alarms().iter().copied().collect(),
             leases: store.leases().iter().collect(),
             auth: store.auth().clone(),
+            ..Meta::default()
         };
         let rows = store.memory_rows(contents);
         drop(guard);

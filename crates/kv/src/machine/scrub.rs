@@ -106,7 +106,7 @@ impl Scrub {
             return Ok(Scrubbed::More);
         }
         if snapshot.commits()? == round.commits {
-            round.stats.check(round.noted)?;
+            round.stats.check(round.noted).inspect_err(|error| snapshot.report(error))?;
         }
         Ok(Scrubbed::Round { rows: round.stats.rows })
     }

@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::checkpoint::Checkpointer;
 use super::writer::{EngineWriter, LARGE_ROW_BYTES};
 use crate::data::row::RowKey;
 use crate::engine::guard::guarded;
@@ -203,7 +204,7 @@ impl EngineWriter {
             sweep.look(store);
         } else {
             let open = self.open()?;
-            let removed = open.live()?.remove(Table::Staged, &rows)?;
+            let removed = open.live()?.remove(Table::Staged, &rows, None)?;
             open.bytes += usize::try_from(removed.bytes).expect("a slice fits in memory");
             store.release(0, removed.bytes);
             left.remove(removed.stats);
@@ -240,6 +241,7 @@ impl EngineWriter {
     /// Readers stay locked out until both engine and memory have changed.
     fn change(&mut self, number: u64, store: Store, mut meta: Meta) -> Result<(), EngineError> {
         meta.commits = self.durable.commits + 1;
+        meta.row_bytes = store.bytes();
         self.open()?.live()?.install_staged(&meta)?;
         let (store, meta) = (Box::new(store), Box::new(meta));
         self.stage = Stage::Changing { number, store, meta };
@@ -264,7 +266,7 @@ impl EngineWriter {
         }
         let replaced = self.reader.replace(present, *store);
         self.reader.gauge_auth(present);
-        self.begin_from(&meta);
+        self.begin_from(&meta, Checkpointer::without_checkpoint(meta.stats.rows));
         let gauges = self.reader.gauges();
         gauges.lag_bytes.store(0, Ordering::Relaxed);
         gauges.durable.store(meta.applied, Ordering::Release);

@@ -12,11 +12,12 @@ use std::sync::atomic::Ordering;
 use redb::StorageBackend;
 
 use super::Options;
+use super::checkpoint::Checkpointer;
 use super::defragment::Defragmenter;
 use super::read_handle::ReadHandle;
 use super::stage::Stage;
 use crate::auth::Auth;
-use crate::data::row::RowKey;
+use crate::data::row::{ROW_CRC_BYTES, RowKey};
 use crate::engine::redb_engine::{FORMAT_VERSION, RedbEngine};
 use crate::engine::value_log::ValueLog;
 use crate::engine::{Engine, EngineError, Meta, Table, Transaction, Unavailable};
@@ -61,14 +62,15 @@ pub struct EngineWriter {
     pub(crate) is_closed: bool,
     pub(crate) options: Options,
     pub(crate) durable: Meta,
-    next: Meta,
+    pub(crate) next: Meta,
     transaction: Option<Open>,
     since_ms: Option<u64>,
-    sweep: Option<Sweep>,
+    pub(crate) sweep: Option<Sweep>,
     sweep_slices_owed: usize,
     hashing: Option<CompactionHash>,
     pub(crate) stage: Stage,
     pub(crate) defragmenter: Defragmenter,
+    pub(crate) checkpointer: Checkpointer,
 }
 
 impl std::fmt::Debug for EngineWriter {
@@ -110,7 +112,6 @@ impl EngineWriter {
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
         options: Options,
-        durable: Meta,
     ) -> EngineWriter {
         EngineWriter {
             reader,
@@ -119,15 +120,16 @@ impl EngineWriter {
             log,
             is_closed: false,
             options,
-            next: durable.clone(),
-            sweep: Sweep::due(&durable),
+            next: Meta::default(),
+            sweep: None,
             sweep_slices_owed: 0,
             hashing: None,
-            durable,
+            durable: Meta::default(),
             transaction: None,
             since_ms: None,
             stage: Stage::Nothing,
             defragmenter: Defragmenter::default(),
+            checkpointer: Checkpointer::default(),
         }
     }
 
@@ -137,11 +139,16 @@ impl EngineWriter {
     /// After [`EngineError::NoSpace`], call [`EngineWriter::reopen`]. After any other error, the
     /// member must stop.
     pub fn step(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
+        self.work(now_ms).inspect_err(|error| self.log.checkpoints.remove_if_corrupt(error))
+    }
+
+    fn work(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
         if self.append_slice()? || self.stage_slice()? || self.defragment_first(now_ms)? {
             return Ok(StepResult::More);
         }
         let Ready { first, bytes: ready_bytes, weight, has_compaction } = self.ready();
-        if first.is_none() && self.transaction.is_none() && self.sweep.is_none() {
+        let is_busy = self.is_open() || self.is_sweeping() || self.has_checkpoint_work();
+        if first.is_none() && !is_busy {
             self.since_ms = None;
             return Ok(match self.defragment_slice()? {
                 true => StepResult::More,
@@ -166,6 +173,7 @@ impl EngineWriter {
             || self.options.commit_bytes <= open_bytes + weight
             || self.options.commit_after_ms <= waited_ms
             || self.durable.applied < self.reader.gauges().wanted.load(Ordering::Acquire)
+            || self.checkpointer.awaits_commit()
             || self.defragment_awaits_commit(now_ms);
         if let Some(batch) = first
             && !full
@@ -226,6 +234,7 @@ impl EngineWriter {
         // It holds a reference to the engine.
         self.hashing = None;
         self.is_closed = true;
+        self.abandon_checkpoint();
         self.fail_defragmentation(EngineError::NoSpace("the store cannot commit".to_owned()));
         let reader = self.reader.clone();
         reader.gauges().no_space.store(true, Ordering::Relaxed);
@@ -378,7 +387,12 @@ impl EngineWriter {
                 if start < end {
                     let rows = &mut (start..end).map(|at| batch.row(at));
                     open.live()?.append(Table::Rows, rows)?;
-                    (start..end).for_each(|at| self.next.stats.add(batch.row(at).1));
+                    for (row_key, sealed) in (start..end).map(|at| batch.row(at)) {
+                        self.next.stats.add(sealed);
+                        let bytes = row_key.as_bytes().len() + sealed.len() - ROW_CRC_BYTES;
+                        self.next.row_bytes += bytes as u64;
+                    }
+                    self.checkpointer.changed_rows += (end - start) as u64;
                 }
                 open.part = if end == batch.len() { Part::Notes } else { Part::Rows(end) };
             }
@@ -417,9 +431,13 @@ impl EngineWriter {
         Ok(())
     }
 
+    /// Works on a checkpoint, or else on a compaction.
     fn sweep_slice(&mut self) -> Result<bool, EngineError> {
-        // defragment invariant 1
-        if self.defragmenter.is_copying() {
+        if self.checkpoint_slice()? {
+            return Ok(true);
+        }
+        // checkpoint invariant 1, defragment invariant 1
+        if self.checkpointer.is_busy() || self.defragmenter.is_copying() {
             return Ok(false);
         }
         // Invariant 3: after a failure, the compaction's batch must be rewritten first.
@@ -430,6 +448,7 @@ impl EngineWriter {
         if self.hash_slice()? {
             return Ok(true);
         }
+        self.drop_overtaken_checkpoint();
         let mut sweep = self.sweep.take().expect("writer: there is a compaction");
         if sweep.is_done() {
             let revision = sweep.revision();
@@ -463,12 +482,15 @@ impl EngineWriter {
     }
 
     fn remove(&mut self, rows: &[RowKey]) -> Result<(), EngineError> {
+        let compacted = self.checkpointer.compacted;
         let open = self.open()?;
-        let removed = open.live()?.remove(Table::Rows, rows)?;
+        let removed = open.live()?.remove(Table::Rows, rows, compacted)?;
         open.bytes += removed.table_bytes;
         open.removed_bytes += removed.bytes;
         open.removed.extend_from_slice(rows);
         self.next.stats.remove(removed.stats);
+        self.next.row_bytes -= removed.bytes;
+        self.checkpointer.changed_rows += rows.len() as u64;
         Ok(())
     }
 
@@ -484,10 +506,11 @@ impl EngineWriter {
         self.transaction.as_ref().is_some_and(|open| self.options.commit_bytes <= open.bytes)
     }
 
-    pub(crate) fn begin_from(&mut self, meta: &Meta) {
+    pub(crate) fn begin_from(&mut self, meta: &Meta, checkpointer: Checkpointer) {
         self.transaction = None;
         self.since_ms = None;
-        self.sweep = Sweep::due(meta);
+        self.sweep = checkpointer.compacted.map(Sweep::new).or_else(|| Sweep::due(meta));
+        self.checkpointer = checkpointer;
         self.hashing = None;
         self.durable = Meta { leases: Vec::new(), auth: Auth::default(), ..meta.clone() };
         self.next = self.durable.clone();
@@ -521,6 +544,10 @@ impl EngineWriter {
         gauges.lag_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
         gauges.durable.store(self.durable.applied, Ordering::Release);
         gauges.no_space.store(false, Ordering::Relaxed);
+        if !self.is_sweeping() {
+            self.checkpointer.compacted = None;
+        }
+        self.remove_unused_checkpoints();
         self.remove_unused_segments();
         self.measure_fragmentation(bytes);
     }

@@ -289,10 +289,7 @@ fn decode_end(mut rest: &[u8], state: State) -> Result<Content, ChunkError> {
         compact_scheduled: state.scheduled,
         compact_finished: state.finished,
         stats: state.stats,
-        members: Vec::new(),
-        alarms: Vec::new(),
-        leases: Vec::new(),
-        auth: Auth::default(),
+        ..Meta::default()
     };
     for _ in 0..number(&mut rest)? {
         let member = decode_member(field(&mut rest)?).map_err(|_| ChunkError::Field)?;

@@ -552,7 +552,7 @@ impl Store {
         self.alarms.clear();
         self.alarms.extend(&meta.alarms);
         self.leases = Leases::restored(&meta.leases);
-        for record in self.keys.iter() {
+        for record in self.keys.decoded() {
             let lease = record.lease();
             if lease != 0 && !self.leases.attach(Bytes::copy_from_slice(record.key()), lease) {
                 return Err(lease);

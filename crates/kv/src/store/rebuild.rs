@@ -1,20 +1,26 @@
-//! Builds a store from verified rows, at a restart or from a snapshot.
+//! Builds a store from verified rows, at a restart or from a snapshot. A checkpoint can stand in
+//! for the older rows.
+
+use bytes::Bytes;
 
 use super::Store;
 use super::history::History;
 use super::value_cache::ValueCache;
-use crate::data::row::{Revision, RowKey, decode_message, unseal};
+use crate::data::row::{Revision, RowKey, RowView, decode_message, unseal};
 use crate::engine::pointer::{Pointer, Stored};
 use crate::engine::table_stats::TableStats;
 use crate::engine::{EngineError, Meta};
+use crate::index::block::Block;
 use crate::index::bulk::Bulk;
-use crate::index::key_index::VersionId;
+use crate::index::key_index::{KeyIndex, VersionId};
+use crate::index::mvcc_index::MvccIndex;
 
 pub(crate) struct Rebuild {
     store: Store,
     bulk: Bulk,
     last: Revision,
     stats: TableStats,
+    has_checkpoint: bool,
 }
 
 impl Rebuild {
@@ -24,12 +30,43 @@ impl Rebuild {
             bulk: Bulk::default(),
             last: Revision::default(),
             stats: TableStats::default(),
+            has_checkpoint: false,
         }
     }
 
     pub(crate) fn with_cache(mut self, cache: ValueCache) -> Rebuild {
         self.store.cache = cache;
         self
+    }
+
+    /// Only the rows after `revision` must follow. `row_bytes` includes them.
+    pub(crate) fn load_checkpoint(
+        &mut self,
+        mut file: Bytes,
+        revision: i64,
+        row_bytes: u64,
+    ) -> Result<(), EngineError> {
+        let (store, mut blocks) = (&mut self.store, Vec::new());
+        while !file.is_empty() {
+            let block = Block::split(&mut file, store.cache.value_bytes_min);
+            blocks.push(block.map_err(|error| EngineError::Corrupted(error.to_string()))?);
+        }
+        store.keys = MvccIndex::of_blocks(blocks);
+        (store.revision, store.bytes) = (revision, row_bytes);
+        // Any block may have evicted values.
+        store.cache.evictions += 1;
+        self.has_checkpoint = true;
+        Ok(())
+    }
+
+    fn replay(&mut self, version_id: VersionId, row: &RowView<'_>, value_bytes: usize) {
+        let Store { keys, cache, revision, .. } = &mut self.store;
+        *revision = version_id.revision.main;
+        keys.replay(KeyIndex::uncached(version_id, row, value_bytes, cache.value_bytes_min));
+    }
+
+    pub(crate) fn rows(&self) -> u64 {
+        self.stats.rows
     }
 
     /// Whether the value would stay in memory.
@@ -49,11 +86,18 @@ impl Rebuild {
             let reason = "it is out of order".to_owned();
             return Err(EngineError::CorruptedRow { revision, reason });
         }
+        let version_id = VersionId { revision, tombstone };
         match &stored {
             Stored::Row(sealed) => {
                 let row = unseal(row_key, sealed).and_then(decode_message);
                 let row = row.map_err(|error| EngineError::corrupted(revision, error))?;
-                self.store.restore_row(&mut self.bulk, VersionId { revision, tombstone }, &row);
+                match self.has_checkpoint {
+                    true => self.replay(version_id, &row, row.value.len()),
+                    false => self.store.restore_row(&mut self.bulk, version_id, &row),
+                }
+            }
+            Stored::Pointer(pointer) if self.has_checkpoint => {
+                self.replay(version_id, &pointer.row, pointer.value_bytes as usize);
             }
             Stored::Pointer(pointer) => {
                 self.store.restore_pointer(&mut self.bulk, revision, pointer)

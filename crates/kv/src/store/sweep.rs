@@ -31,6 +31,8 @@ const WORD_REVISIONS: i64 = u64::BITS as i64;
 pub(crate) struct Sweep {
     revision: i64,
     walk: Walk,
+    /// Until then, the index has a version for every row.
+    pub(crate) has_begun: bool,
     forgotten: VersionSet,
     /// The next rows to remove. The walk pauses until these and `forgotten` are removed.
     pending: VecDeque<RowKey>,
@@ -49,7 +51,7 @@ enum Walk {
 impl Sweep {
     pub(crate) fn new(revision: i64) -> Sweep {
         let (forgotten, pending) = Default::default();
-        Sweep { revision, walk: Walk::Start, forgotten, pending }
+        Sweep { revision, walk: Walk::Start, has_begun: false, forgotten, pending }
     }
 
     pub(crate) fn due(meta: &Meta) -> Option<Sweep> {
@@ -59,7 +61,7 @@ impl Sweep {
     }
 
     pub(crate) fn again(revision: i64, rows: Vec<RowKey>) -> Sweep {
-        Sweep { walk: Walk::Done, pending: rows.into(), ..Sweep::new(revision) }
+        Sweep { walk: Walk::Done, has_begun: true, pending: rows.into(), ..Sweep::new(revision) }
     }
 
     pub(crate) fn revision(&self) -> i64 {
@@ -76,6 +78,7 @@ impl Sweep {
     }
 
     pub(crate) fn put_back(&mut self, rows: Vec<RowKey>) {
+        self.has_begun = true;
         rows.into_iter().rev().for_each(|row_key| self.pending.push_front(row_key));
     }
 
@@ -96,6 +99,7 @@ impl Sweep {
     }
 
     pub(crate) fn look(&mut self, store: &mut Store) {
+        self.has_begun = true;
         let start = match &self.walk {
             Walk::From(key) => Some(key),
             Walk::Start | Walk::Done => None,

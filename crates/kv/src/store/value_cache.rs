@@ -60,7 +60,7 @@ pub(crate) struct ValueCache {
     pub(crate) reservations: CacheReservations,
     pub(crate) bytes_max: u64,
     /// Shorter values stay in memory and do not count.
-    value_bytes_min: usize,
+    pub(crate) value_bytes_min: usize,
     pub(crate) bytes: u64,
     pub(crate) evictions: u64,
     hand: Cursor,
@@ -201,7 +201,7 @@ impl Store {
 
     /// Establishes invariant 2 after rows were merged into the index.
     pub(super) fn count_values(&mut self) {
-        let values = self.keys.iter().filter_map(KeyIndex::value);
+        let values = self.keys.decoded().filter_map(KeyIndex::value);
         self.cache.bytes = values.map(|value| self.cache.weight(value.len())).sum();
     }
 

@@ -20,7 +20,7 @@ pub(crate) struct Values(Arc<Mutex<ValueFiles>>);
 pub(crate) struct ValueFiles {
     pub(crate) files: BTreeMap<String, Arc<Mutex<File>>>,
     /// How many more bytes fit.
-    room: Option<u64>,
+    pub(crate) room: Option<u64>,
     pub(crate) reads: u64,
     pub(crate) read_bytes: usize,
     /// The offsets that were announced and not read since.

@@ -40,6 +40,7 @@ struct Subject {
 const OPTIONS: Options = Options {
     commit_bytes: 300,
     commit_after_ms: 50,
+    checkpoint_rows: 3,
     engine_lag_bytes_max: 1 << 20,
     value_log: jangada_kv::ValueLogOptions { value_bytes_min: 2, segment_bytes_min: 10_000 },
     ..Options::DEFAULT

@@ -12,6 +12,7 @@ mod rules;
 mod slices;
 mod standby;
 
+mod checkpoint;
 mod defragment;
 mod engine;
 mod hashes;

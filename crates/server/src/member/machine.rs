@@ -36,7 +36,7 @@ pub(super) fn open(
     let io = |error: io::Error| EngineError::Io(error.into());
     let path: Arc<Path> = directory.join(STORE_FILE).into();
     let bytes = path.metadata().map_or(0, |file| file.len());
-    tracing::info!(bytes, "verifying and loading the index of keys");
+    tracing::info!(bytes, "loading the index of keys");
     let mut machine = match open_machine(&path, options) {
         Err(error) if error.is_corruption() && others() => {
             let aside = jangada_kv::rename_corrupt_file(&path).map_err(io)?;
@@ -49,6 +49,7 @@ pub(super) fn open(
         }
         opened => opened?,
     };
+    tracing::info!(rows_read = machine.rows_read_at_start(), "loaded the index of keys");
     if machine.has_old_format() {
         tracing::info!(
             "the store has the format of an earlier version; once you will not go back to that, \

@@ -1,0 +1,124 @@
+//! Consecutive keys of the index, encoded for a checkpoint (`docs/store-format.md`).
+
+use bytes::{Buf, Bytes, BytesMut};
+
+use super::hints::shared;
+use super::key_index::{KeyIndex, VersionId};
+use crate::data::command::{COMMAND_VERSION, DecodeError, Reader, field, signed, unsigned};
+use crate::data::row::{Revision, RowView};
+
+/// Three quarters of a chunk, so that later keys fit.
+const BLOCK_KEYS: usize = 192;
+
+/// Keys with many versions end a block early, since encoding it holds the store's lock.
+const BLOCK_BYTES: usize = 32 << 10;
+
+/// What a start needs to know about a block without decoding it.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Summary {
+    pub(crate) keys: u64,
+    pub(crate) live: u64,
+    pub(crate) leased: u64,
+    /// The newest revision.
+    pub(crate) changed: i64,
+}
+
+pub(crate) struct Block {
+    pub(crate) summary: Summary,
+    pub(crate) first_key: Bytes,
+    records: Bytes,
+    /// Values from this length on are decoded as evicted.
+    evicted_bytes_min: usize,
+}
+
+impl Block {
+    /// Appends the versions up to `revision` of the first keys. Returns the last key that it took.
+    ///
+    /// A key that has changed since gets only its version IDs: a later row has its other fields.
+    pub(crate) fn encode<'a>(
+        records: impl Iterator<Item = &'a KeyIndex>,
+        revision: i64,
+        evicted_bytes_min: usize,
+        out: &mut BytesMut,
+    ) -> Option<&'a [u8]> {
+        let (mut body, mut summary) = (BytesMut::with_capacity(BLOCK_BYTES), Summary::default());
+        let (mut first, mut previous, mut taken) = (None, &[][..], None);
+        let (mut versions, superseded) = (Vec::new(), KeyIndex::default());
+        for record in records.take(BLOCK_KEYS) {
+            let key = *taken.insert(record.key());
+            versions.clear();
+            versions.extend(record.version_ids().take_while(|it| it.revision.main <= revision));
+            let Some(&newest) = versions.last() else { continue };
+            first.get_or_insert(key);
+            let prefix = shared(std::mem::replace(&mut previous, key), key);
+            unsigned(&mut body, prefix as u64);
+            field(&mut body, &key[prefix..]);
+            encode_versions(&versions, &mut body);
+            let fields = if newest == record.newest() { record } else { &superseded };
+            signed(&mut body, newest.revision.main - fields.create());
+            signed(&mut body, fields.version());
+            signed(&mut body, fields.lease());
+            unsigned(&mut body, fields.value_bytes() as u64);
+            let value = fields.value().filter(|value| value.len() < evicted_bytes_min);
+            field(&mut body, value.unwrap_or_default());
+            summary.keys += 1;
+            summary.live += u64::from(!newest.tombstone);
+            summary.leased += u64::from(fields.lease() != 0);
+            summary.changed = summary.changed.max(newest.revision.main);
+            if BLOCK_BYTES <= body.len() {
+                break;
+            }
+        }
+        if let Some(first) = first {
+            let Summary { keys, live, leased, changed } = summary;
+            [keys, live, leased, changed as u64].into_iter().for_each(|it| unsigned(out, it));
+            field(out, first);
+            field(out, &body);
+        }
+        taken
+    }
+
+    /// Takes the first block of `bytes`.
+    pub(crate) fn split(bytes: &mut Bytes, evicted_bytes_min: usize) -> Result<Block, DecodeError> {
+        let mut reader = Reader::new(bytes, COMMAND_VERSION, |field| bytes.slice_ref(field))?;
+        let [keys, live, leased, changed] = [(); 4].map(|()| reader.unsigned());
+        let summary =
+            Summary { keys: keys?, live: live?, leased: leased?, changed: changed? as i64 };
+        let (first_key, records) = (reader.field()?, reader.field()?);
+        let taken = bytes.len() - reader.remaining();
+        bytes.advance(taken);
+        Ok(Block { summary, first_key, records, evicted_bytes_min })
+    }
+
+    pub(crate) fn decode(&self, records: &mut Vec<KeyIndex>) -> Result<(), DecodeError> {
+        let mut reader = Reader::new(&self.records, COMMAND_VERSION, |_| ())?;
+        let (mut key, mut versions) = (Vec::new(), Vec::new());
+        for _ in 0..self.summary.keys {
+            key.truncate(reader.unsigned()? as usize);
+            key.extend_from_slice(reader.slice()?);
+            let mut main = 0;
+            for _ in 0..reader.count()? {
+                main += reader.unsigned()? as i64;
+                let packed = reader.unsigned()?;
+                let revision = Revision { main, sub: (packed >> 1) as u32 };
+                versions.push(VersionId { revision, tombstone: packed & 1 == 1 });
+            }
+            let (create, version) = (main - reader.signed()?, reader.signed()?);
+            let (lease, value_bytes) = (reader.signed()?, reader.unsigned()? as usize);
+            let row = RowView { key: &key, create, main, version, value: reader.slice()?, lease };
+            let newest = versions.pop().ok_or(DecodeError::Short)?;
+            let record = KeyIndex::uncached(newest, &row, value_bytes, self.evicted_bytes_min);
+            records.push(record.after(versions.drain(..)));
+        }
+        reader.finish()
+    }
+}
+
+fn encode_versions(versions: &[VersionId], out: &mut BytesMut) {
+    unsigned(out, versions.len() as u64);
+    let mut previous = 0;
+    for &VersionId { revision: Revision { main, sub }, tombstone } in versions {
+        unsigned(out, (main - std::mem::replace(&mut previous, main)) as u64);
+        unsigned(out, u64::from(sub) << 1 | u64::from(tombstone));
+    }
+}

@@ -1,0 +1,171 @@
+//! Writes checkpoints of the index while commands go on (`docs/adr/019-index-checkpoints.md`).
+//!
+//! Invariants:
+//! 1. A checkpoint has a version for every row up to its revision. So no compaction runs while it
+//!    is written. It may also have versions whose rows a compaction removes later.
+//! 2. A commit names a checkpoint only if it holds all changes that were made while it was written.
+//! 3. While a commit names a checkpoint, all rows after its revision exist. Without a deletion's
+//!    row, a start would bring the key back.
+
+use std::ops::Bound;
+
+use bytes::BytesMut;
+
+use super::writer::EngineWriter;
+use crate::engine::EngineError;
+use crate::engine::checkpoint::CheckpointFile;
+use crate::index::block::Block;
+
+/// Checkpoints write at most this much for each changed row, so large ones are rarer.
+const BYTES_PER_ROW: u64 = 256;
+
+/// About 64 KiB, or a millisecond. Each block takes the store's lock on its own.
+const SLICE_BLOCKS: usize = 16;
+
+#[derive(Default)]
+pub(crate) struct Checkpointer {
+    /// Rows that were added or removed since the last checkpoint began.
+    pub(crate) changed_rows: u64,
+    /// After a start, the index may have versions before this revision whose rows are gone.
+    pub(crate) compacted: Option<i64>,
+    /// After a start, the next chunk to decode.
+    encoded_from: Option<usize>,
+    writing: Option<Writing>,
+}
+
+struct Writing {
+    file: CheckpointFile,
+    after: Bound<Vec<u8>>,
+    buffer: BytesMut,
+    /// The store's revision when the file was complete.
+    ended_at: Option<i64>,
+}
+
+impl Checkpointer {
+    pub(crate) fn without_checkpoint(rows: u64) -> Checkpointer {
+        Checkpointer { changed_rows: rows, ..Checkpointer::default() }
+    }
+
+    pub(crate) fn loaded(changed_rows: u64, compacted: Option<i64>) -> Checkpointer {
+        Checkpointer { changed_rows, compacted, encoded_from: Some(0), writing: None }
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.encoded_from.is_some() || self.writing.is_some()
+    }
+
+    pub(crate) fn awaits_commit(&self) -> bool {
+        self.writing.as_ref().is_some_and(|writing| writing.ended_at.is_some())
+    }
+}
+
+impl EngineWriter {
+    pub(crate) fn has_checkpoint_work(&self) -> bool {
+        self.checkpointer.is_busy() || self.is_checkpoint_due() || self.is_checkpoint_needless()
+    }
+
+    /// Returns whether it did any work. On a full disk, the store goes on without the checkpoint.
+    pub(crate) fn checkpoint_slice(&mut self) -> Result<bool, EngineError> {
+        if let Some(first) = self.checkpointer.encoded_from {
+            let end = first + SLICE_BLOCKS;
+            let has_more = (first..end).all(|at| self.reader.read().store().keys().decode(at));
+            self.checkpointer.encoded_from = has_more.then_some(end);
+            return Ok(true);
+        }
+        let written = match self.checkpointer.writing.as_ref().map(|writing| writing.ended_at) {
+            // Invariant 2.
+            Some(Some(revision)) if self.next.revision < revision => return Ok(false),
+            Some(Some(_)) => return self.publish_checkpoint().map(|()| true),
+            Some(None) => self.write_blocks(),
+            None if self.is_checkpoint_needless() => {
+                return self.publish_checkpoint().map(|()| true);
+            }
+            None if self.is_checkpoint_due() => self.begin_checkpoint(),
+            None => return Ok(false),
+        };
+        match written {
+            Err(EngineError::NoSpace(_)) => self.abandon_checkpoint(),
+            other => other?,
+        }
+        Ok(true)
+    }
+
+    /// Invariant 3. Call it before a compaction removes rows.
+    pub(crate) fn drop_overtaken_checkpoint(&mut self) {
+        if self.is_checkpoint_overtaken() {
+            self.next.checkpoint = None;
+            self.checkpointer.changed_rows = self.next.stats.rows;
+        }
+    }
+
+    pub(crate) fn abandon_checkpoint(&mut self) {
+        self.checkpointer.writing = None;
+        self.remove_unused_checkpoints();
+    }
+
+    pub(crate) fn remove_unused_checkpoints(&self) {
+        let writing = self.checkpointer.writing.as_ref().map(|writing| writing.file.checkpoint);
+        let used = [self.durable.checkpoint, self.next.checkpoint, writing];
+        self.log.checkpoints.retain(|number| used.iter().flatten().any(|it| it.number == number));
+    }
+
+    fn is_small(&self) -> bool {
+        self.next.stats.rows < self.options.checkpoint_rows.max(1)
+    }
+
+    fn is_checkpoint_needless(&self) -> bool {
+        self.is_small() && self.next.checkpoint.is_some()
+    }
+
+    fn is_checkpoint_overtaken(&self) -> bool {
+        let both = self.next.checkpoint.zip(self.sweep.as_ref());
+        both.is_some_and(|(checkpoint, sweep)| checkpoint.revision < sweep.revision())
+    }
+
+    fn is_checkpoint_due(&self) -> bool {
+        // Invariant 1.
+        if self.is_small() || self.is_closed || self.sweep.as_ref().is_some_and(|it| it.has_begun) {
+            return false;
+        }
+        let paid_rows = self.next.checkpoint.map_or(0, |it| it.bytes / BYTES_PER_ROW);
+        self.options.checkpoint_rows.max(paid_rows).max(1) <= self.checkpointer.changed_rows
+            || self.is_checkpoint_overtaken()
+    }
+
+    fn begin_checkpoint(&mut self) -> Result<(), EngineError> {
+        // A compaction waits for only one, or frequent compactions would never remove a row.
+        if let Some(sweep) = &mut self.sweep {
+            sweep.has_begun = true;
+        }
+        self.checkpointer.changed_rows = 0;
+        let file = self.log.checkpoints.create(self.next.revision)?;
+        let (after, buffer) = (Bound::Unbounded, BytesMut::new());
+        self.checkpointer.writing = Some(Writing { file, after, buffer, ended_at: None });
+        Ok(())
+    }
+
+    fn write_blocks(&mut self) -> Result<(), EngineError> {
+        let writing = self.checkpointer.writing.as_mut().expect("checkpoint: one has begun");
+        let Writing { file, after, buffer, ended_at } = writing;
+        for _ in 0..SLICE_BLOCKS {
+            let guard = self.reader.read();
+            let (store, revision) = (guard.store(), file.checkpoint.revision);
+            let records = store.keys().range((after.as_ref().map(Vec::as_slice), Bound::Unbounded));
+            let last = Block::encode(records, revision, store.cache.value_bytes_min, buffer);
+            let Some(last) = last else {
+                *ended_at = Some(store.revision());
+                drop(guard);
+                return self.log.checkpoints.finish(file, buffer);
+            };
+            *after = Bound::Excluded(last.to_vec());
+        }
+        file.append(buffer)
+    }
+
+    /// The next commit names the file that was written, or none.
+    fn publish_checkpoint(&mut self) -> Result<(), EngineError> {
+        self.open()?;
+        self.next.checkpoint = self.checkpointer.writing.take().map(|it| it.file.checkpoint);
+        Ok(())
+    }
+}

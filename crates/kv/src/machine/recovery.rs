@@ -1,0 +1,97 @@
+//! Builds the store at a start: from a checkpoint and the rows after it, or else from all rows.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use redb::StorageBackend;
+
+use super::Options;
+use super::checkpoint::Checkpointer;
+use crate::data::row::{Revision, RowKey, SUB_END};
+use crate::engine::guard::guarded;
+use crate::engine::pointer::Stored;
+use crate::engine::redb_engine::{RedbEngine, Verify};
+use crate::engine::value_log::ValueLog;
+use crate::engine::{Engine, EngineError, Meta, Next, Table};
+use crate::store::Store;
+use crate::store::history::History;
+use crate::store::rebuild::Rebuild;
+use crate::store::value_cache::ValueCache;
+
+pub(super) struct Recovered {
+    pub(super) store: Store,
+    /// In a new store, only the commit count is set.
+    pub(super) meta: Meta,
+    pub(super) checkpointer: Checkpointer,
+}
+
+pub(super) fn recover(
+    file: &Arc<dyn StorageBackend>,
+    log: &Arc<ValueLog>,
+    options: Options,
+) -> Result<(Arc<dyn Engine>, Recovered), EngineError> {
+    let open = |verify| {
+        let engine: Arc<dyn Engine> =
+            Arc::new(RedbEngine::open(Arc::clone(file), Arc::clone(log), verify)?);
+        let history = History::Engine { engine: Arc::clone(&engine), queue: VecDeque::new() };
+        let cache = ValueCache::new(options.value_cache_bytes, options.evicted_value_bytes_min);
+        Ok((engine, Rebuild::new(history).with_cache(cache)))
+    };
+    if 0 < log.checkpoints.bytes() && !log.is_suspect() {
+        let (engine, rebuild) = open(Verify::OnFirstRead)?;
+        match guarded(|| from_checkpoint(rebuild, engine.as_ref(), log)) {
+            Ok(Some(recovered)) => return Ok((engine, recovered)),
+            Err(error) if !error.is_corruption() => return Err(error),
+            Ok(None) | Err(_) => engine.discard(),
+        }
+    }
+    let (engine, rebuild) = open(Verify::AtOnce)?;
+    // Corruption can leave valid rows that break the store's invariants.
+    let recovered = guarded(|| from_all_rows(rebuild, engine.as_ref(), log))?;
+    Ok((engine, recovered))
+}
+
+fn from_checkpoint(
+    mut rebuild: Rebuild,
+    engine: &dyn Engine,
+    log: &ValueLog,
+) -> Result<Option<Recovered>, EngineError> {
+    let snapshot = engine.snapshot()?;
+    let Some(meta @ Meta { checkpoint: Some(checkpoint), .. }) = snapshot.meta()? else {
+        return Ok(None);
+    };
+    let Some(file) = log.checkpoints.read(checkpoint) else { return Ok(None) };
+    rebuild.load_checkpoint(file, checkpoint.revision, meta.row_bytes)?;
+    let last = RowKey::new(Revision { main: checkpoint.revision, sub: SUB_END - 1 }, true);
+    snapshot.stored_after(Table::Rows, Some(&last), &mut |key, row| add(&mut rebuild, key, row))?;
+    let checkpointer = Checkpointer::loaded(rebuild.rows(), meta.compact_scheduled);
+    Ok(Some(Recovered { store: rebuild.finish(&meta)?, meta, checkpointer }))
+}
+
+fn from_all_rows(
+    mut rebuild: Rebuild,
+    engine: &dyn Engine,
+    log: &ValueLog,
+) -> Result<Recovered, EngineError> {
+    let snapshot = engine.snapshot()?;
+    let meta = snapshot.meta()?;
+    if log.is_suspect() {
+        snapshot.rows_after(Table::Rows, None, &mut |key, row| add(&mut rebuild, key, row))?;
+        log.clear_suspicion();
+    } else {
+        snapshot.stored_after(Table::Rows, None, &mut |key, row| add(&mut rebuild, key, row))?;
+    }
+    let checkpointer = Checkpointer::without_checkpoint(rebuild.rows());
+    let Some(meta) = meta else {
+        let meta = Meta { commits: snapshot.commits()?, ..Meta::default() };
+        return Ok(Recovered { store: rebuild.finish_empty()?, meta, checkpointer });
+    };
+    rebuild.check_stats(meta.stats)?;
+    let store = rebuild.finish(&meta)?;
+    let meta = Meta { checkpoint: None, row_bytes: store.bytes(), ..meta };
+    Ok(Recovered { store, meta, checkpointer })
+}
+
+fn add(rebuild: &mut Rebuild, row_key: &[u8], stored: &[u8]) -> Result<Next, EngineError> {
+    rebuild.stored(row_key, Stored::decode(row_key, stored)?).map(|()| Next::Go)
+}
