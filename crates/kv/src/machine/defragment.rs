@@ -23,7 +23,7 @@ use super::read_handle::ReadHandle;
 use super::sparse_segments::SparseSegments;
 use super::stage::Stage;
 use super::writer::EngineWriter;
-use crate::data::row::RowKey;
+use crate::data::row::{ROW_KEY_BYTES, RowKey};
 use crate::engine::file::Replacement;
 use crate::engine::pointer::Stored;
 use crate::engine::redb_engine::{FORMAT_VERSION, INLINE_FORMAT_VERSION, RedbEngine};
@@ -43,6 +43,9 @@ const COPY_PACE: u64 = 2;
 /// New large values need no copy, so a busy member copies only this part of their bytes.
 const COPY_PART: u64 = 8;
 
+/// The same after large deletions, whose space an operator expects back.
+const COPY_PART_AFTER_DELETIONS: u64 = 1;
+
 /// A waiting compaction's garbage counts towards the quota. So a copy speeds up, at most to the
 /// pace of the writes. It aims to end before the store grows by this part, or halfway to its quota.
 const GROWTH_PART: u64 = 4;
@@ -61,6 +64,7 @@ const REQUESTED_SPARSE_PERCENT: u64 = 90;
 
 /// Garbage in the value log may stay while it is below this many times the bytes written during the
 /// delay before a copy, and below the quota. Under such writes, compactions free whole segments.
+/// This does not hold after large deletions.
 const REGROWTH_FACTOR: u64 = 4;
 
 /// The progress of this member's defragmentations.
@@ -142,6 +146,8 @@ pub(crate) struct Defragmenter {
     /// Committed since `fragmented_since_ms`.
     regrown_bytes: u64,
     is_regrowing: bool,
+    /// What compactions have removed since the last copy began.
+    removed: RemovedRows,
     is_fragmented: bool,
     fragmented_since_ms: Option<u64>,
     copy: Option<Copying>,
@@ -149,7 +155,23 @@ pub(crate) struct Defragmenter {
     retired: Vec<Arc<dyn Engine>>,
 }
 
+#[derive(Default)]
+struct RemovedRows {
+    values: u64,
+    deletions: u64,
+    bytes: u64,
+}
+
+impl RemovedRows {
+    /// Estimates the garbage that deletions have left, as opposed to overwrites.
+    fn deleted_bytes(&self) -> u64 {
+        self.bytes / self.values.max(1) * self.deletions
+    }
+}
+
 struct Copying {
+    /// The part of a busy member's writes that it copies.
+    part: u64,
     /// The last request that this copy serves. Later requests may follow a later compaction.
     serves: u64,
     transaction: Option<Box<dyn Transaction>>,
@@ -200,6 +222,13 @@ impl Defragmenter {
 
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_fragmented || !self.retired.is_empty()
+    }
+
+    pub(crate) fn note_removed(&mut self, rows: &[RowKey], bytes: u64) {
+        let deletions = rows.iter().filter(|it| ROW_KEY_BYTES < it.as_bytes().len()).count();
+        self.removed.deletions += deletions as u64;
+        self.removed.values += (rows.len() - deletions) as u64;
+        self.removed.bytes += bytes;
     }
 
     fn is_overdue(&self, now_ms: u64, delay_ms: u64) -> bool {
@@ -293,6 +322,7 @@ impl EngineWriter {
             compaction_waits: self.is_sweeping(),
             room_bytes: (used_bytes / GROWTH_PART).min(quota_left_bytes / 2),
         };
+        let follows_deletions = self.follows_deletions();
         let this = &mut self.defragmenter;
         this.table_bytes = table_bytes;
         if let Some(copy) = &mut this.copy {
@@ -310,7 +340,12 @@ impl EngineWriter {
         let shrunk_bytes = this.peak_bytes - table_bytes;
         this.is_fragmented = cost_bytes <= freed_bytes + shrunk_bytes;
         let garbage_bytes_max = self.options.quota_bytes.min(REGROWTH_FACTOR * this.regrown_bytes);
-        this.is_regrowing = shrunk_bytes < cost_bytes && freed_bytes < garbage_bytes_max;
+        this.is_regrowing =
+            !follows_deletions && shrunk_bytes < cost_bytes && freed_bytes < garbage_bytes_max;
+    }
+
+    fn follows_deletions(&self) -> bool {
+        self.options.defragment_bytes_min < self.defragmenter.removed.deleted_bytes()
     }
 
     fn estimate(&self, sparse_percent: u64) -> Estimate {
@@ -387,7 +422,10 @@ impl EngineWriter {
                 }
                 opened => opened?,
             };
+        let part = if self.follows_deletions() { COPY_PART_AFTER_DELETIONS } else { COPY_PART };
+        self.defragmenter.removed = RemovedRows::default();
         self.defragmenter.copy = Some(Copying {
+            part,
             serves,
             transaction: None,
             engine,
@@ -472,7 +510,7 @@ impl Copying {
     /// Sets the work before the next batch.
     fn pace(&mut self, pressure: &Pressure, table_bytes: u64) {
         let Pressure { committed_bytes, grown_bytes, has_stalled, .. } = *pressure;
-        let mut share = if has_stalled { 0 } else { committed_bytes / COPY_PART };
+        let mut share = if has_stalled { 0 } else { committed_bytes / self.part };
         if pressure.compaction_waits {
             if let Some(sparsest) = self.sparsest.take_if(|_| has_stalled) {
                 self.sparse = sparsest;

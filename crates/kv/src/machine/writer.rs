@@ -490,6 +490,10 @@ impl EngineWriter {
         open.removed.extend_from_slice(rows);
         self.next.stats.remove(removed.stats);
         self.next.row_bytes -= removed.bytes;
+        // Not for rows that were removed before the start.
+        if removed.stats.rows == rows.len() as u64 {
+            self.defragmenter.note_removed(rows, removed.bytes);
+        }
         self.checkpointer.changed_rows += rows.len() as u64;
         Ok(())
     }

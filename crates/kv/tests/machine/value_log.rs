@@ -513,13 +513,19 @@ fn previous_values_from_the_disk_count_towards_the_limit_of_recent_events() {
 }
 
 #[test]
-fn sparse_segments_wait_for_the_end_of_heavy_writes_unless_they_exceed_the_quota() {
-    for (quota_bytes, expected_copies) in [(u64::MAX, 0), (700_000, 1)] {
+fn sparse_segments_wait_for_the_end_of_heavy_writes_except_after_deletions_or_above_the_quota() {
+    for (deletes, quota_bytes, expected_copies) in
+        [(false, u64::MAX, 0), (true, u64::MAX, 1), (false, 700_000, 1)]
+    {
         let mut subject = open(&Directory::default(), Options { quota_bytes, ..LARGE });
         fill(&mut subject);
-        delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 != 0));
+        for key in (0..100).filter(|at| at % 5 != 0).map(|at| format!("key {at}")) {
+            if deletes { subject.delete(&key) } else { subject.put(&key, b"short") }
+        }
+        subject.compact(subject.revision());
         let reader = subject.machine.reader();
-        for _ in 0..10 {
+        // One minute.
+        for _ in 0..6 {
             (0..12).for_each(|at| subject.put(&format!("key {at}"), &[at; VALUE_BYTES]));
             let until_ms = subject.now_ms + LARGE.defragment_after_ms / 3;
             while subject.now_ms < until_ms {
