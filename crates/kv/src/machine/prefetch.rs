@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::WriteHandle;
 use super::read_handle::ReadHandle;
 use crate::data::api::{Compare, CompareTarget};
-use crate::data::command::{Command, CommittedCommand, view_put};
+use crate::data::command::{Command, CommittedCommand, reads_history, view_put};
 use crate::data::row::Revision;
 use crate::engine::Snapshot;
 use crate::index::key_index::Content;
@@ -77,8 +77,8 @@ pub struct Prefetched {
 }
 
 impl WriteHandle {
-    /// Finds the commands that need no read of the disk. A store that has never evicted a value
-    /// plans nothing.
+    /// Finds the commands that need no read of the disk. Readers then evict no value until the
+    /// batch ends.
     #[must_use]
     pub fn plan_prefetch<'a>(
         &self,
@@ -86,9 +86,10 @@ impl WriteHandle {
     ) -> PrefetchPlan {
         let (guard, mut commands) = (self.reader.read(), commands.into_iter());
         let (store, Rounds { count, bytes }) = (guard.store(), &self.prefetch_rounds);
-        let Some(first) = commands.next().filter(|_| store.cache.has_evicted()) else {
+        let Some(first) = commands.next().filter(|_| self.has_engine()) else {
             return PrefetchPlan::Ready;
         };
+        store.cache.set_pinned(true);
         // Invariant 2.
         if *count < ROUNDS_MAX
             && *bytes <= HELD_BYTES_MAX
@@ -126,7 +127,11 @@ fn cold_rows(
     &CommittedCommand { payload, version, .. }: &CommittedCommand<'_>,
     is_first: bool,
 ) -> Option<BTreeSet<Revision>> {
-    if view_put(payload, version).ok()?.is_some_and(|put| !put.prev_kv && !put.ignore_value) {
+    let may_read = match store.cache.has_evicted() {
+        true => view_put(payload, version).ok()?.is_none_or(|put| put.prev_kv || put.ignore_value),
+        false => reads_history(payload, version).ok()?,
+    };
+    if !may_read {
         return Some(BTreeSet::new());
     }
     store.cold_rows(&Command::decode_copied(payload, version).ok()?, is_first)

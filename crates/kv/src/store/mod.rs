@@ -402,6 +402,7 @@ impl Store {
             unreachable!("store: only an engine's batches are closed");
         };
         self.prefetched.clear();
+        self.cache.set_pinned(false);
         self.open.applied = applied;
         self.open.record = record;
         self.open.revision = self.revision;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::Store;
 use super::apply::Branch;
 use super::history::Lookup;
-use super::range::Plan;
+use super::sweep::VersionSet;
 use crate::data::api::{
     Compare, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
@@ -29,6 +29,16 @@ enum ValueRead<'a> {
     /// The newest values of an interval: its key and its end.
     Newest(&'a Bytes, &'a [u8]),
     Range(&'a RangeRequest),
+}
+
+/// What a transaction has written before one of its reads.
+#[derive(Default)]
+struct Written<'a> {
+    puts: BTreeSet<&'a [u8]>,
+    /// Invariant 1: they are scanned once, and only if a range follows.
+    deletions: Vec<Interval<'a>>,
+    /// The newest rows of the keys in the deletions that were scanned.
+    deleted: VersionSet,
 }
 
 /// Which values a transaction may read, in either branch.
@@ -98,7 +108,7 @@ impl Store {
     /// Neither scans intervals nor waits for the disk.
     pub(crate) fn evicted_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
         let is_open = |it: &Compare| !it.range_end.is_empty() || self.compares_evicted(it);
-        self.visit_value_reads(txn, &is_open, &mut |read| {
+        self.visit_value_reads(txn, &is_open, &mut Written::default(), &mut |read, _| {
             let key = match read {
                 ValueRead::Range(range) if range.keys_only || range.count_only => return,
                 ValueRead::Range(RangeRequest { key, .. }) | ValueRead::Newest(key, _) => key,
@@ -126,28 +136,60 @@ impl Store {
         {
             return is_first.then_some(rows);
         }
-        let mut add = |read: ValueRead<'_>| match read {
+        let mut add = |read: ValueRead<'_>, written: &mut Written<'_>| match read {
             ValueRead::Newest(key, end) => rows.extend(self.cold_rows_in(key, end)),
-            // The command reports an invalid range.
-            ValueRead::Range(range) => {
-                rows.extend(self.plan(range, self.revision, None).iter().flat_map(Plan::cold_rows));
-            }
+            ValueRead::Range(range) => self.add_cold_rows_of(range, written, &mut rows),
         };
+        let written = &mut Written::default();
         match command {
-            Command::Put(put) => ValueRead::of_put(put).into_iter().for_each(add),
+            Command::Put(put) => ValueRead::of_put(put).into_iter().for_each(|it| add(it, written)),
             // Invariant 1: the prefetch of each earlier command would scan it again.
             Command::DeleteRange(it) if it.prev_kv && !it.range_end.is_empty() && !is_first => {
                 return None;
             }
-            Command::DeleteRange(delete) => ValueRead::of_delete(delete).into_iter().for_each(add),
+            Command::DeleteRange(delete) => {
+                ValueRead::of_delete(delete).into_iter().for_each(|it| add(it, written))
+            }
             Command::Txn(txn) => match ValueReads::of(txn) {
                 ValueReads::None => {}
                 ValueReads::Dependent if !is_first => return None,
-                _ => self.visit_value_reads(txn, &|it| self.compares_cold_rows(it), &mut add),
+                _ => self.visit_value_reads(
+                    txn,
+                    &|it| self.compares_cold_rows(it),
+                    written,
+                    &mut add,
+                ),
             },
             _ => {}
         }
         Some(rows)
+    }
+
+    fn add_cold_rows_of(
+        &self,
+        range: &RangeRequest,
+        Written { puts, deletions, deleted }: &mut Written<'_>,
+        rows: &mut BTreeSet<Revision>,
+    ) {
+        for bounds in deletions.drain(..).filter_map(Interval::bounds) {
+            self.keys.range(bounds).for_each(|record| deleted.insert(record.newest()));
+        }
+        let is_old = 0 < range.revision;
+        // Deleted keys leave their place within a limit to later ones.
+        let is_visible = |record: &KeyIndex| is_old || !deleted.contains(record.newest());
+        // The command reports an invalid range.
+        let Ok(plan) = self.plan_among(range, self.revision, None, is_visible) else { return };
+        rows.extend(plan.cold_rows());
+        // A write takes the value that it replaces out of memory.
+        for record in plan.keys().take_while(|_| is_old).filter_map(|key| self.keys.get(key)) {
+            let newest = record.newest();
+            if (puts.contains(record.key()) || deleted.contains(newest))
+                && newest.revision.main <= range.revision
+                && matches!(self.lookup(newest.revision), Lookup::Engine)
+            {
+                rows.insert(newest.revision);
+            }
+        }
     }
 
     fn compares_cold_rows(&self, compare: &Compare) -> bool {
@@ -168,26 +210,32 @@ impl Store {
     }
 
     /// Visits no branch while the condition `is_open` (invariant 1).
-    fn visit_value_reads(
+    fn visit_value_reads<'a>(
         &self,
-        txn: &TxnRequest,
+        txn: &'a TxnRequest,
         is_open: &dyn Fn(&Compare) -> bool,
-        visit: &mut dyn FnMut(ValueRead<'_>),
+        written: &mut Written<'a>,
+        visit: &mut dyn FnMut(ValueRead<'_>, &mut Written<'_>),
     ) {
         let mut branch = Some(Branch::Success);
         for compare in &txn.compare {
             if is_open(compare) {
                 branch = None;
-                ValueRead::of_compare(compare).into_iter().for_each(&mut *visit);
+                ValueRead::of_compare(compare).into_iter().for_each(|read| visit(read, written));
             } else if self.holds(compare) != Ok(true) {
                 branch = Some(Branch::Failure);
                 break;
             }
         }
         for op in branch.into_iter().flat_map(|branch| branch.of(txn)) {
+            ValueRead::of_op(op).into_iter().for_each(|read| visit(read, written));
             match op {
-                RequestOp::Txn(nested) => self.visit_value_reads(nested, is_open, visit),
-                op => ValueRead::of_op(op).into_iter().for_each(&mut *visit),
+                RequestOp::Txn(nested) => self.visit_value_reads(nested, is_open, written, visit),
+                RequestOp::Put(put) => _ = written.puts.insert(&put.key),
+                RequestOp::DeleteRange(DeleteRangeRequest { key, range_end, .. }) => {
+                    written.deletions.push(Interval::new(key, range_end));
+                }
+                RequestOp::Range(_) => {}
             }
         }
     }

@@ -83,14 +83,25 @@ impl Store {
         current: i64,
         fetched: Option<&mut Fetched>,
     ) -> Result<Plan, ReadError> {
+        self.plan_among(range, current, fetched, |_| true)
+    }
+
+    /// The count may include invisible keys.
+    pub(super) fn plan_among(
+        &self,
+        range: &RangeRequest,
+        current: i64,
+        fetched: Option<&mut Fetched>,
+        is_visible: impl Fn(&KeyIndex) -> bool,
+    ) -> Result<Plan, ReadError> {
         let mut walk = Walk { fetched, ..self.walk(range, current, collect_max(range))? };
         let interval = Interval::new(&range.key, &range.range_end);
         if let Interval::One(key) = interval {
-            if let Some(record) = self.keys().get(key) {
+            if let Some(record) = self.keys().get(key).filter(|it| is_visible(it)) {
                 walk.visit(record);
             }
         } else if let Some(bounds) = interval.bounds() {
-            let records = self.keys().range(bounds);
+            let records = self.keys().range(bounds).filter(|it| is_visible(it));
             let complete = match direction(range) {
                 Direction::Forward => walk.over(records),
                 Direction::Backward => walk.over(records.rev()),
@@ -260,6 +271,10 @@ impl Walk<'_> {
 impl Plan {
     pub(crate) fn count(&self) -> i64 {
         self.count
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.kvs.iter().map(|kv| &kv.key[..])
     }
 
     pub(crate) fn cold_rows(&self) -> impl Iterator<Item = Revision> {

@@ -9,7 +9,7 @@
 //! 3. A store without an engine evicts nothing.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 
@@ -22,6 +22,9 @@ use crate::data::row::RowView;
 use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::KeyIndex;
 use crate::index::mvcc_index::Cursor;
+
+/// While values are pinned, readers may add this much. The end of the batch evicts the excess.
+const PINNED_EXCESS_BYTES: u64 = 256 << 10;
 
 /// Charges other buffers to the value cache, so that one budget covers both.
 #[derive(Clone, Debug, Default)]
@@ -64,6 +67,8 @@ pub(crate) struct ValueCache {
     pub(crate) bytes: u64,
     pub(crate) evictions: u64,
     hand: Cursor,
+    /// A planned batch relies on the values that are in memory.
+    is_pinned: AtomicBool,
     /// Counts installed snapshots, which may have other values at the same revision.
     pub(crate) generation: u64,
 }
@@ -77,6 +82,7 @@ impl ValueCache {
             bytes: 0,
             evictions: 0,
             hand: Cursor::default(),
+            is_pinned: false.into(),
             generation: 0,
         }
     }
@@ -95,6 +101,10 @@ impl ValueCache {
         self.reservations = replaced.reservations.clone();
         self.evictions += replaced.evictions;
         self.generation = replaced.generation + 1;
+    }
+
+    pub(crate) fn set_pinned(&self, is_pinned: bool) {
+        self.is_pinned.store(is_pinned, Ordering::Relaxed);
     }
 
     pub(crate) fn weight(&self, value_bytes: usize) -> u64 {
@@ -174,14 +184,20 @@ impl Store {
         if generation != self.cache.generation {
             return;
         }
+        let is_pinned = *self.cache.is_pinned.get_mut();
         for row in rows {
+            if is_pinned && self.cache.unreserved_bytes() + PINNED_EXCESS_BYTES < self.cache.bytes {
+                break;
+            }
             let is_current = |record: &KeyIndex| record.newest().revision.main == row.main;
             if self.keys.get(row.key).is_some_and(|it| it.is_evicted() && is_current(it)) {
                 self.keys.load(row.key, row.value);
                 self.cache.bytes += self.cache.weight(row.value.len());
             }
         }
-        self.evict();
+        if !is_pinned {
+            self.evict();
+        }
     }
 
     /// The values stay in memory until the command ends.

@@ -297,6 +297,46 @@ fn after_a_prefetch_commands_do_not_read_the_disk() {
 }
 
 #[test]
+fn a_prefetch_foresees_the_earlier_writes_of_a_transaction() {
+    let put = RequestOp::Put(PutRequest { key: key(20).into(), ..PutRequest::default() });
+    let (key, range_end) = (key(0).into(), key(10).into());
+    let delete = RequestOp::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false });
+    let old = RangeRequest { revision: 31, ..all() };
+    for (value_cache_bytes, write, range) in [
+        (0, delete.clone(), RangeRequest { limit: 3, ..all() }),
+        (1 << 20, delete, old.clone()),
+        (1 << 20, put, old),
+    ] {
+        let disk = Disk::default();
+        let mut subject = Subject::open_with(Some(&disk), Options { value_cache_bytes, ..SMALL });
+        (0..30).for_each(|at| subject.put(&self::key(at), &value(at)));
+        subject.settle();
+        let success = vec![write, RequestOp::Range(range)];
+        let command = Command::Txn(TxnRequest { success, ..TxnRequest::default() });
+        assert!(plan(&subject, &command).is_some(), "{command:?}");
+        prefetch(&mut subject, &disk, std::slice::from_ref(&command));
+        let reads = disk.reads();
+        subject.apply(&command);
+        assert_eq!(disk.reads(), reads, "{command:?}");
+    }
+}
+
+#[test]
+fn readers_evict_no_value_between_a_plan_and_its_batch() {
+    let disk = Disk::default();
+    let (mut subject, reader) = filled(&disk);
+    let (cold, command) = (evicted(&reader), put_with_previous(KEYS - 1));
+    assert!(plan(&subject, &command).is_none());
+    cold.iter().for_each(|at| drop(reader.range(&get(*at))));
+    assert!(reader.read().value_cache().bytes < 3 * SMALL.value_cache_bytes / 2);
+    let reads = disk.reads();
+    subject.apply(&command);
+    assert_eq!(disk.reads(), reads);
+    cold.iter().for_each(|at| drop(reader.range(&get(*at))));
+    assert_eq!(reader.read().value_cache().bytes, SMALL.value_cache_bytes);
+}
+
+#[test]
 fn a_prefetch_from_before_a_snapshot_is_dropped() {
     let [mut subject, sender] = [1, 2].map(|value| {
         let mut subject = Subject::open(Some(&Disk::default()));
