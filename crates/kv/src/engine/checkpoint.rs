@@ -100,6 +100,11 @@ impl CheckpointFiles {
         (crc32c::crc32c(&bytes) == checkpoint.crc).then(|| bytes.into())
     }
 
+    /// Whether a file of up to `bytes` fits, and would be kept.
+    pub(crate) fn accepts(&self, bytes: u64) -> bool {
+        !self.lock().has_seen_corruption && self.folder.has_room_for(bytes)
+    }
+
     pub(crate) fn create(&self, revision: i64) -> Result<CheckpointFile, EngineError> {
         let number = self.lock().last_number + 1;
         self.lock().last_number = number;

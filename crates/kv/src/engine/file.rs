@@ -99,6 +99,11 @@ impl Folder for OpenFolder {
         _ = rustix::fs::unlinkat(&self.0, name, AtFlags::empty());
     }
 
+    fn has_room_for(&self, bytes: u64) -> bool {
+        let free = rustix::fs::fstatvfs(&self.0).map(|it| it.f_bavail.saturating_mul(it.f_frsize));
+        free.is_ok_and(|free| bytes + RESERVE_BYTES <= free)
+    }
+
     #[cfg(target_os = "linux")]
     fn read_ahead(&self, name: &str, offset: u64, bytes: u64) {
         use rustix::fs::{Advice, fadvise, openat};
@@ -173,7 +178,7 @@ pub trait Replacement: Send {
     fn remove(&mut self);
 }
 
-/// Space that a defragmentation leaves free for the log.
+/// Space that a defragmentation or a checkpoint leaves free for the log.
 const RESERVE_BYTES: u64 = 32 << 20;
 
 /// A [`Replacement`] on a real disk.

@@ -201,7 +201,9 @@ impl RedbEngine {
     ) -> Result<RedbEngine, EngineError> {
         guarded(|| {
             let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
-            let backend = Overlay::new(Arc::clone(&file)).map_err(io_error)?;
+            let overlay = Arc::new(Overlay::new(Arc::clone(&file)).map_err(io_error)?);
+            // A page may still be unverified. The overlay's writes must not change `state`.
+            let backend = Sized { backend: overlay, state: FileState::of(file.as_ref())? };
             Ok(RedbEngine {
                 database: database(backend)?,
                 file,

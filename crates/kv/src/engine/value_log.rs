@@ -63,6 +63,11 @@ pub trait Folder: Send + Sync {
 
     /// Starts to read `bytes` into the system's cache, without waiting. Errors are ignored.
     fn read_ahead(&self, _name: &str, _offset: u64, _bytes: u64) {}
+
+    /// Whether `bytes` more leave enough space for the Raft log. Only optional files ask.
+    fn has_room_for(&self, _bytes: u64) -> bool {
+        true
+    }
 }
 
 /// Which rows go to the value log, and how it is divided.

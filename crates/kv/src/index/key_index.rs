@@ -176,6 +176,13 @@ impl KeyIndex {
         self.pair.loaded().map(|pair| &pair[pair.len() - self.value_bytes()..])
     }
 
+    /// Whether the newest version has the row's content. An evicted value has only a length.
+    pub(crate) fn matches(&self, row: &RowView<'_>) -> bool {
+        (self.create, self.version, self.lease()) == (row.create, row.version, row.lease)
+            && self.value_bytes() == row.value.len()
+            && self.value().is_none_or(|value| value == row.value)
+    }
+
     fn loaded_value(&self) -> &[u8] {
         self.value().expect("record invariant 3")
     }

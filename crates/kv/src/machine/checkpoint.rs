@@ -30,6 +30,8 @@ pub(crate) struct Checkpointer {
     pub(crate) compacted: Option<i64>,
     /// After a start, the next chunk to decode.
     encoded_from: Option<usize>,
+    /// The disk lacks room. The next commit ends the pause.
+    pub(crate) is_paused: bool,
     writing: Option<Writing>,
 }
 
@@ -47,7 +49,7 @@ impl Checkpointer {
     }
 
     pub(crate) fn loaded(changed_rows: u64, compacted: Option<i64>) -> Checkpointer {
-        Checkpointer { changed_rows, compacted, encoded_from: Some(0), writing: None }
+        Checkpointer { changed_rows, compacted, encoded_from: Some(0), ..Checkpointer::default() }
     }
 
     pub(crate) fn is_busy(&self) -> bool {
@@ -124,7 +126,8 @@ impl EngineWriter {
 
     fn is_checkpoint_due(&self) -> bool {
         // Invariant 1.
-        if self.is_small() || self.is_closed || self.sweep.as_ref().is_some_and(|it| it.has_begun) {
+        let is_compacting = self.sweep.as_ref().is_some_and(|sweep| sweep.has_begun);
+        if is_compacting || self.is_small() || self.is_closed || self.checkpointer.is_paused {
             return false;
         }
         let paid_rows = self.next.checkpoint.map_or(0, |it| it.bytes / BYTES_PER_ROW);
@@ -136,6 +139,11 @@ impl EngineWriter {
         // A compaction waits for only one, or frequent compactions would never remove a row.
         if let Some(sweep) = &mut self.sweep {
             sweep.has_begun = true;
+        }
+        // The engine's file holds the same keys, and more about each.
+        self.checkpointer.is_paused = !self.log.checkpoints.accepts(self.engine.file_bytes());
+        if self.checkpointer.is_paused {
+            return Ok(());
         }
         self.checkpointer.changed_rows = 0;
         let file = self.log.checkpoints.create(self.next.revision)?;

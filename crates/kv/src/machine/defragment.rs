@@ -146,7 +146,7 @@ pub(crate) struct Defragmenter {
     /// Committed since `fragmented_since_ms`.
     regrown_bytes: u64,
     is_regrowing: bool,
-    /// What compactions have removed since the last copy began.
+    /// What compactions have removed since the last copy began, or none was needed.
     removed: RemovedRows,
     is_fragmented: bool,
     fragmented_since_ms: Option<u64>,
@@ -339,6 +339,9 @@ impl EngineWriter {
         let cost_bytes = (table_bytes + moved_bytes).max(self.options.defragment_bytes_min);
         let shrunk_bytes = this.peak_bytes - table_bytes;
         this.is_fragmented = cost_bytes <= freed_bytes + shrunk_bytes;
+        if !this.is_fragmented && !pressure.compaction_waits {
+            this.removed = RemovedRows::default();
+        }
         let garbage_bytes_max = self.options.quota_bytes.min(REGROWTH_FACTOR * this.regrown_bytes);
         this.is_regrowing =
             !follows_deletions && shrunk_bytes < cost_bytes && freed_bytes < garbage_bytes_max;

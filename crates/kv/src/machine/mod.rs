@@ -196,6 +196,7 @@ impl WriteHandle {
         reader.gauges().durable.store(meta.applied, Ordering::Release);
         let mut writer = EngineWriter::new(reader.clone(), engine, file, log, options);
         writer.begin_from(&meta, checkpointer);
+        writer.remove_unused_checkpoints();
         let meta = (0 < meta.applied).then_some(meta);
         Ok(WriteHandle { rows_read, ..WriteHandle::new(reader, options, meta, Some(writer)) })
     }

@@ -3,10 +3,11 @@
 //! Recently read rows may come from the page cache instead of the disk.
 
 use super::read_handle::ReadHandle;
-use crate::data::row::{Revision, RowKey, decode_message, unseal};
+use crate::data::row::{Revision, RowKey, RowView, decode_message, unseal};
 use crate::engine::guard::guarded;
 use crate::engine::table_stats::TableStats;
-use crate::engine::{EngineError, Next, Table};
+use crate::engine::{EngineError, Meta, Next, Table};
+use crate::store::Store;
 
 /// The result of a slice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,8 +43,37 @@ struct Round {
     commits: u64,
     revision: i64,
     noted: TableStats,
+    compact_finished: Option<i64>,
+    generation: u64,
     after: Option<RowKey>,
     stats: TableStats,
+}
+
+impl Round {
+    /// Checkpoints would carry an error in the index across restarts.
+    fn check_index(
+        &self,
+        store: &Store,
+        at: Revision,
+        row: &RowView<'_>,
+    ) -> Result<(), EngineError> {
+        let agrees = match store.keys().get(row.key) {
+            _ if store.cache.generation != self.generation => true,
+            Some(record) if record.newest().revision == at => {
+                !record.is_live() || record.matches(row)
+            }
+            Some(record) => at < record.newest().revision,
+            // A compaction forgets a key before it removes its rows.
+            None => {
+                let compacted = store.compact_revision();
+                at.main < compacted && self.compact_finished != Some(compacted)
+            }
+        };
+        let Revision { main, sub } = at;
+        agrees.then_some(()).ok_or_else(|| {
+            EngineError::Meta(format!("the index differs from row {main}.{sub} until a restart"))
+        })
+    }
 }
 
 impl ReadHandle {
@@ -71,15 +101,26 @@ impl Scrub {
     }
 
     fn walk(&mut self, bytes_max: usize) -> Result<Scrubbed, EngineError> {
-        let snapshot = self.reader.read().store().history().engine().map(|it| it.snapshot());
+        let guard = self.reader.read();
+        let snapshot = guard.store().history().engine().map(|it| it.snapshot());
+        let generation = guard.store().cache.generation;
+        drop(guard);
         let Some(snapshot) = snapshot.transpose()? else { return Ok(Scrubbed::Nothing) };
         let round = match &mut self.round {
             Some(round) => round,
             None => {
                 let Some(meta) = snapshot.meta()? else { return Ok(Scrubbed::Nothing) };
-                let (commits, revision, noted) = (meta.commits, meta.revision, meta.stats);
+                let Meta { commits, revision, stats: noted, compact_finished, .. } = meta;
                 let (after, stats) = Default::default();
-                self.round.insert(Round { commits, revision, noted, after, stats })
+                self.round.insert(Round {
+                    commits,
+                    revision,
+                    noted,
+                    compact_finished,
+                    generation,
+                    after,
+                    stats,
+                })
             }
         };
         let after = round.after;
@@ -89,7 +130,7 @@ impl Scrub {
             let (revision, tombstone) = RowKey::decode(row_key)
                 .map_err(|error| EngineError::corrupted(last.unwrap_or_default(), error))?;
             let row = unseal(row_key, sealed).and_then(decode_message);
-            row.map_err(|error| EngineError::corrupted(revision, error))?;
+            let row = row.map_err(|error| EngineError::corrupted(revision, error))?;
             if last.is_some_and(|last| revision <= last) {
                 let reason = "it stands out of order".to_owned();
                 return Err(EngineError::CorruptedRow { revision, reason });
@@ -97,6 +138,7 @@ impl Scrub {
             if round.revision < revision.main {
                 return Ok(Next::Stop);
             }
+            round.check_index(self.reader.read().store(), revision, &row)?;
             round.stats.add(sealed);
             (last, round.after) = (Some(revision), Some(RowKey::new(revision, tombstone)));
             left = left.saturating_sub(sealed.len());

@@ -551,6 +551,7 @@ impl EngineWriter {
         if !self.is_sweeping() {
             self.checkpointer.compacted = None;
         }
+        self.checkpointer.is_paused = false;
         self.remove_unused_checkpoints();
         self.remove_unused_segments();
         self.measure_fragmentation(bytes);

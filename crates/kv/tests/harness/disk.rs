@@ -21,6 +21,7 @@ pub(crate) struct ValueFiles {
     pub(crate) files: BTreeMap<String, Arc<Mutex<File>>>,
     /// How many more bytes fit.
     pub(crate) room: Option<u64>,
+    pub(crate) is_almost_full: bool,
     pub(crate) reads: u64,
     pub(crate) read_bytes: usize,
     /// The offsets that were announced and not read since.
@@ -136,6 +137,10 @@ impl Folder for Values {
 
     fn remove(&self, name: &str) {
         self.lock().files.remove(name);
+    }
+
+    fn has_room_for(&self, _: u64) -> bool {
+        !self.lock().is_almost_full
     }
 
     fn read_ahead(&self, name: &str, offset: u64, bytes: u64) {

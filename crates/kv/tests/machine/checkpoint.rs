@@ -26,6 +26,8 @@ fn filled(keys: u64) -> (Directory, Subject) {
     let directory = Directory::default();
     let mut subject = open(&directory, Options { commit_after_ms: 100_000, ..CHECKPOINTING });
     (0..keys).for_each(|at| put(&mut subject, at));
+    // It requires a checkpoint of all keys.
+    subject.compact(subject.revision());
     subject.settle();
     (directory, subject)
 }
@@ -120,6 +122,7 @@ fn crashes_between_frequent_compactions_lose_no_key_and_no_lease() {
             (0..expected.roll(steps_max)).for_each(|_| _ = subject.step());
         }
         assert_eq!(subject.content(), expected.content());
+        subject.machine.reader().scrub().step(usize::MAX).expect("the index matches the rows");
         assert_eq!(list(&subject, false), list(&expected, false));
         disk = disk.crashed();
     }
@@ -179,6 +182,35 @@ fn a_compaction_goes_on_if_its_checkpoint_does_not_fit() {
     subject.settle();
     assert!(subject.machine.reader().read().size_in_use() < size);
     assert_eq!((rows_read(&subject, &disk), checkpoints(&disk).len()), (801, 0));
+}
+
+#[test]
+fn a_checkpoint_waits_while_the_disk_is_almost_full() {
+    let (directory, mut subject) = filled(600);
+    for (is_almost_full, writes, expected_rows) in [(true, 600, 600), (false, 1, 0)] {
+        directory.file().values.lock().is_almost_full = is_almost_full;
+        (0..writes).for_each(|at| put(&mut subject, at));
+        subject.settle();
+        assert_eq!(rows_read(&subject, &directory.file()), expected_rows);
+    }
+}
+
+#[test]
+fn the_scrub_finds_a_wrong_index_and_the_next_start_rebuilds_it() {
+    let (directory, subject) = filled(600);
+    let name = &checkpoints(&directory.file())[0];
+    // XOR with the polynomial of CRC-32C keeps the checksum, like an error before it was computed.
+    let disk = directory.file().crashed();
+    let file = disk.values.lock().files[name].clone();
+    let at = lock(&file).bytes.windows(19).position(|it| it == [19; 19]).expect("it is short") + 4;
+    (at..)
+        .zip(0x1_05ec_76f1_u64.to_le_bytes())
+        .for_each(|(at, bits)| lock(&file).bytes[at] ^= bits);
+    let wrong = Subject::open_with(Some(&disk), CHECKPOINTING);
+    assert!(list(&wrong, false) != list(&subject, false));
+    let error = wrong.machine.reader().scrub().step(usize::MAX).expect_err("a value differs");
+    assert!(error.to_string().contains("the index differs"), "{error}");
+    assert_eq!(rows_read(&subject, &disk), 600);
 }
 
 /// With debug assertions, redb reads all pages as it opens. Without, the scrub finds most.
