@@ -253,7 +253,8 @@ impl<const MAX: usize> MvccIndex<MAX> {
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
         let mut count = 0;
         for (at, chunk) in (start.chunk..).zip(chunks) {
-            count += if start.chunk < at && at < end.chunk && chunk.changed <= revision {
+            let length = chunk.keys.len_max();
+            count += if cut(length, at, start, end) == (0, length) && chunk.changed <= revision {
                 chunk.live
             } else {
                 let part = chunk.part(at, start, end);

@@ -101,10 +101,10 @@ impl Store {
                 walk.visit(record);
             }
         } else if let Some(bounds) = interval.bounds() {
-            let records = self.keys().range(bounds).filter(|it| is_visible(it));
+            let records = self.keys().range(bounds);
             let complete = match direction(range) {
-                Direction::Forward => walk.over(records),
-                Direction::Backward => walk.over(records.rev()),
+                Direction::Forward => walk.over(records, is_visible),
+                Direction::Backward => walk.over(records.rev(), is_visible),
             };
             if !complete {
                 walk.plan.count = self.keys().count(bounds, walk.revision) as i64;
@@ -182,12 +182,18 @@ struct Walk<'a> {
 
 impl Walk<'_> {
     /// Returns whether all keys were visited.
-    fn over<'a>(&mut self, mut records: impl Iterator<Item = &'a KeyIndex>) -> bool {
+    fn over<'a>(
+        &mut self,
+        mut records: impl Iterator<Item = &'a KeyIndex>,
+        is_visible: impl Fn(&KeyIndex) -> bool,
+    ) -> bool {
         while self.plan.kvs.len() < self.collect_max {
             let Some(record) = records.next() else {
                 return true;
             };
-            self.visit(record);
+            if is_visible(record) {
+                self.visit(record);
+            }
         }
         false
     }
