@@ -159,7 +159,7 @@ impl RedbEngine {
         Ok(engine)
     }
 
-    /// For a new file, which gets `format`, or one that this process has opened before.
+    /// For a new file, which gets `format`, or a file that this process has opened before.
     pub(crate) fn open_unchecked(
         file: Arc<dyn StorageBackend>,
         log: Arc<ValueLog>,
