@@ -27,6 +27,10 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
+    pub(crate) fn file_name(self) -> String {
+        name_of(self.number)
+    }
+
     /// Also takes the store's commit count and the size of its rows.
     pub(super) fn encode(self, commits: u64, row_bytes: u64) -> Vec<u8> {
         let Checkpoint { number, revision, bytes, crc } = self;

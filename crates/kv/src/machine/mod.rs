@@ -158,6 +158,7 @@ pub struct WriteHandle {
     writer: Option<EngineWriter>,
     prefetch_rounds: prefetch::Rounds,
     rows_read: u64,
+    lost_checkpoint: Option<String>,
 }
 
 impl std::fmt::Debug for WriteHandle {
@@ -191,14 +192,16 @@ impl WriteHandle {
         };
         let file: Arc<dyn StorageBackend> = Arc::from(file);
         let log = ValueLog::open(values, options.value_log)?;
-        let (engine, Recovered { store, meta, checkpointer }) = recover(&file, &log, options)?;
+        let (engine, Recovered { store, meta, checkpointer, lost_checkpoint }) =
+            recover(&file, &log, options)?;
         let (reader, rows_read) = (ReadHandle::new(store), checkpointer.changed_rows);
         reader.gauges().durable.store(meta.applied, Ordering::Release);
         let mut writer = EngineWriter::new(reader.clone(), engine, file, log, options);
         writer.begin_from(&meta, checkpointer);
         writer.remove_unused_checkpoints();
         let meta = (0 < meta.applied).then_some(meta);
-        Ok(WriteHandle { rows_read, ..WriteHandle::new(reader, options, meta, Some(writer)) })
+        let handle = WriteHandle::new(reader, options, meta, Some(writer));
+        Ok(WriteHandle { rows_read, lost_checkpoint, ..handle })
     }
 
     fn new(
@@ -225,6 +228,7 @@ impl WriteHandle {
             writer,
             prefetch_rounds: prefetch::Rounds::default(),
             rows_read: 0,
+            lost_checkpoint: None,
         }
     }
 
@@ -274,6 +278,12 @@ impl WriteHandle {
     #[must_use]
     pub fn rows_read_at_start(&self) -> u64 {
         self.rows_read
+    }
+
+    /// The file name of the index's checkpoint, if [`WriteHandle::open`] could not use it.
+    #[must_use]
+    pub fn lost_checkpoint(&self) -> Option<&str> {
+        self.lost_checkpoint.as_deref()
     }
 
     /// The node's record, as recovered from the engine.

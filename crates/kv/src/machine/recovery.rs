@@ -8,6 +8,7 @@ use redb::StorageBackend;
 use super::Options;
 use super::checkpoint::Checkpointer;
 use crate::data::row::{Revision, RowKey, SUB_END};
+use crate::engine::checkpoint::Checkpoint;
 use crate::engine::guard::guarded;
 use crate::engine::pointer::Stored;
 use crate::engine::redb_engine::{RedbEngine, Verify};
@@ -23,6 +24,7 @@ pub(super) struct Recovered {
     /// In a new store, only the commit count is set.
     pub(super) meta: Meta,
     pub(super) checkpointer: Checkpointer,
+    pub(super) lost_checkpoint: Option<String>,
 }
 
 pub(super) fn recover(
@@ -65,7 +67,7 @@ fn from_checkpoint(
     let last = RowKey::new(Revision { main: checkpoint.revision, sub: SUB_END - 1 }, true);
     snapshot.stored_after(Table::Rows, Some(&last), &mut |key, row| add(&mut rebuild, key, row))?;
     let checkpointer = Checkpointer::loaded(rebuild.rows(), meta.compact_scheduled);
-    Ok(Some(Recovered { store: rebuild.finish(&meta)?, meta, checkpointer }))
+    Ok(Some(Recovered { store: rebuild.finish(&meta)?, meta, checkpointer, lost_checkpoint: None }))
 }
 
 fn from_all_rows(
@@ -75,6 +77,8 @@ fn from_all_rows(
 ) -> Result<Recovered, EngineError> {
     let snapshot = engine.snapshot()?;
     let meta = snapshot.meta()?;
+    let checkpoint = meta.as_ref().and_then(|meta| meta.checkpoint);
+    let lost_checkpoint = checkpoint.map(Checkpoint::file_name);
     if log.is_suspect() {
         snapshot.rows_after(Table::Rows, None, &mut |key, row| add(&mut rebuild, key, row))?;
         log.clear_suspicion();
@@ -84,12 +88,17 @@ fn from_all_rows(
     let checkpointer = Checkpointer::without_checkpoint(rebuild.rows());
     let Some(meta) = meta else {
         let meta = Meta { commits: snapshot.commits()?, ..Meta::default() };
-        return Ok(Recovered { store: rebuild.finish_empty()?, meta, checkpointer });
+        return Ok(Recovered {
+            store: rebuild.finish_empty()?,
+            meta,
+            checkpointer,
+            lost_checkpoint,
+        });
     };
     rebuild.check_stats(meta.stats)?;
     let store = rebuild.finish(&meta)?;
     let meta = Meta { checkpoint: None, row_bytes: store.bytes(), ..meta };
-    Ok(Recovered { store, meta, checkpointer })
+    Ok(Recovered { store, meta, checkpointer, lost_checkpoint })
 }
 
 fn add(rebuild: &mut Rebuild, row_key: &[u8], stored: &[u8]) -> Result<Next, EngineError> {

@@ -70,6 +70,7 @@ fn a_start_reads_only_the_rows_after_the_checkpoint() {
     subject.settle();
     let restarted = restarted(&subject, &directory.file());
     assert_eq!(restarted.machine.rows_read_at_start(), 400);
+    assert_eq!(restarted.machine.lost_checkpoint(), None);
     let [before, after] = [&subject, &restarted].map(|it| it.machine.reader());
     assert_eq!(after.read().size_in_use(), before.read().size_in_use());
     assert_eq!(before.read().size(), directory.file().size());
@@ -145,9 +146,10 @@ fn a_lost_corrupt_or_outdated_checkpoint_costs_only_time() {
         Ok(transaction.commit()?)
     };
     commit().expect("the disk is well");
-    for disk in [lost, corrupt, outdated] {
+    for (disk, is_reported) in [(lost, true), (corrupt, true), (outdated, false)] {
         let mut first = Subject::open_with(Some(&disk), CHECKPOINTING);
         assert_eq!(first.machine.rows_read_at_start(), 600);
+        assert_eq!(first.machine.lost_checkpoint(), is_reported.then_some(name.as_str()));
         first.settle();
         assert_eq!((rows_read(&subject, &disk), checkpoints(&disk).len()), (0, 1));
     }

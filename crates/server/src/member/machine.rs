@@ -49,6 +49,13 @@ pub(super) fn open(
         }
         opened => opened?,
     };
+    if let Some(file) = machine.lost_checkpoint() {
+        tracing::warn!(
+            file,
+            "the index checkpoint is missing or corrupt; rebuilt the index from all rows; check \
+             the disk, unless you removed the file"
+        );
+    }
     tracing::info!(rows_read = machine.rows_read_at_start(), "loaded the index of keys");
     if machine.has_old_format() {
         tracing::info!(
