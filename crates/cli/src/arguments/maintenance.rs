@@ -140,7 +140,9 @@ Examples:
   jangada endpoint hashkv --cluster
   jangada endpoint hashkv --rev 1000
 
-Without --rev, the newest revision that all endpoints have is hashed."
+Without --rev, the newest revision that all endpoints have is hashed. Each line
+has the endpoint, the hash, its revision and its compacted revision. Compare two
+hashes only if both revisions are equal: a restart can change the second."
     )]
     Hashkv {
         /// Last revision; 0: the newest that all have
