@@ -18,7 +18,7 @@ use crate::batch::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, BatchHeader, Summary};
 use crate::disk::{Disk, File};
 use crate::error::{OpenError, WalError};
 use crate::last_applied::LastApplied;
-use crate::layout::{Lsn, SECTOR, sectors, segment_name, spare_number, u64_at};
+use crate::layout::{Lsn, sectors, segment_name, spare_number, u64_at};
 use crate::options::{Entropy, Identity, Options};
 use crate::preallocate::Spare;
 use crate::recover::{
@@ -32,7 +32,11 @@ pub use self::reset::LogReset;
 use self::roll::{SegmentChain, Setting};
 use self::spares::is_spare;
 
-static PADDING: [u8; SECTOR] = [0; SECTOR];
+/// An append rewrites the zeros up to a multiple of this, the usual block of a file system. The
+/// kernel would otherwise first read the last block, if it has left the page cache.
+const BLOCK_BYTES: u64 = 4096;
+
+static PADDING: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 
 /// One write to the log.
 #[derive(Clone, Debug)]
@@ -349,7 +353,10 @@ impl<D: Disk> Wal<D> {
             return self.roll(batch, weight);
         }
         header.restate(&self.state.metadata);
-        if let Err(error) = write_batch(&self.file, end, &[], &mut header, batch.entries) {
+        let next = end + header.batch_bytes();
+        let zeros =
+            &PADDING[..(next.next_multiple_of(BLOCK_BYTES).min(self.capacity) - next) as usize];
+        if let Err(error) = write_batch(&self.file, end, &[], &mut header, batch.entries, zeros) {
             return Err(self.failed_write(error));
         }
         self.wrote(&header, batch.entries, Pending::Contents);
@@ -527,13 +534,14 @@ fn write_batch<F: File>(
     opening: &[u8],
     header: &mut BatchHeader,
     entries: &[Entry],
+    zeros: &[u8],
 ) -> io::Result<()> {
     let list = header.encode();
     let padding = |bytes: u64| {
         let rest = usize::try_from(sectors(bytes) - bytes).expect("less than a sector");
         &PADDING[..rest]
     };
-    let mut slices: Vec<&[u8]> = Vec::with_capacity(entries.len() + 5);
+    let mut slices: Vec<&[u8]> = Vec::with_capacity(entries.len() + 6);
     if !opening.is_empty() {
         slices.push(opening);
     }
@@ -542,5 +550,6 @@ fn write_batch<F: File>(
     slices.push(padding(header.header_bytes() + header.entries_bytes()));
     slices.push(&list);
     slices.push(padding(header.header_bytes()));
+    slices.push(zeros);
     file.write_at(offset, &slices)
 }

@@ -246,3 +246,30 @@ fn segments_grow_to_hold_a_batch_whatever_their_size() {
     let (_, recovered) = Wal::open(disk, tiny, Index(0)).expect("the log is whole");
     assert_eq!(recovered.range.last, Index(5));
 }
+
+/// More data than memory push a segment's zeros out of the page cache.
+#[cfg(target_os = "linux")]
+#[test]
+fn appends_to_an_evicted_segment_do_not_read_it() {
+    let read_bytes = || {
+        let counters = std::fs::read_to_string("/proc/thread-self/io").ok()?;
+        counters.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse::<u64>().ok()
+    };
+    // The default temporary folder may be in memory.
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let disk = FileDisk::open(folder.path()).expect("the folder is free");
+    let (mut wal, _) =
+        Wal::create(disk, Options::default(), identity(), configuration()).expect("a log is made");
+    let segment = std::fs::File::open(folder.path().join("segment-0000000000000001"));
+    let segment = segment.expect("the first segment exists");
+    let mut reading_appends = 0;
+    rustix::fs::fadvise(segment, 0, None, rustix::fs::Advice::DontNeed).expect("a plain file");
+    for after in 0..100 {
+        let (entries, before) = (&commands(after + 1, after + 1, 1, 4096), read_bytes());
+        let batch = Batch { hard_state: term(1), metadata: None, after: Index(after), entries };
+        wal.append(&batch).expect("a sound disk");
+        reading_appends += u32::from(before < read_bytes());
+    }
+    // The first one begins inside a page. Loading the test's own code counts, too.
+    assert!(reading_appends < 10, "{reading_appends} of 100 appends read from the disk");
+}

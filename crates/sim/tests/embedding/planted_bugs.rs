@@ -186,7 +186,7 @@ fn on_disk(bug: Bug) -> Simulation<Durable<Simulated<DesksOnDisk>>> {
 fn explored(simulation: &dyn Scenario) -> Result<jangada_sim::run::sweep::Progress, Box<Found>> {
     let faults = FaultPlan { given: vec![(Fault::ProcessKilled, 30_000)], ..FaultPlan::all() };
     let plan = Plan { faults, ..Plan::default() };
-    let seeds_max = std::env::var("JANGADA_SIM_SEEDS").map_or(8, |it| it.parse().expect("seeds"));
+    let seeds_max = std::env::var("JANGADA_SIM_SEEDS").map_or(24, |it| it.parse().expect("seeds"));
     explore(&SweepOptions { plan, worlds: vec![simulation], seeds_max, threads: 1 })
 }
 

@@ -223,7 +223,7 @@ impl<F: File> Copy<'_, F> {
             metadata: None,
             entries: entries.iter().map(Summary::of).collect(),
         };
-        write_batch(self.file, self.end, &opening, &mut header, entries)?;
+        write_batch(self.file, self.end, &opening, &mut header, entries, &[])?;
         self.end = offset + header.batch_bytes();
         self.sequence += 1;
         self.previous_crc = header.crc;

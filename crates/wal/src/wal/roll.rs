@@ -57,7 +57,7 @@ impl<D: Disk> Wal<D> {
         let bytes = segment_bytes.max(needed);
         let (spare, file) = make_now(&disk, spare_name(spare_number), &mut recycled, bytes)?;
         header.capacity = spare.bytes;
-        write_batch(&file, 0, &header.opening(), &mut batch, entries)?;
+        write_batch(&file, 0, &header.opening(), &mut batch, entries, &[])?;
         file.sync()?;
         let name = segment_name(beginning.number);
         disk.rename(&spare.name, &name)?;
@@ -126,10 +126,9 @@ impl<D: Disk> Wal<D> {
         let (spare, file) = self.take_spare(needed, weight)?;
         segment.capacity = spare.bytes;
         let name = segment_name(beginning.number);
-        let written = self
-            .disk
-            .rename(&spare.name, &name)
-            .and_then(|()| write_batch(&file, 0, &segment.opening(), &mut header, batch.entries));
+        let written = self.disk.rename(&spare.name, &name).and_then(|()| {
+            write_batch(&file, 0, &segment.opening(), &mut header, batch.entries, &[])
+        });
         if let Err(error) = written {
             return Err(self.unroll(&name, error));
         }
