@@ -102,9 +102,11 @@ impl Segment {
 #[derive(Default)]
 pub(crate) struct ReadAhead {
     segment: u64,
-    /// The bytes of the last read. If it was for a single row, `window` is empty.
+    /// The bytes of the last read. If it was for a single row, `filled` is 0.
     span: Range<u64>,
+    /// Never shrinks, so that it is zeroed only once.
     window: Vec<u8>,
+    filled: usize,
 }
 
 impl ReadAhead {
@@ -112,7 +114,7 @@ impl ReadAhead {
         let (start, is_same) = (u64::from(location.offset), self.segment == location.segment);
         let follows = is_same && (self.span.start..=self.span.end + GAP_BYTES_MAX).contains(&start);
         if follows
-            && let Some(rest) = self.window.get((start - self.span.start) as usize..)
+            && let Some(rest) = self.window.get((start - self.span.start) as usize..self.filled)
             && let Some(row) = rest.get(..out.len())
         {
             out.copy_from_slice(row);
@@ -121,18 +123,28 @@ impl ReadAhead {
         let doubled = if follows { 2 * (self.span.end - self.span.start) } else { 0 };
         let left = segment.bytes().saturating_sub(start);
         let bytes = doubled.min(left).min(READ_AHEAD_BYTES_MAX as u64);
-        (self.segment, self.span) = (location.segment, start..start + bytes);
-        if (out.len() as u64) < bytes {
-            self.window.resize(bytes as usize, 0);
-            // A bad sector after the row must not fail its read.
-            if segment.file.read(start, &mut self.window).is_ok() {
-                out.copy_from_slice(&self.window[..out.len()]);
-                return Ok(());
-            }
+        if self.fill(segment, location, bytes) {
+            out.copy_from_slice(&self.window[..out.len()]);
+            return Ok(());
         }
-        self.window.clear();
         self.span.end = start + out.len() as u64;
         segment.file.read(start, out)
+    }
+
+    /// Reads `bytes` from the row at `first` on, if that is more than the row. Returns no error,
+    /// because a bad sector after the row must not fail its read.
+    fn fill(&mut self, segment: &Segment, first: Location, bytes: u64) -> bool {
+        let start = u64::from(first.offset);
+        (self.segment, self.span) = (first.segment, start..start);
+        if bytes <= u64::from(first.bytes) {
+            self.filled = 0;
+            return false;
+        }
+        self.window.resize(self.window.len().max(bytes as usize), 0);
+        let is_read = segment.file.read(start, &mut self.window[..bytes as usize]).is_ok();
+        self.filled = if is_read { bytes as usize } else { 0 };
+        self.span.end += self.filled as u64;
+        is_read
     }
 }
 
@@ -168,9 +180,8 @@ impl StoredRow {
 
     /// Whether [`ReadAhead`] joins the reads of both.
     pub(crate) fn follows(&self, earlier: &StoredRow) -> bool {
-        let Location { segment, offset, bytes } = earlier.location;
-        let end = u64::from(offset) + u64::from(bytes);
-        self.location.segment == segment
+        let end = earlier.end();
+        self.location.segment == earlier.location.segment
             && (end..=end + GAP_BYTES_MAX).contains(&self.location.offset.into())
     }
 
@@ -180,16 +191,42 @@ impl StoredRow {
         log.read(segment.as_ref(), row_key.as_bytes(), (*location, *crc), ahead, sealed)
     }
 
-    pub(crate) fn append_message(
-        &self,
-        ahead: &mut ReadAhead,
+    pub(crate) fn message(&self) -> Result<Vec<u8>, EngineError> {
+        let mut sealed = vec![0; self.location.bytes as usize];
+        self.read(&mut ReadAhead::default(), &mut sealed)?;
+        sealed.truncate(self.message_bytes());
+        Ok(sealed)
+    }
+
+    /// Reads each row's message to its offset in `buffer`. Adjacent rows take one read, in whatever
+    /// order they are listed.
+    pub(crate) fn read_messages(
+        rows: &mut [(&StoredRow, usize)],
         buffer: &mut Vec<u8>,
     ) -> Result<(), EngineError> {
-        let start = buffer.len();
-        buffer.resize(start + self.location.bytes as usize, 0);
-        self.read(ahead, &mut buffer[start..])?;
+        rows.sort_unstable_by_key(|(row, _)| (row.location.segment, row.location.offset));
+        let window_of = |row: &StoredRow| row.location.offset as usize / READ_AHEAD_BYTES_MAX;
+        let ahead = &mut ReadAhead::default();
+        buffer.extend([0; ROW_CRC_BYTES]);
+        for run in rows.chunk_by(|(a, _), (b, _)| b.follows(a) && window_of(a) == window_of(b)) {
+            let (first, last) = (run[0].0, run[run.len() - 1].0);
+            if let Some(segment) = &first.segment {
+                ahead.fill(segment, first.location, last.end() - u64::from(first.location.offset));
+            }
+            for &(row, offset) in run {
+                // The row's checksum briefly replaces the bytes after its message.
+                let (place, end) = (&mut buffer[offset..], row.message_bytes());
+                let after: [u8; ROW_CRC_BYTES] = std::array::from_fn(|at| place[end + at]);
+                row.read(ahead, &mut place[..row.location.bytes as usize])?;
+                place[end..][..ROW_CRC_BYTES].copy_from_slice(&after);
+            }
+        }
         buffer.truncate(buffer.len() - ROW_CRC_BYTES);
         Ok(())
+    }
+
+    fn end(&self) -> u64 {
+        u64::from(self.location.offset) + u64::from(self.location.bytes)
     }
 }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::read_handle::ReadHandle;
 use crate::data::api::{KeyValue, KvError};
 use crate::data::row::{RowView, decode_message, put_varint, varint_bytes};
-use crate::engine::value_log::ReadAhead;
+use crate::engine::value_log::StoredRow;
 use crate::store::range::{ListedRow, SLICE_BYTES};
 
 /// Field 2 (`kvs`), length-delimited.
@@ -97,7 +97,6 @@ impl ListPart {
         let mut buffer = Vec::with_capacity(self.encoded_bytes + size_of::<u32>());
         let has_room = |_: &u64| reader.read().store().cache.has_room_for(self.stored_bytes as u64);
         let (caches_in, mut read) = (self.caches_in.filter(has_room), Vec::new());
-        let ahead = &mut ReadAhead::default();
         for row in &self.rows {
             buffer.push(KVS_TAG);
             match row {
@@ -108,16 +107,15 @@ impl ListPart {
                 }
                 ListedRow::Stored(stored) => {
                     put_varint(&mut buffer, stored.message_bytes() as u64);
-                    let start = buffer.len();
-                    stored
-                        .append_message(ahead, &mut buffer)
-                        .map_err(|error| reader.fail(error))?;
-                    read.extend(caches_in.map(|_| start..buffer.len()));
+                    read.push((stored, buffer.len()));
+                    buffer.resize(buffer.len() + stored.message_bytes(), 0);
                 }
             }
         }
+        StoredRow::read_messages(&mut read, &mut buffer).map_err(|error| reader.fail(error))?;
         assert!(buffer.len() == self.encoded_bytes, "list part invariant 1");
-        let rows = read.into_iter().filter_map(|place| decode_message(&buffer[place]).ok());
+        let messages = read.iter().map(|(row, offset)| &buffer[*offset..][..row.message_bytes()]);
+        let rows = messages.filter_map(|message| decode_message(message).ok());
         reader.cache(caches_in, rows);
         Ok(buffer.into())
     }

@@ -13,7 +13,7 @@ use super::history::Lookup;
 use crate::data::api::{KeyValue, KvError, RangeRequest, RangeResponse, SortOrder, SortTarget};
 use crate::data::interval::Interval;
 use crate::data::row::{Revision, decode_message};
-use crate::engine::value_log::{ReadAhead, StoredRow};
+use crate::engine::value_log::StoredRow;
 use crate::engine::{EngineError, FoundRow, Snapshot};
 use crate::index::key_index::{Content, Found, KeyIndex};
 
@@ -369,11 +369,7 @@ pub(crate) fn fetch_all(
 fn content(found: FoundRow, revision: Revision) -> Result<Content, EngineError> {
     let message = Bytes::from(match found {
         FoundRow::Message(message) => message,
-        FoundRow::Stored(stored) => {
-            let mut message = Vec::new();
-            stored.append_message(&mut ReadAhead::default(), &mut message)?;
-            message
-        }
+        FoundRow::Stored(stored) => stored.message()?,
     });
     let row = decode_message(&message).map_err(|error| EngineError::corrupted(revision, error))?;
     let value = message.slice_ref(row.value);

@@ -124,6 +124,20 @@ fn a_list_reads_its_values_late_even_if_they_were_compacted() {
 }
 
 #[test]
+fn a_list_joins_reads_of_keys_that_were_written_in_another_order() {
+    let disk = Disk::default();
+    let mut subject = Subject::open_with(Some(&disk), Options::DEFAULT);
+    (0..100).for_each(|at| subject.put(&format!("key {}", at * 37 % 100), &[at as u8; 4096]));
+    subject.settle();
+    let whole = subject.machine.reader().range(&all()).1.expect("the disk is well");
+    let disk = disk.crashed();
+    let subject = Subject::open_with(Some(&disk), LARGE);
+    let listed = encoded(&subject, parts(&subject, &all()).0);
+    assert!(listed == encoded(&subject, vec![whole.kvs.into()]));
+    assert_eq!(disk.values.lock().reads, 4, "400 KiB, in reads of 128 KiB");
+}
+
+#[test]
 fn a_list_fills_a_cache_that_has_room() {
     let (disk, _) = filled();
     let options = Options { value_cache_bytes: 1 << 20, ..LARGE };
