@@ -51,8 +51,9 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Enough for a long authentication token.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 
-/// The buffer of a long response stays in the CPU's cache.
-const UNSENT_BYTES_MAX: usize = 128 << 10;
+/// The buffer of a long response stays in the CPU's cache. With its frame headers, it fits into two
+/// writes of TLS.
+const UNSENT_BYTES_MAX: usize = 126 << 10;
 
 const HTTP1_BYTES_MAX: usize = HEADER_BYTES_MAX as usize;
 

@@ -20,6 +20,10 @@ use crate::san_check::check_san;
 use crate::trust_anchors::TrustAnchors;
 use crate::verify::{AllowedNames, Clients, Revoked};
 
+/// Linux passes on packets of up to 64 KiB. With rustls's default of 64 KiB, the headers cause a
+/// second, tiny packet for each write.
+const WRITE_BYTES_MAX: usize = 65_000;
+
 /// Settings of an [`Acceptor`].
 #[derive(Clone, Debug)]
 pub struct AcceptorSettings {
@@ -100,7 +104,8 @@ impl Acceptor {
         remote: IpAddr,
     ) -> io::Result<(TlsStream<S>, Option<Certificate>)> {
         let files = self.files.current().map_err(io::Error::other)?;
-        let stream = TlsAcceptor::from(Arc::clone(&files.config)).accept(stream).await?;
+        let mut stream = TlsAcceptor::from(Arc::clone(&files.config)).accept(stream).await?;
+        stream.get_mut().1.set_buffer_limit(Some(WRITE_BYTES_MAX));
         let Some(chain @ [shown, ..]) = stream.get_ref().1.peer_certificates() else {
             return Ok((stream, None));
         };
