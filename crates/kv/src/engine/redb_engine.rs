@@ -186,9 +186,18 @@ impl RedbEngine {
             let (state, snapshots) = (FileState::of(file.as_ref())?, Arc::default());
             let backend = Sized { backend: Arc::clone(&file), state: Arc::clone(&state) };
             let mut database = database(backend)?;
-            check(&mut database, &state.checksums)?;
-            let (format, usage) = prepare(&database, format)?;
-            usage.0.iter().try_for_each(|(number, usage)| log.check_length(*number, usage.end))?;
+            let checked = guarded(|| {
+                check(&mut database, &state.checksums)?;
+                let (format, usage) = prepare(&database, format)?;
+                usage
+                    .0
+                    .iter()
+                    .try_for_each(|(number, used)| log.check_length(*number, used.end))?;
+                Ok((format, usage))
+            });
+            // Closing would commit to a corrupt file, and hide a failed write or sync.
+            state.is_discarded.store(checked.is_err(), Ordering::Relaxed);
+            let (format, usage) = checked?;
             let (values, has_value_log) = (Values::new(log, usage), format == FORMAT_VERSION);
             let access = Access::Write;
             Ok(RedbEngine { database, file, state, snapshots, access, has_value_log, values })

@@ -49,7 +49,8 @@ pub(super) fn recover(
     }
     let (engine, rebuild) = open(Verify::AtOnce)?;
     // Corruption can leave valid rows that break the store's invariants.
-    let recovered = guarded(|| from_all_rows(rebuild, engine.as_ref(), log))?;
+    let recovered = guarded(|| from_all_rows(rebuild, engine.as_ref(), log))
+        .inspect_err(|_| engine.discard())?;
     Ok((engine, recovered))
 }
 

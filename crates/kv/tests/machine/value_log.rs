@@ -287,6 +287,22 @@ fn a_start_finds_a_missing_or_truncated_segment() {
 }
 
 #[test]
+fn a_start_that_finds_corruption_closes_the_file_without_a_write() {
+    let (disk, subject) = filled();
+    disk.corruption(&[7; VALUE_BYTES]);
+    assert_eq!(get(&subject, 7), Err(KvError::Corrupt));
+    let [intact, missing, flipped] = [(); 3].map(|()| disk.crashed());
+    let _still_open = Subject::open_with(Some(&intact), LARGE);
+    missing.values.lock().files.remove(&names(&disk)[3]);
+    flipped.corruption(&[7; VALUE_BYTES]);
+    let written = [missing, flipped].map(|disk| {
+        assert!(open_error(&disk).is_corruption());
+        disk.written_bytes()
+    });
+    assert_eq!(written, [intact.written_bytes(); 2]);
+}
+
+#[test]
 fn a_new_file_sets_the_values_of_a_lost_one_aside() {
     let folder = tempfile::tempdir().expect("there is room");
     let [file, kept, values, aside] =
