@@ -57,7 +57,7 @@ pub(crate) struct CheckpointFiles {
 struct State {
     files: BTreeMap<u64, File>,
     last_number: u64,
-    has_seen_corruption: bool,
+    is_suspect: bool,
 }
 
 #[derive(Clone)]
@@ -106,7 +106,7 @@ impl CheckpointFiles {
 
     /// Whether a file of up to `bytes` fits, and would be kept.
     pub(crate) fn accepts(&self, bytes: u64) -> bool {
-        !self.lock().has_seen_corruption && self.folder.has_room_for(bytes)
+        !self.lock().is_suspect && self.folder.has_room_for(bytes)
     }
 
     pub(crate) fn create(&self, revision: i64) -> Result<CheckpointFile, EngineError> {
@@ -127,10 +127,10 @@ impl CheckpointFiles {
         Ok(())
     }
 
-    /// Keeps none once the store has shown corruption.
+    /// Keeps none once the store has shown corruption or an I/O error.
     pub(crate) fn retain(&self, is_used: impl Fn(u64) -> bool) {
         let mut state = self.lock();
-        let is_intact = !state.has_seen_corruption;
+        let is_intact = !state.is_suspect;
         let files = std::mem::take(&mut state.files).into_iter();
         let unused;
         (state.files, unused) = files.partition(|(number, _)| is_intact && is_used(*number));
@@ -139,9 +139,10 @@ impl CheckpointFiles {
     }
 
     /// The next start then verifies all pages and rows, and so can repair the member.
-    pub(crate) fn remove_if_corrupt(&self, error: &EngineError) {
-        if error.is_corruption() {
-            self.lock().has_seen_corruption = true;
+    pub(crate) fn remove_if_suspect(&self, error: &EngineError) {
+        // An unreadable sector would otherwise stop the member soon after every start.
+        if error.is_corruption() || matches!(error, EngineError::Io(_)) {
+            self.lock().is_suspect = true;
             self.retain(|_| false);
         }
     }

@@ -459,7 +459,7 @@ impl Snapshot for RedbSnapshot {
     }
 
     fn report(&self, error: &EngineError) {
-        self.log.checkpoints.remove_if_corrupt(error);
+        self.log.checkpoints.remove_if_suspect(error);
     }
 
     fn commits(&self) -> Result<u64, EngineError> {

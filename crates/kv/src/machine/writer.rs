@@ -139,7 +139,7 @@ impl EngineWriter {
     /// After [`EngineError::NoSpace`], call [`EngineWriter::reopen`]. After any other error, the
     /// member must stop.
     pub fn step(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
-        self.work(now_ms).inspect_err(|error| self.log.checkpoints.remove_if_corrupt(error))
+        self.work(now_ms).inspect_err(|error| self.log.checkpoints.remove_if_suspect(error))
     }
 
     fn work(&mut self, now_ms: u64) -> Result<StepResult, EngineError> {
