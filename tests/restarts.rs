@@ -78,6 +78,31 @@ fn only_a_member_that_may_have_served_more_needs_a_quorum_for_serializable_reads
 }
 
 #[test]
+fn a_shutdown_during_writes_is_clean() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let mut writers = tokio::task::JoinSet::new();
+        for member in (0..3).cycle().take(12) {
+            let mut client = cluster.client(member);
+            writers.spawn(async move {
+                loop {
+                    if client.put_key("k", "v").await.is_err() {
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                }
+            });
+        }
+        for member in (0..3).cycle().take(12) {
+            assert!(cluster.terminate(member).await.success());
+            let record = cluster.members[member].data.join("clean-shutdown");
+            assert!(record.exists(), "member {member} would start as if it had crashed");
+            cluster.start(member);
+            cluster.ready(member).await;
+        }
+    });
+}
+
+#[test]
 fn a_restarted_follower_issues_and_judges_tokens_by_the_cluster_time() {
     run(LIMIT, async {
         const TTL: Duration = Duration::from_secs(1);

@@ -105,6 +105,11 @@ impl<M: StateMachine> Driver<M> {
         &self.member
     }
 
+    /// Fails all requests. Returns the member if it [needs a flush](Member::needs_flush).
+    pub(crate) fn close(self) -> Option<Member<M>> {
+        (self.stop_reason.is_none() && self.member.needs_flush()).then_some(self.member)
+    }
+
     /// Once this is set, the member must not be stepped.
     pub(crate) fn ended(&self) -> Option<StopReason> {
         self.stop_reason

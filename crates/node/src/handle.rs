@@ -23,8 +23,8 @@ use crate::applied_state::Membership;
 use crate::leader_calls::LeaderCallQueue;
 use crate::machine::StateMachine;
 use crate::member::{
-    ChangeError, Event, LeaderCall, LeaderCallError, ProposeError, ReadBatch, RequestId, Status,
-    StopReason, TransferError,
+    ChangeError, Event, LeaderCall, LeaderCallError, LogWritten, ProposeError, ReadBatch,
+    RequestId, Status, StopReason, TransferError,
 };
 use crate::queries::{MachineQuery, Query, ReadContext, ReadLevel};
 use crate::spans::RequestSpan;
@@ -635,6 +635,14 @@ impl<M: StateMachine> Shared<M> {
         lock(&self.inner).stopping
     }
 
+    /// For use after [`Shared::close`]. Drops all other events.
+    pub(crate) fn take_log_written(&self) -> Option<LogWritten> {
+        lock(&self.inner).events.drain(..).find_map(|event| match event {
+            Event::LogWritten(written) => Some(written),
+            _ => None,
+        })
+    }
+
     pub(crate) fn close(&self) {
         let mut wake = Vec::new();
         // This also runs during unwinding, where a second panic would abort.
@@ -642,7 +650,7 @@ impl<M: StateMachine> Shared<M> {
         inner.stopped = true;
         inner.stopping = true;
         inner.open = None;
-        inner.events.clear();
+        inner.events.retain(|event| matches!(event, Event::LogWritten(_)));
         let end = inner.proposals.first + inner.proposals.slots.len() as u64;
         for sequence in inner.proposals.first..end {
             inner.proposals.answer(sequence, Err(ProposeError::Stopped), &mut wake);

@@ -131,6 +131,9 @@ pub trait StateMachine: Send + 'static {
     fn end_batch(&mut self, _applied: Index, _applied_state: Bytes) {}
 
     /// The entries up to `index` are committed, and durable in this member's log.
+    ///
+    /// After [`Handle::stop`](crate::Handle::stop), an [inline](Placement::Inline) state machine
+    /// still gets this call for all that it has applied, unless the log's disk is full.
     fn log_durable(&mut self, _index: Index) {}
 
     /// Whether a write stall is near. A leader then holds new commands back, but applies those in

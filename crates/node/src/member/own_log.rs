@@ -6,7 +6,7 @@ use jangada_raft::{HardState, Index, Input, LogId, RoleKind, Write};
 
 use super::log::Writer;
 use super::proposals::UNSETTLED_BYTES_MAX;
-use super::{Effect, LogPurge, LogWritten, Member, Now};
+use super::{Effect, LogBatch, LogPurge, LogWritten, Member, Now};
 use crate::entry_cache::EntryCache;
 use crate::machine::StateMachine;
 use crate::snapshot::SnapshotSupport;
@@ -163,6 +163,24 @@ impl<M: StateMachine> Member<M> {
     /// does not hold.
     pub(super) fn tell_log_durable(&mut self) {
         self.applier.log_is_safe(self.raft.durable_index().min(self.raft.commit_index()));
+    }
+
+    /// Whether an inline state machine has applied entries that it may persist only after a write
+    /// in flight. A quorum can commit an entry before this member's log holds it.
+    pub(crate) fn needs_flush(&self) -> bool {
+        let is_ahead = self.raft.durable_index() < self.applier.applied();
+        is_ahead && self.log.writer.is_writing() && !self.applier.has_worker()
+    }
+
+    /// The step of a stopped member, which sends and applies nothing. Returns the next batch.
+    pub(crate) fn flush_log(&mut self, written: LogWritten) -> Option<LogBatch> {
+        self.log_written(written);
+        self.tell_log_durable();
+        self.write_log();
+        self.effects.drain(..).find_map(|effect| match effect {
+            Effect::Write(batch) => Some(batch),
+            _ => None,
+        })
     }
 
     /// Without snapshots nothing is purged, since only the log can rebuild the state.

@@ -32,8 +32,8 @@ use crate::driver::{Driver, Io};
 use crate::handle::{Inbox, Shared};
 use crate::machine::StateMachine;
 use crate::member::{
-    Event, LogBatch, LogPurge, LogRead, PeerRejection, Peers, RepairCommand, SnapshotWork, Status,
-    StopReason,
+    Event, LogBatch, LogPurge, LogRead, Member, PeerRejection, Peers, RepairCommand, SnapshotWork,
+    Status, StopReason,
 };
 use crate::metadata::Quarantine;
 use crate::saved::UnsavedState;
@@ -74,7 +74,7 @@ impl<M: StateMachine> Opened<M> {
         };
         let mut io = Network {
             transport,
-            jobs,
+            jobs: jobs.clone(),
             snapshots,
             events,
             directory: self.directory,
@@ -83,12 +83,17 @@ impl<M: StateMachine> Opened<M> {
             metrics: metrics.clone(),
         };
         io.peers(driver.member().peers());
-        let stop_reason = run_loop(driver, &clock, io, &metrics).await;
+        let stop_reason = run_loop(&mut driver, &clock, io, &metrics).await;
         corrector.abort();
+        let patience = Duration::from_micros(stall_abort_us);
+        if let Some(member) = driver.close() {
+            let flushed = flush_log(member, &shared, &jobs, &metrics);
+            tokio::time::timeout(patience, flushed).await.unwrap_or_else(|_| stuck(patience));
+        }
+        drop(jobs);
         // Their last jobs may take long, and other tasks share this thread.
         let saved = tokio::task::spawn_blocking(|| snapshot_thread.join()).await;
         let logged = tokio::task::spawn_blocking(|| log_thread.join());
-        let patience = Duration::from_micros(stall_abort_us);
         let Ok(logged) = tokio::time::timeout(patience, logged).await else { stuck(patience) };
         // The state machine's files must be closed before the caller opens them again.
         if let Some(thread) = worker_thread
@@ -112,7 +117,7 @@ impl<M: StateMachine> Opened<M> {
 
 /// Other tasks run between iterations, so batches form under load.
 async fn run_loop<M: StateMachine>(
-    mut driver: Driver<M>,
+    driver: &mut Driver<M>,
     clock: &Clock,
     mut io: Network,
     metrics: &NodeMetrics,
@@ -174,6 +179,23 @@ async fn run_loop<M: StateMachine>(
         }
     }
 }
+
+/// Lets the state machine persist everything that it has applied, unless the log's disk is full.
+async fn flush_log<M: StateMachine>(
+    mut member: Member<M>,
+    shared: &Shared<M>,
+    jobs: &mpsc::Sender<Job>,
+    metrics: &NodeMetrics,
+) {
+    while member.needs_flush() && !metrics.log_blocked.load(Ordering::Relaxed) {
+        tokio::time::sleep(FLUSH_POLL).await;
+        if let Some(batch) = shared.take_log_written().and_then(|it| member.flush_log(it)) {
+            jobs.send(Job::Write(batch)).expect(LOG_THREAD_LIVES);
+        }
+    }
+}
+
+const FLUSH_POLL: Duration = Duration::from_millis(1);
 
 fn knows_members(Status { soft_state, applied_state, .. }: &Status) -> bool {
     let configuration = applied_state.membership.configuration();

@@ -1,6 +1,7 @@
 //! A custom log and transport, TLS, metrics and spans.
 
 mod doubles;
+mod shutdown;
 mod spans;
 
 use std::collections::BTreeSet;
