@@ -1,7 +1,8 @@
 //! Corrupts a member's log at rest.
 //!
 //! 1. The last batch loses at most one bit. Recovery could not distinguish more from a power
-//!    failure (`docs/log-format.md`).
+//!    failure (`docs/log-format.md`). That includes the last durable batch, which a power failure
+//!    may make the last one.
 
 use jangada_entry::EntryType;
 use jangada_raft::Index;
@@ -72,6 +73,16 @@ fn batches(disk: &SimDisk, applied: Index) -> Vec<Batch> {
     }
 }
 
+/// The batches that may lose whole sectors (invariant 1).
+fn earlier_batches(disk: &SimDisk, applied: Index) -> Vec<Batch> {
+    let mut earlier = batches(disk, applied);
+    earlier.pop();
+    if let Some(durable) = batches(&disk.durable_copy(), applied).pop() {
+        earlier.retain(|batch| (&batch.file, batch.offset) != (&durable.file, durable.offset));
+    }
+    earlier
+}
+
 impl Aim {
     pub(crate) fn draw(choices: &mut Choices) -> Aim {
         let side = if choices.below(2) == 0 { Side::Below } else { Side::Above };
@@ -90,8 +101,7 @@ impl Aim {
 }
 
 pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Option<Corruption> {
-    let mut batches = batches(disk, applied);
-    batches.pop()?;
+    let batches = earlier_batches(disk, applied);
     let count = u64::try_from(batches.len()).expect("batches are countable");
     let batch = &batches[choices.bits().checked_rem(count)? as usize];
     let offset = batch.sector(choices);
@@ -100,9 +110,7 @@ pub(crate) fn spoil(disk: &SimDisk, applied: Index, choices: &mut Choices) -> Op
 }
 
 pub(crate) fn zero_batches(disk: &SimDisk) -> std::io::Result<()> {
-    let mut batches = batches(disk, Index(0));
-    batches.pop();
-    batches
+    earlier_batches(disk, Index(0))
         .iter()
         .try_for_each(|it| disk.overwrite(&it.file, it.offset, &vec![0; it.bytes as usize]))
 }
@@ -113,8 +121,7 @@ pub(crate) fn misdirect(
     applied: Index,
     choices: &mut Choices,
 ) -> Vec<Corruption> {
-    let mut batches = batches(disk, applied);
-    batches.pop();
+    let batches = earlier_batches(disk, applied);
     if batches.is_empty() {
         return Vec::new();
     }
@@ -169,13 +176,14 @@ mod tests {
 
     use super::*;
 
-    fn written(disk: &SimDisk) {
+    /// Syncs ten batches, and writes the others.
+    fn written(disk: &SimDisk, batches: u64) {
         let identity = Identity { cluster: 1, member: 1, incarnation: 1, group: 0 };
         let options = Options { seed: Some(1), ..Options::default() };
         let configuration = Configuration::of_voters([NodeId(1)]);
         let (mut wal, _) = Wal::create(disk.handle(), options, identity, configuration)
             .expect("an empty folder takes a log");
-        for index in 1..=10 {
+        for index in 1..=batches {
             let mut buffer = EntryBuilder::buffer(100);
             buffer.extend_from_slice(&[7; 100]);
             let log_id = LogId { index: Index(index), term: Term(1) };
@@ -188,7 +196,10 @@ mod tests {
                 after: Index(index - 1),
                 entries: &[entry],
             };
-            wal.append(&batch).expect("appended");
+            wal.write(&batch).expect("written");
+            if index <= 10 {
+                wal.sync().expect("synced");
+            }
         }
     }
 
@@ -204,7 +215,7 @@ mod tests {
         for seed in 0..60 {
             let mut choices = Choices::of_seed(seed);
             let disk = SimDisk::new();
-            written(&disk);
+            written(&disk, 10);
             let applied = choices.below(11);
             let corruptions = match seed % 2 {
                 0 => spoil(&disk, Index(applied), &mut choices).into_iter().collect(),
@@ -225,5 +236,17 @@ mod tests {
             }
         }
         assert!(outcomes.iter().all(|count| 5 < *count), "{outcomes:?}");
+    }
+
+    #[test]
+    fn a_later_power_failure_does_not_make_corruption_look_torn() {
+        for seed in 0..200 {
+            let disk = SimDisk::new();
+            written(&disk, 11);
+            let corruptions = misdirect(&disk, None, Index(0), &mut Choices::of_seed(seed));
+            if let Ok(last) = open(&disk.durable_copy(), 0) {
+                assert_eq!(last, Index(10), "seed {seed}: {corruptions:?}");
+            }
+        }
     }
 }

@@ -152,6 +152,7 @@ impl<A: Application> World<A> {
         }
         let node = self.nodes.get_mut(&member).expect("there is such a member");
         if broken && self.choices.below(2) == 0 {
+            self.tell(Who::Member(member), format_args!("loses power"));
             self.lose_power(member);
         } else {
             node.disk.kill_process();
