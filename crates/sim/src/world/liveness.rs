@@ -54,6 +54,10 @@ impl<A: Application> World<A> {
         self.network.heal();
         self.network.hasten();
         for member in self.members() {
+            // A process that crashed in an operation that may fail runs until its next I/O.
+            if self.nodes[&member].disk.is_dead() {
+                self.end(member, Death::Killed);
+            }
             self.count_struck(member);
             let now_us = self.now_us();
             let node = self.nodes.get_mut(&member).expect("listed");
