@@ -32,7 +32,7 @@ use crate::store::memory::MemoryRow;
 pub struct Export {
     meta: Meta,
     rows: Rows,
-    /// Receives corruption errors, which stop the member.
+    /// Receives read errors, which stop the member.
     reader: Option<ReadHandle>,
 }
 
@@ -252,7 +252,7 @@ impl Export {
             }
         });
         if let Err(error) = &read
-            && let Some(reader) = self.reader.as_ref().filter(|_| error.is_corruption())
+            && let Some(reader) = &self.reader
         {
             reader.fail(error.clone());
         }

@@ -53,6 +53,8 @@ pub(super) struct Rounds {
 /// Rows to read, on any thread.
 pub struct Prefetch {
     snapshot: Box<dyn Snapshot>,
+    /// Receives a read error, since later reads no longer tell the cause.
+    reader: ReadHandle,
     /// In the order of their commands.
     rows: Vec<Revision>,
     /// The number of the first command's rows.
@@ -94,7 +96,7 @@ impl WriteHandle {
         if *count < ROUNDS_MAX
             && *bytes <= HELD_BYTES_MAX
             && let Some(rows) = cold_rows(store, &first, true)
-            && let Some(mut prefetch) = Prefetch::new(store, rows)
+            && let Some(mut prefetch) = Prefetch::new(&self.reader, store, rows)
         {
             let later = commands.map_while(|command| cold_rows(store, &command, false));
             for row in later.flatten().take(PLANNED_ROWS.saturating_sub(prefetch.required)) {
@@ -143,23 +145,23 @@ impl ReadHandle {
         let guard = self.read();
         let of_values = compares.iter().filter(|it| matches!(it.target, CompareTarget::Value(_)));
         let rows = of_values.flat_map(|it| guard.store().cold_rows_in(&it.key, &it.range_end));
-        let prefetch = Prefetch::new(guard.store(), rows.collect());
+        let prefetch = Prefetch::new(self, guard.store(), rows.collect());
         drop(guard);
         drop(prefetch.map(|prefetch| prefetch.read(0)));
     }
 }
 
 impl Prefetch {
-    fn new(store: &Store, rows: BTreeSet<Revision>) -> Option<Prefetch> {
+    fn new(reader: &ReadHandle, store: &Store, rows: BTreeSet<Revision>) -> Option<Prefetch> {
         if rows.is_empty() {
             return None;
         }
         let (snapshot, generation) = (store.history().snapshot().ok()?, store.cache.generation);
         let (required, rows) = (rows.len(), rows.into_iter().collect());
-        Some(Prefetch { snapshot, rows, required, bytes: 0, generation })
+        Some(Prefetch { snapshot, reader: reader.clone(), rows, required, bytes: 0, generation })
     }
 
-    /// Reads the rows. It stops at an error, which the command that needs the row reports.
+    /// Reads the rows. It stops at an error, which becomes the store's [fault](ReadHandle::fault).
     #[must_use]
     pub fn run(self) -> Prefetched {
         self.read(HELD_BYTES_MAX)
@@ -172,7 +174,8 @@ impl Prefetch {
                 break;
             }
             required = required.saturating_sub(revisions.len());
-            let Ok(contents) = fetch_all(&*self.snapshot, revisions) else { break };
+            let fetched = fetch_all(&*self.snapshot, revisions);
+            let Ok(contents) = fetched.map_err(|error| self.reader.fail(error)) else { break };
             for (revision, content) in revisions.iter().zip(contents) {
                 bytes += size_of::<Content>() + content.value.len();
                 rows.extend((bytes <= held_bytes_max).then_some((*revision, content)));

@@ -388,11 +388,12 @@ fn a_batch_holds_about_a_megabyte_of_prefetched_values() {
 }
 
 #[test]
-fn a_prefetch_that_fails_leaves_the_error_to_its_command() {
+fn a_prefetch_that_fails_is_a_fault_of_the_store() {
     let disk = Disk::default();
-    let (mut subject, _) = filled(&disk);
+    let (mut subject, reader) = filled(&disk);
     disk.corruption(&value(1));
     assert_eq!(prefetch(&mut subject, &disk, &[put_with_previous(1)]), 1);
+    assert!(reader.fault().as_ref().is_some_and(EngineError::is_corruption));
 }
 
 #[test]
