@@ -434,7 +434,8 @@ impl<A: Application> World<A> {
             members.voters.contains(&member) || members.outgoing.contains(&member)
         });
         let may = decides || !self.ledger.is_to_decide(member) || self.ledger.is_struck(member);
-        may && self.ledger.may_strike(member)
+        // A survivor that has yet to force its cluster is already the only voter.
+        may && !self.nodes[&member].forces && self.ledger.may_strike(member)
     }
 
     pub(crate) fn note(&mut self, event: std::fmt::Arguments<'_>) {
