@@ -262,16 +262,15 @@ impl Application for StoreApplication {
     }
 
     fn work(&self, worker: &mut StoreWorker, now_us: u64) -> io::Result<Option<u64>> {
-        if let Some(fault) = worker.reader.fault() {
-            return Err(io_error(fault));
-        }
+        let check = || worker.reader.fault().map_or(Ok(()), |fault| Err(io_error(fault)));
+        // Opening the file only for reads may have failed.
+        let retry = || check().map(|()| Some(FULL_RETRY_US));
+        check()?;
         if worker.closed {
             let reopened = open_file(&worker.disk)
                 .and_then(|file| worker.writer.reopen(file).map_err(io_error));
             match reopened {
-                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                    return Ok(Some(FULL_RETRY_US));
-                }
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => return retry(),
                 result => result?,
             }
             worker.closed = false;
@@ -283,7 +282,7 @@ impl Application for StoreApplication {
             Err(EngineError::NoSpace(_) | EngineError::Unavailable) => {
                 worker.writer.close();
                 worker.closed = true;
-                Ok(Some(FULL_RETRY_US))
+                retry()
             }
             Err(error) => Err(io_error(error)),
         }

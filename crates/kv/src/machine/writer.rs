@@ -295,8 +295,8 @@ impl EngineWriter {
     }
 
     fn read_while_full(&mut self, store: &mut Store) {
-        if let Ok(aside) = RedbEngine::open_read_only(Arc::clone(&self.file), Arc::clone(&self.log))
-        {
+        let opened = RedbEngine::open_read_only(Arc::clone(&self.file), Arc::clone(&self.log));
+        if let Ok(aside) = opened.map_err(|error| self.reader.fail(error)) {
             self.set_engine(store, Arc::new(aside));
         }
     }
