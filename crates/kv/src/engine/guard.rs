@@ -11,6 +11,9 @@ use super::page_checksums::{Purpose, reading_for};
 
 pub(crate) fn guarded<T>(act: impl FnOnce() -> Result<T, EngineError>) -> Result<T, EngineError> {
     catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|panic| {
+        if let Some(error) = panic.downcast_ref::<EngineError>() {
+            return Err(error.clone());
+        }
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         let text = text.unwrap_or("it cannot be understood");

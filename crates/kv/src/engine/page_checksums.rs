@@ -36,6 +36,15 @@ pub(super) fn reading_for<T>(purpose: Purpose, act: impl FnOnce() -> T) -> T {
     result
 }
 
+/// redb refuses all I/O after an error. So a snapshot's error unwinds past it, to the snapshot's
+/// guard.
+pub(super) fn unwind_in_snapshot(error: io::Error) -> io::Error {
+    if PURPOSE.get() == Purpose::Snapshot {
+        std::panic::resume_unwind(Box::new(super::io_error(error)));
+    }
+    error
+}
+
 /// Each page's checksum, as last written or first verified: 1 MiB per GiB.
 #[derive(Default)]
 pub(crate) struct PageChecksums {
@@ -53,12 +62,8 @@ impl PageChecksums {
     /// # Errors
     /// [`io::ErrorKind::InvalidData`] if a page has changed on the disk.
     pub(crate) fn read(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let is_first = self.tree().read(offset, bytes);
-        if let (Err(error), Purpose::Snapshot) = (&is_first, PURPOSE.get()) {
-            // The snapshot's guard turns this into an error, and redb goes on serving other pages.
-            std::panic::resume_unwind(Box::new(error.to_string()));
-        }
-        let is_verifying = is_first? || PURPOSE.get() == Purpose::Commit;
+        let is_first = self.tree().read(offset, bytes)?;
+        let is_verifying = is_first || PURPOSE.get() == Purpose::Commit;
         let Some(first) = first_page(offset, bytes).filter(|_| is_verifying) else {
             return Ok(());
         };

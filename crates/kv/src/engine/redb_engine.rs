@@ -20,7 +20,7 @@ use redb::{
 use super::checkpoint::Checkpoint;
 use super::guard::{Guarded, guarded, verified};
 use super::overlay::{Overlay, closed};
-use super::page_checksums::{PageChecksums, Purpose, reading_for};
+use super::page_checksums::{PageChecksums, Purpose, reading_for, unwind_in_snapshot};
 use super::pointer::{Pointer, Stored};
 use super::table_stats::TableStats;
 use super::usage::Usage;
@@ -908,8 +908,8 @@ impl StorageBackend for Sized {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.backend.read(offset, out)?;
-        self.state.checksums.read(offset, out)
+        let read = self.backend.read(offset, out);
+        read.and_then(|()| self.state.checksums.read(offset, out)).map_err(unwind_in_snapshot)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -53,7 +53,7 @@ pub(super) struct Rounds {
 /// Rows to read, on any thread.
 pub struct Prefetch {
     snapshot: Box<dyn Snapshot>,
-    /// Receives a read error, since later reads no longer tell the cause.
+    /// Receives read errors, which stop the member.
     reader: ReadHandle,
     /// In the order of their commands.
     rows: Vec<Revision>,

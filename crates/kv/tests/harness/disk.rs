@@ -38,6 +38,7 @@ pub(crate) struct File {
     synced: Vec<u8>,
     bytes_max: Option<u64>,
     reads: u64,
+    failing_read: Option<u64>,
     written_bytes: usize,
 }
 
@@ -66,6 +67,12 @@ impl Disk {
         let (size, values) = (self.size(), self.values.bytes());
         lock(&self.file).bytes_max = bytes_max.map(|bytes| bytes.saturating_sub(values));
         self.values.lock().room = bytes_max.map(|bytes| bytes.saturating_sub(size));
+    }
+
+    /// Of the engine's file alone.
+    pub(crate) fn fail_next_read(&self) {
+        let mut file = lock(&self.file);
+        file.failing_read = Some(file.reads + 1);
     }
 
     /// Flips a bit in every occurrence of these bytes.
@@ -245,6 +252,9 @@ impl StorageBackend for Disk {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let mut file = lock(&self.file);
         file.reads += 1;
+        if file.failing_read == Some(file.reads) {
+            return Err(io::Error::other("the sector is unreadable"));
+        }
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = file.bytes.get(start..start + out.len());
         out.copy_from_slice(bytes.ok_or_else(|| io::Error::other("read past the end"))?);

@@ -69,6 +69,28 @@ fn scrubbing_finds_corruption_while_the_member_runs() {
 }
 
 #[test]
+fn reads_and_writes_continue_after_an_io_error_in_the_scrub() {
+    let disk = Disk::default();
+    let mut subject = Subject::open(Some(&disk));
+    // Exceeds the engine's cache, and stays out of the value log.
+    for at in 0..20_000 {
+        subject.put(&format!("{at:400}"), b"value");
+        if at % 2_000 == 0 {
+            subject.settle();
+        }
+    }
+    subject.settle();
+    let mut scrub = subject.machine.reader().scrub();
+    disk.fail_next_read();
+    let error = round(&mut scrub).expect_err("a read fails");
+    assert!(matches!(error, EngineError::Io(_)), "{error}");
+    assert_eq!(round(&mut scrub).map(|(rows, _)| rows), Ok(20_000));
+    subject.put("key", b"value");
+    subject.settle();
+    assert_eq!(subject.machine.durable_index(), subject.index);
+}
+
+#[test]
 fn a_row_that_is_gone_is_noticed_at_a_restart() {
     let disk = Disk::default();
     let mut subject = Subject::open(Some(&disk));
