@@ -276,6 +276,10 @@ fn no_entries_are_applied_during_a_write_stall() {
     let cluster = LocalCluster::start(3, Options::default(), machine).expect("it starts");
     let handle = cluster.handles()[0].clone();
     assert_eq!(handle.propose(b"a").wait(), Ok(1));
+    // Another member could be about to apply that command.
+    for handle in cluster.handles() {
+        assert_eq!(handle.read(|behind| behind.0).wait(), Ok(1));
+    }
     is_write_stalled.store(true, Ordering::SeqCst);
     let proposed = handle.propose(b"a");
     let read = handle.read(|behind| behind.0).wait();
