@@ -255,6 +255,21 @@ fn a_member_that_has_forgotten_what_it_acknowledged_ends() {
 }
 
 #[test]
+fn an_older_image_with_replaced_entries_commits_none_of_them_and_ends() {
+    let mut harness = Harness::follower();
+    harness.step([append(TWO, 1, at(0, 0), 5, 1)]);
+    let written = harness.write();
+    harness.step(written);
+    // The image lacks entries 2 and 3 of term 2, which the member had acknowledged.
+    harness.step([heartbeat(TWO, 2, 3)]);
+    assert_eq!(harness.member.raft().commit_index(), Index(1));
+    let stopped = Observed::Stopped(StopReason::ClonedDirectory { id: SELF, witness: TWO });
+    assert!(!harness.observed.contains(&stopped), "its entries could still be the leader's");
+    harness.step([append(TWO, 2, at(3, 2), 4, 3)]);
+    assert_eq!(harness.observed.last(), Some(&stopped));
+}
+
+#[test]
 fn a_lost_lane_does_not_multiply_the_reads_of_the_log() {
     let mut log = MemoryLog::default();
     let entries: Vec<Entry> = (1..=5).map(|i| builder(i, b"old").stamp(at(i, 1), 0)).collect();

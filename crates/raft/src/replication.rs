@@ -305,14 +305,17 @@ impl Raft {
         // verifies them. Otherwise a restarted member would learn of the commit only with the next
         // append.
         //
-        // A member that may have lost acknowledged entries cannot rely on this.
+        // A member that may have lost acknowledged entries cannot rely on this. A disk restored
+        // from an older image loses them silently, and may hold others at their indexes. An entry
+        // of the leader's term rules that out (Log Matching, §5.3).
         let acknowledged = self.stable.durable_index();
         let lost = self.recovering.is_some();
         assert!(
             heartbeat.commit <= acknowledged || lost,
             "invariant 12: what was acknowledged is durable"
         );
-        let verified = if lost { Index(0) } else { heartbeat.commit };
+        let may_differ = self.log.last_log_id().term != heartbeat.term;
+        let verified = if lost || may_differ { Index(0) } else { heartbeat.commit };
         self.verify(verified, heartbeat.commit, out);
         self.note_recover_to(heartbeat.recover_to);
         let term = self.term();

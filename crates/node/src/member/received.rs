@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jangada_net::{ForwardRefusal, PeerMessage};
 use jangada_raft::{
-    AppendOutcome, AppendRequest, AppendResponse, Heartbeat, Input, Message, NodeId,
+    AppendOutcome, AppendRequest, AppendResponse, Index, Input, Message, NodeId, Term,
 };
 
 use super::admin::AdminCaller;
@@ -24,6 +24,8 @@ pub(super) struct Identities {
     /// Peers whose incarnation ID is being persisted, with their messages since then.
     pub(super) unmet: BTreeMap<NodeId, Vec<PeerMessage>>,
     strangers: BTreeSet<NodeId>,
+    /// The sender, term and commit index of the last heartbeat.
+    acknowledged: Option<(NodeId, Term, Index)>,
 }
 
 impl Identities {
@@ -80,9 +82,7 @@ impl<M: StateMachine> Member<M> {
             }
             return;
         }
-        if let PeerMessage::Raft(Message::Heartbeat(heartbeat)) = &message
-            && self.is_log_rolled_back(heartbeat)
-        {
+        if self.detect_rollback(from, &message) {
             self.end(StopReason::ClonedDirectory { id: self.id, witness: from });
         }
         if let Some(stop_reason) = self.entries_lost_by_leader(from, &message) {
@@ -160,24 +160,42 @@ impl<M: StateMachine> Member<M> {
 
     /// Whether this member's disk is an older image. A leader names no commit index beyond what
     /// this member has durably acknowledged.
-    fn is_log_rolled_back(&self, heartbeat: &Heartbeat) -> bool {
-        !self.is_repairing()
-            && self.raft.recovering().is_none()
-            && self.raft.term() <= heartbeat.term
-            && self.raft.durable_index() < heartbeat.commit
+    fn detect_rollback(&mut self, from: NodeId, message: &PeerMessage) -> bool {
+        let term = self.raft.term();
+        match message {
+            _ if self.is_repairing() || self.raft.recovering().is_some() => false,
+            PeerMessage::Raft(Message::Heartbeat(heartbeat)) if term <= heartbeat.term => {
+                self.identities.acknowledged = Some((from, heartbeat.term, heartbeat.commit));
+                self.raft.durable_index() < heartbeat.commit
+            }
+            // The image's log may be long enough, with entries that this leader has replaced.
+            PeerMessage::Append { request, .. } if term == request.term => {
+                self.identities.acknowledged.is_some_and(|(leader, led_in, index)| {
+                    (leader, led_in) == (from, term)
+                        && self.conflicts_up_to(index, request)
+                        && !self.conflicts_up_to(self.raft.commit_index(), request)
+                })
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether the request proves that its sender's log differs at or before `index`.
+    fn conflicts_up_to(&self, index: Index, AppendRequest { range, .. }: &AppendRequest) -> bool {
+        let index = index.min(range.last);
+        // Terms never fall along a log.
+        let differs = |own| range.term_at(index).map_or(range.prev.term < own, |it| it != own);
+        self.raft.term_at(index).is_some_and(differs)
     }
 
     /// Finds violations of leader completeness, which the consensus module would only assert.
     fn entries_lost_by_leader(&self, from: NodeId, message: &PeerMessage) -> Option<StopReason> {
         let raft = &self.raft;
         match message {
-            PeerMessage::Append { request: AppendRequest { term, range, .. }, .. }
+            PeerMessage::Append { request: request @ AppendRequest { term, .. }, .. }
                 if raft.term() <= *term && raft.recovering().is_none() && !self.is_repairing() =>
             {
-                let index = raft.commit_index().min(range.last);
-                let own = raft.term_at(index)?;
-                // Terms never fall along a log.
-                let differs = range.term_at(index).map_or(range.prev.term < own, |it| it != own);
+                let differs = self.conflicts_up_to(raft.commit_index(), request);
                 differs.then_some(StopReason::EntriesLost { holder: self.id, leader: from })
             }
             PeerMessage::Raft(Message::AppendResponse(AppendResponse {
