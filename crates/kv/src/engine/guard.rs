@@ -1,7 +1,7 @@
 //! Turns a panic of the engine into an error.
 //!
-//! A corrupt page can make redb panic. After any error but a full disk, the owner drops the engine,
-//! so nothing uses the state that a panic left.
+//! A corrupt page can make redb panic. After any error but a full disk, the writer drops the
+//! engine. A snapshot's failed read unwinds on purpose, and leaves the engine usable.
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind};

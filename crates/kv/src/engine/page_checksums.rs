@@ -3,8 +3,8 @@
 //! redb trusts its pages. A corrupt free list would make a commit free live pages, or abort the
 //! process with a double panic.
 //!
-//! Other reads are not verified: rows have their own checksums, and a failed read would make redb
-//! refuse the intact rows too.
+//! Other reads are not verified: rows have their own checksums, and a rejected page would hide its
+//! intact rows too.
 
 use std::cell::Cell;
 use std::io;

@@ -24,8 +24,8 @@ pub(super) struct Identities {
     /// Peers whose incarnation ID is being persisted, with their messages since then.
     pub(super) unmet: BTreeMap<NodeId, Vec<PeerMessage>>,
     strangers: BTreeSet<NodeId>,
-    /// The sender, term and commit index of the last heartbeat.
-    acknowledged: Option<(NodeId, Term, Index)>,
+    /// Its sender, term and commit index.
+    last_heartbeat: Option<(NodeId, Term, Index)>,
 }
 
 impl Identities {
@@ -165,12 +165,12 @@ impl<M: StateMachine> Member<M> {
         match message {
             _ if self.is_repairing() || self.raft.recovering().is_some() => false,
             PeerMessage::Raft(Message::Heartbeat(heartbeat)) if term <= heartbeat.term => {
-                self.identities.acknowledged = Some((from, heartbeat.term, heartbeat.commit));
+                self.identities.last_heartbeat = Some((from, heartbeat.term, heartbeat.commit));
                 self.raft.durable_index() < heartbeat.commit
             }
             // The image's log may be long enough, with entries that this leader has replaced.
             PeerMessage::Append { request, .. } if term == request.term => {
-                self.identities.acknowledged.is_some_and(|(leader, led_in, index)| {
+                self.identities.last_heartbeat.is_some_and(|(leader, led_in, index)| {
                     (leader, led_in) == (from, term)
                         && self.conflicts_up_to(index, request)
                         && !self.conflicts_up_to(self.raft.commit_index(), request)
