@@ -218,7 +218,7 @@ fn a_corrupted_store_is_replaced_only_if_peers_hold_its_state() {
         let mut cluster = Cluster::three().await;
         let mut acknowledged = Acknowledged::default();
         acknowledged.fill(&mut cluster.client(0), 20, 100).await;
-        let store = cluster.members[CORRUPTED].data.join("db");
+        let store = cluster.members[CORRUPTED].data.join("member/snap/db");
         let corruption = || {
             let file = File::options().write(true).open(&store).expect("there is a store");
             file.write_all_at(&[7; 4096], 0).expect("it can be written");
@@ -256,7 +256,7 @@ async fn corrupt_a_superseded_value(cluster: &mut Cluster, member: usize) -> Ack
     }
     cluster.terminate(member).await;
     let data = &cluster.members[member].data;
-    let entries = fs::read_dir(data.join("values")).expect("a member has a value log");
+    let entries = fs::read_dir(data.join("member/snap/values")).expect("a member has a value log");
     let first = entries.map(|entry| entry.expect("it can be read").path()).min();
     let file = File::options().write(true).open(first.expect("it has a segment"));
     file.and_then(|file| file.write_all_at(b"!", 1000)).expect("a segment can be written");
@@ -272,10 +272,13 @@ fn the_scrub_finds_a_corrupted_value_and_the_next_start_replaces_the_store() {
         cluster.start(CORRUPTED);
         assert!(!cluster.process(CORRUPTED).ended().await.success());
         assert!(cluster.process(CORRUPTED).log().contains("its checksum does not match"));
-        assert!(!data.join("db.damaged").exists());
+        assert!(!data.join("member/snap/db.damaged").exists());
         cluster.start(CORRUPTED);
         acknowledged.verify(&mut cluster.client(CORRUPTED)).await;
-        assert!(data.join("db.damaged").exists() && data.join("values.damaged").exists());
+        assert!(
+            data.join("member/snap/db.damaged").exists()
+                && data.join("member/snap/values.damaged").exists()
+        );
     });
 }
 
@@ -376,7 +379,7 @@ fn a_truncated_log_and_a_missing_store_are_logged_as_errors() {
         cluster.terminate(CORRUPTED).await;
         let data = cluster.members[CORRUPTED].data.clone();
         Corruption::Truncate { file: Which::Newest, percent: 50 }.strike(&data);
-        fs::remove_file(data.join("db")).expect("there is a store");
+        fs::remove_file(data.join("member/snap/db")).expect("there is a store");
         cluster.start(CORRUPTED);
         cluster.process(CORRUPTED).logged("recovered from corruption in the log").await;
         let log = cluster.process(CORRUPTED).log();
@@ -401,7 +404,8 @@ fn the_store_of_another_cluster_is_refused_and_the_log_is_kept() {
                 cluster.terminate(0).await;
                 clusters.push((cluster, acknowledged));
             }
-            let [store, foreign] = [0, 1].map(|at| clusters[at].0.members[0].data.join("db"));
+            let [store, foreign] =
+                [0, 1].map(|at| clusters[at].0.members[0].data.join("member/snap/db"));
             let (cluster, acknowledged) = &mut clusters[0];
             let aside = cluster.home().join("db");
             fs::rename(&store, &aside).expect("a file can be moved");

@@ -364,7 +364,7 @@ fn a_restored_member_rejects_flags_that_contradict_the_restore() {
             "snapshot restore {backup} --data-dir {}",
             cluster.members[0].data.display()
         ));
-        let old_log = format!("--wal-dir={}/wal", old.members[0].data.display());
+        let old_log = format!("--wal-dir={}/member/wal", old.members[0].data.display());
         for (flags, error) in [(&[&*old_log][..], "with another log"), (&[], "a cluster of one")] {
             cluster.start_with(0, flags);
             cluster.process(0).logged(error).await;

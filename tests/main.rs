@@ -12,6 +12,7 @@ mod corruption;
 mod deployments;
 mod dev;
 mod differential;
+mod directory;
 mod discovery;
 mod etcd_client;
 mod etcdctl;

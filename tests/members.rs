@@ -471,7 +471,7 @@ fn a_new_member_that_moves_before_it_has_received_entries_is_found() {
         })
         .await;
         cluster.process(new).logged("ready to serve client requests").await;
-        let saved = cluster.members[new].data.join("joined-members");
+        let saved = cluster.members[new].data.join("member/joined-members");
         until(async || (!saved.exists()).then_some(())).await;
     });
 }
@@ -758,7 +758,7 @@ fn a_member_whose_data_is_deleted_refuses_writes_and_still_saves_a_snapshot() {
 #[test]
 fn a_member_whose_values_are_deleted_still_saves_a_snapshot() {
     run(LIMIT, async {
-        for (is_persisted, deleted) in [(true, "values/*"), (false, "*")] {
+        for (is_persisted, deleted) in [(true, "member/snap/values/*"), (false, "*")] {
             let cluster = &mut Plan::new(Program::Jangada, 1).start().await;
             let value = "kept".repeat(1000);
             cluster.client(0).put_key("large", &value).await.expect("a healthy member");

@@ -118,6 +118,9 @@ mutants:
   - file: crates/server/src/member/start.rs
     before: "!(config.names_cluster && jangada::wal::is_unused(&disk)?)"
     after: "true"
+  - file: crates/server/src/member/layout.rs
+    before: "!jangada::wal::is_unused(log)?"
+    after: "true"
 
 - name: removal_takes_the_quorum
   bug: A member that has just restarted allows a removal that takes the quorum away

@@ -94,7 +94,7 @@ fn a_shutdown_during_writes_is_clean() {
         }
         for member in (0..3).cycle().take(12) {
             assert!(cluster.terminate(member).await.success());
-            let record = cluster.members[member].data.join("clean-shutdown");
+            let record = cluster.members[member].data.join("member/clean-shutdown");
             assert!(record.exists(), "member {member} would start as if it had crashed");
             cluster.start(member);
             cluster.ready(member).await;

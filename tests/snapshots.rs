@@ -239,17 +239,18 @@ fn an_interrupted_restoration_does_not_keep_the_next_from_its_directory() {
         let snapshot = save(&old, &old.home().join("snapshot.db"));
         let mut new = Plan::new(Program::Jangada, 1).prepare();
         let data = new.members[0].data.clone();
-        std::fs::create_dir_all(data.join("wal")).expect("it can be made");
-        let log = data.join("wal").canonicalize().expect("it was made");
-        std::fs::write(data.join("restoring"), text(&log)).expect("there is space");
-        for left in ["db", "wal/spare"] {
+        std::fs::create_dir_all(data.join("member/wal")).expect("it can be made");
+        let log = data.join("member/wal").canonicalize().expect("it was made");
+        std::fs::write(data.join("member/restoring"), text(&log)).expect("there is space");
+        std::fs::create_dir(data.join("member/snap")).expect("it can be made");
+        for left in ["member/snap/db.import", "member/wal/spare"] {
             std::fs::write(data.join(left), [7; 5000]).expect("there is space");
         }
         new.start(0);
         assert!(!new.process(0).ended().await.success());
         assert!(new.process(0).log().contains("restore it once more"), "{}", new.process(0).tail());
         restore(jangada(), &snapshot, &new, 0, &[]);
-        assert!(!data.join("restoring").exists());
+        assert!(!data.join("member/restoring").exists());
         let flag = format!("--data-dir={}", data.display());
         let words = ["snapshot", "restore", text(&snapshot), &flag];
         let output = jangada().args(words).output().expect("the program starts");
@@ -265,7 +266,7 @@ fn the_store_of_a_member_is_not_taken_for_a_snapshot() {
     run(LIMIT, async {
         let mut cluster = Plan::new(Program::Jangada, 1).start().await;
         cluster.terminate(0).await;
-        let store = cluster.members[0].data.join("db");
+        let store = cluster.members[0].data.join("member/snap/db");
         let mut restore = jangada();
         restore.args(["snapshot", "restore", text(&store)]).current_dir(cluster.home());
         let told = restore.output().expect("the program starts").stderr;
@@ -315,10 +316,12 @@ fn members_start_from_directories_that_etcdutl_has_restored() {
         }
         // The next start repeats an interrupted conversion.
         let data = new.members[2].data.clone();
-        std::fs::write(data.join("member.imported"), "in the way").expect("there is space");
+        std::fs::write(data.join("member/imported"), "in the way").expect("there is space");
         new.start(2);
-        assert!(!new.process(2).ended().await.success() && data.join("db").exists());
-        std::fs::remove_file(data.join("member.imported")).expect("it exists");
+        assert!(!new.process(2).ended().await.success());
+        let store = std::fs::read(data.join("member/snap/db")).expect("it exists at every moment");
+        assert!(store.starts_with(b"redb"), "it no longer holds etcd's data");
+        std::fs::remove_file(data.join("member/imported")).expect("it exists");
         for value in ["kept", "changed"] {
             // As with etcd, the token of the restore counts.
             new.start_with(0, &["--initial-cluster-token=another"]);

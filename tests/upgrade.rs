@@ -53,7 +53,7 @@ async fn roll(cluster: &mut Cluster, flags: &[&str], written: &mut Vec<String>) 
 async fn convert(cluster: &mut Cluster, written: &mut Vec<String>) {
     for member in 0..cluster.members.len() {
         cluster.process(member).logged("the format of an earlier version").await;
-        let values = cluster.members[member].data.join("values");
+        let values = cluster.members[member].data.join("member/snap/values");
         let segments = || values.read_dir().expect("the member has made it").count();
         assert_eq!(segments(), 0);
         let mut client = cluster.client(member);

@@ -25,8 +25,11 @@ async fn fill(client: &mut Client, keys: usize) {
 
 fn file_bytes(cluster: &Cluster) -> i64 {
     let data = &cluster.members[0].data;
-    let values = std::fs::read_dir(data.join("values")).expect("the store has a value log");
-    let paths = values.map(|entry| entry.expect("it can be read").path()).chain([data.join("db")]);
+    let values =
+        std::fs::read_dir(data.join("member/snap/values")).expect("the store has a value log");
+    let paths = values
+        .map(|entry| entry.expect("it can be read").path())
+        .chain([data.join("member/snap/db")]);
     let bytes: u64 = paths.filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum();
     i64::try_from(bytes).expect("it is small")
 }
@@ -88,7 +91,7 @@ fn defragment_shrinks_the_file_and_keeps_concurrent_writes() {
 
         // A crash during the next copy would leave this file.
         cluster.kill(0).await;
-        let leftover = cluster.members[0].data.join("db.defrag");
+        let leftover = cluster.members[0].data.join("member/snap/db.defrag");
         std::fs::write(&leftover, "half a copy").expect("the directory is writable");
         cluster.start_all().await;
         let mut client = cluster.client(0);

@@ -22,7 +22,7 @@ use crate::metrics::Metrics;
 use prefetcher::Prefetcher;
 use reports::Timing;
 
-/// The store's file in the data directory.
+/// The store's file in its folder.
 pub const STORE_FILE: &str = "db";
 
 /// The replicated key-value store.

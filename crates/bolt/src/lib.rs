@@ -9,5 +9,5 @@ mod read;
 mod write;
 
 pub use format::PAGE_BYTES;
-pub use read::{Item, ReadError, Reader, Source, WalkError};
+pub use read::{Item, ReadError, Reader, Source, WalkError, has_magic};
 pub use write::{Content, Plan, plan, write};

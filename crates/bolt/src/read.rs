@@ -9,7 +9,7 @@ use std::io;
 use std::ops::Range;
 
 use crate::format::{
-    BRANCH, BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, META, META_BYTES, Meta,
+    BRANCH, BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, MAGIC, META, META_BYTES, Meta,
     PAGE_HEADER_BYTES, u16_at, u32_at, u64_at,
 };
 
@@ -41,6 +41,12 @@ impl Source for std::fs::File {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         std::os::unix::fs::FileExt::read_exact_at(self, out, offset)
     }
+}
+
+/// Whether the file's first page has bbolt's magic number. The rest may be corrupted.
+pub fn has_magic(source: &impl Source) -> bool {
+    let mut magic = [0; 4];
+    source.read_at(PAGE_HEADER_BYTES as u64, &mut magic).is_ok() && magic == MAGIC.to_le_bytes()
 }
 
 /// Why a file cannot be read.

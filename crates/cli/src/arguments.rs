@@ -562,7 +562,7 @@ pub(crate) enum LogCommand {
     /// Print the entries of the log.
     #[command(after_help = "\
 Example:
-  jangada log dump default.etcd/wal")]
+  jangada log dump default.etcd/member/wal")]
     Dump {
         /// Directory of the log, or of the data
         dir: PathBuf,
@@ -570,7 +570,7 @@ Example:
     /// Check the log for corruption.
     #[command(after_help = "\
 Example:
-  jangada log check default.etcd/wal
+  jangada log check default.etcd/member/wal
 
 Prints what recovery would do. The exit status is 1 if the log is corrupt.")]
     Check {

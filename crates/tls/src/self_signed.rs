@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -55,7 +55,11 @@ pub fn self_signed(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPai
         let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
         file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(failed)
     };
-    fs::create_dir_all(folder)
+    // The parents may include a data directory, which must be private, too.
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(folder)
         .and_then(|()| fs::set_permissions(folder, Permissions::from_mode(0o700)))
         .map_err(|error| TlsError::File { path: folder.to_owned(), error })?;
     write(&pair.certificate, &certificate.pem())?;

@@ -15,7 +15,7 @@ use crate::ApiService;
 
 /// What a member's monitors watch.
 pub struct Monitored {
-    /// The data directory.
+    /// The folder of the store.
     pub data: FileDisk,
     /// The log's directory.
     pub log: FileDisk,

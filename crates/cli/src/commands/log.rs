@@ -11,8 +11,6 @@ use crate::arguments::{self, Format, Log, LogCommand};
 use crate::failure::Failure;
 use crate::output;
 
-const WAL_FOLDER: &str = "wal";
-
 pub(crate) fn run(options: &arguments::Client, log: &Log) -> Result<(), Failure> {
     let json = options.output == Some(Format::Json);
     match &log.command {
@@ -22,11 +20,11 @@ pub(crate) fn run(options: &arguments::Client, log: &Log) -> Result<(), Failure>
 }
 
 fn walk(dir: &Path, text: impl Fn(&Finding) -> Option<String>) -> Result<inspect::Totals, Failure> {
-    let within = dir.join(WAL_FOLDER);
+    let within = jangada_server::config::default_wal_dir(dir);
     let dir = if within.is_dir() { within.as_path() } else { dir };
     let failed = |problem: String| Failure::Failed(format!("{}: {problem}", dir.display()));
     let disk = FileDisk::read_only(dir).map_err(|error| {
-        failed(format!("{error}; name the directory of a log, such as default.etcd/wal"))
+        failed(format!("{error}; name the directory of a log, such as default.etcd/member/wal"))
     })?;
     let mut out = BufWriter::new(io::stdout().lock());
     let mut written = Ok(());

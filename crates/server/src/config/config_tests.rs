@@ -36,7 +36,7 @@ fn no_settings_make_etcds_default_member() {
     let config = config("").expect("defaults are good");
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir.to_str(), Some("default.etcd"));
-    assert_eq!(config.wal_dir.to_str(), Some("default.etcd/wal"));
+    assert_eq!(config.wal_dir.to_str(), Some("default.etcd/member/wal"));
     assert_eq!(config.own().expect("it is named").id.to_string(), "8e9e05c52164694d");
     assert_eq!(config.initial.id.to_string(), "cdf818194e3a8c32");
     assert_eq!(config.heartbeat_interval, Duration::from_millis(100));

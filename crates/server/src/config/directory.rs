@@ -1,47 +1,91 @@
-//! Creates and locks a member's directories.
+//! The layout of a member's directories, and their locks.
 //!
-//! Both are locked, or two processes with different log directories could write to one store.
+//! Scripts that were written for etcd look for `member/snap/db`, `member/snap` and `member/wal` to
+//! learn whether a server has data, and they wipe or move `member` as a whole. So a member keeps
+//! all of its files in that folder, under etcd's names but in its own formats:
+//!
+//! ```text
+//! member/snap/db       the store's file, which etcd refuses to open
+//! member/snap/values/  the store's value log
+//! member/wal/          the log, unless --wal-dir names another directory
+//! member/*             the lock, and small files about the last run
+//! ```
+//!
+//! The member's folder and the log's are both locked, or two processes with different log
+//! directories could write to one store.
 
 use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use jangada::wal::{FileDisk, OpenError};
+use jangada_api::machine::STORE_FILE;
 
 use super::Config;
 use super::error::ConfigError;
 
-/// Marks a data directory whose restore is incomplete.
+const MEMBER_FOLDER: &str = "member";
+const STORE_FOLDER: &str = "snap";
+const LOG_FOLDER: &str = "wal";
+
+/// Marks a member's folder whose restore is incomplete.
 pub(crate) const RESTORING: &str = "restoring";
 
 /// A member's directories, locked until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Directories {
     pub(crate) log: FileDisk,
-    _data: FileDisk,
+    _member: FileDisk,
+}
+
+/// Where a data directory has its log, unless `--wal-dir` names another place.
+#[must_use]
+pub fn default_wal_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(MEMBER_FOLDER).join(LOG_FOLDER)
 }
 
 impl Config {
-    /// Locks the data and log directories, and creates missing ones with owner-only access.
+    /// The folder in the data directory that holds all of the member's state.
+    #[must_use]
+    pub fn member_dir(&self) -> PathBuf {
+        self.data_dir.join(MEMBER_FOLDER)
+    }
+
+    /// The folder of the store's file and its value log.
+    #[must_use]
+    pub fn store_dir(&self) -> PathBuf {
+        self.member_dir().join(STORE_FOLDER)
+    }
+
+    /// The store's file.
+    #[must_use]
+    pub fn store_file(&self) -> PathBuf {
+        self.store_dir().join(STORE_FILE)
+    }
+
+    /// Locks the member's folder and the log's, and creates missing ones with owner-only access.
     ///
     /// # Errors
     ///
-    /// [`ConfigError::Directory`], also if one is in use or holds etcd's own data.
+    /// [`ConfigError::Directory`], also if one is in use.
     pub(crate) fn open_directories(&self) -> Result<Directories, ConfigError> {
-        if self.data_dir.join("member").join("snap").exists() {
-            let problem = "it holds the data of an etcd, which cannot be taken over in place; take a \
-                           snapshot of it and restore that ('jangada snapshot --help')";
-            return Err(unusable(DATA, &self.data_dir, problem.to_owned()));
-        }
-        let data = open(DATA, &self.data_dir)?;
-        if real(&self.wal_dir) == real(&self.data_dir) {
+        let member = open(DATA, &self.data_dir, &self.member_dir())?;
+        let taken = [self.data_dir.clone(), self.member_dir(), self.store_dir()];
+        if taken.iter().any(|folder| real(folder) == real(&self.wal_dir)) {
             let problem = "it is the data directory itself; give the log one of its own";
             return Err(unusable("wal-dir", &self.wal_dir, problem.to_owned()));
         }
-        Ok(Directories { log: open("wal-dir", &self.wal_dir)?, _data: data })
+        Ok(Directories { log: open("wal-dir", &self.wal_dir, &self.wal_dir)?, _member: member })
+    }
+
+    /// Durably creates the store's folder, if it is missing.
+    pub(crate) fn create_store_dir(&self) -> std::io::Result<()> {
+        std::fs::DirBuilder::new().mode(0o700).recursive(true).create(self.store_dir())?;
+        std::fs::File::open(self.member_dir())?.sync_all()
     }
 
     pub(crate) fn check_restored(&self) -> Result<(), ConfigError> {
-        if !self.data_dir.join(RESTORING).exists() {
+        if !self.member_dir().join(RESTORING).exists() {
             return Ok(());
         }
         let problem = "a restore into it failed or was interrupted; restore it once more";
@@ -59,9 +103,10 @@ fn unusable(name: &'static str, path: &Path, problem: String) -> ConfigError {
     ConfigError::Directory { name, path: path.to_owned(), problem }
 }
 
-fn open(name: &'static str, path: &Path) -> Result<FileDisk, ConfigError> {
-    FileDisk::open(path).map_err(|error| {
-        unusable(name, path, match error {
+/// Locks `folder`. Errors name the flag `name` and its `value`.
+fn open(name: &'static str, value: &Path, folder: &Path) -> Result<FileDisk, ConfigError> {
+    FileDisk::open(folder).map_err(|error| {
+        unusable(name, value, match error {
             OpenError::Locked { pid: Some(pid), .. } => {
                 format!("it is in use by process {pid}; stop that process first")
             }
@@ -93,10 +138,11 @@ mod tests {
         let held = config.open_directories().expect("they may exist already");
         let pid = std::process::id();
         assert!(
-            std::fs::read_to_string(data.join("lock")).is_ok_and(|text| text == format!("{pid}\n"))
+            std::fs::read_to_string(data.join("member/lock"))
+                .is_ok_and(|text| text == format!("{pid}\n"))
         );
         drop(held);
-        for path in [&config.data_dir, &config.wal_dir] {
+        for path in [&config.data_dir, &config.member_dir(), &config.wal_dir] {
             let mode = path.metadata().expect("it exists").permissions().mode();
             assert_eq!(mode & 0o777, 0o700);
         }
@@ -111,7 +157,7 @@ mod tests {
                 .expect("a good line")
         };
         let held = at("one").open_directories().expect("the directories are free");
-        std::fs::write(folder.path().join("data/lock"), "1\n").expect("there is space");
+        std::fs::write(folder.path().join("data/member/lock"), "1\n").expect("there is space");
         let error = at("two").open_directories().expect_err("the store is in use").to_string();
         assert!(
             error.contains("(--data-dir) cannot be used: it is in use by process 1"),
@@ -120,16 +166,5 @@ mod tests {
         drop(held);
         let error = at("data").open_directories().expect_err("it is one").to_string();
         assert!(error.contains("(--wal-dir) cannot be used: it is the data directory"), "{error}");
-    }
-
-    #[test]
-    fn the_data_of_an_etcd_is_left_alone() {
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        std::fs::create_dir_all(folder.path().join("member/snap")).expect("a directory");
-        let line = format!("--data-dir {}", folder.path().display());
-        let config = config(&line).expect("a good line");
-        let error = config.open_directories().expect_err("etcd's data").to_string();
-        assert!(error.contains("holds the data of an etcd"), "{error}");
-        assert!(!config.wal_dir.exists());
     }
 }

@@ -41,6 +41,7 @@ use jangada_api::settings::{AuthSettings, TokenSettings, UiMode};
 
 pub use cluster::{InitialCluster, Member};
 pub use compaction::AutoCompaction;
+pub use directory::default_wal_dir;
 pub(crate) use directory::{Directories, RESTORING, real};
 pub use discovery_service::DiscoveryService;
 pub use environment::variable_of;
@@ -144,7 +145,7 @@ pub struct Config {
     pub name: String,
     /// The data directory, which may not exist yet.
     pub data_dir: PathBuf,
-    /// By default `wal` in the data directory.
+    /// By default `member/wal` in the data directory.
     pub wal_dir: PathBuf,
     /// Listen addresses for peers.
     pub listen_peer_urls: Vec<Url>,
@@ -225,7 +226,7 @@ impl Config {
     pub(crate) fn from_settings(settings: &Settings) -> Result<Config, ConfigError> {
         let name = settings.text("name").to_owned();
         let data_dir = settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into());
-        let wal_dir = settings.path("wal-dir").unwrap_or_else(|| data_dir.join("wal"));
+        let wal_dir = settings.path("wal-dir").unwrap_or_else(|| default_wal_dir(&data_dir));
         let (heartbeat_interval, election_timeout) = timers(settings)?;
         let listen_peer_urls = listen_urls(settings, "listen-peer-urls")?;
         let listen_client_urls = listen_urls(settings, "listen-client-urls")?;

@@ -166,6 +166,11 @@ impl SnapshotFile {
     }
 }
 
+/// Whether the file begins as a bbolt database does, even a corrupted one.
+pub(crate) fn is_database(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| jangada_bolt::has_magic(&file))
+}
+
 fn sum(file: &File, length: u64) -> io::Result<[u8; SUM_BYTES as usize]> {
     let mut sum = Context::new(&SHA256);
     let mut bytes = vec![0; READ_BYTES];

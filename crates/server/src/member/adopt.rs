@@ -1,91 +1,106 @@
 //! Converts a data directory from `etcdutl snapshot restore` at startup.
 //!
+//! The member's files take the places of etcd's, so a crash in between would leave neither. The
+//! conversion therefore reads from a second name of etcd's files, in the folder [`IMPORTING`].
+//!
 //! Invariants:
 //! 1. The directory of an etcd that has served is never changed: its members' databases may differ.
-//! 2. etcd's folder is [`IMPORTING`] until store and log are complete. A start that finds it
-//!    converts again.
+//! 2. `member/snap/db` exists at every moment. It is etcd's file, with etcd's log intact, until one
+//!    rename replaces it with the complete store. From then on etcd refuses to start.
+//! 3. [`IMPORTING`] exists until store and log are complete. A start that finds it converts again.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
 use jangada::InitialClusterState;
-use jangada_api::machine::STORE_FILE;
+use jangada_kv::VALUES_FOLDER;
 
 use super::Start;
-use super::restore::{Restoration, fill};
-use crate::config::{Config, ConfigError, real};
-use crate::etcd_file::file::{Check, SnapshotFile};
+use super::restore::{Restoration, create_log, import_store, partial_store};
+use crate::config::{Config, ConfigError, Directories, default_wal_dir};
+use crate::etcd_file::file::{Check, SnapshotFile, is_database};
 use crate::etcd_file::log::{EtcdLog, files, is_segment};
 
-const MEMBER: &str = "member";
-const IMPORTING: &str = "member.importing";
-const IMPORTED: &str = "member.imported";
+const IMPORTING: &str = "importing";
+const IMPORTED: &str = "imported";
+
+/// etcd's database in these folders. It is not named `db`, so that no search for that file finds
+/// stale data.
+const SNAPSHOT: &str = "etcd-snapshot";
 
 /// This file names the log directory that the conversion may clear.
 const LOG_NOTE: &str = "wal-dir";
 
 pub(crate) fn adopt(config: &Config) -> Result<(), ConfigError> {
-    claim(config).and_then(|()| convert(config)).map_err(|error| ConfigError::Directory {
+    try_adopt(config).map_err(|error| ConfigError::Directory {
         name: "data-dir",
         path: config.data_dir.clone(),
-        problem: format!(
-            "the data of an etcd in it cannot be converted: {error}; before etcd runs on it again, \
-             rename any {IMPORTING} to {MEMBER}"
-        ),
+        problem: format!("the data of an etcd in it cannot be converted: {error}"),
     })
 }
 
-/// Claims only a freshly restored folder. [`Config::open_directories`] rejects others.
-fn claim(config: &Config) -> io::Result<()> {
-    let member = config.data_dir.join(MEMBER);
-    let Ok(database) = File::open(member.join("snap/db")) else { return Ok(()) };
-    let (segments, others): (Vec<_>, Vec<_>) =
-        files(&config.wal_dir)?.into_iter().partition(|path| is_segment(path));
-    let inner = member.join("wal");
-    let log = EtcdLog::read(if segments.is_empty() { &inner } else { &config.wal_dir })?;
-    // A running etcd holds the lock, even without a leader.
-    if log.has_served || log.members.is_empty() || database.try_lock().is_err() {
+fn try_adopt(config: &Config) -> io::Result<()> {
+    let lock = || config.open_directories().map_err(io::Error::other);
+    let importing = config.member_dir().join(IMPORTING);
+    if !is_database(&config.store_file()) {
+        return if importing.exists() { convert(config, &lock()?) } else { Ok(()) };
+    }
+    // A running etcd holds this lock, even without a leader. Holding it keeps etcd from starting.
+    let database = File::open(config.store_file())?;
+    let inner = default_wal_dir(&config.data_dir);
+    let has_segments = files(&config.wal_dir)?.iter().any(|path| is_segment(path));
+    let log_dir = if has_segments { &config.wal_dir } else { &inner };
+    if database.try_lock().is_err() {
         return Ok(());
     }
-    let has_log = others.iter().any(|path| path.extension() != Some("tmp".as_ref()));
-    if has_log || config.data_dir.join(STORE_FILE).exists() {
+    let log = EtcdLog::read(log_dir)?;
+    if log.has_served || log.members.is_empty() {
+        // Invariant 1. `layout::check` rejects the directory.
+        return Ok(());
+    }
+    let is_etcds = |path: &Path| is_segment(path) || path.extension() == Some("tmp".as_ref());
+    let logs = [files(&config.wal_dir)?, files(&inner)?].concat();
+    if !logs.iter().all(|path| is_etcds(path) || path.ends_with("lock")) {
         return Err(io::Error::other(
             "it or the log's directory holds other data, too; restore into empty directories",
         ));
     }
-    if real(&config.wal_dir).starts_with(real(&inner)) {
-        return Err(io::Error::other("--wal-dir is etcd's member/wal; name an empty directory"));
-    }
-    fs::create_dir_all(&inner)?;
-    for segment in segments {
-        let copy = inner.join(segment.file_name().expect("a segment has a name"));
-        fs::copy(segment, inner.join("copy.tmp"))?;
-        sync(&inner.join("copy.tmp"))?;
-        fs::rename(inner.join("copy.tmp"), copy)?;
-    }
-    fs::write(member.join(LOG_NOTE), log_note(config)?)?;
-    [&member.join(LOG_NOTE), &inner, &member].into_iter().try_for_each(|path| sync(path))?;
-    fs::rename(member, config.data_dir.join(IMPORTING))?;
-    sync(&config.data_dir)
+    let directories = lock()?;
+    preserve(config, log_dir)?;
+    convert(config, &directories)
 }
 
-fn convert(config: &Config) -> io::Result<()> {
-    let folder = config.data_dir.join(IMPORTING);
-    if !folder.exists() {
-        return Ok(());
+/// Creates [`IMPORTING`] atomically, with etcd's database and log.
+fn preserve(config: &Config, log_dir: &Path) -> io::Result<()> {
+    let importing = config.member_dir().join(IMPORTING);
+    let partial = importing.with_extension("tmp");
+    remove_if_present(&importing)?;
+    remove_if_present(&partial)?;
+    fs::create_dir(&partial)?;
+    let link = |from: &Path, to: &Path| {
+        // The log may be on another file system.
+        fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))?;
+        sync(to)
+    };
+    link(&config.store_file(), &partial.join(SNAPSHOT))?;
+    for segment in files(log_dir)?.iter().filter(|path| is_segment(path)) {
+        link(segment, &partial.join(segment.file_name().expect("a segment has a name")))?;
     }
-    let directories = config.open_directories().map_err(io::Error::other)?;
+    fs::write(partial.join(LOG_NOTE), log_note(config)?)?;
+    sync(&partial.join(LOG_NOTE))?;
+    sync(&partial)?;
+    fs::rename(partial, importing)?;
+    sync(&config.member_dir())
+}
+
+fn convert(config: &Config, directories: &Directories) -> io::Result<()> {
+    let folder = config.member_dir().join(IMPORTING);
     if fs::read(folder.join(LOG_NOTE))? != log_note(config)? {
         return Err(io::Error::other("an earlier start began it; use the same directories"));
     }
-    let store = [jangada_kv::VALUES_FOLDER, STORE_FILE].map(|name| config.data_dir.join(name));
-    let remains = files(&config.wal_dir)?.into_iter().chain(store);
-    remains
-        .filter(|path| path.exists() && !path.ends_with("lock"))
-        .try_for_each(|path| super::restore::remove(&path))?;
     // As in etcd, the restore's flags count, not this start's.
-    let EtcdLog { owner, members, .. } = EtcdLog::read(&folder.join("wal"))?;
+    let EtcdLog { owner, members, .. } = EtcdLog::read(&folder)?;
     let start = Start {
         cluster: owner.cluster,
         member: owner.member,
@@ -95,11 +110,15 @@ fn convert(config: &Config) -> io::Result<()> {
         initial_cluster_state: InitialClusterState::Bootstrap,
         peer_keys: Default::default(),
     };
-    let snapshot = folder.join("snap/db");
+    let snapshot = folder.join(SNAPSHOT);
     let file = SnapshotFile::open(&snapshot, Check::Never).map_err(io::Error::other)?;
     let what = Restoration { snapshot, skip_hash_check: true, bump_revision: 0, standby: false };
-    let restored = fill(config, &what, &start, &file, &directories).map_err(io::Error::other)?;
-    let kept = config.data_dir.join(IMPORTED);
+    remove_if_present(&partial_store(config))?;
+    remove_if_present(&config.store_dir().join(VALUES_FOLDER))?;
+    let restored = import_store(config, &what, &start, &file).map_err(io::Error::other)?;
+    clear_logs(config)?;
+    create_log(config, directories, &start, &restored).map_err(io::Error::other)?;
+    let kept = config.member_dir().join(IMPORTED);
     if kept.exists() {
         fs::remove_dir_all(&kept)?;
     }
@@ -109,7 +128,29 @@ fn convert(config: &Config) -> io::Result<()> {
         original = %kept.display(),
         "converted a data directory restored by etcdutl; the original may be deleted"
     );
-    sync(&config.data_dir)
+    sync(&config.member_dir())
+}
+
+/// Removes etcd's log and Raft snapshots, and the log of an interrupted conversion.
+fn clear_logs(config: &Config) -> io::Result<()> {
+    for folder in [&config.wal_dir, &default_wal_dir(&config.data_dir), &config.store_dir()] {
+        let is_kept = |path: &Path| match *folder == config.store_dir() {
+            true => path.extension() != Some("snap".as_ref()),
+            false => path.ends_with("lock"),
+        };
+        for path in files(folder)?.iter().filter(|path| !is_kept(path)) {
+            fs::remove_file(path)?;
+            sync(folder)?;
+        }
+    }
+    Ok(())
+}
+
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 fn log_note(config: &Config) -> io::Result<Vec<u8>> {

@@ -20,7 +20,7 @@ pub(super) struct Forced {
 impl Forced {
     /// Clears the flag in `config` if it must not act.
     pub(super) fn decide(config: &mut Config, has_log: bool) -> Forced {
-        let (directory, has_flag) = (config.data_dir.clone(), config.force_new_cluster);
+        let (directory, has_flag) = (config.member_dir(), config.force_new_cluster);
         let file = directory.join(NAME);
         if has_flag && !has_log {
             // Installers pass the flag at every start, and etcd ignores it too.

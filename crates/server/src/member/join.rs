@@ -9,7 +9,7 @@ use jangada::wal::Identity;
 use jangada::{InitialClusterState, MemberAddress};
 
 use super::start::Start;
-use super::{RunError, joined_members, texts};
+use super::{RunError, texts};
 use crate::config::cluster::{same_places, take};
 use crate::config::{Config, MemberId, Url};
 
@@ -100,12 +100,13 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 const PRESENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `earlier` owns an unused log from an earlier start.
+/// `earlier` owns an unused log from an earlier start. Also returns the member list, if a member
+/// has sent it.
 pub(super) fn join(
     config: &Config,
     security: &dyn Security,
     earlier: Option<Identity>,
-) -> Result<Start, RunError> {
+) -> Result<(Start, Option<MemberList>), RunError> {
     let own = config.own_urls()?;
     let others = config.initial.members.iter().flat_map(|member| &member.peer_urls);
     let others: Vec<String> = others.filter(|url| !own.contains(url)).map(Url::to_string).collect();
@@ -119,7 +120,7 @@ pub(super) fn join(
         }
         // The cluster has listed this member, and will connect to it.
         (Err(_), Some(earlier)) if !is_founder(earlier.member) => {
-            return Ok(Start::of_log(config, earlier));
+            return Ok((Start::of_log(config, earlier), None));
         }
         (Err(error), _) => return Err(JoinError::Inquiry(error).into()),
     };
@@ -138,13 +139,12 @@ pub(super) fn join(
             presence(address, Some(security), PRESENCE_TIMEOUT) == Presence::Member(start.cluster)
         })?;
     }
-    joined_members::save(&config.data_dir, member_list, start.member);
     tracing::info!(
         member = %MemberId(start.member),
         cluster = %format!("{:x}", start.cluster),
         "joining an existing cluster"
     );
-    Ok(start)
+    Ok((start, Some(member_list)))
 }
 
 /// Keeps a founding member that has lost its disk from electing a leader that lacks acknowledged

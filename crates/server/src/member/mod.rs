@@ -11,6 +11,7 @@ mod compaction;
 mod forced;
 mod join;
 mod joined_members;
+mod layout;
 mod machine;
 mod restore;
 mod security;
@@ -23,10 +24,10 @@ mod restore_tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jangada::net::{PeerListener, Security, TransportLimits};
+use jangada::net::{MemberList, PeerListener, Security, TransportLimits};
 use jangada::raft::NodeId;
-use jangada::wal::{FileDisk, OpenError};
-use jangada::{NodeError, Options};
+use jangada::wal::{FileDisk, Identity, OpenError};
+use jangada::{NodeError, Options, StopReason};
 use jangada_api::machine::{BeforeChange, KvMachine};
 use jangada_api::serving::Server;
 use jangada_api::settings::Versions;
@@ -145,27 +146,36 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     start::check_flags(&config, has_log)?;
     raise_open_files_limit();
     let mut listeners = config.listen()?;
-    // Holds the locks until the member has stopped.
-    let directories = config.open_directories()?;
+    // Scripts take the folders for data, so a server that fails to join must not create them.
+    let has_folders = config.member_dir().exists() || config.wal_dir.exists();
+    let existing = has_folders.then(|| config.open_directories()).transpose()?;
     config.check_restored()?;
     let acceptor = security::of_clients(&config)?;
     let peer_security = security::of_peers(&config)?;
     security::warn_of_shared_authority(&config);
+    let owner = existing.as_ref().map(|it| jangada::wal::owner(&it.log)).transpose()?.flatten();
+    let (mut start, member_list) = find_start(&config, owner, has_log, &*peer_security)?;
+    // Holds the locks until the member has stopped.
+    let directories = existing.map_or_else(|| config.open_directories(), Ok)?;
     let disk = directories.log.clone();
-    let start = find_start(&config, &disk, has_log, &*peer_security)?;
+    if let Some(member_list) = member_list {
+        joined_members::save(&config.member_dir(), member_list, start.member);
+    }
+    joined_members::restore(&config.member_dir(), &mut start);
     let engine_options = engine_options(&config);
     let metrics = Arc::new(new_metrics(&config));
     let others = || !config.force_new_cluster && start::others_hold_the_state(&disk, start.member);
     if has_log {
-        machine::report_if_lost(&config.data_dir);
+        machine::report_if_lost(&config.store_dir());
     }
+    config.create_store_dir()?;
     let (machine, engine) =
-        machine::open(&config.data_dir, engine_options, metrics.clone(), others)?;
+        machine::open(&config.store_dir(), engine_options, metrics.clone(), others)?;
     let machine = machine.reporting(Arc::clone(&metrics));
     let store = machine.reader().clone();
     start::check_restore(&config, &start, &store)?;
     start::check_owner(&config, start.member, &store)?;
-    let clean_shutdown = CleanShutdown::in_directory(&config.data_dir);
+    let clean_shutdown = CleanShutdown::in_directory(&config.member_dir());
     let machine = machine.before_change(removal_of(clean_shutdown.clone()));
     names::learn(config.initial.members.iter().map(|member| (member.id.0, &*member.name)));
     names::learn(store.read().members().iter().map(|member| (member.id, &*member.name)));
@@ -188,27 +198,32 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         serve::ServeResources { listeners, acceptor, security, accepting, clean_shutdown };
     let runtime = member_runtime()?;
     let (report, ended) = std::sync::mpsc::channel();
-    let serving = serve::serve(config, opened, engine, api, server, outside);
+    let serving = serve::serve(config.clone(), opened, engine, api, server, outside);
     let main = Box::pin(async move { drop(report.send(serving.await)) });
     jangada_runtime::block_on(&runtime, main)?;
     // Does not wait for blocking work, such as a DNS lookup.
     runtime.shutdown_background();
-    ended.recv().map_err(std::io::Error::other)?
+    let ended = ended.recv().map_err(std::io::Error::other)?;
+    if let Err(RunError::Node(NodeError::Ended(StopReason::Wiped { .. }))) = ended
+        && let Err(error) = layout::remove_unused_files(&config, &directories.log)
+    {
+        tracing::warn!(%error, "cannot remove the empty store and log of this rejected start");
+    }
+    ended
 }
 
+/// Also returns the member list, if the server has asked a cluster for it.
 fn find_start(
     config: &Config,
-    disk: &FileDisk,
+    owner: Option<Identity>,
     has_log: bool,
     security: &dyn Security,
-) -> Result<Start, RunError> {
-    let mut start = match jangada::wal::owner(disk)? {
-        Some(found) if has_log => Start::of_log(config, found),
-        _ if config.cluster_state == ClusterState::New => Start::first(config)?,
-        unused => join::join(config, security, unused)?,
-    };
-    joined_members::restore(&config.data_dir, &mut start);
-    Ok(start)
+) -> Result<(Start, Option<MemberList>), RunError> {
+    match owner {
+        Some(found) if has_log => Ok((Start::of_log(config, found), None)),
+        _ if config.cluster_state == ClusterState::New => Ok((Start::first(config)?, None)),
+        unused => join::join(config, security, unused),
+    }
 }
 
 fn engine_options(config: &Config) -> jangada_kv::Options {

@@ -19,7 +19,6 @@ use jangada_api::etcd_file::buckets::{
     AUTH, CONSISTENT_INDEX, FINISHED, KEY, LEASE, LeaseRow, META, ROLES, SCHEDULED, USERS,
     revision_of,
 };
-use jangada_api::machine::STORE_FILE;
 use jangada_bolt::{Item, WalkError};
 use jangada_kv::{Import, ImportMetadata, Imported};
 use prost::Message;
@@ -80,7 +79,9 @@ pub fn restore(config: &Config, what: &Restoration) -> Result<Restored, Snapshot
     let directories = config.open_directories().map_err(SnapshotFileError::Config)?;
     check_empty(config)?;
     let begun = RestoreGuard::begin(config)?;
-    let restored = fill(config, what, &start, &file, &directories);
+    let restored = import_store(config, what, &start, &file).and_then(|restored| {
+        create_log(config, &directories, &start, &restored).map(|()| restored)
+    });
     // The marker stays after a failure, or a server would start an empty cluster here.
     match restored {
         Ok(_) => begun.end()?,
@@ -89,22 +90,19 @@ pub fn restore(config: &Config, what: &Restoration) -> Result<Restored, Snapshot
     restored
 }
 
-pub(super) fn fill(
+/// Builds the store under a temporary name, and gives it the store's name once it is complete.
+pub(super) fn import_store(
     config: &Config,
     what: &Restoration,
     start: &Start,
     file: &SnapshotFile,
-    directories: &Directories,
 ) -> Result<Restored, SnapshotFileError> {
-    let store = config.data_dir.join(STORE_FILE);
-    let storage = jangada_kv::open_storage(&store).map_err(|error| io_at(&store, error))?;
+    let store = partial_store(config);
+    let opened = config.create_store_dir().and_then(|()| jangada_kv::open_storage(&store));
+    let storage = opened.map_err(|error| io_at(&store, error))?;
     let mut import = Import::begin(storage)?;
     let metadata = read(file, &mut import)?;
     check_complete(&what.snapshot, metadata.consistent_index)?;
-    let configuration = Configuration {
-        addresses: start.members.iter().map(|m| (m.id, m.addresses.clone())).collect(),
-        ..Configuration::of_voters(start.members.iter().map(|member| member.id))
-    };
     let newest = import.revision().max(metadata.compacted.unwrap_or_default());
     let bump = i64::try_from(what.bump_revision).unwrap_or(i64::MAX);
     let compacted = match bump {
@@ -118,7 +116,7 @@ pub(super) fn fill(
         time_ms: 0,
         hash,
         version: 0,
-        membership: Arc::new(Membership::new(configuration.clone())),
+        membership: Arc::new(Membership::new(first_configuration(start))),
     };
     let (applied, record) = (APPLIED.index.0, applied_state.encode());
     let auth = metadata.auth.finish()?;
@@ -131,17 +129,23 @@ pub(super) fn fill(
         standby: what.standby,
     };
     let Imported { revision, rows, leases_recreated } = import.finish(rest)?;
-    let start = &Start { cluster: ClusterId(start.cluster).restored(hash).0, ..start.clone() };
-    make_log(directories, start, configuration)?;
-    let noted = CleanShutdown::in_directory(&config.data_dir).write(APPLIED);
-    noted.map_err(|error| io_at(&config.data_dir, error))?;
-    Ok(Restored {
-        member_id: start.member,
-        cluster_id: start.cluster,
-        revision,
-        rows,
-        leases_recreated,
-    })
+    let renamed = std::fs::rename(&store, config.store_file());
+    let synced = renamed.and_then(|()| File::open(config.store_dir())?.sync_all());
+    synced.map_err(|error| io_at(&store, error))?;
+    let cluster_id = ClusterId(start.cluster).restored(hash).0;
+    Ok(Restored { member_id: start.member, cluster_id, revision, rows, leases_recreated })
+}
+
+/// The store's file while it is being imported.
+pub(super) fn partial_store(config: &Config) -> PathBuf {
+    config.store_file().with_extension("import")
+}
+
+fn first_configuration(start: &Start) -> Configuration {
+    Configuration {
+        addresses: start.members.iter().map(|m| (m.id, m.addresses.clone())).collect(),
+        ..Configuration::of_voters(start.members.iter().map(|member| member.id))
+    }
 }
 
 fn check_complete(database: &Path, consistent_index: u64) -> Result<(), SnapshotFileError> {
@@ -164,10 +168,11 @@ fn io_at(path: &Path, error: io::Error) -> SnapshotFileError {
     SnapshotFileError::Io { path: path.to_owned(), error }
 }
 
+/// What the directories hold, apart from their locks and the folders that lead to them.
 fn contents(config: &Config) -> Result<Vec<PathBuf>, SnapshotFileError> {
     let mut found = Vec::new();
-    let own = [real(&config.data_dir), real(&config.wal_dir)];
-    for folder in [&config.data_dir, &config.wal_dir] {
+    let folders = [config.data_dir.clone(), config.member_dir(), config.wal_dir.clone()];
+    for folder in &folders {
         let entries = match std::fs::read_dir(folder) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             entries => entries.map_err(|error| io_at(folder, error))?,
@@ -175,8 +180,8 @@ fn contents(config: &Config) -> Result<Vec<PathBuf>, SnapshotFileError> {
         for entry in entries {
             let path = entry.map_err(|error| io_at(folder, error))?.path();
             let is_lock = path.file_name() == Some("lock".as_ref());
-            // One of the two directories may be inside the other.
-            let leads_there = own.iter().any(|own| own.starts_with(real(&path)));
+            // One of the directories may be inside another.
+            let leads_there = folders.iter().any(|own| real(own).starts_with(real(&path)));
             if !is_lock && !leads_there {
                 found.push(path);
             }
@@ -186,13 +191,14 @@ fn contents(config: &Config) -> Result<Vec<PathBuf>, SnapshotFileError> {
 }
 
 fn check_empty(config: &Config) -> Result<(), SnapshotFileError> {
-    let left = std::fs::read(config.data_dir.join(RESTORING));
+    let left = std::fs::read(config.member_dir().join(RESTORING));
     let left = left.is_ok_and(|log| log == real(&config.wal_dir).as_os_str().as_encoded_bytes());
     let contents = contents(config)?;
     match contents.iter().find(|path| !is_mark(path)) {
         Some(path) if !left => {
-            let folder = path.parent().unwrap_or(&config.data_dir);
-            Err(SnapshotFileError::NotEmpty(folder.to_owned()))
+            let is_inner = path.starts_with(&config.data_dir);
+            let folder = if is_inner { &config.data_dir } else { &config.wal_dir };
+            Err(SnapshotFileError::NotEmpty(folder.clone()))
         }
         _ => Ok(()),
     }
@@ -205,17 +211,13 @@ fn is_mark(path: &Path) -> bool {
 fn clear(config: &Config) -> Result<(), SnapshotFileError> {
     let made = contents(config)?.into_iter();
     for path in made.filter(|path| !is_mark(path)) {
-        remove(&path).map_err(|error| io_at(&path, error))?;
+        let removed = match path == config.store_dir() {
+            true => std::fs::remove_dir_all(&path),
+            false => std::fs::remove_file(&path),
+        };
+        removed.map_err(|error| io_at(&path, error))?;
     }
     Ok(())
-}
-
-/// Removes a file that a restore has made, or the value log's folder.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
-    match path.ends_with(jangada_kv::VALUES_FOLDER) {
-        true => std::fs::remove_dir_all(path),
-        false => std::fs::remove_file(path),
-    }
 }
 
 struct RestoreGuard {
@@ -224,7 +226,7 @@ struct RestoreGuard {
 
 impl RestoreGuard {
     fn begin(config: &Config) -> Result<RestoreGuard, SnapshotFileError> {
-        let begun = RestoreGuard { folder: config.data_dir.clone() };
+        let begun = RestoreGuard { folder: config.member_dir() };
         // The marker names the log directory, so that a later restore clears no other.
         let log = real(&config.wal_dir);
         let marked = File::create(begun.mark()).and_then(|mut mark| {
@@ -306,18 +308,24 @@ fn lease(key: &[u8], value: &[u8]) -> Result<(i64, i64, i64), SnapshotFileError>
     Ok((id, ttl, remaining))
 }
 
-fn make_log(
+/// Creates the log that continues the imported store.
+pub(super) fn create_log(
+    config: &Config,
     directories: &Directories,
     start: &Start,
-    configuration: Configuration,
+    restored: &Restored,
 ) -> Result<(), SnapshotFileError> {
     let failed = |error: &dyn std::fmt::Display| SnapshotFileError::Log(error.to_string());
-    let identity =
-        Identity { cluster: start.cluster, member: start.member, incarnation: 0, group: 0 };
+    let configuration = first_configuration(start);
+    let (cluster, member) = (restored.cluster_id, restored.member_id);
+    let identity = Identity { cluster, member, incarnation: 0, group: 0 };
     let created =
         Wal::create(directories.log.clone(), Options::default(), identity, configuration.clone());
     let (mut wal, _) = created.map_err(|error| failed(&error))?;
     let hard_state = HardState { term: APPLIED.term, vote: None };
     let reset = LogReset { log_id: APPLIED, configuration, hard_state, metadata: None };
-    wal.reset_to_snapshot(&reset).map_err(|error| failed(&error))
+    wal.reset_to_snapshot(&reset).map_err(|error| failed(&error))?;
+    wal.record_newest();
+    let noted = CleanShutdown::in_directory(&config.member_dir()).write(APPLIED);
+    noted.map_err(|error| io_at(&config.member_dir(), error))
 }

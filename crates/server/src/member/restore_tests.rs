@@ -78,7 +78,7 @@ impl Source {
     }
 }
 
-fn config(folder: &Path) -> Config {
+pub(super) fn config(folder: &Path) -> Config {
     let line = format!(
         "--name a --data-dir {} --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380 \
          --initial-advertise-peer-urls http://10.0.0.1:2380",
@@ -103,7 +103,8 @@ fn restored(
 }
 
 fn open(data: &Path) -> WriteHandle {
-    let storage = jangada_kv::open_storage(&data.join("db")).expect("the store is there");
+    let storage =
+        jangada_kv::open_storage(&data.join("member/snap/db")).expect("the store is there");
     WriteHandle::open(Some(storage), Options::default()).expect("the store opens")
 }
 
@@ -202,7 +203,7 @@ fn a_failed_restore_leaves_the_marker_that_prevents_a_start() {
     std::fs::write(log, "no directory").expect("there is space");
     let error = restored(&database, &data, 0).expect_err("it cannot read the log").to_string();
     assert!(error.contains("its log is unreadable"), "{error}");
-    assert!(data.join("restoring").exists() && !data.join("db").exists());
+    assert!(data.join("member/restoring").exists() && !data.join("member/snap").exists());
     restored(&path, &data, 0).expect("the next restore replaces it");
-    assert!(!data.join("restoring").exists());
+    assert!(!data.join("member/restoring").exists());
 }

@@ -120,7 +120,7 @@ fn spawn_tasks(
     security: Arc<dyn PeerSecurity>,
 ) -> io::Result<Vec<JoinHandle<()>>> {
     let (data, log) =
-        (FileDisk::read_only(&config.data_dir)?, FileDisk::read_only(&config.wal_dir)?);
+        (FileDisk::read_only(config.store_dir())?, FileDisk::read_only(&config.wal_dir)?);
     let monitored = Monitored { data, log, certificates: certificate_files(&config), security };
     let mut tasks = spawn_monitors(server.service(), monitored);
     if let Some(settings) = config.auto_compaction {
@@ -250,13 +250,14 @@ async fn publish_until_known(api: LocalMember, config: Config) {
         }
         tokio::time::sleep(PUBLISH_RETRY).await;
     }
+    let member_dir = config.member_dir();
     tokio::spawn(async move {
         // Until the store persists the members, a corrupt log would lose them.
         let applied = api.status().applied_index;
         while api.store().durable_index() < applied {
             tokio::time::sleep(PUBLISH_RETRY).await;
         }
-        super::joined_members::remove(&config.data_dir);
+        super::joined_members::remove(&member_dir);
     });
     tracing::info!(
         name = config.name,

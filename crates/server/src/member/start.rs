@@ -10,7 +10,9 @@ use jangada::{InitialClusterState, MemberAddress};
 use jangada_kv::ReadHandle;
 
 use super::{RunError, texts};
-use crate::config::{ClusterId, ClusterState, Config, ConfigError, Member, MemberId};
+use crate::config::{
+    ClusterId, ClusterState, Config, ConfigError, Member, MemberId, default_wal_dir,
+};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Start {
@@ -102,7 +104,7 @@ pub(super) fn check_restore(
     };
     let is_alone =
         ClusterId(start.cluster).comes_from(ClusterId::of_first_members([MemberId(start.member)]));
-    let problem = match incarnation(&config.data_dir.join("wal")) {
+    let problem = match incarnation(&default_wal_dir(&config.data_dir)) {
         Some(own) if Some(own) != incarnation(&config.wal_dir) => {
             "it was restored with another log than --wal-dir; empty both, and restore with --wal-dir"
         }
@@ -126,6 +128,7 @@ pub(super) fn check_restore(
 /// The data cannot be read or converted.
 pub fn has_data(config: &Config) -> Result<bool, RunError> {
     super::adopt::adopt(config)?;
+    super::layout::check(config)?;
     has_log(config)
 }
 

@@ -20,8 +20,6 @@ use crate::store::{ENGINE_FILE, VALUES_PREFIX};
 
 const SERVERS: u64 = 3;
 
-const STORE_FILE: &str = "db";
-
 pub(super) struct Backup {
     file: Vec<u8>,
     pub(super) last: Index,
@@ -81,8 +79,8 @@ fn copied(config: &Config) -> io::Result<SimDisk> {
         file.write_at(0, &[&fs::read(from)?])?;
         file.sync()
     };
-    copy(&config.data_dir.join(STORE_FILE), ENGINE_FILE)?;
-    let values = config.data_dir.join(jangada_kv::VALUES_FOLDER);
+    copy(&config.store_file(), ENGINE_FILE)?;
+    let values = config.store_dir().join(jangada_kv::VALUES_FOLDER);
     for (folder, prefix) in [(&config.wal_dir, ""), (&values, VALUES_PREFIX)] {
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
