@@ -3,6 +3,8 @@
 //! Invariants:
 //! 1. The events of one revision are in one response, unless the watcher has requested fragments.
 //! 2. Every response but the last of a fragmented revision is marked as a fragment.
+//! 3. All fragments name the revision of the last. etcd's client joins them under the header of the
+//!    first, which must not be older than the events.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -33,7 +35,7 @@ pub struct WatchResponse {
     pub bytes: usize,
     /// The number of events.
     pub events: usize,
-    /// The watcher has now received everything up to this revision.
+    /// The watcher has received everything up to this revision, once no more fragments follow.
     pub revision: i64,
     /// Whether more fragments follow.
     pub fragment: bool,
@@ -102,7 +104,8 @@ impl WatchResponses {
             return None;
         }
         response.fragment = self.fragments && !self.positions.is_empty();
-        response.revision = if self.positions.is_empty() { self.through } else { revision };
+        let ends_at_through = self.fragments || self.positions.is_empty();
+        response.revision = if ends_at_through { self.through } else { revision };
         Some(response)
     }
 
