@@ -1,4 +1,4 @@
-//! The API's settings, with the defaults of etcd 3.6.
+//! The API's settings, with the defaults of etcd 3.7.
 
 use std::time::Duration;
 
@@ -119,7 +119,7 @@ fn minor_of(version: &str) -> &str {
 
 impl Default for Versions {
     fn default() -> Versions {
-        Versions::compatible_with("3.6.0")
+        Versions::compatible_with("3.7.5")
     }
 }
 

@@ -78,5 +78,5 @@ fn help_and_version_exit_with_0() {
         assert_eq!(output.stderr, b"", "{words:?}");
     }
     let version = jangada(&["--version"]).stdout;
-    assert!(version.starts_with(b"etcd Version: 3.6."));
+    assert!(version.starts_with(b"etcd Version: 3.7."));
 }

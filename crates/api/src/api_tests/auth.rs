@@ -390,10 +390,6 @@ async fn every_service_requires_authentication() {
         assert_eq!(answer.as_ref().map(Status::message), for_root.map(E::text));
         let answer = client.run("user-add x").await.err();
         assert_eq!(answer.as_ref().map(Status::message), for_root.map(E::text));
-        assert_eq!(
-            client.status().await.err().as_ref().map(Status::message),
-            for_root.map(E::text)
-        );
     }
     let (action, kind) = (AlarmAction::Activate, AlarmKind::NoSpace);
     let reply = server.fake.apply(&Command::Alarm { action, member: 1, kind });
@@ -510,9 +506,18 @@ async fn a_token_of_an_older_auth_revision_gets_a_specific_error() {
 }
 
 #[tokio::test]
-async fn auth_status_needs_no_login_if_the_reported_version_is_3_7() {
-    let version = Versions::compatible_with("3.7.0");
+async fn auth_status_needs_root_if_the_reported_version_is_3_6() {
+    let version = Versions::compatible_with("3.6.0");
     let server = Server::with(Settings { version, ..settings() }).await;
+    let anonymous = Client::of(&server).await;
+    anonymous.run_all(USERS).await;
+    anonymous.run("enable").await.expect("root is there");
+    assert_refused(anonymous.status().await, E::UserEmpty);
+}
+
+#[tokio::test]
+async fn auth_status_needs_no_login() {
+    let server = Server::with(settings()).await;
     let anonymous = Client::of(&server).await;
     anonymous.run_all(USERS).await;
     anonymous.run("enable").await.expect("root is there");

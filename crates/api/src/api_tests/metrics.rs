@@ -54,7 +54,7 @@ async fn names_and_types_are_etcds() {
         assert_eq!(sample(text, &format!("{name}_count")), Some("0"));
     }
     assert_eq!(sample(text, "etcd_server_id{server_id=\"8e9e05c52164694d\"}"), Some("1"));
-    assert_eq!(sample(text, "etcd_cluster_version{cluster_version=\"3.6\"}"), Some("1"));
+    assert_eq!(sample(text, "etcd_cluster_version{cluster_version=\"3.7\"}"), Some("1"));
     assert_eq!(
         sample(text, "etcd_network_peer_sent_bytes_total{To=\"1\"}"),
         Some("42"),

@@ -48,7 +48,7 @@ async fn take(server: &Server) -> Vec<u8> {
     let mut remaining = None;
     while let Some(message) = stream.message().await.expect("the stream goes on") {
         let pb::SnapshotResponse { header, remaining_bytes, blob, version } = message;
-        assert_eq!((header, version.as_str()), (None, "3.6.0"));
+        assert_eq!((header, version.as_str()), (None, "3.7.0"));
         if let Some(remaining) = remaining {
             let sum = remaining == 0;
             assert_eq!(remaining_bytes, if sum { 0 } else { remaining - blob.len() as u64 });

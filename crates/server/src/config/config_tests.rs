@@ -294,7 +294,7 @@ fn the_version_begins_as_etcds() {
         Ok(Invocation::Print(text)) => text,
         other => panic!("{line} prints: {other:?}"),
     };
-    assert!(print("--version").starts_with("etcd Version: 3.6."));
+    assert!(print("--version").starts_with("etcd Version: 3.7."));
     assert!(print("--version --reported-version 3.5.1").starts_with("etcd Version: 3.5.1\n"));
     let help = print("-h");
     for setting in table::all() {

@@ -544,6 +544,6 @@ fn reported_version(settings: &Settings) -> Result<String, ConfigError> {
         name,
         source: settings.source(name),
         value: text.to_owned(),
-        expected: "three numbers divided by dots, such as 3.6.6".to_owned(),
+        expected: "three numbers divided by dots, such as 3.7.5".to_owned(),
     })
 }

@@ -83,7 +83,7 @@ const MEMBER: &[Setting] = &[
     Setting::supported(
         "reported-version",
         Text,
-        "3.6.6",
+        "3.7.5",
         "etcd version that Status, /version and --version report",
     ),
     Setting::supported(

@@ -187,7 +187,9 @@ impl Users {
         let may = match look {
             Look::User(name) => *name == caller.name && !caller.is_anonymous(),
             Look::Role(role) => own.is_some_and(|own| own.roles.contains(role)),
-            Look::Status | Look::Users | Look::Roles => false,
+            // Since etcd 3.7, a client may ask whether it has to log in.
+            Look::Status => true,
+            Look::Users | Look::Roles => false,
         };
         if may { Ok(()) } else { self.check(caller, Needs::Root) }
     }
