@@ -9,6 +9,7 @@ mod generator;
 mod hashes;
 mod members;
 mod space;
+mod streams;
 mod table;
 mod watch;
 
@@ -185,5 +186,15 @@ fn watchers_receive_the_same_events_as_from_etcd() {
         let mut theirs = watch::Side::open(&reference, 0).await;
         let mut ours = watch::Side::open(&cluster, 1).await;
         watch::compare(seed(), &etcd.version, &mut theirs, &mut ours).await;
+    });
+}
+
+#[test]
+#[ignore = "long"]
+fn large_streams_have_the_shape_of_etcds() {
+    third_party::compare_with_etcds(LIMIT, async |etcd| {
+        let (theirs, _) = reference(etcd).await;
+        let ours = Plan::like(etcd, 1).flag("memory-budget", 64 << 20).start().await;
+        streams::compare(&etcd.version, &theirs, &ours).await;
     });
 }

@@ -3,6 +3,7 @@
 
 mod support;
 
+mod apply_memory;
 mod auth;
 mod bad_input;
 mod bench;

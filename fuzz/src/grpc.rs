@@ -72,8 +72,7 @@ fn requests(data: &[u8]) {
                 }
             }
             Ok(Request::Reads(txn)) => {
-                let (_, response) = machine.reader().txn_read(&txn);
-                drop(response);
+                drop(machine.reader().txn(&txn).complete(&machine.reader()));
             }
             Ok(Request::Change(command)) => {
                 let mut payload = BytesMut::new();
@@ -91,7 +90,7 @@ fn requests(data: &[u8]) {
                 };
                 let result = machine.apply_one(entry).expect("what a client may ask is applied");
                 machine.end_batch(index, Bytes::new());
-                match change_answer(result) {
+                match change_answer(result.reply.complete(&machine.reader())) {
                     Ok(answer) => whole(&answer),
                     Err(status) => told(&status),
                 }

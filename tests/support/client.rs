@@ -49,6 +49,19 @@ impl Client {
         Ok(self.kv.range(request).await?.into_inner())
     }
 
+    /// The messages of a `RangeStream`.
+    pub(crate) async fn range_stream(
+        &mut self,
+        request: RangeRequest,
+    ) -> Result<Vec<RangeResponse>, Status> {
+        let (mut stream, mut parts) =
+            (self.kv.range_stream(request).await?.into_inner(), Vec::new());
+        while let Some(message) = stream.message().await? {
+            parts.push(message.range_response.expect("a message has a part of the response"));
+        }
+        Ok(parts)
+    }
+
     pub(crate) async fn put(&mut self, request: PutRequest) -> Result<PutResponse, Status> {
         Ok(self.kv.put(request).await?.into_inner())
     }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use http_body::Frame;
-use jangada_kv::{ApplyResult, Command, RangeRequest, RangeResponse, TxnRequest};
+use jangada_kv::{Command, RangeRequest, RangeResponse, Reply, TxnRequest};
 use prost::Message;
 use tonic::Status;
 
@@ -111,14 +111,14 @@ pub fn range_answer(revision: i64, response: RangeResponse) -> Bytes {
     framing::encode(&answer).expect("the answer is small")
 }
 
-/// Encodes the response to a write.
+/// Encodes the complete response to a write.
 ///
 /// # Errors
 /// The status that the client receives.
-pub fn change_answer(outcome: ApplyResult) -> Result<Bytes, Status> {
+pub fn change_answer(reply: Reply) -> Result<Bytes, Status> {
     use jangada_kv::CommandResponse;
-    let header = header(outcome.reply.revision);
-    let response = outcome.reply.result.map_err(crate::errors::ApiError::from)?;
+    let header = header(reply.revision);
+    let response = reply.result.map_err(crate::errors::ApiError::from)?;
     match response {
         CommandResponse::Put(response) => framing::encode(&convert::put_response(response, header)),
         CommandResponse::DeleteRange(response) => {

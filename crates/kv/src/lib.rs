@@ -45,6 +45,7 @@ pub use data::command::{
     Alarm, AlarmAction, AlarmKind, COMMAND_VERSION, Command, CommittedCommand, DecodeError,
     MemberAttributes, PutFlags, encode_put, put_bytes_max,
 };
+pub use data::deferred::DeferredResponse;
 pub use data::lease::{LEASE_BYTES, LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResponse, LeaseUid};
 pub use data::quota::{LOW_WATERMARK_MS, LOW_WATERMARK_PERCENT, Quota};
 pub use data::reply::{ApplyResult, CommandResponse, Reply};
@@ -72,7 +73,7 @@ pub use machine::restoring::Restoration;
 pub use machine::runtime::{EngineThread, Reopen};
 pub use machine::scrub::{Scrub, Scrubbed};
 pub use machine::slices::RangeSlices;
-pub use machine::writer::{EngineWriter, StepResult};
+pub use machine::writer::{EngineWriter, PIN_MS_MAX, StepResult};
 pub use machine::{ApplyError, MEMORY_BUDGET_MIN, Options, WriteHandle};
 pub use redb::StorageBackend;
 pub use snapshot::chunk::ChunkError;

@@ -81,7 +81,7 @@ fn a_key_whose_lease_is_missing_keeps_one() {
     assert_eq!(leases, [(7, 20), (8, jangada_kv::LEASE_TTL_MAX)], "no key holds 9 any more");
     assert_eq!((guard.revision(), guard.compact_revision()), (5, 3));
     let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
-    assert_eq!(guard.range(&all).expect("it can be read").count, 2);
+    assert_eq!(shared.range(&all).1.expect("it can be read").count, 2);
 }
 
 #[test]

@@ -26,6 +26,34 @@ mutants:
     before: revision if revision < self.compact_revision() => Err(KvError::Compacted),
     after: ""
 
+- name: every_member_loads_previous_values
+  bug: Each member loads the values that a deletion returns, and may run out of memory
+  seen: "etcd, DeleteRange with prev_kv"
+  finders: [request world]
+  edits:
+  - file: crates/kv/src/store/apply.rs
+    before: reads.defer(deleted, self.last_change(changes));
+    after: |
+      let keys = Interval::new(&deleted.key, &deleted.range_end).bounds();
+      let live = keys.into_iter().flat_map(|keys| self.keys().range(keys));
+      prev_kvs.extend(live.filter(|record| record.is_live()).map(KeyIndex::key_without_value));
+      for kv in &mut prev_kvs {
+          kv.value = self.newest_value(&kv.key);
+      }
+
+- name: deferred_read_sees_later_writes
+  bug: A range in a transaction sees the writes that follow it
+  finders: [request world]
+  edits:
+  - file: crates/kv/src/store/apply.rs
+    before: |
+      reads.defer(range, self.last_change(changes));
+      ResponseOp::Range(RangeResponse::default())
+    after: |
+      let at = self.last_change(changes);
+      reads.defer(range, Revision::end_of(at.main));
+      ResponseOp::Range(RangeResponse::default())
+
 - name: engine_is_ahead_of_the_log
   bug: The storage engine stores what the log does not hold durably
   seen: "etcd #14370 in kind"
@@ -59,7 +87,7 @@ mutants:
     after: |
       let refused = self.check_branch(&txn, &mut path.iter(), Check::Puts);
       if refused.is_err() {
-          self.run(changes, txn, &mut path.into_iter());
+          self.run(changes, reads, txn, &mut path.into_iter());
           return refused.map(|()| TxnResponse::default());
       }
 

@@ -27,6 +27,8 @@ const COMMIT: Options = Options {
     commit_bytes: 64 << 10,
     commit_after_ms: 250,
     engine_lag_bytes_max: 64 << 20,
+    // One short value, so that a command that holds several stands out.
+    prefetch_bytes_max: 80,
     ..Options::DEFAULT
 };
 
@@ -240,7 +242,14 @@ impl Application for StoreApplication {
         let held = machine.reader().engine_lag_bytes();
         let max = COMMIT.write_stall_bytes();
         // Commands accepted before the limit was reached are still applied.
-        vec![Bound { name: "engine lag, bytes", held, max, overshoot: Overshoot::Step }]
+        let lag = Bound { name: "engine lag, bytes", held, max, overshoot: Overshoot::Step };
+        let applying = Bound {
+            name: "values held to apply commands, bytes",
+            held: machine.reader().apply_bytes_peak(),
+            max: COMMIT.prefetch_bytes_max as u64,
+            overshoot: Overshoot::Strict,
+        };
+        vec![lag, applying]
     }
 
     fn mistaken(command: &[u8]) -> Option<Bytes> {

@@ -174,7 +174,11 @@ fn command(guards: &[Guard], puts: &[(Bytes, Bytes)], deletes: &[Bytes]) -> Comm
 
 fn written(reply: &Reply) -> Outcome {
     let revision = reply.revision;
-    match &reply.result {
+    let outline = reply.result.as_ref().map(|response| match response {
+        CommandResponse::Deferred(deferred) => deferred.outline(),
+        complete => complete,
+    });
+    match outline {
         Ok(CommandResponse::DeleteRange(response)) => {
             Outcome::Written { revision, succeeded: true, deleted: response.deleted }
         }
@@ -198,8 +202,11 @@ fn read(reader: &ReadHandle, keys: &[Bytes]) -> Result<Outcome, KvError> {
     }
     let success = keys.iter().map(|key| RequestOp::Range(range_of(key))).collect();
     let request = TxnRequest { success, ..TxnRequest::default() };
-    let (revision, response) = reader.txn_read(&request);
-    let answers = response?.responses.into_iter().map(|response| match response {
+    let Reply { revision, result } = reader.txn(&request).complete(reader);
+    let CommandResponse::Txn(response) = result? else {
+        panic!("a transaction is answered as one")
+    };
+    let answers = response.responses.into_iter().map(|response| match response {
         ResponseOp::Range(response) => response.kvs.first().map(found),
         other => panic!("a read is answered by {other:?}"),
     });

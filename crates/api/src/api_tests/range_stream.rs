@@ -1,6 +1,6 @@
 //! Range requests with a stream of responses.
 
-use jangada_kv::{Command, PutRequest};
+use jangada_kv::{Command, DeleteRangeRequest, PutRequest};
 use pb::range_request::{SortOrder, SortTarget};
 use tonic::Code;
 
@@ -59,8 +59,37 @@ async fn the_parts_of_a_stream_are_the_answer_of_a_range() {
     assert!(1 < stream(&server, all).await.expect("it is answered").len());
 }
 
+/// Kubernetes 1.37 fails a list on a message without keys, and stops reading when its page is full.
 #[tokio::test]
-async fn a_stream_is_refused_what_it_cannot_do() {
+async fn range_stream_sends_no_message_without_keys_and_the_header_with_the_last_key() {
+    let server = Server::start().await;
+    fill(&server, 9000);
+    let key = |at: usize| bytes(&format!("key {at:05}"));
+    // More deleted keys than a slice visits: before, between and after the live ones.
+    for (from, to) in [(0, 2100), (2612, 4800), (5824, 9000)] {
+        let delete = DeleteRangeRequest { key: key(from), range_end: key(to), prev_kv: false };
+        server.fake.apply(&Command::DeleteRange(delete));
+    }
+    for first in [0, 2100] {
+        for limit in [0, 1, 511, 512, 513, 1024, 1536, 1537] {
+            let (key, range_end) = (key(first), bytes("kez"));
+            let request = pb::RangeRequest { key, range_end, limit, ..Default::default() };
+            let parts = stream(&server, request).await.unwrap();
+            let sizes: Vec<usize> = parts.iter().map(|part| part.kvs.len()).collect();
+            assert!(!sizes.contains(&0), "from {first}, limit {limit}: {sizes:?}");
+            let last = parts.last().unwrap();
+            let is_cut = (1..1536).contains(&limit);
+            assert_eq!((last.header.is_some(), last.count, last.more), (true, 1536, is_cut));
+            assert_eq!(sizes.iter().sum::<usize>(), if is_cut { limit as usize } else { 1536 });
+        }
+    }
+    let deleted = pb::RangeRequest { key: key(5824), range_end: key(9000), ..Default::default() };
+    let [only] = &stream(&server, deleted).await.unwrap()[..] else { panic!("several messages") };
+    assert!(only.header.is_some() && only.kvs.is_empty());
+}
+
+#[tokio::test]
+async fn range_stream_rejects_unsupported_options() {
     let server = Server::start().await;
     fill(&server, 1);
     let descend = SortOrder::Descend as i32;

@@ -1,4 +1,4 @@
-//! Encodes a range response in pieces. Large values are read and copied only when the connection
+//! Encodes a response in pieces. Large values are read and copied only when the connection
 //! takes their piece.
 //!
 //! Invariants:
@@ -12,7 +12,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::poll_fn;
 use http_body::Frame;
 use http_body_util::BodyExt;
-use jangada_kv::{KeyValue, ListPart, RangeRequest, ReadHandle};
+use jangada_kv::{KeyValue, KvError, ListPart, RangeRequest, ReadHandle};
+use prost::encoding::{self, WireType};
 use prost::{Message, encode_length_delimiter, length_delimiter_len};
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -30,13 +31,20 @@ use crate::proto::etcdserverpb as pb;
 
 const HEADER_TAG: u8 = 1 << 3 | 2;
 
+/// `kvs` of `RangeResponse`.
+pub(super) const RANGE_KVS: u8 = 2;
+
 const COUNT_FIELD: u8 = 4;
 
-/// Field 2 (`kvs`), length-delimited.
-const KVS_TAG: u8 = 2 << 3 | 2;
+/// Length-delimited.
+const KVS_TAG: u8 = RANGE_KVS << 3 | 2;
 
-/// `more` and `count`.
-const TAIL_BYTES_MAX: usize = 13;
+/// Room for the few short fields that follow a response's keys, such as `more` and `count`.
+const TAIL_BYTES: usize = 13;
+
+/// Encoded bytes up to this length are copied to the bytes before them, instead of being sent as a
+/// piece of their own.
+const JOINED_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Debug)]
 pub(crate) enum EncodedResponse {
@@ -47,40 +55,41 @@ pub(crate) enum EncodedResponse {
 #[derive(Debug)]
 pub(crate) enum Piece {
     Encoded(Bytes),
-    Rows(ListPart, Option<Count>),
+    /// Keys, to be encoded as the field with this number.
+    Rows(u8, ListPart, Option<Count>),
 }
 
 impl Piece {
     fn len(&self) -> usize {
         match self {
             Piece::Encoded(bytes) => bytes.len(),
-            Piece::Rows(part, _) => part.encoded_bytes(),
+            Piece::Rows(_, part, _) => part.encoded_bytes(),
         }
     }
 
     fn needs_disk(&self) -> bool {
-        matches!(self, Piece::Rows(part, _) if part.needs_disk())
+        matches!(self, Piece::Rows(_, part, _) if part.needs_disk())
     }
 
     fn counted_in(self, backlog: &Backlog) -> Piece {
         match self {
             Piece::Encoded(part) => Piece::Encoded(backlog.counted(part)),
-            Piece::Rows(part, _) => {
+            Piece::Rows(field, part, _) => {
                 // Counts in full from the start, since encoding must not wait for room.
                 let count = backlog.count(part.memory_bytes().max(part.encoded_bytes()));
-                Piece::Rows(part, Some(count))
+                Piece::Rows(field, part, Some(count))
             }
         }
     }
 
     async fn encode<B: MemberApi>(self, context: &Context<B>) -> Result<Bytes, ApiError> {
-        let (part, count) = match self {
+        let (field, part, count) = match self {
             Piece::Encoded(bytes) => return Ok(bytes),
-            Piece::Rows(part, count) => (part, count),
+            Piece::Rows(field, part, count) => (field, part, count),
         };
         let encoded = match part.needs_disk() {
-            true => context.read_from_disk(move |store| part.encode(store)).await,
-            false => part.encode(context.api.store()),
+            true => context.read_from_disk(move |store| part.encode(field, store)).await,
+            false => part.encode(field, context.api.store()),
         }?;
         Ok(match count {
             Some(count) => count.attach(encoded),
@@ -222,52 +231,110 @@ fn push_number(frame: &mut Vec<u8>, field: u8, mut number: u64) {
     frame.push(number as u8);
 }
 
-pub(crate) struct RangeEncoder {
-    first: BytesMut,
-    rest: VecDeque<Piece>,
-    bytes: usize,
+/// Encodes a protobuf message field by field, without reading the large values of its keys.
+pub(crate) struct MessageEncoder {
+    /// Room for the length prefix, then the fields before the first piece.
+    head: BytesMut,
+    pieces: VecDeque<Piece>,
+    /// The fields after the last piece.
+    tail: BytesMut,
+    /// The length of the pieces.
+    piece_bytes: usize,
 }
 
-impl RangeEncoder {
-    pub(crate) fn new(header: pb::ResponseHeader, slice: Vec<KeyValue>) -> RangeEncoder {
-        let kvs = slice.into_iter().map(convert::key_value).collect();
-        let head = pb::RangeResponse { header: Some(header), kvs, ..Default::default() };
-        let bytes = head.encoded_len();
-        let mut first = BytesMut::with_capacity(PREFIX_BYTES + bytes + TAIL_BYTES_MAX);
-        first.put_bytes(0, PREFIX_BYTES);
-        head.encode_raw(&mut first);
-        RangeEncoder { first, rest: VecDeque::new(), bytes }
+impl Default for MessageEncoder {
+    fn default() -> MessageEncoder {
+        let (head, tail) = (BytesMut::zeroed(PREFIX_BYTES), BytesMut::new());
+        MessageEncoder { head, pieces: VecDeque::new(), tail, piece_bytes: 0 }
+    }
+}
+
+impl MessageEncoder {
+    /// Starts with the fields of `message`.
+    pub(crate) fn of(message: &impl Message) -> MessageEncoder {
+        let mut encoder = MessageEncoder::default();
+        encoder.fields(message);
+        encoder
     }
 
+    /// The length of the message so far.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.head.len() - PREFIX_BYTES + self.piece_bytes + self.tail.len()
     }
 
-    pub(crate) fn add(&mut self, part: ListPart, store: &ReadHandle) -> Result<(), Status> {
+    /// Appends the fields of `message`.
+    pub(crate) fn fields(&mut self, message: &impl Message) {
+        message.encode(self.buffer()).expect("a buffer grows");
+    }
+
+    /// Appends keys as a repeated field, copying their values.
+    pub(crate) fn key_values(&mut self, field: u8, kvs: Vec<KeyValue>) {
+        let kvs: Vec<_> = kvs.into_iter().map(convert::key_value).collect();
+        let buffer = self.buffer();
+        buffer.reserve(encoding::message::encoded_len_repeated(field.into(), &kvs) + TAIL_BYTES);
+        encoding::message::encode_repeated(field.into(), &kvs, buffer);
+    }
+
+    /// Appends keys as a repeated field. Large values are copied or read only when they are sent.
+    pub(crate) fn part(
+        &mut self,
+        field: u8,
+        part: ListPart,
+        store: &ReadHandle,
+    ) -> Result<(), KvError> {
         let bytes = part.encoded_bytes();
-        self.bytes += bytes;
         // Small rows take much less memory when encoded.
         if part.needs_disk() || part.memory_bytes() < bytes + bytes / 8 {
-            self.rest.push_back(Piece::Rows(part, None));
-        } else if 0 < bytes {
-            self.rest.push_back(Piece::Encoded(part.encode(store).map_err(ApiError::from)?));
+            self.piece(Piece::Rows(field, part, None));
+        } else {
+            self.piece(Piece::Encoded(part.encode(field, store)?));
         }
-        framing::prefix(self.bytes).map(drop)
+        Ok(())
     }
 
-    pub(crate) fn finish(mut self, more: bool, count: i64) -> Result<EncodedResponse, Status> {
-        let tail = pb::RangeResponse { more, count, ..Default::default() };
-        let mut own = BytesMut::new();
-        let buffer = if self.rest.is_empty() { &mut self.first } else { &mut own };
-        tail.encode(buffer).expect("a buffer grows");
-        self.bytes += tail.encoded_len();
-        self.first[..PREFIX_BYTES].copy_from_slice(&framing::prefix(self.bytes)?);
-        if self.rest.is_empty() {
-            return Ok(EncodedResponse::Whole(self.first.freeze()));
+    /// Appends a field that holds the message `inner`.
+    pub(crate) fn nested(&mut self, field: u8, inner: MessageEncoder) {
+        encoding::encode_key(field.into(), WireType::LengthDelimited, self.buffer());
+        encoding::encode_varint(inner.bytes() as u64, self.buffer());
+        self.append(inner);
+    }
+
+    /// Appends the fields of another encoder.
+    pub(crate) fn append(&mut self, other: MessageEncoder) {
+        self.piece(Piece::Encoded(other.head.freeze().slice(PREFIX_BYTES..)));
+        other.pieces.into_iter().for_each(|piece| self.piece(piece));
+        self.piece(Piece::Encoded(other.tail.freeze()));
+    }
+
+    /// Fails if the message is too long for gRPC.
+    pub(crate) fn finish(mut self) -> Result<EncodedResponse, Status> {
+        let prefix = framing::prefix(self.bytes())?;
+        self.head[..PREFIX_BYTES].copy_from_slice(&prefix);
+        if self.pieces.is_empty() {
+            return Ok(EncodedResponse::Whole(self.head.freeze()));
         }
-        self.rest.push_front(Piece::Encoded(self.first.freeze()));
-        self.rest.push_back(Piece::Encoded(own.freeze()));
-        Ok(EncodedResponse::Pieces(self.rest))
+        self.pieces.push_front(Piece::Encoded(self.head.freeze()));
+        if !self.tail.is_empty() {
+            self.pieces.push_back(Piece::Encoded(self.tail.freeze()));
+        }
+        Ok(EncodedResponse::Pieces(self.pieces))
+    }
+
+    fn buffer(&mut self) -> &mut BytesMut {
+        if self.pieces.is_empty() { &mut self.head } else { &mut self.tail }
+    }
+
+    fn piece(&mut self, piece: Piece) {
+        if let Piece::Encoded(bytes) = &piece
+            && bytes.len() <= JOINED_BYTES_MAX
+        {
+            return self.buffer().put_slice(bytes);
+        }
+        self.piece_bytes += self.tail.len() + piece.len();
+        if !self.tail.is_empty() {
+            self.pieces.push_back(Piece::Encoded(std::mem::take(&mut self.tail).freeze()));
+        }
+        self.pieces.push_back(piece);
     }
 }
 
@@ -303,11 +370,14 @@ mod tests {
             let all = || (0..sizes.iter().sum()).map(kv);
             let mut keys = all();
             let mut slice = |size: usize| keys.by_ref().take(size).collect::<Vec<_>>();
-            let mut encoder = RangeEncoder::new(header, slice(sizes[0]));
+            let head = pb::RangeResponse { header: Some(header), ..Default::default() };
+            let mut encoder = MessageEncoder::of(&head);
+            encoder.key_values(RANGE_KVS, slice(sizes[0]));
             for size in &sizes[1..] {
-                encoder.add(slice(*size).into(), &store).expect("it is small");
+                encoder.part(RANGE_KVS, slice(*size).into(), &store).expect("it is in memory");
             }
-            let response = encoder.finish(more, count).expect("it is small");
+            encoder.fields(&pb::RangeResponse { more, count, ..Default::default() });
+            let response = encoder.finish().expect("it is small");
             let message = pb::RangeResponse {
                 header: Some(header),
                 kvs: all().map(convert::key_value).collect(),
@@ -323,7 +393,7 @@ mod tests {
             assert_eq!(deferred.count(), if count == 38 { 2 } else { 0 });
             let encode = |piece| match piece {
                 Piece::Encoded(bytes) => bytes,
-                Piece::Rows(part, _) => part.encode(&store).expect("it is in memory"),
+                Piece::Rows(field, part, _) => part.encode(field, &store).expect("it is in memory"),
             };
             let found: Vec<u8> = pieces.into_iter().flat_map(encode).collect();
             assert_eq!(found, framing::encode(&message).expect("it is small"));

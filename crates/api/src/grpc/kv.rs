@@ -7,11 +7,13 @@ use bytes::Bytes;
 use jangada_kv::auth::{Access, RequestHeader};
 use jangada_kv::{
     AlarmAction, AlarmKind, Command, CommandResponse, KeyValue, KvError, RangeRequest,
-    RangeResponse, RangeSlices, ReadHandle, Reply, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+    RangeResponse, RangeSlices, ReadHandle, Reply, RequestOp, ResponseOp, SortTarget, TxnRequest,
+    TxnResponse,
 };
 use tonic::Status;
 
-use super::encoded_response::{self, EncodedResponse, RangeEncoder};
+use super::deferred::{self, ResponseBuilder, Unbuilt};
+use super::encoded_response::{self, EncodedResponse, MessageEncoder, RANGE_KVS};
 use super::{Received, framing, header::header};
 use crate::admission::WritePermit;
 use crate::auth::{Authorized, Credentials};
@@ -42,7 +44,8 @@ pub(crate) fn range<B: MemberApi>(
         before_read(context, serializable).await?;
         let access = Access::Read(&range.key, &range.range_end);
         let authorized = context.guard.authorize(&context.api, credentials, access).await?;
-        if RangeSlices::fit(&range) {
+        let is_list = !range.range_end.is_empty() && !range.count_only;
+        if is_list && range.sort_target == SortTarget::Key {
             return Box::pin(range_in_slices(context, range, authorized)).await;
         }
         let store = context.api.store();
@@ -63,12 +66,7 @@ pub(crate) fn range<B: MemberApi>(
                         let read = move |store: &ReadHandle| encoded(store.range(&range), header);
                         Box::pin(context.read_response_from_disk(read)).await?
                     }
-                    None => {
-                        let sorted = move |store: &ReadHandle| {
-                            encoded(store.range_in_slices(&range), header)
-                        };
-                        Box::pin(context.read_offloaded(sorted)).await?
-                    }
+                    None => return Box::pin(long_range(context, range, authorized)).await,
                 }
             }
         };
@@ -76,6 +74,39 @@ pub(crate) fn range<B: MemberApi>(
         context.metrics.ranges.increment();
         Ok(EncodedResponse::Whole(frame))
     })
+}
+
+/// A count, or a range that is not sorted by key. Both may visit far more keys than they return.
+async fn long_range<B: MemberApi>(
+    context: &Context<B>,
+    range: RangeRequest,
+    authorized: Authorized,
+) -> Result<EncodedResponse, Status> {
+    let header = header(&context.api, 0);
+    let reach = context.api.store().read().keys_examined_by(&range);
+    let read = move |store: &ReadHandle| {
+        restart_if_compacted(range.revision <= 0, || {
+            let slices = RangeSlices::new(range.clone());
+            ResponseBuilder::new(store, usize::MAX).of_range(slices, header)
+        })
+    };
+    let response = offload(context, reach, read).await.map_err(Unbuilt::of_read)?;
+    authorized.still_holds(context.api.store())?;
+    context.metrics.ranges.increment();
+    Ok(response)
+}
+
+fn restart_if_compacted<T>(
+    wants_newest: bool,
+    read: impl Fn() -> Result<T, Unbuilt>,
+) -> Result<T, Unbuilt> {
+    for _ in 1..BEGINNINGS_MAX {
+        match read() {
+            Err(Unbuilt::Read(KvError::Compacted)) if wants_newest => {}
+            answer => return answer,
+        }
+    }
+    read()
 }
 
 /// The most keys to read inline: about a millisecond.
@@ -104,24 +135,61 @@ const INLINE_BYTES_MAX: usize = 1 << 20;
 /// ask for any amount.
 const TXN_BYTES_MAX: u64 = 64 << 20;
 
-async fn encode<B: MemberApi, M: prost::Message>(
+fn txn_bytes_max<B: MemberApi>(context: &Context<B>) -> usize {
+    usize::try_from(context.api.sizes().in_use.max(TXN_BYTES_MAX)).unwrap_or(usize::MAX)
+}
+
+/// Encodes the response to a deletion or a transaction that was applied at `revision`. Its reads
+/// examine about `reach` keys.
+async fn respond<B: MemberApi>(
     context: &Context<B>,
-    bytes: usize,
-    response: impl FnOnce() -> M + Send + 'static,
-) -> Result<Bytes, Status> {
-    let encode = move || framing::encode(&response());
+    revision: i64,
+    response: CommandResponse,
+    reach: u64,
+) -> Result<EncodedResponse, Status> {
+    let header = header(&context.api, revision);
+    let failed = |unbuilt: Unbuilt| unbuilt.of_write(revision);
+    let response = match response {
+        CommandResponse::Deferred(deferred) => {
+            let is_short = reach <= LONG_KEYS;
+            match is_short.then(|| deferred.read_in_memory(context.api.store())).flatten() {
+                Some(read) => read.map_err(|error| failed(Unbuilt::Read(error)))?,
+                None => {
+                    let bytes_max = txn_bytes_max(context);
+                    let build = move |store: &ReadHandle| {
+                        ResponseBuilder::new(store, bytes_max).of_deferred(&deferred, header)
+                    };
+                    return Box::pin(offload(context, reach, build)).await.map_err(failed);
+                }
+            }
+        }
+        complete => complete,
+    };
+    let bytes = bytes_of_response(&response);
+    let encode = move || deferred::encode_complete(response, header).map(EncodedResponse::Whole);
     if bytes <= INLINE_BYTES_MAX {
         room_for(context, bytes).await;
         return encode();
     }
-    let most = context.api.sizes().in_use.max(TXN_BYTES_MAX);
-    framing::check_length(bytes, usize::try_from(most).unwrap_or(usize::MAX))?;
+    framing::check_length(bytes, txn_bytes_max(context))?;
     Box::pin(async {
         // Waits until the previous response counts.
         let _permit = context.backlog.permit(0).await;
         context.work_offloaded(encode).await
     })
     .await
+}
+
+/// Builds a response on another thread. A short one does not queue behind the client's long reads.
+async fn offload<B: MemberApi, R: Send + 'static>(
+    context: &Context<B>,
+    reach: u64,
+    build: impl FnOnce(&ReadHandle) -> R + Send + 'static,
+) -> R {
+    match reach <= LONG_KEYS {
+        true => context.read_response_from_disk(build).await,
+        false => context.read_offloaded(build).await,
+    }
 }
 
 pub(super) async fn room_for<B: MemberApi>(context: &Context<B>, bytes: usize) {
@@ -132,6 +200,14 @@ pub(super) async fn room_for<B: MemberApi>(context: &Context<B>, bytes: usize) {
 
 fn bytes_of(kvs: &[KeyValue]) -> usize {
     kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
+}
+
+fn bytes_of_response(response: &CommandResponse) -> usize {
+    match response {
+        CommandResponse::DeleteRange(delete) => bytes_of(&delete.prev_kvs),
+        CommandResponse::Txn(txn) => bytes_of_txn(txn),
+        _ => 0,
+    }
 }
 
 fn bytes_of_txn(response: &TxnResponse) -> usize {
@@ -180,25 +256,33 @@ async fn range_in_slices_once<B: MemberApi>(
     let store = context.api.store();
     context.backlog.room().await;
     let (mut slices, first) = next_slice(context, RangeSlices::new(range)).await?;
-    let mut encoder = RangeEncoder::new(header(&context.api, slices.revision()), first);
+    let header = Some(header(&context.api, slices.revision()));
+    let mut encoder = MessageEncoder::of(&pb::RangeResponse { header, ..Default::default() });
+    encoder.key_values(RANGE_KVS, first);
     let _waiter =
         if slices.is_done() { None } else { Some(context.backlog.permit(encoder.bytes()).await) };
     while !slices.is_done() {
         tokio::task::yield_now().await;
-        if let Some(kvs) = slices.next_in_memory(store) {
-            encoder.add(kvs.map_err(ApiError::from)?.into(), store)?;
-            continue;
-        }
-        let read = move |store: &ReadHandle| slices.next_parts(store).map(|parts| (slices, parts));
-        let parts;
-        (slices, parts) = context.read_from_disk(read).await.map_err(ApiError::from)?;
+        let parts = match slices.next_in_memory(store) {
+            Some(kvs) => vec![kvs.map_err(ApiError::from)?.into()],
+            None => {
+                let read =
+                    move |store: &ReadHandle| slices.next_parts(store).map(|parts| (slices, parts));
+                let parts;
+                (slices, parts) = context.read_from_disk(read).await.map_err(ApiError::from)?;
+                parts
+            }
+        };
         for part in parts {
-            encoder.add(part, store)?;
+            encoder.part(RANGE_KVS, part, store).map_err(ApiError::from)?;
         }
+        // Stops as soon as the message is too long for gRPC.
+        framing::prefix(encoder.bytes())?;
     }
     authorized.still_holds(store)?;
     context.metrics.ranges.increment();
-    encoder.finish(slices.more(), slices.count())
+    encoder.fields(&deferred::range_end(&slices));
+    encoder.finish()
 }
 
 pub(super) async fn next_slice<B: MemberApi>(
@@ -276,7 +360,7 @@ pub(crate) fn put<B: MemberApi>(
             let txn = Box::new(TxnRequest { success, ..TxnRequest::default() });
             Box::pin(enforce_quota(context, credentials, Access::Txn(&txn), cost)).await?;
         }
-        if (put.prev_kv || put.ignore_value) && context.api.store().read().is_evicted(&put.key) {
+        if put.ignore_value && context.api.store().read().is_evicted(&put.key) {
             let access = Access::Read(&put.key, &[]);
             Box::pin(prefetch(context, credentials, access, vec![put.key.clone()])).await;
         }
@@ -293,7 +377,10 @@ pub(crate) fn put<B: MemberApi>(
         let room = admit_write(context, bytes).await?;
         let reply = context.api.propose_encoded(buffer).await.map_err(ApiError::from)?;
         drop(room);
-        let (revision, answer) = answer(reply)?;
+        let (revision, mut answer) = answer(reply)?;
+        if let CommandResponse::Deferred(_) = answer {
+            answer = Box::pin(deferred::complete(context, revision, answer)).await?;
+        }
         let CommandResponse::Put(response) = answer else { panic!("a put is answered as a put") };
         context.metrics.puts.increment();
         if response.prev_kv.is_some() {
@@ -307,20 +394,18 @@ pub(crate) async fn delete_range<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     request: Received<pb::DeleteRangeRequest>,
-) -> Result<Bytes, Status> {
+) -> Result<EncodedResponse, Status> {
     let delete = convert::delete(request.message)?;
     check_size(context, request.bytes)?;
+    let mut reach = 1;
     if !delete.range_end.is_empty() {
         let access = Access::Delete(&delete);
         context.guard.authorize_without_barrier(&context.api, credentials, access).await?;
         let (key, range_end) = (delete.key.clone(), delete.range_end.clone());
         let range = RangeRequest { key, range_end, ..RangeRequest::default() };
         // Includes deleted keys until they are compacted.
-        let reach = context.api.store().read().keys_examined_by(&range);
+        reach = context.api.store().read().keys_examined_by(&range);
         wait_to_scan(context, reach).await;
-    } else if delete.prev_kv && context.api.store().read().is_evicted(&delete.key) {
-        let access = Access::Read(&delete.key, &[]);
-        Box::pin(prefetch(context, credentials, access, vec![delete.key.clone()])).await;
     }
     // A stranger must not hold a permit.
     let command = context
@@ -330,19 +415,15 @@ pub(crate) async fn delete_range<B: MemberApi>(
     let room = admit_write(context, request.bytes).await?;
     let (revision, answer) = propose(context, command).await?;
     drop(room);
-    let CommandResponse::DeleteRange(response) = answer else {
-        panic!("a deletion is answered as a deletion")
-    };
     context.metrics.deletes.increment();
-    let (bytes, header) = (bytes_of(&response.prev_kvs), header(&context.api, revision));
-    encode(context, bytes, move || convert::delete_response(response, header)).await
+    respond(context, revision, answer, reach).await
 }
 
 pub(crate) async fn txn<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     request: Received<pb::TxnRequest>,
-) -> Result<Bytes, Status> {
+) -> Result<EncodedResponse, Status> {
     let serializable = convert::is_serializable(&request.message);
     let txn = convert::txn(request.message, context.settings.max_txn_ops)?;
     if jangada_kv::is_read_only(&txn) {
@@ -373,16 +454,12 @@ pub(crate) async fn txn<B: MemberApi>(
     let room = admit_write(context, request.bytes).await?;
     let (revision, answer) = propose_for(context, credentials, Command::Txn(txn)).await?;
     drop(room);
-    let CommandResponse::Txn(response) = answer else {
-        panic!("a transaction is answered as a transaction")
-    };
-    context.metrics.txns.increment();
-    count_operations(&context.metrics, &response);
-    let (bytes, header) = (bytes_of_txn(&response), header(&context.api, revision));
-    encode(context, bytes, move || convert::txn_response(response, header)).await
+    count_txn(&context.metrics, &answer);
+    respond(context, revision, answer, reach).await
 }
 
-/// Prefetches evicted values. Returns how many keys the transaction examines.
+/// Prefetches the evicted values that the transaction compares or keeps. Returns how many keys it
+/// examines.
 async fn prepare<B: MemberApi>(context: &Context<B>, txn: &TxnRequest) -> Result<u64, ApiError> {
     let (reach, evicted) = {
         let guard = context.api.store().read();
@@ -398,35 +475,74 @@ async fn read_txn<B: MemberApi>(
     context: &Context<B>,
     credentials: Credentials<'_>,
     txn: TxnRequest,
-) -> Result<Bytes, Status> {
+) -> Result<EncodedResponse, Status> {
     let authorized = context.guard.authorize(&context.api, credentials, Access::Txn(&txn)).await?;
     let reach = prepare(context, &txn).await?;
     context.backlog.room().await;
     let (store, header) = (context.api.store(), header(&context.api, 0));
-    let most = context.api.sizes().in_use.max(TXN_BYTES_MAX);
-    let metrics = Arc::clone(&context.metrics);
-    let encoded = move |(revision, response): (i64, Result<TxnResponse, KvError>)| {
-        let response = response.map_err(ApiError::from)?;
-        framing::check_length(
-            bytes_of_txn(&response),
-            usize::try_from(most).unwrap_or(usize::MAX),
-        )?;
-        metrics.txns.increment();
-        count_operations(&metrics, &response);
-        let header = pb::ResponseHeader { revision, ..header };
-        framing::encode(&convert::txn_response(response, header))
-    };
-    let is_small = |response: &TxnResponse| bytes_of_txn(response) <= INLINE_BYTES_MAX;
-    let read = if reach <= LONG_KEYS { store.txn_in_memory(&txn) } else { None };
-    let frame = match read.filter(|(_, response)| response.as_ref().map_or(true, is_small)) {
-        Some(read) => encoded(read)?,
+    let short = if reach <= LONG_KEYS { txn_in_memory(store, &txn) } else { None };
+    let response = match short {
+        Some(Reply { revision, result }) => {
+            let response = result.map_err(ApiError::from)?;
+            count_txn(&context.metrics, &response);
+            let header = pb::ResponseHeader { revision, ..header };
+            EncodedResponse::Whole(deferred::encode_complete(response, header)?)
+        }
         None => {
-            let read = move |store: &ReadHandle| encoded(store.txn_in_slices(&txn));
-            Box::pin(context.read_offloaded(read)).await?
+            let (bytes_max, metrics) = (txn_bytes_max(context), Arc::clone(&context.metrics));
+            let build = move |store: &ReadHandle| {
+                let (response, encoded) =
+                    restart_if_compacted(true, || build_read_txn(store, &txn, header, bytes_max))?;
+                count_txn(&metrics, &response);
+                Ok(encoded)
+            };
+            Box::pin(offload(context, reach, build)).await.map_err(Unbuilt::of_read)?
         }
     };
     authorized.still_holds(store)?;
-    Ok(frame)
+    Ok(response)
+}
+
+/// The complete reply to a read-only transaction, if it is short and in memory.
+fn txn_in_memory(store: &ReadHandle, txn: &TxnRequest) -> Option<Reply> {
+    let mut reply = store.txn_in_memory(txn)?;
+    if let Ok(CommandResponse::Deferred(deferred)) = &reply.result {
+        // The next attempt reports any error.
+        reply.result = Ok(deferred.read_in_memory(store)?.ok()?);
+    }
+    Some(reply)
+}
+
+/// Runs a read-only transaction. Returns the store's response, and its encoding with all keys.
+fn build_read_txn(
+    store: &ReadHandle,
+    txn: &TxnRequest,
+    header: pb::ResponseHeader,
+    bytes_max: usize,
+) -> Result<(CommandResponse, EncodedResponse), Unbuilt> {
+    let Reply { revision, result } = store.txn(txn);
+    let header = pb::ResponseHeader { revision, ..header };
+    let response = result.map_err(Unbuilt::Read)?;
+    let encoded = match &response {
+        CommandResponse::Deferred(deferred) => {
+            ResponseBuilder::new(store, bytes_max).of_deferred(deferred, header)?
+        }
+        complete => deferred::encode_complete(complete.clone(), header)
+            .map(EncodedResponse::Whole)
+            .map_err(Unbuilt::TooLarge)?,
+    };
+    Ok((response, encoded))
+}
+
+fn count_txn(metrics: &Metrics, response: &CommandResponse) {
+    match response {
+        CommandResponse::Deferred(deferred) => count_txn(metrics, deferred.outline()),
+        CommandResponse::Txn(response) => {
+            metrics.txns.increment();
+            count_operations(metrics, response);
+        }
+        other => panic!("a transaction is answered as one, not by {other:?}"),
+    }
 }
 
 fn count_operations(metrics: &Metrics, response: &TxnResponse) {

@@ -20,7 +20,7 @@ use jangada_kv::{
 };
 use tonic::Status;
 
-use super::{kv, lease};
+use super::{deferred, kv, lease};
 use crate::auth::{Credentials, OpenCall};
 use crate::context::{Context, spawn};
 use crate::errors::ApiError;
@@ -95,9 +95,10 @@ pub(super) async fn transact<B: MemberApi>(
     transaction: TxnRequest,
 ) -> Result<(i64, TxnResponse), ApiError> {
     let command = Command::Txn(transaction);
-    match kv::propose_for(context, credentials, command).await? {
-        (revision, CommandResponse::Txn(response)) => Ok((revision, response)),
-        (_, other) => panic!("a transaction is answered as one, not by {other:?}"),
+    let (revision, response) = kv::propose_for(context, credentials, command).await?;
+    match deferred::complete(context, revision, response).await? {
+        CommandResponse::Txn(response) => Ok((revision, response)),
+        other => panic!("a transaction is answered as one, not by {other:?}"),
     }
 }
 

@@ -8,6 +8,7 @@
 mod auth;
 pub(crate) mod body;
 pub(crate) mod cluster;
+mod deferred;
 mod election;
 mod encoded_response;
 pub(crate) mod framing;
@@ -283,7 +284,11 @@ async fn answer_unary<B: MemberApi>(
             let operations_max = context.settings.max_txn_ops;
             let check = move |message: &[u8]| convert::check_encoded_txn(message, operations_max);
             let request = decode_checked(context, message, check).await?;
-            Box::pin(kv::txn(context, credentials, request)).await.map(EncodedResponse::Whole)
+            Box::pin(kv::txn(context, credentials, request)).await
+        }
+        Method::DeleteRange => {
+            let request = decode(context, message).await?;
+            Box::pin(kv::delete_range(context, credentials, request)).await
         }
         _ => {
             dispatch_other(context, method, credentials, message).await.map(EncodedResponse::Whole)
@@ -308,7 +313,6 @@ fn dispatch_other<'a, B: MemberApi>(
     message: Bytes,
 ) -> Answer<'a> {
     match method {
-        Method::DeleteRange => handle!(kv::delete_range(context, credentials), message),
         Method::LeaseGrant => handle!(lease::grant(context, credentials), message),
         Method::LeaseRevoke => handle!(lease::revoke(context, credentials), message),
         Method::LeaseTimeToLive => handle!(lease::time_to_live(context, credentials), message),

@@ -1,4 +1,13 @@
-//! Streamed range responses, all at one revision. At most one slice is in memory.
+//! Streamed range responses, all at one revision.
+//!
+//! Clients rely on the shape that etcd gives the stream. Kubernetes stops reading when its page is
+//! full, and fails a list on a message without keys. A slice, however, may be empty, and does not
+//! know whether any key follows. So each slice with keys is held back until the next one is found.
+//!
+//! Invariants:
+//! 1. Every message has keys, unless the whole result is empty.
+//! 2. The message with the last key has the header, `count` and `more`. No other has them.
+//! 3. At most two slices are in memory.
 
 use std::pin::Pin;
 use std::task::{Context as Task, Poll, ready};
@@ -37,18 +46,8 @@ pub(crate) async fn range_stream<B: MemberApi>(
     let access = Access::Read(&key, &range_end);
     let user = OpenCall::begin(&context.guard, &context.api, credentials, access).await?;
     let context = context.clone();
-    let source = if RangeSlices::fit(&range) {
-        Source::Slices(read_slice(&context, RangeSlices::new(range)))
-    } else {
-        let (revision, response) = match context.api.store().range_in_memory(&range) {
-            Some(read) => read,
-            None => context.read_from_disk(move |store| store.range(&range)).await,
-        };
-        let response = response.map_err(ApiError::from)?;
-        let response = convert::range_response(response, header(&context.api, revision));
-        Source::Whole(Some(Box::new(response)))
-    };
-    Ok(RangeStream { context, source, user, key, range_end, pause: false })
+    let next = Some(read_message(&context, RangeSlices::new(range), Vec::new()));
+    Ok(RangeStream { context, next, user, key, range_end, pause: false })
 }
 
 fn check(range: &RangeRequest) -> Result<(), Status> {
@@ -69,43 +68,38 @@ fn check(range: &RangeRequest) -> Result<(), Status> {
 
 pub(crate) struct RangeStream<B> {
     context: Context<B>,
-    source: Source,
+    /// `None` after the last message.
+    next: Option<NextMessage>,
     user: OpenCall,
     key: Bytes,
     range_end: Bytes,
     pause: bool,
 }
 
-type NextSlice =
-    Pin<Box<dyn Future<Output = Result<(RangeSlices, Vec<KeyValue>), ApiError>> + Send>>;
+type NextMessage = Pin<Box<dyn Future<Output = Result<Message, ApiError>> + Send>>;
 
-enum Source {
-    Slices(NextSlice),
-    /// A single key, or only the count. `None` after the last message.
-    Whole(Option<Box<pb::RangeResponse>>),
+/// The keys of one message, and what was read to learn whether it is the last.
+struct Message {
+    kvs: Vec<KeyValue>,
+    /// The keys of the next message; empty if there is none.
+    ahead: Vec<KeyValue>,
+    slices: RangeSlices,
 }
 
 impl<B: MemberApi> RangeStream<B> {
     fn poll_next(&mut self, task: &mut Task<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        let response = match &mut self.source {
-            Source::Whole(response) => response.take().map(|response| *response),
-            Source::Slices(next) => {
-                let (slices, kvs) = ready!(next.as_mut().poll(task))?;
-                Some(self.slice(slices, kvs))
-            }
-        };
-        Poll::Ready(response.map(|response| self.message(response)).transpose())
-    }
-
-    fn slice(&mut self, slices: RangeSlices, kvs: Vec<KeyValue>) -> pb::RangeResponse {
+        let Some(next) = &mut self.next else { return Poll::Ready(Ok(None)) };
+        let Message { kvs, ahead, slices } = ready!(next.as_mut().poll(task))?;
         let kvs = kvs.into_iter().map(convert::key_value).collect();
-        if !slices.is_done() {
-            self.source = Source::Slices(read_slice(&self.context, slices));
-            return pb::RangeResponse { kvs, ..pb::RangeResponse::default() };
-        }
-        self.source = Source::Whole(None);
-        let header = Some(header(&self.context.api, slices.revision()));
-        pb::RangeResponse { header, kvs, more: slices.more(), count: slices.count() }
+        let response = if ahead.is_empty() {
+            self.next = None;
+            let header = Some(header(&self.context.api, slices.revision()));
+            pb::RangeResponse { header, kvs, more: slices.more(), count: slices.count() }
+        } else {
+            self.next = Some(read_message(&self.context, slices, ahead));
+            pb::RangeResponse { kvs, ..pb::RangeResponse::default() }
+        };
+        Poll::Ready(self.message(response).map(Some))
     }
 
     fn message(&mut self, response: pb::RangeResponse) -> Result<Bytes, Status> {
@@ -124,9 +118,27 @@ impl<B: MemberApi> RangeStream<B> {
     }
 }
 
-fn read_slice<B: MemberApi>(context: &Context<B>, slices: RangeSlices) -> NextSlice {
+/// `kvs` are the message's keys, or empty for the first message.
+fn read_message<B: MemberApi>(
+    context: &Context<B>,
+    mut slices: RangeSlices,
+    mut kvs: Vec<KeyValue>,
+) -> NextMessage {
     let context = context.clone();
-    Box::pin(async move { kv::next_slice(&context, slices).await })
+    Box::pin(async move {
+        let mut ahead = Vec::new();
+        while ahead.is_empty() && !slices.is_done() {
+            (slices, ahead) = kv::next_slice(&context, slices).await?;
+            if kvs.is_empty() {
+                std::mem::swap(&mut kvs, &mut ahead);
+            }
+            // Millions of deleted keys must not hold up the thread.
+            if ahead.is_empty() && !slices.is_done() {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(Message { kvs, ahead, slices })
+    })
 }
 
 struct RangeBody<B> {

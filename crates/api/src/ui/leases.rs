@@ -116,9 +116,10 @@ pub(super) async fn locks<B: MemberApi>(
         if grpc::LONG_KEYS < examined {
             grpc::wait_to_scan(context, std::mem::take(&mut examined)).await;
         }
+        let access = Access::Read(&range.key, &range.range_end);
+        store.read().permit(&user, access).map_err(ApiError::from)?;
+        let queue = store.range(&range).1.map_err(ApiError::from)?;
         let store = store.read();
-        store.permit(&user, Access::Read(&range.key, &range.range_end)).map_err(ApiError::from)?;
-        let queue = store.range(&range).map_err(ApiError::from)?;
         let waiters = queue.kvs.iter().map(|kv| (kv.lease, waiter(&store, &user, kv)));
         found.push((name, queue.count, waiters.collect::<Vec<_>>()));
     }

@@ -327,20 +327,6 @@ pub(crate) fn view_put(payload: &[u8], version: u16) -> Result<Option<PutView<'_
     Ok(Some(put))
 }
 
-/// Whether the command is a transaction that may read an older revision. It copies no value.
-pub(crate) fn reads_history(payload: &[u8], version: u16) -> Result<bool, DecodeError> {
-    fn has_old_range(txn: &TxnRequest) -> bool {
-        txn.success.iter().chain(&txn.failure).any(|op| match op {
-            RequestOp::Range(range) => 0 < range.revision,
-            RequestOp::Txn(nested) => has_old_range(nested),
-            RequestOp::Put(_) | RequestOp::DeleteRange(_) => false,
-        })
-    }
-    let mut reader = Reader::new(payload, version, |_| Bytes::new())?;
-    RequestHeader::open(&mut reader)?;
-    Ok(reader.byte()? == TAG_TXN && has_old_range(&reader.txn(1)?))
-}
-
 pub(crate) fn member_body(buffer: &mut BytesMut, member: &MemberAttributes) {
     unsigned(buffer, member.id);
     field(buffer, member.name.as_bytes());

@@ -3,6 +3,7 @@
 pub(crate) mod api;
 pub(crate) mod auth;
 pub(crate) mod command;
+pub(crate) mod deferred;
 pub(crate) mod interval;
 pub(crate) mod lease;
 pub(crate) mod quota;

@@ -2,6 +2,7 @@
 
 use super::api::{DeleteRangeResponse, KvError, PutResponse, TxnResponse};
 use super::command::Alarm;
+use super::deferred::DeferredResponse;
 use super::lease::LeaseResponse;
 
 /// A successful command's response.
@@ -28,6 +29,9 @@ pub enum CommandResponse {
     /// To [`Command::Standby`](crate::Command::Standby): the resulting epoch, or `None` if the
     /// store is not a standby.
     Standby(Option<u64>),
+    /// To a put, a deletion or a transaction whose keys have yet to be read.
+    /// [`Reply::complete`] turns it into one of the first three variants.
+    Deferred(Box<DeferredResponse>),
 }
 
 /// The reply to a command's client.
@@ -44,6 +48,7 @@ pub struct Reply {
 pub struct ApplyResult {
     /// The reply to the client.
     pub reply: Reply,
-    /// A digest of the changed rows and the response.
+    /// A digest of the changed rows and the outcome. It leaves out the keys that the command
+    /// returns, because only the member that answers reads them.
     pub digest: u64,
 }

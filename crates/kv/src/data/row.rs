@@ -25,6 +25,13 @@ pub struct Revision {
     pub sub: u32,
 }
 
+impl Revision {
+    /// Sorts after every change of the revision `main`, and before all later ones.
+    pub(crate) const fn end_of(main: i64) -> Revision {
+        Revision { main, sub: u32::MAX }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RowKey {
     bytes: [u8; ROW_KEY_BYTES + 1],

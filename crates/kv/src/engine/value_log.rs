@@ -12,12 +12,14 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bytes::Bytes;
 use redb::StorageBackend;
 
 use super::checkpoint::CheckpointFiles;
 use super::pointer::{Location, Pointer};
 use super::{EngineError, io_error};
-use crate::data::row::{ROW_CRC_BYTES, RowError, RowKey, checksum, unseal};
+use crate::data::row::{ROW_CRC_BYTES, Revision, RowError, RowKey, RowView, checksum, unseal};
+use crate::index::key_index::Content;
 
 /// The empty file that asks the next start to read all rows.
 const SUSPECT: &str = "verify";
@@ -155,6 +157,10 @@ pub(crate) struct StoredRow {
     row_key: RowKey,
     location: Location,
     crc: u32,
+    /// The fields that the pointer has, so that filters and sorts need not read the row.
+    create: i64,
+    version: i64,
+    lease: i64,
 }
 
 impl StoredRow {
@@ -166,7 +172,17 @@ impl StoredRow {
     ) -> StoredRow {
         let Pointer { location, checksum: crc, .. } = *pointer;
         let segment = segments.get(&location.segment).cloned();
-        StoredRow { log: Arc::clone(log), segment, row_key, location, crc }
+        let RowView { create, version, lease, .. } = pointer.row;
+        StoredRow { log: Arc::clone(log), segment, row_key, location, crc, create, version, lease }
+    }
+
+    pub(crate) fn revision(&self) -> Revision {
+        RowKey::decode(self.row_key.as_bytes()).expect("row: a key is what it was made as").0
+    }
+
+    pub(crate) fn content_without_value(&self) -> Content {
+        let StoredRow { create, version, lease, .. } = *self;
+        Content { create, version, value: Bytes::new(), lease }
     }
 
     pub(crate) fn message_bytes(&self) -> usize {
@@ -187,7 +203,7 @@ impl StoredRow {
 
     /// Fills `sealed`, which has the row's length.
     pub(crate) fn read(&self, ahead: &mut ReadAhead, sealed: &mut [u8]) -> Result<(), EngineError> {
-        let StoredRow { log, segment, row_key, location, crc } = self;
+        let StoredRow { log, segment, row_key, location, crc, .. } = self;
         log.read(segment.as_ref(), row_key.as_bytes(), (*location, *crc), ahead, sealed)
     }
 

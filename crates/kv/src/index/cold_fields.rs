@@ -11,6 +11,7 @@
 //! 1. There are no words, or they are laid out as above.
 
 use super::key_index::{VersionId, pack_sub, unpack};
+use crate::data::row::Revision;
 
 const HEAD: usize = 4;
 
@@ -50,14 +51,12 @@ impl ColdFields {
         (0..self.count()).map(|at| version_id(self.packed(at)))
     }
 
-    pub(crate) fn at(&self, revision: i64) -> Option<VersionId> {
+    /// The last version up to the change `revision`.
+    pub(crate) fn at(&self, revision: Revision) -> Option<VersionId> {
         let ids = &self.words.get(HEAD..)?[..self.count() * self.width()];
         let end = match self.words[HIGH] {
-            WIDE => ids
-                .as_chunks()
-                .0
-                .partition_point(|[high, low, _]: &Packed| join(*high, *low) <= revision),
-            high => ids.partition_point(|low| join(high, *low) <= revision),
+            WIDE => ids.as_chunks().0.partition_point(|id| version_id(*id).revision <= revision),
+            high => ids.partition_point(|low| join(high, *low) <= revision.main),
         };
         Some(version_id(self.packed(end.checked_sub(1)?)))
     }
@@ -148,7 +147,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::data::row::Revision;
 
     #[derive(Clone, Debug)]
     enum Step {
@@ -201,10 +199,12 @@ mod tests {
                 }
                 prop_assert_eq!(cold.version_ids().collect::<Vec<_>>(), &version_ids[..]);
                 prop_assert_eq!(cold.lease(), lease);
-                for revision in [first - 1, first + at as i64, first + 2 * at as i64, i64::MAX] {
-                    let mut newest = version_ids.iter().rev();
-                    let expected = newest.find(|version_id| version_id.revision.main <= revision);
-                    prop_assert_eq!(cold.at(revision), expected.copied());
+                for main in [first - 1, first + at as i64, first + 2 * at as i64, i64::MAX] {
+                    for revision in [Revision { main, sub: 0 }, Revision::end_of(main)] {
+                        let mut newest = version_ids.iter().rev();
+                        let expected = newest.find(|version_id| version_id.revision <= revision);
+                        prop_assert_eq!(cold.at(revision), expected.copied());
+                    }
                 }
             }
         }

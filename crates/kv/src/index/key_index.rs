@@ -272,8 +272,9 @@ impl KeyIndex {
         self.cold.set_lease(row.lease);
     }
 
-    pub(crate) fn find(&self, revision: i64) -> Option<Found<'_>> {
-        if self.main <= revision {
+    /// The key's version after the change `revision`; `None` if the key did not exist then.
+    pub(crate) fn find(&self, revision: Revision) -> Option<Found<'_>> {
+        if self.newest().revision <= revision {
             let found = if self.is_evicted() { Found::Evicted(self) } else { Found::Newest(self) };
             return self.is_live().then_some(found);
         }

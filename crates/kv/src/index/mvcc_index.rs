@@ -21,6 +21,7 @@ use super::hints::Hints;
 use super::key_index::{KeyIndex, Remainder};
 use super::lazy_keys::LazyKeys;
 use crate::data::interval::Bounds;
+use crate::data::row::Revision;
 
 /// Larger chunks make counting faster and inserting slower.
 const CHUNK_KEYS: usize = 256;
@@ -248,13 +249,14 @@ impl<const MAX: usize> MvccIndex<MAX> {
         self.range((Bound::Unbounded, Bound::Unbounded))
     }
 
-    pub(crate) fn count(&self, bounds: Bounds<'_>, revision: i64) -> u64 {
+    pub(crate) fn count(&self, bounds: Bounds<'_>, revision: Revision) -> u64 {
         let (start, end) = self.cursors(bounds);
         let chunks = self.chunks.get(start.chunk..=end.chunk).unwrap_or_default();
         let mut count = 0;
         for (at, chunk) in (start.chunk..).zip(chunks) {
             let length = chunk.keys.len_max();
-            count += if cut(length, at, start, end) == (0, length) && chunk.changed <= revision {
+            let is_unchanged = Revision::end_of(chunk.changed) <= revision;
+            count += if cut(length, at, start, end) == (0, length) && is_unchanged {
                 chunk.live
             } else {
                 let part = chunk.part(at, start, end);
@@ -572,8 +574,8 @@ mod tests {
                 let revision = revision.clamp(swept, main.max(swept));
                 let bounds = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
                 let expected = count(&lives, &from, &to, revision);
-                prop_assert_eq!(keys.count(bounds, revision), expected);
-                let live = |record: &&KeyIndex| record.find(revision).is_some();
+                prop_assert_eq!(keys.count(bounds, Revision::end_of(revision)), expected);
+                let live = |record: &&KeyIndex| record.find(Revision::end_of(revision)).is_some();
                 prop_assert_eq!(keys.range(bounds).filter(live).count() as u64, expected);
                 let forward: Vec<_> = keys.range(bounds).map(KeyIndex::key).collect();
                 let mut backward: Vec<_> = keys.range(bounds).rev().map(KeyIndex::key).collect();

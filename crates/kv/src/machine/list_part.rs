@@ -12,8 +12,11 @@ use crate::data::row::{RowView, decode_message, put_varint, varint_bytes};
 use crate::engine::value_log::StoredRow;
 use crate::store::range::{ListedRow, SLICE_BYTES};
 
-/// Field 2 (`kvs`), length-delimited.
-const KVS_TAG: u8 = 2 << 3 | 2;
+/// The low bits of the tag of a protobuf field that holds a message.
+const LENGTH_DELIMITED: u8 = 2;
+
+/// Fields up to this number have a tag of one byte, as a part's length assumes.
+const FIELD_MAX: u8 = 15;
 
 /// Consecutive keys of a list. It keeps removed files from being freed, so drop it within minutes.
 #[derive(Default)]
@@ -88,17 +91,22 @@ impl ListPart {
         0 < self.stored_bytes
     }
 
-    /// Encodes the keys as the field `kvs` of etcd's `RangeResponse`.
+    /// Encodes the keys as the repeated protobuf field number `field`, such as `kvs` of etcd's
+    /// `RangeResponse`.
     ///
     /// # Errors
     /// [`KvError::Corrupt`], only if it [needs the disk](ListPart::needs_disk).
-    pub fn encode(self, reader: &ReadHandle) -> Result<Bytes, KvError> {
+    ///
+    /// # Panics
+    /// If `field` is above 15.
+    pub fn encode(self, field: u8, reader: &ReadHandle) -> Result<Bytes, KvError> {
+        assert!(field <= FIELD_MAX, "list part invariant 1");
         // A stored row's checksum briefly follows its message.
         let mut buffer = Vec::with_capacity(self.encoded_bytes + size_of::<u32>());
         let has_room = |_: &u64| reader.read().store().cache.has_room_for(self.stored_bytes as u64);
         let (caches_in, mut read) = (self.caches_in.filter(has_room), Vec::new());
         for row in &self.rows {
-            buffer.push(KVS_TAG);
+            buffer.push(field << 3 | LENGTH_DELIMITED);
             match row {
                 ListedRow::Loaded(kv) => {
                     let row = view(kv);

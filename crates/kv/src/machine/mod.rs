@@ -7,12 +7,14 @@
 //! 3. No command is applied while a snapshot is being installed.
 
 mod checkpoint;
+mod deferred;
 pub(crate) mod defragment;
 pub(crate) mod export;
 mod hash_kv;
 mod keys_examined;
 pub(crate) mod list_part;
 pub(crate) mod prefetch;
+mod ranking;
 pub(crate) mod read_handle;
 mod recovery;
 pub(crate) mod restoring;
@@ -82,6 +84,9 @@ pub struct Options {
     pub value_cache_bytes: u64,
     /// Shorter values stay in memory and do not count.
     pub evicted_value_bytes_min: usize,
+    /// The memory for evicted values that are read ahead for a batch of commands. A command that
+    /// compares or keeps more of them reads the rest one by one, mostly from the page cache.
+    pub prefetch_bytes_max: usize,
     /// Which values go to the value log.
     pub value_log: ValueLogOptions,
 }
@@ -98,6 +103,8 @@ impl Options {
         quota_bytes: u64::MAX,
         value_cache_bytes: 512 << 20,
         evicted_value_bytes_min: 128,
+        // Two values of the largest size.
+        prefetch_bytes_max: 4 << 20,
         value_log: ValueLogOptions::DEFAULT,
     };
 
@@ -304,11 +311,18 @@ impl WriteHandle {
         let entries = entries.into_iter();
         let mut outcomes = Vec::with_capacity(entries.size_hint().0);
         let mut store = self.reader.write();
+        let (cached_before, written_before) = (store.cache.bytes, store.bytes());
         for entry in entries {
             assert!(self.applied < entry.index, "machine invariant 1");
             let outcome = store.apply(&entry);
             outcomes.push(outcome.map_err(|error| ApplyError { index: entry.index, error })?);
             self.applied = entry.index;
+        }
+        let held = store.held_value_bytes(outcomes.iter().map(|outcome| &outcome.reply));
+        let taken =
+            held.saturating_sub(cached_before + store.bytes().saturating_sub(written_before));
+        if taken > 0 {
+            self.reader.gauges().apply_bytes_peak.fetch_max(taken, Ordering::Relaxed);
         }
         let has_auth_changed = self.reader.gauge_auth(&store);
         drop(store);
@@ -410,7 +424,9 @@ impl CompactionProgress {
             *self = CompactionProgress::From(revision, None);
         }
         store.close();
-        if let CompactionProgress::From(revision, start) = self {
+        if let CompactionProgress::From(revision, start) = self
+            && !store.pins.delay_compaction()
+        {
             let next =
                 store.forget(*revision, start.as_ref(), FORGET_KEYS, SLICE_NAMES, &mut Vec::new());
             *self = match next {

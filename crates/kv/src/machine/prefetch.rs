@@ -9,19 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::WriteHandle;
 use super::read_handle::ReadHandle;
 use crate::data::api::{Compare, CompareTarget};
-use crate::data::command::{Command, CommittedCommand, reads_history, view_put};
+use crate::data::command::{Command, CommittedCommand, view_put};
 use crate::data::row::Revision;
-use crate::engine::Snapshot;
+use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::Content;
 use crate::store::Store;
+use crate::store::prefetch::PREDICTED_ROWS_MAX;
 use crate::store::range::fetch_all;
 
 /// Above this, a prefetch starts no more reads for later commands.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-
-/// For one command, whose response holds its values anyway. Further ones are only brought into the
-/// system's cache.
-const HELD_BYTES_MAX: usize = 256 << 20;
 
 /// Each level of conditions that needs the disk takes a round, and each round scans again.
 const ROUNDS_MAX: usize = 4;
@@ -61,6 +58,8 @@ pub struct Prefetch {
     required: usize,
     /// The bytes of earlier rounds.
     bytes: usize,
+    /// Rows beyond this many bytes are only brought into the system's cache.
+    held_bytes_max: usize,
     generation: u64,
 }
 
@@ -92,9 +91,10 @@ impl WriteHandle {
             return PrefetchPlan::Ready;
         };
         store.cache.set_pinned(true);
+        let held_bytes_max = self.options.prefetch_bytes_max;
         // Invariant 2.
         if *count < ROUNDS_MAX
-            && *bytes <= HELD_BYTES_MAX
+            && *bytes <= held_bytes_max
             && let Some(rows) = cold_rows(store, &first, true)
             && let Some(mut prefetch) = Prefetch::new(&self.reader, store, rows)
         {
@@ -104,7 +104,7 @@ impl WriteHandle {
                     prefetch.rows.push(row);
                 }
             }
-            return PrefetchPlan::Read(Prefetch { bytes: *bytes, ..prefetch });
+            return PrefetchPlan::Read(Prefetch { bytes: *bytes, held_bytes_max, ..prefetch });
         }
         let waits = commands.find(|it| cold_rows(store, it, false).is_none_or(|it| !it.is_empty()));
         waits.map_or(PrefetchPlan::Ready, |command| PrefetchPlan::ReadyBefore(command.index))
@@ -129,10 +129,8 @@ fn cold_rows(
     &CommittedCommand { payload, version, .. }: &CommittedCommand<'_>,
     is_first: bool,
 ) -> Option<BTreeSet<Revision>> {
-    let may_read = match store.cache.has_evicted() {
-        true => view_put(payload, version).ok()?.is_none_or(|put| put.prev_kv || put.ignore_value),
-        false => reads_history(payload, version).ok()?,
-    };
+    let may_read = store.cache.has_evicted()
+        && view_put(payload, version).ok()?.is_none_or(|put| put.ignore_value);
     if !may_read {
         return Some(BTreeSet::new());
     }
@@ -145,9 +143,9 @@ impl ReadHandle {
         let guard = self.read();
         let of_values = compares.iter().filter(|it| matches!(it.target, CompareTarget::Value(_)));
         let rows = of_values.flat_map(|it| guard.store().cold_rows_in(&it.key, &it.range_end));
-        let prefetch = Prefetch::new(self, guard.store(), rows.collect());
+        let prefetch = Prefetch::new(self, guard.store(), rows.take(PREDICTED_ROWS_MAX).collect());
         drop(guard);
-        drop(prefetch.map(|prefetch| prefetch.read(0)));
+        drop(prefetch.map(Prefetch::run));
     }
 }
 
@@ -158,29 +156,40 @@ impl Prefetch {
         }
         let (snapshot, generation) = (store.history().snapshot().ok()?, store.cache.generation);
         let (required, rows) = (rows.len(), rows.into_iter().collect());
-        Some(Prefetch { snapshot, reader: reader.clone(), rows, required, bytes: 0, generation })
+        let reader = reader.clone();
+        Some(Prefetch { snapshot, reader, rows, required, bytes: 0, held_bytes_max: 0, generation })
     }
 
     /// Reads the rows. It stops at an error, which becomes the store's [fault](ReadHandle::fault).
     #[must_use]
     pub fn run(self) -> Prefetched {
-        self.read(HELD_BYTES_MAX)
+        let (rows, bytes, generation) = (BTreeMap::new(), self.bytes, self.generation);
+        let mut prefetched = Prefetched { rows, bytes, generation };
+        if let Err(error) = self.read_into(&mut prefetched) {
+            self.reader.fail(error);
+        }
+        prefetched
     }
 
-    fn read(self, held_bytes_max: usize) -> Prefetched {
-        let (mut rows, mut bytes, mut required) = (BTreeMap::new(), self.bytes, self.required);
+    fn read_into(
+        &self,
+        Prefetched { rows, bytes, .. }: &mut Prefetched,
+    ) -> Result<(), EngineError> {
+        let mut required = self.required;
         for revisions in self.rows.chunks(QUEUE_DEPTH) {
-            if required == 0 && BATCH_BYTES < bytes {
+            if required == 0 && *bytes > BATCH_BYTES.min(self.held_bytes_max) {
                 break;
             }
             required = required.saturating_sub(revisions.len());
-            let fetched = fetch_all(&*self.snapshot, revisions);
-            let Ok(contents) = fetched.map_err(|error| self.reader.fail(error)) else { break };
-            for (revision, content) in revisions.iter().zip(contents) {
-                bytes += size_of::<Content>() + content.value.len();
-                rows.extend((bytes <= held_bytes_max).then_some((*revision, content)));
+            for (revision, content) in revisions.iter().zip(fetch_all(&*self.snapshot, revisions)?)
+            {
+                let content = content?;
+                *bytes += size_of::<Content>() + content.value.len();
+                if *bytes <= self.held_bytes_max {
+                    rows.insert(*revision, content);
+                }
             }
         }
-        Prefetched { rows, bytes, generation: self.generation }
+        Ok(())
     }
 }

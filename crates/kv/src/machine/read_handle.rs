@@ -6,28 +6,22 @@ use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard};
 use bytes::Bytes;
 
 use super::defragment::DefragmentRequests;
-use super::list_part::view;
 use super::signal::Signal;
 use crate::auth::{Access, Auth};
-use crate::data::api::{
-    KeyValue, KvError, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
-};
+use crate::data::api::{KvError, RangeRequest, TxnRequest};
 use crate::data::auth::AuthInfo;
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes};
-use crate::data::interval::Interval;
 use crate::data::lease::Lease;
 use crate::data::row::RowView;
-use crate::data::validate::is_read_only;
 use crate::engine::{EngineError, value_log};
 use crate::index::key_index::KeyIndex;
 use crate::lease::LeaseChange;
 use crate::snapshot::staging::Staging;
 use crate::store::Store;
-use crate::store::apply::{Branch, Check};
 use crate::store::effects::Batch;
 use crate::store::history::History;
 use crate::store::lock::StoreLock;
-use crate::store::range::{Fetched, Plan, ReadError, Slice, is_plain};
+use crate::store::range::{ReadError, is_plain};
 use crate::store::value_cache::{CacheReservations, ValueCache};
 use crate::watch::{RangeWatch, StreamRegistry, WatchMetrics, WatchStream, WatchableStore};
 
@@ -39,8 +33,7 @@ const LENT_BYTES_MAX: usize = 32 << 10;
 
 /// A shared handle for readers on any thread.
 ///
-/// Unlike [`ReadGuard`], this handle reads the disk without the lock, except to compare an evicted
-/// value.
+/// It reads the disk without the store's lock, except to compare an evicted value.
 #[derive(Clone)]
 pub struct ReadHandle {
     inner: Arc<Inner>,
@@ -66,6 +59,8 @@ pub(crate) struct Gauges {
     pub(crate) durable: AtomicU64,
     pub(crate) lag_bytes: AtomicU64,
     pub(crate) no_space: AtomicBool,
+    /// See [`ReadHandle::apply_bytes_peak`].
+    pub(crate) apply_bytes_peak: AtomicU64,
     auth_version: AtomicU64,
     pub(crate) wanted: AtomicU64,
     /// Each export from a read-only engine holds a clone.
@@ -113,54 +108,6 @@ impl ReadHandle {
         ReadGuard { store: self.store_lock().read(), reader: self }
     }
 
-    /// Reads keys. Also returns the newest revision.
-    ///
-    /// # Errors
-    /// [`KvError::FutureRevision`], [`KvError::Compacted`], [`KvError::Corrupt`].
-    pub fn range(&self, range: &RangeRequest) -> (i64, Result<RangeResponse, KvError>) {
-        let (revision, plan) = {
-            let guard = self.read();
-            (guard.revision(), guard.plan(range, None))
-        };
-        (revision, plan.and_then(|plan| self.answer(plan, range, None)))
-    }
-
-    /// Like [`ReadHandle::range`], but `None` if the read would wait for the disk.
-    #[must_use]
-    pub fn range_in_memory(
-        &self,
-        range: &RangeRequest,
-    ) -> Option<(i64, Result<RangeResponse, KvError>)> {
-        let (revision, plan) = {
-            let guard = self.read();
-            (guard.revision(), guard.plan(range, None))
-        };
-        if plan.as_ref().is_ok_and(Plan::needs_engine) {
-            return None;
-        }
-        Some((revision, plan.and_then(|plan| self.answer(plan, range, None))))
-    }
-
-    /// Like [`ReadHandle::txn_read`], but `None` if the read would wait for the disk.
-    ///
-    /// # Panics
-    /// If the transaction is not [read-only](crate::is_read_only).
-    #[must_use]
-    pub fn txn_in_memory(&self, txn: &TxnRequest) -> Option<(i64, Result<TxnResponse, KvError>)> {
-        let (revision, plan) = {
-            let guard = self.read();
-            let is_evicted = |compare| guard.store.compares_evicted(compare);
-            if guard.store.cache.has_evicted() && txn.compare.iter().any(is_evicted) {
-                return None;
-            }
-            (guard.revision(), guard.plan_txn(txn))
-        };
-        if plan.as_ref().is_ok_and(|plan| plan.ranges.iter().any(|(_, plan)| plan.needs_engine())) {
-            return None;
-        }
-        Some((revision, plan.and_then(|plan| self.finish_txn(plan))))
-    }
-
     /// For buffers that share the memory of the value cache.
     #[must_use]
     pub fn cache_reservations(&self) -> CacheReservations {
@@ -198,35 +145,6 @@ impl ReadHandle {
         is_small.then(|| answer(guard.revision(), row))
     }
 
-    /// Runs a read-only transaction.
-    ///
-    /// # Errors
-    /// As [`ReadHandle::range`].
-    ///
-    /// # Panics
-    /// If the transaction is not [read-only](crate::is_read_only).
-    pub fn txn_read(&self, txn: &TxnRequest) -> (i64, Result<TxnResponse, KvError>) {
-        let (revision, plan) = {
-            let guard = self.read();
-            (guard.revision(), guard.plan_txn(txn))
-        };
-        (revision, plan.and_then(|plan| self.finish_txn(plan)))
-    }
-
-    pub(crate) fn chosen(&self, txn: &TxnRequest) -> (i64, Result<Chosen, KvError>) {
-        let guard = self.read();
-        let revision = guard.revision();
-        let branch = guard.choose_branch(txn);
-        let chosen = branch.map(|branch| {
-            let ranges = branch.of(txn).iter().filter_map(|op| match op {
-                RequestOp::Range(range) => Some(range.clone()),
-                _ => None,
-            });
-            Chosen { succeeded: branch == Branch::Success, ranges: ranges.collect() }
-        });
-        (revision, chosen)
-    }
-
     /// The last index that the engine has persisted.
     #[must_use]
     pub fn durable_index(&self) -> u64 {
@@ -242,6 +160,14 @@ impl ReadHandle {
     #[must_use]
     pub fn engine_lag_bytes(&self) -> u64 {
         self.inner.gauges.lag_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The most memory that a run of commands has taken for stored values, in bytes: those that
+    /// were prefetched, brought into the cache or put into responses, less the rows written. It
+    /// never exceeds [`Options::prefetch_bytes_max`](crate::Options), which the simulator checks.
+    #[must_use]
+    pub fn apply_bytes_peak(&self) -> u64 {
+        self.inner.gauges.apply_bytes_peak.load(Ordering::Relaxed)
     }
 
     /// Whether the engine waits for disk space.
@@ -339,27 +265,6 @@ impl ReadHandle {
         self.store_lock().fail(error)
     }
 
-    pub(crate) fn finish(
-        &self,
-        plan: Plan,
-        range: &RangeRequest,
-        fetched: Option<&mut Fetched>,
-    ) -> Result<Vec<KeyValue>, KvError> {
-        Ok(self.answer(plan, range, fetched)?.kvs)
-    }
-
-    pub(crate) fn answer(
-        &self,
-        plan: Plan,
-        range: &RangeRequest,
-        fetched: Option<&mut Fetched>,
-    ) -> Result<RangeResponse, KvError> {
-        let caches_in = plan.caches_in;
-        let response = plan.finish(range, fetched).map_err(|error| self.fail(error))?;
-        self.cache(caches_in, response.kvs.iter().map(view));
-        Ok(response)
-    }
-
     pub(crate) fn cache<'a>(
         &self,
         generation: Option<u64>,
@@ -372,48 +277,9 @@ impl ReadHandle {
             store.cache_values(generation, rows);
         }
     }
-
-    fn finish_txn(&self, plan: TxnPlan<'_>) -> Result<TxnResponse, KvError> {
-        let mut responses = Vec::with_capacity(plan.ranges.len());
-        let mut fetched = plan.fetched;
-        for (range, plan) in plan.ranges {
-            responses.push(ResponseOp::Range(self.answer(plan, range, Some(&mut fetched))?));
-        }
-        Ok(TxnResponse { succeeded: plan.succeeded, responses })
-    }
-}
-
-pub(crate) struct Chosen {
-    pub(crate) succeeded: bool,
-    pub(crate) ranges: Vec<RangeRequest>,
-}
-
-struct TxnPlan<'r> {
-    succeeded: bool,
-    ranges: Vec<(&'r RangeRequest, Plan)>,
-    fetched: Fetched,
 }
 
 impl ReadGuard<'_> {
-    /// Reads keys.
-    ///
-    /// # Errors
-    /// [`KvError::FutureRevision`], [`KvError::Compacted`], [`KvError::Corrupt`].
-    pub fn range(&self, range: &RangeRequest) -> Result<RangeResponse, KvError> {
-        self.plan(range, None).and_then(|plan| self.reader.answer(plan, range, None))
-    }
-
-    /// Runs a read-only transaction.
-    ///
-    /// # Errors
-    /// As [`ReadGuard::range`].
-    ///
-    /// # Panics
-    /// If the transaction is not [read-only](crate::is_read_only).
-    pub fn txn_read(&self, txn: &TxnRequest) -> Result<TxnResponse, KvError> {
-        self.plan_txn(txn).and_then(|plan| self.reader.finish_txn(plan))
-    }
-
     /// The newest revision.
     #[must_use]
     pub fn revision(&self) -> i64 {
@@ -537,7 +403,7 @@ impl ReadGuard<'_> {
             && self.store.keys().get(key).is_some_and(KeyIndex::is_evicted)
     }
 
-    /// The evicted keys that a transaction would read, at most one per interval.
+    /// The evicted keys whose values a transaction would compare or keep, at most one per interval.
     #[must_use]
     pub fn evicted_keys(&self, txn: &TxnRequest) -> Vec<Bytes> {
         let mut keys = Vec::new();
@@ -560,59 +426,11 @@ impl ReadGuard<'_> {
     }
 
     /// As in etcd, the CORRUPT alarm does not reject reads: most members have the right state.
-    fn refuse_while_unreadable(&self) -> Result<(), KvError> {
+    pub(super) fn refuse_while_unreadable(&self) -> Result<(), KvError> {
         if self.reader.store_lock().is_unreadable() { Err(KvError::Corrupt) } else { Ok(()) }
     }
 
-    pub(crate) fn plan(
-        &self,
-        range: &RangeRequest,
-        fetched: Option<&mut Fetched>,
-    ) -> Result<Plan, KvError> {
-        self.refuse_while_unreadable()?;
-        let plan = self.store.plan(range, self.store.revision(), fetched);
-        plan.map_err(|error| self.refusal(error))
-    }
-
-    pub(crate) fn plan_slice(
-        &self,
-        range: &RangeRequest,
-        keys_max: usize,
-        fetched: Option<&mut Fetched>,
-    ) -> Result<Slice, KvError> {
-        self.refuse_while_unreadable()?;
-        let slice = self.store.plan_slice(range, self.store.revision(), keys_max, fetched);
-        slice.map_err(|error| self.refusal(error))
-    }
-
-    /// Ignores the range's options other than its revision.
-    pub(crate) fn count(&self, range: &RangeRequest) -> i64 {
-        let bounds = Interval::new(&range.key, &range.range_end).bounds();
-        bounds.map_or(0, |bounds| self.store.keys().count(bounds, range.revision) as i64)
-    }
-
-    fn choose_branch(&self, txn: &TxnRequest) -> Result<Branch, KvError> {
-        assert!(is_read_only(txn), "a transaction that writes goes through the log");
-        self.refuse_while_unreadable()?;
-        let mut path = Vec::new();
-        self.store.choose(txn, &mut path).map_err(|error| self.reader.fail(error))?;
-        self.store.check_branch(txn, &mut path.iter(), Check::Ranges)?;
-        Ok(path[0])
-    }
-
-    fn plan_txn<'r>(&self, txn: &'r TxnRequest) -> Result<TxnPlan<'r>, KvError> {
-        let branch = self.choose_branch(txn)?;
-        let (mut ranges, mut fetched) = (Vec::new(), Fetched::default());
-        for op in branch.of(txn) {
-            if let RequestOp::Range(range) = op {
-                let plan = self.store.plan(range, self.store.revision(), Some(&mut fetched));
-                ranges.push((range, plan.map_err(|error| self.refusal(error))?));
-            }
-        }
-        Ok(TxnPlan { succeeded: branch == Branch::Success, ranges, fetched })
-    }
-
-    fn refusal(&self, error: ReadError) -> KvError {
+    pub(super) fn refusal(&self, error: ReadError) -> KvError {
         match error {
             ReadError::Kv(error) => error,
             ReadError::Engine(error) => self.reader.fail(error),

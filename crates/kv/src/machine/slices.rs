@@ -1,36 +1,65 @@
-//! Reads a large range in slices, releasing the lock between them.
+//! Reads a range in slices, releasing the store's lock between them.
+//!
+//! Every range is read this way, so that none holds the lock for long, and none needs all its
+//! values in memory at once. A range that is not sorted by key takes two passes: the first ranks
+//! the keys, and the second reads those that made it.
 //!
 //! Invariants:
-//! 1. The revision is that of the first slice.
+//! 1. All slices see the same point of the history.
 
-use bytes::{Bytes, BytesMut};
+use std::collections::VecDeque;
+
+use bytes::Bytes;
 
 use super::list_part::{ListPart, view};
-use super::read_handle::{Chosen, ReadHandle};
-use crate::data::api::{
-    KeyValue, KvError, RangeRequest, RangeResponse, ResponseOp, SortOrder, SortTarget, TxnRequest,
-    TxnResponse,
-};
-use crate::data::row::RowView;
+use super::ranking::Ranking;
+use super::read_handle::ReadHandle;
+use crate::data::api::{KeyValue, KvError, RangeRequest, RangeResponse, SortOrder, SortTarget};
+use crate::data::deferred::{DeferredRead, Pin};
+use crate::data::row::{Revision, RowView};
 use crate::store::range::{
-    Direction, Fetched, ListedRow, SLICE_BYTES, Slice, direction, has_filter, limit, needs_sort,
-    needs_values, sort,
+    Direction, ListedRow, SLICE_BYTES, Slice, SliceRows, direction, has_filter, needs_sort,
 };
 
-/// A few milliseconds of work.
+/// The slices that [`RangeSlices::next_parts`] takes at once: a few milliseconds of work.
 const SLICES_AT_ONCE: usize = 16;
+
+/// The slices that a short range may take: about a millisecond to rank 4,096 keys or to pass
+/// deleted ones, and one slice to read its keys.
+const SHORT_SLICES: usize = 9;
+
+/// How often a read of the newest revision starts again because a compaction has overtaken it.
+const ATTEMPTS_MAX: usize = 8;
 
 /// A range that is read in slices.
 pub struct RangeSlices {
-    /// What is left to read, without the limit.
+    /// What the present pass has yet to visit. Its limit is in `left`.
     range: RangeRequest,
+    pass: Pass,
+    /// The last change that the read sees. Unless it is deferred, the first slice sets it.
+    at: Option<Revision>,
+    pin: Option<Pin>,
+    /// The newest revision when the first slice was read, or 0 before that.
     revision: i64,
     count: i64,
+    /// The keys that the present pass may still take; `None` for all.
     left: Option<usize>,
     more: bool,
-    state: State,
-    fetched: Option<Fetched>,
+    /// A slice that [`RangeSlices::next_in_memory`] could not finish.
     planned: Option<Slice>,
+}
+
+enum Pass {
+    /// Returns the keys in key order.
+    Scan,
+    /// Visits the keys in key order to sort them, and returns none.
+    Rank {
+        ranking: Ranking,
+        keys_only: bool,
+    },
+    /// Returns these keys.
+    Ranked(VecDeque<Bytes>),
+    Done,
 }
 
 impl std::fmt::Debug for RangeSlices {
@@ -39,43 +68,31 @@ impl std::fmt::Debug for RangeSlices {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    New,
-    Begun,
-    Done,
-}
-
 impl RangeSlices {
-    /// Whether a range can be read in slices: it must return several keys, in key order.
-    #[must_use]
-    pub fn fit(range: &RangeRequest) -> bool {
-        !range.range_end.is_empty() && !range.count_only && range.sort_target == SortTarget::Key
-    }
-
-    /// Prepares to read a range.
-    ///
-    /// # Panics
-    /// If it does not [fit](RangeSlices::fit).
+    /// Prepares to read a range. Nothing is read yet.
     #[must_use]
     pub fn new(mut range: RangeRequest) -> RangeSlices {
-        assert!(RangeSlices::fit(&range), "a range is read in slices only if it fits");
-        let left = usize::try_from(range.limit).ok().filter(|limit| 0 < *limit);
-        range.limit = 0;
-        let (state, fetched) = (State::New, None);
-        RangeSlices {
-            range,
-            revision: 0,
-            count: 0,
-            left,
-            more: false,
-            state,
-            fetched,
-            planned: None,
+        let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0);
+        let (mut pass, mut left) = (Pass::Scan, limit);
+        if needs_sort(&range) {
+            let ranking = Ranking::new(range.sort_target, range.sort_order, limit);
+            pass = Pass::Rank { ranking, keys_only: std::mem::replace(&mut range.keys_only, true) };
+            // As in etcd, a sort target without an order sorts only the first keys in key order:
+            // one more than the limit.
+            let cuts_first = range.sort_order == SortOrder::None && !has_filter(&range);
+            left = limit.filter(|_| cuts_first).map(|limit| limit.saturating_add(1));
         }
+        let (at, pin, planned) = (None, None, None);
+        RangeSlices { range, pass, at, pin, revision: 0, count: 0, left, more: false, planned }
     }
 
-    /// Reads the next slice, which may be empty.
+    pub(super) fn deferred(read: &DeferredRead, pin: &Pin) -> RangeSlices {
+        let (at, pin) = (Some(read.at), Some(pin.clone()));
+        RangeSlices { at, pin, ..RangeSlices::new(read.range.clone()) }
+    }
+
+    /// Reads the next slice: at most 512 keys, or about a megabyte. It may be empty although keys
+    /// follow.
     ///
     /// # Errors
     /// As [`ReadHandle::range`]. A compaction can overtake the read.
@@ -83,47 +100,7 @@ impl RangeSlices {
     /// # Panics
     /// If all is [done](RangeSlices::is_done).
     pub fn next(&mut self, reader: &ReadHandle) -> Result<Vec<KeyValue>, KvError> {
-        self.next_with(reader, RangeSlices::finish)
-    }
-
-    /// Like [`RangeSlices::next`], but large values are read only when their part is encoded. So it
-    /// takes several slices at once.
-    ///
-    /// # Errors
-    /// As [`RangeSlices::next`].
-    pub fn next_parts(&mut self, reader: &ReadHandle) -> Result<Vec<ListPart>, KvError> {
-        let mut parts = Vec::new();
-        // Such a slice reads its rows at once.
-        let is_slow = self.range.keys_only || has_filter(&self.range);
-        for _ in 0..if is_slow { 1 } else { SLICES_AT_ONCE } {
-            let held: usize = parts.iter().map(ListPart::memory_bytes).sum();
-            if self.is_done() || SLICE_BYTES <= held {
-                break;
-            }
-            self.next_with(reader, |slices, reader, Slice { plan, next }| {
-                let (count, caches_in) = (plan.count(), plan.caches_in);
-                let rows = plan.listed(&slices.range).map_err(|error| reader.fail(error))?;
-                reader.cache(caches_in, rows.iter().filter_map(loaded));
-                ListPart::split(slices.advance(rows, count, next), caches_in, &mut parts);
-                Ok(())
-            })?;
-        }
-        Ok(parts)
-    }
-
-    fn next_with<T>(
-        &mut self,
-        reader: &ReadHandle,
-        mut finish: impl FnMut(&mut RangeSlices, &ReadHandle, Slice) -> Result<T, KvError>,
-    ) -> Result<T, KvError> {
-        let slice = self.planned.take().map_or_else(|| self.plan(reader), Ok)?;
-        match finish(self, reader, slice) {
-            // The engine was closed on a full disk. Plan again with its successor.
-            Err(KvError::NoSpace) => {
-                self.plan(reader).and_then(|slice| finish(self, reader, slice))
-            }
-            read => read,
-        }
+        self.next_with(reader, RangeSlices::load)
     }
 
     /// Like [`RangeSlices::next`], but `None` if the read would wait for the disk.
@@ -135,87 +112,45 @@ impl RangeSlices {
         reader: &ReadHandle,
     ) -> Option<Result<Vec<KeyValue>, KvError>> {
         match self.planned.take().map_or_else(|| self.plan(reader), Ok) {
-            Ok(slice) if slice.plan.needs_engine() => {
+            Ok(slice) if slice.needs_engine() => {
                 self.planned = Some(slice);
                 None
             }
-            planned => Some(planned.and_then(|slice| self.finish(reader, slice))),
+            planned => Some(planned.and_then(|slice| self.load(reader, slice))),
         }
     }
 
-    fn plan(&mut self, reader: &ReadHandle) -> Result<Slice, KvError> {
-        assert!(self.state != State::Done, "slices: there is no slice behind the last");
-        let guard = reader.read();
-        if self.state == State::New {
-            self.revision = guard.revision();
-            if self.range.revision <= 0 {
-                self.range.revision = self.revision;
+    /// Like [`RangeSlices::next`], but large values are read only when their part is encoded. So it
+    /// takes several slices at once.
+    ///
+    /// # Errors
+    /// As [`RangeSlices::next`].
+    pub fn next_parts(&mut self, reader: &ReadHandle) -> Result<Vec<ListPart>, KvError> {
+        let mut parts = Vec::new();
+        for _ in 0..SLICES_AT_ONCE {
+            let held: usize = parts.iter().map(ListPart::memory_bytes).sum();
+            if self.is_done() || held >= SLICE_BYTES {
+                break;
             }
-        }
-        let left = self.left.filter(|_| !has_filter(&self.range));
-        let keys_max = left.map_or(usize::MAX, |left| left.saturating_add(1));
-        let slice = guard.plan_slice(&self.range, keys_max, self.fetched.as_mut())?;
-        if self.state == State::New && self.left.is_some() {
-            self.count = guard.count(&self.range);
-        }
-        self.state = State::Begun;
-        Ok(slice)
-    }
-
-    fn finish(&mut self, reader: &ReadHandle, slice: Slice) -> Result<Vec<KeyValue>, KvError> {
-        let Slice { plan, next } = slice;
-        let count = plan.count();
-        let kvs = reader.finish(plan, &self.range, self.fetched.as_mut())?;
-        Ok(self.advance(kvs, count, next))
-    }
-
-    /// Returns the rows within the limit.
-    fn advance<R>(&mut self, mut kvs: Vec<R>, count: i64, next: Option<Bytes>) -> Vec<R> {
-        if self.left.is_none() {
-            self.count += count;
-        }
-        if let Some(left) = &mut self.left {
-            self.more = *left < kvs.len();
-            kvs.truncate(*left);
-            *left -= kvs.len();
-        }
-        match next {
-            Some(next) if !self.more => self.go_on(next),
-            _ => self.state = State::Done,
-        }
-        kvs
-    }
-
-    fn rest(
-        &mut self,
-        reader: &ReadHandle,
-        fetched: &mut Option<Fetched>,
-    ) -> Result<Vec<KeyValue>, KvError> {
-        self.fetched = fetched.take();
-        let mut kvs = Vec::new();
-        while !self.is_done() {
-            kvs.extend(self.next(reader)?);
-        }
-        *fetched = self.fetched.take();
-        Ok(kvs)
-    }
-
-    fn go_on(&mut self, next: Bytes) {
-        match direction(&self.range) {
-            Direction::Forward => self.range.key = next,
-            Direction::Backward => {
-                let mut end = BytesMut::with_capacity(next.len() + 1);
-                end.extend_from_slice(&next);
-                end.extend_from_slice(b"\0");
-                self.range.range_end = end.freeze();
+            if let Pass::Rank { .. } = self.pass {
+                self.next(reader)?;
+                continue;
             }
+            self.next_with(reader, |slices, reader, slice| {
+                let caches_in = slice.caches_in;
+                let listed = slice.list(&slices.range).map_err(|error| reader.fail(error))?;
+                reader.cache(caches_in, listed.rows.iter().filter_map(loaded));
+                ListPart::split(slices.advance(listed), caches_in, &mut parts);
+                Ok(())
+            })?;
         }
+        Ok(parts)
     }
 
     /// Whether the last slice has been read.
     #[must_use]
     pub fn is_done(&self) -> bool {
-        self.state == State::Done
+        matches!(self.pass, Pass::Done)
     }
 
     /// The newest revision when the first slice was read.
@@ -235,6 +170,137 @@ impl RangeSlices {
     pub fn more(&self) -> bool {
         self.more
     }
+
+    /// Reads all slices into one response.
+    pub(super) fn read_all(&mut self, reader: &ReadHandle) -> Result<RangeResponse, KvError> {
+        let mut kvs = self.next(reader)?;
+        while !self.is_done() {
+            kvs.append(&mut self.next(reader)?);
+        }
+        Ok(RangeResponse { kvs, more: self.more, count: self.count })
+    }
+
+    /// Like [`RangeSlices::read_all`], but `None` if the range is long or needs the disk.
+    pub(super) fn read_short(
+        &mut self,
+        reader: &ReadHandle,
+    ) -> Option<Result<RangeResponse, KvError>> {
+        for _ in 0..SHORT_SLICES {
+            match self.next_in_memory(reader)? {
+                Err(error) => return Some(Err(error)),
+                Ok(kvs) if self.is_done() => {
+                    return Some(Ok(RangeResponse { kvs, more: self.more, count: self.count }));
+                }
+                Ok(kvs) if kvs.is_empty() => {}
+                Ok(_) => break,
+            }
+        }
+        None
+    }
+
+    fn next_with<T>(
+        &mut self,
+        reader: &ReadHandle,
+        mut finish: impl FnMut(&mut RangeSlices, &ReadHandle, Slice) -> Result<T, KvError>,
+    ) -> Result<T, KvError> {
+        let slice = self.planned.take().map_or_else(|| self.plan(reader), Ok)?;
+        match finish(self, reader, slice) {
+            // The engine was closed on a full disk. Plan again with its successor.
+            Err(KvError::NoSpace) => {
+                self.plan(reader).and_then(|slice| finish(self, reader, slice))
+            }
+            read => read,
+        }
+    }
+
+    /// The step of a slice that holds the lock.
+    fn plan(&mut self, reader: &ReadHandle) -> Result<Slice, KvError> {
+        assert!(!self.is_done(), "slices: there is no slice behind the last");
+        let guard = reader.read();
+        let (store, range, is_first) = (guard.store(), &self.range, self.revision == 0);
+        if is_first {
+            self.revision = store.revision();
+        }
+        let asked = if range.revision > 0 { range.revision } else { self.revision };
+        let at = *self.at.get_or_insert(Revision::end_of(asked));
+        guard.refuse_while_unreadable()?;
+        store.check_readable(at, self.pin.as_ref())?;
+        // A pass that may stop early cannot count the keys as it goes.
+        if is_first && (self.left.is_some() || range.count_only) {
+            self.count = store.count(range, at) as i64;
+        }
+        let slice = match &self.pass {
+            _ if range.count_only => Ok(Slice::default()),
+            Pass::Ranked(keys) => store.plan_keys(range, at, keys.iter()),
+            _ => {
+                // One extra key shows whether there are more.
+                let left = self.left.filter(|_| !has_filter(range));
+                store.plan_slice(range, at, left.map_or(usize::MAX, |left| left.saturating_add(1)))
+            }
+        };
+        slice.map_err(|error| reader.fail(error))
+    }
+
+    fn load(&mut self, reader: &ReadHandle, slice: Slice) -> Result<Vec<KeyValue>, KvError> {
+        let caches_in = slice.caches_in;
+        let loaded = slice.load(&self.range).map_err(|error| reader.fail(error))?;
+        reader.cache(caches_in, loaded.rows.iter().map(view));
+        if let Pass::Rank { .. } = self.pass {
+            self.rank(loaded);
+            return Ok(Vec::new());
+        }
+        Ok(self.advance(loaded))
+    }
+
+    /// Offers a slice to the ranking, and starts the second pass after the last.
+    fn rank(&mut self, loaded: SliceRows<KeyValue>) {
+        let (kvs, is_last) = self.scan(loaded);
+        let Pass::Rank { ranking, keys_only } = &mut self.pass else {
+            unreachable!("slices: only the first pass ranks")
+        };
+        ranking.offer(kvs);
+        if is_last {
+            let (keys, more) = ranking.finish();
+            (self.range.sort_target, self.range.keys_only) = (SortTarget::Key, *keys_only);
+            self.more = more;
+            self.pass = if keys.is_empty() { Pass::Done } else { Pass::Ranked(keys) };
+        }
+    }
+
+    /// Moves past a slice, and returns its rows that belong to the response.
+    fn advance<R>(&mut self, slice: SliceRows<R>) -> Vec<R> {
+        let (rows, is_last) = match &mut self.pass {
+            Pass::Ranked(keys) => {
+                let read = keys.iter().take_while(|key| Some(*key) != slice.next.as_ref()).count();
+                keys.drain(..read);
+                (slice.rows, keys.is_empty())
+            }
+            _ => self.scan(slice),
+        };
+        if is_last {
+            self.pass = Pass::Done;
+        }
+        rows
+    }
+
+    /// Moves past a slice in key order. Returns its rows within the limit, and whether it ends the
+    /// pass.
+    fn scan<R>(&mut self, SliceRows { mut rows, count, next }: SliceRows<R>) -> (Vec<R>, bool) {
+        match &mut self.left {
+            None => self.count += count as i64,
+            Some(left) => {
+                self.more = rows.len() > *left;
+                rows.truncate(*left);
+                *left -= rows.len();
+            }
+        }
+        let Some(next) = next.filter(|_| !self.more) else { return (rows, true) };
+        match direction(&self.range) {
+            Direction::Forward => self.range.key = next,
+            Direction::Backward => self.range.range_end = [&next[..], b"\0"].concat().into(),
+        }
+        (rows, false)
+    }
 }
 
 fn loaded(row: &ListedRow) -> Option<RowView<'_>> {
@@ -244,95 +310,35 @@ fn loaded(row: &ListedRow) -> Option<RowView<'_>> {
     }
 }
 
-const BEGINNINGS_MAX: usize = 8;
-
-fn restart_if_compacted<T>(
-    wants_newest: bool,
-    read: impl Fn() -> (i64, Result<T, KvError>),
-) -> (i64, Result<T, KvError>) {
-    for _ in 1..BEGINNINGS_MAX {
-        match read() {
-            (_, Err(KvError::Compacted)) if wants_newest => {}
-            answer => return answer,
-        }
-    }
-    read()
-}
-
 impl ReadHandle {
-    /// Like [`ReadHandle::range`], but releases the lock between slices.
-    pub fn range_in_slices(&self, range: &RangeRequest) -> (i64, Result<RangeResponse, KvError>) {
-        restart_if_compacted(range.revision <= 0, || self.gather(range, &mut None))
-    }
-
-    /// Like [`ReadHandle::txn_read`], in slices.
+    /// Reads keys into one response, which may take as much memory as their values. Also returns
+    /// the newest revision. [`RangeSlices`] reads a large range piece by piece.
     ///
-    /// # Panics
-    /// If the transaction is not [read-only](crate::is_read_only).
-    pub fn txn_in_slices(&self, txn: &TxnRequest) -> (i64, Result<TxnResponse, KvError>) {
-        self.prefetch_compared(&txn.compare);
-        restart_if_compacted(true, || {
-            let (revision, chosen) = self.chosen(txn);
-            let mut fetched = Some(Fetched::default());
-            let response = chosen.and_then(|Chosen { succeeded, ranges }| {
-                let answer = |range: RangeRequest| {
-                    let at = if range.revision <= 0 { revision } else { range.revision };
-                    let range = RangeRequest { revision: at, ..range };
-                    self.gather(&range, &mut fetched).1.map(ResponseOp::Range)
-                };
-                let responses = ranges.into_iter().map(answer).collect::<Result<_, _>>()?;
-                Ok(TxnResponse { succeeded, responses })
-            });
-            (revision, response)
-        })
+    /// # Errors
+    /// [`KvError::FutureRevision`], [`KvError::Compacted`], [`KvError::Corrupt`].
+    pub fn range(&self, range: &RangeRequest) -> (i64, Result<RangeResponse, KvError>) {
+        let mut attempts = 1;
+        loop {
+            let mut slices = RangeSlices::new(range.clone());
+            match slices.read_all(self) {
+                Err(KvError::Compacted) if range.revision <= 0 && attempts < ATTEMPTS_MAX => {}
+                response => return (slices.revision(), response),
+            }
+            attempts += 1;
+        }
     }
 
-    fn gather(
+    /// Like [`ReadHandle::range`], but `None` if the read would wait for the disk, or return more
+    /// than one slice.
+    #[must_use]
+    pub fn range_in_memory(
         &self,
         range: &RangeRequest,
-        fetched: &mut Option<Fetched>,
-    ) -> (i64, Result<RangeResponse, KvError>) {
-        if range.count_only || range.range_end.is_empty() {
-            let (revision, plan) = {
-                let guard = self.read();
-                (guard.revision(), guard.plan(range, fetched.as_mut()))
-            };
-            return (revision, plan.and_then(|plan| self.answer(plan, range, fetched.as_mut())));
-        }
-        if needs_sort(range) {
-            return self.gather_sorted(range, fetched);
-        }
+    ) -> Option<(i64, Result<RangeResponse, KvError>)> {
         let mut slices = RangeSlices::new(range.clone());
-        let kvs = slices.rest(self, fetched);
-        let answer = |kvs| RangeResponse { kvs, more: slices.more(), count: slices.count() };
-        (slices.revision(), kvs.map(answer))
-    }
-
-    fn gather_sorted(
-        &self,
-        range: &RangeRequest,
-        fetched: &mut Option<Fetched>,
-    ) -> (i64, Result<RangeResponse, KvError>) {
-        let limit = limit(range);
-        let cut_first = range.sort_order == SortOrder::None && !has_filter(range);
-        let gathered = if cut_first { limit.checked_add(1) } else { None };
-        let mut slices = RangeSlices::new(RangeRequest {
-            limit: gathered.and_then(|limit| i64::try_from(limit).ok()).unwrap_or(0),
-            sort_target: SortTarget::Key,
-            sort_order: SortOrder::None,
-            keys_only: !needs_values(range),
-            ..range.clone()
-        });
-        let mut kvs = match slices.rest(self, fetched) {
-            Ok(kvs) => kvs,
-            Err(error) => return (slices.revision(), Err(error)),
-        };
-        sort(range, &mut kvs);
-        let more = limit < kvs.len();
-        kvs.truncate(limit);
-        if range.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        match slices.read_short(self)? {
+            Err(KvError::Compacted) if range.revision <= 0 => None,
+            response => Some((slices.revision(), response)),
         }
-        (slices.revision(), Ok(RangeResponse { kvs, more, count: slices.count() }))
     }
 }

@@ -42,6 +42,11 @@ const SWEEP_PACE: usize = 4;
 pub(super) const LARGE_ROW_BYTES: usize = 1 << 10;
 const LARGE_ROW_FACTOR: usize = 4;
 
+/// How long a compaction waits for deferred responses before it removes the versions that they
+/// need, in milliseconds. Only a client that leaves earlier responses unread takes that long, and
+/// it must not keep the store from freeing space.
+pub const PIN_MS_MAX: u64 = 30_000;
+
 /// The result of [`EngineWriter::step`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StepResult {
@@ -67,6 +72,8 @@ pub struct EngineWriter {
     since_ms: Option<u64>,
     pub(crate) sweep: Option<Sweep>,
     sweep_slices_owed: usize,
+    /// Since when a compaction has waited for deferred responses.
+    pinned_since_ms: Option<u64>,
     hashing: Option<CompactionHash>,
     pub(crate) stage: Stage,
     pub(crate) defragmenter: Defragmenter,
@@ -123,6 +130,7 @@ impl EngineWriter {
             next: Meta::default(),
             sweep: None,
             sweep_slices_owed: 0,
+            pinned_since_ms: None,
             hashing: None,
             durable: Meta::default(),
             transaction: None,
@@ -146,6 +154,7 @@ impl EngineWriter {
         if self.append_slice()? || self.stage_slice()? || self.defragment_first(now_ms)? {
             return Ok(StepResult::More);
         }
+        self.expire_pins(now_ms);
         let Ready { first, bytes: ready_bytes, weight, has_compaction } = self.ready();
         let is_busy = self.is_open() || self.is_sweeping() || self.has_checkpoint_work();
         if first.is_none() && !is_busy {
@@ -189,11 +198,26 @@ impl EngineWriter {
         if self.sweep_slice()? || self.defragment_slice()? {
             return Ok(StepResult::More);
         }
-        let left_ms = self.options.commit_after_ms.saturating_sub(waited_ms);
+        // Without a commit to wait for, only pins can keep the writer from its work.
+        let left_ms = match self.options.commit_after_ms.saturating_sub(waited_ms) {
+            0 if self.pinned_since_ms.is_some() => SLICE_WAIT_MS,
+            left_ms => left_ms,
+        };
         Ok(StepResult::Wait(left_ms.clamp(1, SLICE_WAIT_MS)))
     }
 
-    /// Commits all that the log allows, and completes any compaction.
+    /// Ends a compaction's wait for deferred responses after [`PIN_MS_MAX`].
+    fn expire_pins(&mut self, now_ms: u64) {
+        if !self.is_sweeping() || !self.reader.read().store().pins.delay_compaction() {
+            self.pinned_since_ms = None;
+        } else if now_ms - *self.pinned_since_ms.get_or_insert(now_ms) >= PIN_MS_MAX {
+            self.pinned_since_ms = None;
+            self.reader.write().pins.release_overtaken();
+        }
+    }
+
+    /// Commits all that the log allows, and completes any compaction that waits for no deferred
+    /// response.
     ///
     /// # Errors
     /// As [`EngineWriter::step`].
@@ -460,13 +484,17 @@ impl EngineWriter {
         }
         let rows = sweep.rows();
         let done = if rows.is_empty() {
-            sweep.look(&mut self.reader.write());
-            Ok(())
+            let mut store = self.reader.write();
+            let is_free = !store.pins.delay_compaction();
+            if is_free {
+                sweep.look(&mut store);
+            }
+            Ok(is_free)
         } else {
-            self.remove(&rows).map(|()| sweep.removed(rows.len()))
+            self.remove(&rows).map(|()| sweep.removed(rows.len())).map(|()| true)
         };
         self.sweep = Some(sweep);
-        done.map(|()| true)
+        done
     }
 
     fn hash_slice(&mut self) -> Result<bool, EngineError> {

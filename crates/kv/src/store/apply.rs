@@ -1,24 +1,47 @@
 //! Executes commands deterministically.
 //!
 //! All checks precede the first change, so a rejected command changes nothing.
+//!
+//! Applying holds at most one stored value at a time, in addition to the rows that it writes. The
+//! keys that a command returns are deferred (`data/deferred.rs`).
+
+use bytes::Bytes;
 
 use super::range::ReadError;
 use super::{Changes, Store, Write};
 use crate::data::api::{
-    DeleteRangeRequest, DeleteRangeResponse, KvError, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, KeyValue, KvError, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
 };
 use crate::data::auth::AuthCommand;
 use crate::data::command::{
     Alarm, AlarmAction, AlarmKind, Command, CommittedCommand, DecodeError, MemberAttributes,
     PutView, member_body, view_put,
 };
+use crate::data::deferred::{DeferredRead, DeferredResponse};
 use crate::data::interval::Interval;
 use crate::data::lease::LeaseCommand;
 use crate::data::reply::{ApplyResult, CommandResponse, Reply};
+use crate::data::row::Revision;
 use crate::data::validate::contains_put;
 use crate::engine::EngineError;
 use crate::index::key_index::KeyIndex;
+
+/// Collects the reads of one response while its operations run.
+#[derive(Default)]
+struct Reads {
+    /// The ranges, puts and deletions that have run.
+    operations: usize,
+    deferred: Vec<DeferredRead>,
+}
+
+impl Reads {
+    /// Defers the keys of the running operation, which sees the changes up to `at`.
+    fn defer(&mut self, range: RangeRequest, at: Revision) {
+        let at = if range.revision > 0 { Revision::end_of(range.revision) } else { at };
+        self.deferred.push(DeferredRead { operation: self.operations, range, at });
+    }
+}
 
 impl Store {
     pub(crate) fn apply(
@@ -26,23 +49,51 @@ impl Store {
         entry: &CommittedCommand<'_>,
     ) -> Result<ApplyResult, DecodeError> {
         let CommittedCommand { payload, version, .. } = *entry;
-        let mut changes = self.begin();
+        let (mut changes, mut reads) = (self.begin(), Reads::default());
         let result = match view_put(payload, version)? {
             Some(put) if !self.auth().is_enabled() => {
-                self.apply_put(&mut changes, put).map(CommandResponse::Put)
+                self.apply_put(&mut changes, &mut reads, put).map(CommandResponse::Put)
             }
-            _ => self.execute_for(&mut changes, Command::decode_copied(payload, version)?, entry),
+            _ => {
+                let command = Command::decode_copied(payload, version)?;
+                self.execute_for(&mut changes, &mut reads, command, entry)
+            }
         };
         self.end(&changes);
-        let reply = Reply { revision: self.revision(), result };
-        changes.digest.mix_result(reply.revision, &reply.result);
-        Ok(ApplyResult { reply, digest: changes.digest.finish() })
+        let revision = self.revision();
+        changes.digest.mix_result(revision, &result);
+        let result = result.map(|outline| self.response(outline, reads));
+        Ok(ApplyResult { reply: Reply { revision, result }, digest: changes.digest.finish() })
+    }
+
+    /// Chooses the branch of a transaction that has only ranges, and defers them.
+    pub(crate) fn read_only_txn(&self, txn: &TxnRequest) -> Result<CommandResponse, ReadError> {
+        let (mut path, mut reads) = (Vec::new(), Reads::default());
+        self.choose(txn, &mut path).map_err(ReadError::Engine)?;
+        self.check_branch(txn, &mut path.iter(), Check::Ranges).map_err(ReadError::Kv)?;
+        for op in path[0].of(txn) {
+            let RequestOp::Range(range) = op else { unreachable!("txn: it only reads") };
+            reads.defer(range.clone(), Revision::end_of(self.revision()));
+            reads.operations += 1;
+        }
+        let responses = vec![ResponseOp::Range(RangeResponse::default()); reads.operations];
+        let outline = TxnResponse { succeeded: path[0] == Branch::Success, responses };
+        Ok(self.response(CommandResponse::Txn(outline), reads))
+    }
+
+    fn response(&self, outline: CommandResponse, reads: Reads) -> CommandResponse {
+        if reads.deferred.is_empty() {
+            return outline;
+        }
+        let deferred = DeferredResponse { outline, reads: reads.deferred, pin: self.pins.pin() };
+        CommandResponse::Deferred(Box::new(deferred))
     }
 
     /// As in etcd, an alarm is reported even to callers without permission.
     fn execute_for(
         &mut self,
         changes: &mut Changes,
+        reads: &mut Reads,
         command: Command,
         entry: &CommittedCommand<'_>,
     ) -> Result<CommandResponse, KvError> {
@@ -54,12 +105,13 @@ impl Store {
             self.refuse_while_raised(need_of(&command))?;
             self.access_control().permit_command(auth_info.as_ref(), &command)?;
         }
-        self.execute(changes, command, entry)
+        self.execute(changes, reads, command, entry)
     }
 
     fn execute(
         &mut self,
         changes: &mut Changes,
+        reads: &mut Reads,
         command: Command,
         entry: &CommittedCommand<'_>,
     ) -> Result<CommandResponse, KvError> {
@@ -67,16 +119,16 @@ impl Store {
             Command::Put(put) => {
                 self.refuse_while_raised(Need::Space)?;
                 self.check_put(&put)?;
-                Ok(CommandResponse::Put(self.put_request(changes, &put)))
+                Ok(CommandResponse::Put(self.put_request(changes, reads, &put)))
             }
             Command::DeleteRange(delete) => {
                 self.refuse_while_raised(Need::Integrity)?;
-                Ok(CommandResponse::DeleteRange(self.delete_request(changes, &delete)))
+                Ok(CommandResponse::DeleteRange(self.delete_request(changes, reads, delete)))
             }
             Command::Txn(txn) => {
                 let need = if contains_put(&txn) { Need::Space } else { Need::Integrity };
                 self.refuse_while_raised(need)?;
-                self.apply_txn(changes, txn).map(CommandResponse::Txn)
+                self.apply_txn(changes, reads, txn).map(CommandResponse::Txn)
             }
             Command::Compact { revision, .. } => self.apply_compact(changes, revision),
             Command::Alarm { action, member, kind } => {
@@ -103,6 +155,7 @@ impl Store {
     fn apply_put(
         &mut self,
         changes: &mut Changes,
+        reads: &mut Reads,
         put: PutView<'_>,
     ) -> Result<PutResponse, KvError> {
         self.refuse_while_raised(Need::Space)?;
@@ -111,27 +164,56 @@ impl Store {
             key: put.key,
             value: (!put.ignore_value).then_some(put.value),
             lease: (!put.ignore_lease).then_some(put.lease),
-            prev_kv: put.prev_kv,
         };
-        Ok(PutResponse { prev_kv: self.put(changes, write) })
+        let prev_kv = put.prev_kv.then(|| self.previous(changes, reads, put.key)).flatten();
+        self.put(changes, write);
+        Ok(PutResponse { prev_kv })
     }
 
-    fn put_request(&mut self, changes: &mut Changes, put: &PutRequest) -> PutResponse {
+    fn put_request(
+        &mut self,
+        changes: &mut Changes,
+        reads: &mut Reads,
+        put: &PutRequest,
+    ) -> PutResponse {
         let write = Write {
             key: &put.key,
             value: (!put.ignore_value).then_some(&put.value),
             lease: (!put.ignore_lease).then_some(put.lease),
-            prev_kv: put.prev_kv,
         };
-        PutResponse { prev_kv: self.put(changes, write) }
+        let prev_kv = put.prev_kv.then(|| self.previous(changes, reads, &put.key)).flatten();
+        self.put(changes, write);
+        PutResponse { prev_kv }
     }
 
     fn delete_request(
         &mut self,
         changes: &mut Changes,
-        delete: &DeleteRangeRequest,
+        reads: &mut Reads,
+        DeleteRangeRequest { key, range_end, prev_kv }: DeleteRangeRequest,
     ) -> DeleteRangeResponse {
-        self.delete(changes, Interval::new(&delete.key, &delete.range_end), delete.prev_kv)
+        let mut prev_kvs = Vec::new();
+        if prev_kv && range_end.is_empty() {
+            prev_kvs.extend(self.previous(changes, reads, &key));
+        } else if prev_kv {
+            let (key, range_end) = (key.clone(), range_end.clone());
+            let deleted = RangeRequest { key, range_end, ..RangeRequest::default() };
+            reads.defer(deleted, self.last_change(changes));
+        }
+        let deleted = self.delete(changes, Interval::new(&key, &range_end));
+        DeleteRangeResponse { deleted, prev_kvs }
+    }
+
+    /// The previous value of one key that is about to be replaced. If it is in memory, the response
+    /// takes it over, since a deferred read would need the disk. Otherwise it is deferred.
+    fn previous(&self, changes: &Changes, reads: &mut Reads, key: &[u8]) -> Option<KeyValue> {
+        let record = self.keys().get(key).filter(|record| record.is_live())?;
+        if !record.is_evicted() {
+            return Some(record.key_value());
+        }
+        let range = RangeRequest { key: Bytes::copy_from_slice(key), ..RangeRequest::default() };
+        reads.defer(range, self.last_change(changes));
+        None
     }
 
     fn check_put(&self, put: &PutRequest) -> Result<(), KvError> {
@@ -181,6 +263,7 @@ impl Store {
     fn apply_txn(
         &mut self,
         changes: &mut Changes,
+        reads: &mut Reads,
         txn: TxnRequest,
     ) -> Result<TxnResponse, KvError> {
         let mut path = Vec::new();
@@ -190,15 +273,11 @@ impl Store {
         });
         self.check_branch(&txn, &mut path.iter(), Check::Puts)?;
         self.check_branch(&txn, &mut path.iter(), Check::Ranges)?;
-        Ok(self.run(changes, txn, &mut path.into_iter()))
+        Ok(self.run(changes, reads, txn, &mut path.into_iter()))
     }
 
     /// Chooses all branches up front: nested conditions do not see the transaction's writes.
-    pub(crate) fn choose(
-        &self,
-        txn: &TxnRequest,
-        path: &mut Vec<Branch>,
-    ) -> Result<(), EngineError> {
+    fn choose(&self, txn: &TxnRequest, path: &mut Vec<Branch>) -> Result<(), EngineError> {
         let mut branch = Branch::Success;
         for compare in &txn.compare {
             if !self.holds(compare)? {
@@ -216,7 +295,7 @@ impl Store {
     }
 
     /// Puts are checked before ranges, as in etcd.
-    pub(crate) fn check_branch<'p>(
+    fn check_branch<'p>(
         &self,
         txn: &TxnRequest,
         path: &mut impl Iterator<Item = &'p Branch>,
@@ -247,6 +326,7 @@ impl Store {
     fn run(
         &mut self,
         changes: &mut Changes,
+        reads: &mut Reads,
         txn: TxnRequest,
         path: &mut impl Iterator<Item = Branch>,
     ) -> TxnResponse {
@@ -256,26 +336,19 @@ impl Store {
         let mut responses = Vec::with_capacity(ops.len());
         for op in ops {
             responses.push(match op {
-                RequestOp::Range(range) => ResponseOp::Range(self.range_within(changes, &range)),
-                RequestOp::Put(put) => ResponseOp::Put(self.put_request(changes, &put)),
-                RequestOp::DeleteRange(delete) => {
-                    ResponseOp::DeleteRange(self.delete_request(changes, &delete))
+                RequestOp::Txn(txn) => ResponseOp::Txn(self.run(changes, reads, txn, path)),
+                RequestOp::Range(range) => {
+                    reads.defer(range, self.last_change(changes));
+                    ResponseOp::Range(RangeResponse::default())
                 }
-                RequestOp::Txn(txn) => ResponseOp::Txn(self.run(changes, txn, path)),
+                RequestOp::Put(put) => ResponseOp::Put(self.put_request(changes, reads, &put)),
+                RequestOp::DeleteRange(delete) => {
+                    ResponseOp::DeleteRange(self.delete_request(changes, reads, delete))
+                }
             });
+            reads.operations += usize::from(!matches!(responses.last(), Some(ResponseOp::Txn(_))));
         }
         TxnResponse { succeeded, responses }
-    }
-
-    fn range_within(&mut self, changes: &mut Changes, range: &RangeRequest) -> RangeResponse {
-        self.read_for_command(|store| {
-            store.try_range_within(changes, range).map_err(|error| match error {
-                ReadError::Engine(error) => error,
-                ReadError::Kv(error) => {
-                    panic!("txn: a range is refused ({error:?}) after its check has passed")
-                }
-            })
-        })
     }
 
     /// Every member must get the same result, so a failed read stops the process. On a full disk,
@@ -295,16 +368,6 @@ impl Store {
                 Err(error) => unreadable(&error),
             }
         }
-    }
-
-    fn try_range_within(
-        &self,
-        changes: &mut Changes,
-        range: &RangeRequest,
-    ) -> Result<RangeResponse, ReadError> {
-        let current = self.revision_within(changes);
-        let plan = self.plan(range, current, Some(&mut changes.fetched))?;
-        plan.finish(range, Some(&mut changes.fetched)).map_err(ReadError::Engine)
     }
 
     fn apply_compact(
@@ -397,7 +460,7 @@ fn need_of(command: &Command) -> Need {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Check {
+enum Check {
     Puts,
     Ranges,
 }

@@ -1,8 +1,9 @@
-//! The digest of a command's response and rows, for the running hash.
+//! The digest of a command's outcome and rows, for the running hash.
+//!
+//! The keys that a command returns are left out. Which of them a member has at hand depends on its
+//! cache, and only the member that answers reads the rest.
 
-use std::collections::BTreeMap;
-
-use crate::data::api::{KeyValue, KvError, RangeResponse, ResponseOp, TxnResponse};
+use crate::data::api::{KvError, ResponseOp, TxnResponse};
 use crate::data::lease::LeaseResponse;
 use crate::data::reply::CommandResponse;
 
@@ -11,22 +12,6 @@ use crate::data::reply::CommandResponse;
 pub(crate) struct Digest(u64);
 
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
-
-/// Cached by address: a transaction can return the same large value thousands of times.
-#[derive(Default)]
-struct Checksums(BTreeMap<(*const u8, usize), u32>);
-
-impl Checksums {
-    const BYTES_MIN: usize = 8 << 10;
-
-    fn of(&mut self, bytes: &[u8]) -> u64 {
-        if bytes.len() < Checksums::BYTES_MIN {
-            return crc32c::crc32c(bytes).into();
-        }
-        let known = self.0.entry((bytes.as_ptr(), bytes.len()));
-        (*known.or_insert_with(|| crc32c::crc32c(bytes))).into()
-    }
-}
 
 impl Digest {
     pub(crate) fn new() -> Digest {
@@ -46,12 +31,10 @@ impl Digest {
         self.mix(revision as u64);
         match result {
             Err(error) => self.mix(0x100 | *error as u64),
-            Ok(CommandResponse::Put(put)) => self.mix_optional(put.prev_kv.as_ref()),
-            Ok(CommandResponse::DeleteRange(delete)) => {
-                self.mix(delete.deleted as u64);
-                self.mix_all(&delete.prev_kvs);
-            }
-            Ok(CommandResponse::Txn(txn)) => self.mix_txn(txn, &mut Checksums::default()),
+            Ok(CommandResponse::Put(_)) => self.mix(0),
+            Ok(CommandResponse::DeleteRange(delete)) => self.mix(delete.deleted as u64),
+            Ok(CommandResponse::Txn(txn)) => self.mix_txn(txn),
+            Ok(CommandResponse::Deferred(_)) => unreachable!("digest: it takes the outline"),
             Ok(CommandResponse::Compact) => self.mix(1),
             Ok(CommandResponse::Alarm(alarms)) => {
                 for alarm in alarms {
@@ -81,53 +64,14 @@ impl Digest {
         }
     }
 
-    fn mix_txn(&mut self, txn: &TxnResponse, checksums: &mut Checksums) {
+    fn mix_txn(&mut self, txn: &TxnResponse) {
         self.mix(u64::from(txn.succeeded));
         for response in &txn.responses {
             match response {
-                ResponseOp::Range(range) => self.mix_range(range, checksums),
-                ResponseOp::Put(put) => self.mix_optional(put.prev_kv.as_ref()),
-                ResponseOp::DeleteRange(delete) => {
-                    self.mix(delete.deleted as u64);
-                    self.mix_all(&delete.prev_kvs);
-                }
-                ResponseOp::Txn(txn) => self.mix_txn(txn, checksums),
+                ResponseOp::Range(_) | ResponseOp::Put(_) => {}
+                ResponseOp::DeleteRange(delete) => self.mix(delete.deleted as u64),
+                ResponseOp::Txn(txn) => self.mix_txn(txn),
             }
-        }
-    }
-
-    fn mix_range(&mut self, range: &RangeResponse, checksums: &mut Checksums) {
-        self.mix(range.count as u64);
-        self.mix(u64::from(range.more));
-        self.mix(range.kvs.len() as u64);
-        for kv in &range.kvs {
-            self.mix_checked(kv, checksums.of(&kv.key) << 32 | checksums.of(&kv.value));
-        }
-    }
-
-    fn mix_all(&mut self, kvs: &[KeyValue]) {
-        self.mix(kvs.len() as u64);
-        for kv in kvs {
-            self.mix_kv(kv);
-        }
-    }
-
-    fn mix_optional(&mut self, kv: Option<&KeyValue>) {
-        match kv {
-            None => self.mix(0),
-            Some(kv) => self.mix_kv(kv),
-        }
-    }
-
-    fn mix_kv(&mut self, kv: &KeyValue) {
-        let [key, value] = [&kv.key, &kv.value].map(|bytes| u64::from(crc32c::crc32c(bytes)));
-        self.mix_checked(kv, key << 32 | value);
-    }
-
-    fn mix_checked(&mut self, kv: &KeyValue, checksums: u64) {
-        self.mix(checksums);
-        for number in [kv.create_revision, kv.mod_revision, kv.version, kv.lease] {
-            self.mix(number as u64);
         }
     }
 }

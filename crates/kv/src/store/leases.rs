@@ -76,7 +76,7 @@ impl Store {
         self.open_mut().metadata_changes.push(MetadataChange::LeaseGone(uid.id));
         changes.digest.mix(uid.id as u64);
         for key in keys {
-            self.delete(changes, Interval::One(&key), false);
+            self.delete(changes, Interval::One(&key));
         }
         self.end_part(changes);
         true

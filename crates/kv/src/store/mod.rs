@@ -4,7 +4,7 @@
 //! 1. The revision never falls. A command raises it by at most one, unless it ends several leases
 //!    or replays several revisions.
 //! 2. `compact_revision <= revision`. No version is removed that a read at or above
-//!    `compact_revision` needs.
+//!    `compact_revision` needs, or a deferred response whose pin still counts.
 //! 3. Every change is also in the open batch.
 
 pub(crate) mod apply;
@@ -16,7 +16,7 @@ pub(crate) mod history;
 mod leases;
 pub(crate) mod lock;
 pub(crate) mod memory;
-mod prefetch;
+pub(crate) mod prefetch;
 pub(crate) mod range;
 pub(crate) mod rebuild;
 mod standby;
@@ -29,8 +29,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::auth::{AccessControl, Auth, AuthRow};
-use crate::data::api::{DeleteRangeResponse, KeyValue};
 use crate::data::command::{Alarm, AlarmKind, MemberAttributes};
+use crate::data::deferred::Pins;
 use crate::data::interval::Interval;
 use crate::data::row::{ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowView};
 use crate::engine::Meta;
@@ -43,7 +43,6 @@ use digest::Digest;
 use effects::{Batch, MetadataChange};
 use hash::{CompactionHashes, Unhashed};
 use history::{History, Lookup};
-use range::Fetched;
 use value_cache::ValueCache;
 
 /// The first change is revision 2, as in etcd.
@@ -59,6 +58,8 @@ pub(crate) struct Store {
     pub(crate) prefetched: BTreeMap<Revision, Content>,
     revision: i64,
     compact_revision: i64,
+    /// Deferred responses that still read the history.
+    pub(crate) pins: Pins,
     bytes: u64,
     alarms: BTreeSet<Alarm>,
     members: BTreeMap<u64, MemberAttributes>,
@@ -86,7 +87,6 @@ pub(crate) struct Changes {
     main: i64,
     sub: u32,
     pub(crate) digest: Digest,
-    pub(crate) fetched: Fetched,
 }
 
 impl Changes {
@@ -108,7 +108,6 @@ pub(crate) struct Write<'a> {
     pub(crate) value: Option<&'a [u8]>,
     /// `None` keeps the lease.
     pub(crate) lease: Option<i64>,
-    pub(crate) prev_kv: bool,
 }
 
 impl Store {
@@ -119,6 +118,7 @@ impl Store {
             prefetched: BTreeMap::new(),
             revision: FIRST_REVISION,
             compact_revision: NEVER_COMPACTED,
+            pins: Pins::default(),
             bytes: 0,
             alarms: BTreeSet::new(),
             members: BTreeMap::new(),
@@ -236,12 +236,19 @@ impl Store {
     }
 
     pub(crate) fn begin(&self) -> Changes {
-        let fetched = Fetched::default();
-        Changes { main: self.revision + 1, sub: 0, digest: Digest::new(), fetched }
+        Changes { main: self.revision + 1, sub: 0, digest: Digest::new() }
     }
 
     pub(crate) fn revision_within(&self, changes: &Changes) -> i64 {
         if changes.sub == 0 { self.revision } else { changes.main }
+    }
+
+    /// The last change so far, which the next operation of a command sees.
+    fn last_change(&self, changes: &Changes) -> Revision {
+        match changes.sub.checked_sub(1) {
+            Some(sub) => Revision { main: changes.main, sub },
+            None => Revision::end_of(self.revision),
+        }
     }
 
     pub(crate) fn end(&mut self, changes: &Changes) {
@@ -253,13 +260,12 @@ impl Store {
         (changes.main, changes.sub) = (self.revision + 1, 0);
     }
 
-    pub(crate) fn put(&mut self, changes: &mut Changes, write: Write<'_>) -> Option<KeyValue> {
+    pub(crate) fn put(&mut self, changes: &mut Changes, write: Write<'_>) {
         let version_id = VersionId { revision: changes.next(), tombstone: false };
         let main = version_id.revision.main;
-        let Write { key, value, lease, prev_kv } = write;
-        if (prev_kv || value.is_none()) && self.cache.has_evicted() {
-            self.load_values(Interval::One(key));
-        }
+        let Write { key, value, lease } = write;
+        let kept = value.is_none().then(|| self.newest_value(key));
+        let value = kept.as_deref().or(value).unwrap_or_default();
         let Store { keys, cache, open, history, bytes, leases, interest, .. } = self;
         let mut add_row = |row: &RowView<'_>| {
             let (crc, added) = open.push(version_id, row);
@@ -269,34 +275,32 @@ impl Store {
         let cursor = match keys.find(key) {
             Ok(cursor) => cursor,
             Err(cursor) => {
-                let value = value.unwrap_or_default();
                 let lease = lease.unwrap_or_default();
                 let row = RowView { key, create: main, main, version: 1, value, lease };
                 add_row(&row);
                 cache.bytes += cache.weight(value.len());
                 leases.moved(key, 0, lease);
                 keys.insert(cursor, KeyIndex::new(version_id, &row));
-                return None;
+                return;
             }
         };
-        let is_before_wanted = prev_kv || interest.prev_kv || history.engine().is_none();
+        let is_before_wanted = interest.prev_kv || history.engine().is_none();
         let (was, loaded_bytes, before) = keys.change(cursor, |record| {
             let (was, held) = (record.newest(), record.lease());
             let loaded_bytes = record.value().map(<[u8]>::len);
             let (create, version) =
                 if was.tombstone { (main, 1) } else { (record.create(), record.version() + 1) };
             let lease = lease.unwrap_or(held);
-            let kept = if value.is_none() { record.content().value } else { Bytes::new() };
-            let value = value.unwrap_or(&kept);
             let row = RowView { key, create, main, version, value, lease };
             add_row(&row);
             if held != lease {
                 leases.moved(key, held, lease);
             }
             let weight = cache.weight(value.len());
-            // A value that is only written must not displace those that are read.
-            if !is_before_wanted && record.is_evicted() && 0 < weight && !cache.has_room_for(weight)
-            {
+            // A value that is only written must not displace those that are read. Watchers of
+            // previous values will read it, but a small command can rewrite very many kept values.
+            let may_displace = is_before_wanted && kept.is_none();
+            if !may_displace && record.is_evicted() && weight > 0 && !cache.has_room_for(weight) {
                 record.overwrite_evicted(version_id, &row);
                 cache.evictions += 1;
                 return (was, loaded_bytes, None);
@@ -309,31 +313,21 @@ impl Store {
             (was, loaded_bytes, None)
         });
         if was.tombstone {
-            return None;
+            return;
         }
         cache.bytes -= cache.weight(loaded_bytes.unwrap_or(0));
-        let before = before?;
+        let Some(before) = before else { return };
         history.keep(was.revision, &before);
         // Watchers read an evicted value themselves, on another thread.
         if interest.prev_kv && was.revision.main < main && loaded_bytes.is_some() {
-            open.keep_replaced(was.revision.main, before.clone());
+            open.keep_replaced(was.revision.main, before);
         }
-        prev_kv.then(|| before.key_value(Bytes::copy_from_slice(key), was.revision.main))
     }
 
-    pub(crate) fn delete(
-        &mut self,
-        changes: &mut Changes,
-        interval: Interval<'_>,
-        prev_kv: bool,
-    ) -> DeleteRangeResponse {
-        let mut response = DeleteRangeResponse::default();
-        let Some(bounds) = interval.bounds() else {
-            return response;
-        };
-        if prev_kv && self.cache.has_evicted() {
-            self.load_values(interval);
-        }
+    /// Returns the number of deleted keys. It reads no evicted value.
+    pub(crate) fn delete(&mut self, changes: &mut Changes, interval: Interval<'_>) -> i64 {
+        let Some(bounds) = interval.bounds() else { return 0 };
+        let mut deleted = 0;
         let Store { keys, cache, open, history, bytes, leases, interest, .. } = self;
         keys.for_each(bounds, |record| {
             if !record.is_live() {
@@ -353,14 +347,11 @@ impl Store {
             history.keep(was.revision, &before);
             // A version from the same revision is not a previous value.
             if interest.prev_kv && was.revision.main < version_id.revision.main && !was_evicted {
-                open.keep_replaced(was.revision.main, before.clone());
+                open.keep_replaced(was.revision.main, before);
             }
-            response.deleted += 1;
-            if prev_kv {
-                response.prev_kvs.push(before.key_value(record.shared_key(), was.revision.main));
-            }
+            deleted += 1;
         });
-        response
+        deleted
     }
 
     /// Reads respect the compaction at once. Rows are removed later.
@@ -369,6 +360,7 @@ impl Store {
         assert!(revision <= self.revision, "store invariant 2");
         self.hashes.compacted(Unhashed { revision, before: self.compact_revision });
         self.compact_revision = revision;
+        self.pins.overtake();
         self.open.metadata_changes.push(MetadataChange::Compacted(revision));
     }
 
@@ -382,6 +374,7 @@ impl Store {
         removed: &mut Vec<VersionId>,
     ) -> Option<Bytes> {
         assert!(revision <= self.compact_revision, "store invariant 2");
+        assert!(!self.pins.delay_compaction(), "store invariant 2");
         let Store { keys, history, bytes, .. } = self;
         keys.sweep(start.map(|key| &key[..]), keys_max, |record| {
             let before = removed.len();

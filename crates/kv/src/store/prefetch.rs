@@ -1,5 +1,8 @@
 //! Predicts which rows commands will read from the engine.
 //!
+//! Applying needs a stored value only to compare it, or to write it again for `ignore_value`.
+//! Values that a command returns are read later (`data/deferred.rs`).
+//!
 //! A prediction sees the state before the batch. So a command whose reads depend on earlier ones
 //! must begin a batch. A condition that needs the disk hides its branches until its rows are read.
 //!
@@ -14,31 +17,39 @@ use bytes::Bytes;
 use super::Store;
 use super::apply::Branch;
 use super::history::Lookup;
-use super::sweep::VersionSet;
-use crate::data::api::{
-    Compare, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
+use crate::data::api::{Compare, CompareTarget, PutRequest, RequestOp, TxnRequest};
 use crate::data::command::Command;
 use crate::data::interval::Interval;
 use crate::data::row::Revision;
 use crate::index::key_index::KeyIndex;
 
-/// A part of a command that needs values.
+/// The most rows that are predicted for one command, so that their list takes about 2 MB. The
+/// command reads any further ones itself.
+pub(crate) const PREDICTED_ROWS_MAX: usize = 1 << 16;
+
+/// A part of a command that needs the newest values of an interval.
 #[derive(Clone, Copy)]
-enum ValueRead<'a> {
-    /// The newest values of an interval: its key and its end.
-    Newest(&'a Bytes, &'a [u8]),
-    Range(&'a RangeRequest),
+struct ValueRead<'a> {
+    key: &'a Bytes,
+    range_end: &'a [u8],
 }
 
-/// What a transaction has written before one of its reads.
-#[derive(Default)]
-struct Written<'a> {
-    puts: BTreeSet<&'a [u8]>,
-    /// Invariant 1: they are scanned once, and only if a range follows.
-    deletions: Vec<Interval<'a>>,
-    /// The newest rows of the keys in the deletions that were scanned.
-    deleted: VersionSet,
+impl<'a> ValueRead<'a> {
+    fn of_compare(compare: &'a Compare) -> Option<ValueRead<'a>> {
+        let is_of_values = matches!(compare.target, CompareTarget::Value(_));
+        is_of_values.then_some(ValueRead { key: &compare.key, range_end: &compare.range_end })
+    }
+
+    fn of_op(op: &'a RequestOp) -> Option<ValueRead<'a>> {
+        match op {
+            RequestOp::Put(put) => ValueRead::of_put(put),
+            RequestOp::Range(_) | RequestOp::DeleteRange(_) | RequestOp::Txn(_) => None,
+        }
+    }
+
+    fn of_put(put: &'a PutRequest) -> Option<ValueRead<'a>> {
+        put.ignore_value.then_some(ValueRead { key: &put.key, range_end: &[] })
+    }
 }
 
 /// Which values a transaction may read, in either branch.
@@ -58,12 +69,15 @@ impl ValueReads {
         }
         let compared = txn.compare.iter().filter_map(ValueRead::of_compare);
         let mut reads = compared.chain(ops.filter_map(ValueRead::of_op)).peekable();
-        // As with Kubernetes: a write that changes the condition leaves the value in memory.
-        let is_only_one_compared =
-            |key| txn.compare.iter().all(|it| it.key == key && it.range_end.is_empty());
+        // If the key that is read is also the only one compared, a write that changes the
+        // condition leaves the value in memory.
+        let is_only_one_compared = |read: ValueRead<'_>| {
+            let is_of_key = |it: &Compare| it.key == read.key && it.range_end.is_empty();
+            read.range_end.is_empty() && txn.compare.iter().all(is_of_key)
+        };
         if reads.peek().is_none() {
             ValueReads::None
-        } else if reads.all(|read| read.newest_of_one_key().is_some_and(is_only_one_compared)) {
+        } else if reads.all(is_only_one_compared) {
             ValueReads::Independent
         } else {
             ValueReads::Dependent
@@ -71,48 +85,11 @@ impl ValueReads {
     }
 }
 
-impl<'a> ValueRead<'a> {
-    fn newest_of_one_key(self) -> Option<&'a Bytes> {
-        match self {
-            ValueRead::Newest(key, end) => end.is_empty().then_some(key),
-            ValueRead::Range(range) => {
-                (range.range_end.is_empty() && range.revision == 0).then_some(&range.key)
-            }
-        }
-    }
-
-    fn of_compare(compare: &'a Compare) -> Option<ValueRead<'a>> {
-        let is_of_values = matches!(compare.target, CompareTarget::Value(_));
-        is_of_values.then_some(ValueRead::Newest(&compare.key, &compare.range_end))
-    }
-
-    fn of_op(op: &'a RequestOp) -> Option<ValueRead<'a>> {
-        match op {
-            RequestOp::Put(put) => ValueRead::of_put(put),
-            RequestOp::DeleteRange(delete) => ValueRead::of_delete(delete),
-            RequestOp::Range(range) => Some(ValueRead::Range(range)),
-            RequestOp::Txn(_) => None,
-        }
-    }
-
-    fn of_put(put: &'a PutRequest) -> Option<ValueRead<'a>> {
-        (put.prev_kv || put.ignore_value).then_some(ValueRead::Newest(&put.key, &[]))
-    }
-
-    fn of_delete(delete: &'a DeleteRangeRequest) -> Option<ValueRead<'a>> {
-        delete.prev_kv.then_some(ValueRead::Newest(&delete.key, &delete.range_end))
-    }
-}
-
 impl Store {
     /// Neither scans intervals nor waits for the disk.
     pub(crate) fn evicted_keys(&self, txn: &TxnRequest, keys: &mut Vec<Bytes>) {
         let is_open = |it: &Compare| !it.range_end.is_empty() || self.compares_evicted(it);
-        self.visit_value_reads(txn, &is_open, &mut Written::default(), &mut |read, _| {
-            let key = match read {
-                ValueRead::Range(range) if range.keys_only || range.count_only => return,
-                ValueRead::Range(RangeRequest { key, .. }) | ValueRead::Newest(key, _) => key,
-            };
+        self.visit_value_reads(txn, &is_open, &mut |ValueRead { key, .. }| {
             if self.keys.get(key).is_some_and(KeyIndex::is_evicted) {
                 keys.push(key.clone());
             }
@@ -136,60 +113,20 @@ impl Store {
         {
             return is_first.then_some(rows);
         }
-        let mut add = |read: ValueRead<'_>, written: &mut Written<'_>| match read {
-            ValueRead::Newest(key, end) => rows.extend(self.cold_rows_in(key, end)),
-            ValueRead::Range(range) => self.add_cold_rows_of(range, written, &mut rows),
+        let mut add = |ValueRead { key, range_end }: ValueRead<'_>| {
+            let room = PREDICTED_ROWS_MAX - rows.len();
+            rows.extend(self.cold_rows_in(key, range_end).take(room));
         };
-        let written = &mut Written::default();
         match command {
-            Command::Put(put) => ValueRead::of_put(put).into_iter().for_each(|it| add(it, written)),
-            // Invariant 1: the prefetch of each earlier command would scan it again.
-            Command::DeleteRange(it) if it.prev_kv && !it.range_end.is_empty() && !is_first => {
-                return None;
-            }
-            Command::DeleteRange(delete) => {
-                ValueRead::of_delete(delete).into_iter().for_each(|it| add(it, written))
-            }
+            Command::Put(put) => ValueRead::of_put(put).into_iter().for_each(add),
             Command::Txn(txn) => match ValueReads::of(txn) {
                 ValueReads::None => {}
                 ValueReads::Dependent if !is_first => return None,
-                _ => self.visit_value_reads(
-                    txn,
-                    &|it| self.compares_cold_rows(it),
-                    written,
-                    &mut add,
-                ),
+                _ => self.visit_value_reads(txn, &|it| self.compares_cold_rows(it), &mut add),
             },
             _ => {}
         }
         Some(rows)
-    }
-
-    fn add_cold_rows_of(
-        &self,
-        range: &RangeRequest,
-        Written { puts, deletions, deleted }: &mut Written<'_>,
-        rows: &mut BTreeSet<Revision>,
-    ) {
-        for bounds in deletions.drain(..).filter_map(Interval::bounds) {
-            self.keys.range(bounds).for_each(|record| deleted.insert(record.newest()));
-        }
-        let is_old = 0 < range.revision;
-        // Deleted keys leave their place within a limit to later ones.
-        let is_visible = |record: &KeyIndex| is_old || !deleted.contains(record.newest());
-        // The command reports an invalid range.
-        let Ok(plan) = self.plan_among(range, self.revision, None, is_visible) else { return };
-        rows.extend(plan.cold_rows());
-        // A write takes the value that it replaces out of memory.
-        for record in plan.keys().take_while(|_| is_old).filter_map(|key| self.keys.get(key)) {
-            let newest = record.newest();
-            if (puts.contains(record.key()) || deleted.contains(newest))
-                && newest.revision.main <= range.revision
-                && matches!(self.lookup(newest.revision), Lookup::Engine)
-            {
-                rows.insert(newest.revision);
-            }
-        }
     }
 
     fn compares_cold_rows(&self, compare: &Compare) -> bool {
@@ -210,32 +147,26 @@ impl Store {
     }
 
     /// Visits no branch while the condition `is_open` (invariant 1).
-    fn visit_value_reads<'a>(
+    fn visit_value_reads(
         &self,
-        txn: &'a TxnRequest,
+        txn: &TxnRequest,
         is_open: &dyn Fn(&Compare) -> bool,
-        written: &mut Written<'a>,
-        visit: &mut dyn FnMut(ValueRead<'_>, &mut Written<'_>),
+        visit: &mut dyn FnMut(ValueRead<'_>),
     ) {
         let mut branch = Some(Branch::Success);
         for compare in &txn.compare {
             if is_open(compare) {
                 branch = None;
-                ValueRead::of_compare(compare).into_iter().for_each(|read| visit(read, written));
+                ValueRead::of_compare(compare).into_iter().for_each(&mut *visit);
             } else if self.holds(compare) != Ok(true) {
                 branch = Some(Branch::Failure);
                 break;
             }
         }
         for op in branch.into_iter().flat_map(|branch| branch.of(txn)) {
-            ValueRead::of_op(op).into_iter().for_each(|read| visit(read, written));
             match op {
-                RequestOp::Txn(nested) => self.visit_value_reads(nested, is_open, written, visit),
-                RequestOp::Put(put) => _ = written.puts.insert(&put.key),
-                RequestOp::DeleteRange(DeleteRangeRequest { key, range_end, .. }) => {
-                    written.deletions.push(Interval::new(key, range_end));
-                }
-                RequestOp::Range(_) => {}
+                RequestOp::Txn(nested) => self.visit_value_reads(nested, is_open, visit),
+                op => ValueRead::of_op(op).into_iter().for_each(&mut *visit),
             }
         }
     }

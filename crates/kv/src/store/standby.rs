@@ -77,11 +77,11 @@ impl Store {
                 if !self.leases().contains(*lease) {
                     self.set_lease(changes, *lease, LEASE_TTL_MAX, index);
                 }
-                let write = Write { key, value: Some(value), lease: Some(*lease), prev_kv: false };
+                let write = Write { key, value: Some(value), lease: Some(*lease) };
                 self.put(changes, write);
             }
             KeyChange::Delete { key, range_end } => {
-                self.delete(changes, Interval::new(key, range_end), false);
+                self.delete(changes, Interval::new(key, range_end));
             }
         }
         self.set_lease(changes, previous_lease, 0, index);

@@ -16,8 +16,9 @@ use bytes::Bytes;
 use super::Store;
 use super::history::Lookup;
 use super::range::fetch;
-use crate::data::api::{Compare, CompareTarget};
+use crate::data::api::{Compare, CompareTarget, KeyValue, ResponseOp, TxnResponse};
 use crate::data::interval::Interval;
+use crate::data::reply::{CommandResponse, Reply};
 use crate::data::row::RowView;
 use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::KeyIndex;
@@ -111,6 +112,30 @@ impl ValueCache {
         if value_bytes < self.value_bytes_min { 0 } else { value_bytes as u64 }
     }
 
+    fn weight_of_response(&self, response: &CommandResponse) -> u64 {
+        match response {
+            CommandResponse::Put(put) => self.weight_of_keys(put.prev_kv.as_slice()),
+            CommandResponse::DeleteRange(delete) => self.weight_of_keys(&delete.prev_kvs),
+            CommandResponse::Txn(txn) => self.weight_of_txn(txn),
+            CommandResponse::Deferred(deferred) => self.weight_of_response(deferred.outline()),
+            _ => 0,
+        }
+    }
+
+    fn weight_of_txn(&self, txn: &TxnResponse) -> u64 {
+        let weights = txn.responses.iter().map(|response| match response {
+            ResponseOp::Range(range) => self.weight_of_keys(&range.kvs),
+            ResponseOp::Put(put) => self.weight_of_keys(put.prev_kv.as_slice()),
+            ResponseOp::DeleteRange(delete) => self.weight_of_keys(&delete.prev_kvs),
+            ResponseOp::Txn(nested) => self.weight_of_txn(nested),
+        });
+        weights.sum()
+    }
+
+    fn weight_of_keys(&self, kvs: &[KeyValue]) -> u64 {
+        kvs.iter().map(|kv| self.weight(kv.value.len())).sum()
+    }
+
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
         self.bytes + bytes <= self.unreserved_bytes()
     }
@@ -200,19 +225,21 @@ impl Store {
         }
     }
 
-    /// The values stay in memory until the command ends.
+    /// The newest value of a live key. An evicted value is read, but not cached.
     #[cold]
-    pub(super) fn load_values(&mut self, interval: Interval<'_>) {
-        let Some(bounds) = interval.bounds() else { return };
-        let values: Vec<(Bytes, Bytes)> = self.read_for_command(|store| {
-            let mut reader = ValueReader::new(store);
-            let evicted = store.keys.range(bounds).filter(|record| record.is_evicted());
-            evicted.map(|record| Ok((record.shared_key(), reader.evicted(record)?))).collect()
-        });
-        for (key, value) in values {
-            self.keys.load(&key, &value);
-            self.cache.bytes += self.cache.weight(value.len());
-        }
+    pub(super) fn newest_value(&mut self, key: &[u8]) -> Bytes {
+        self.read_for_command(|store| match store.keys.get(key) {
+            Some(record) if record.is_evicted() => ValueReader::new(store).evicted(record),
+            record => Ok(record.map(|record| record.content().value).unwrap_or_default()),
+        })
+    }
+
+    /// The stored values that the cache, the prefetch and these replies hold, in bytes.
+    pub(crate) fn held_value_bytes<'a>(&self, replies: impl Iterator<Item = &'a Reply>) -> u64 {
+        let prefetched = self.prefetched.values().map(|content| content.value.len() as u64);
+        let responses = replies.filter_map(|reply| reply.result.as_ref().ok());
+        let returned = responses.map(|response| self.cache.weight_of_response(response));
+        self.cache.bytes + prefetched.sum::<u64>() + returned.sum::<u64>()
     }
 
     /// Establishes invariant 2 after rows were merged into the index.

@@ -301,7 +301,7 @@ impl Events {
                     continue;
                 }
                 let Some(record) = store.keys().get(self.key(at)) else { continue };
-                let (revision, content) = match record.find(entry.revision - 1) {
+                let (revision, content) = match record.find(Revision::end_of(entry.revision - 1)) {
                     None => continue,
                     Some(Found::Newest(record)) => {
                         (record.newest().revision, Some(record.content()))
@@ -326,7 +326,8 @@ impl Events {
             }
         }
         if let Some(snapshot) = snapshot {
-            let contents = fetch_all(snapshot.as_ref(), &pending);
+            let contents: Result<Vec<_>, _> =
+                fetch_all(snapshot.as_ref(), &pending).and_then(Iterator::collect);
             let contents = contents.map_err(|error| watchable.lock.fail(error))?;
             for (place, content) in places.into_iter().zip(contents) {
                 found[place].content = content;

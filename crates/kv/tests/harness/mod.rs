@@ -81,6 +81,11 @@ impl Subject {
     }
 
     pub(crate) fn reply(&mut self, command: &Command) -> Reply {
+        self.deferred_reply(command).complete(&self.machine.reader())
+    }
+
+    /// The reply as a member has it before it answers.
+    pub(crate) fn deferred_reply(&mut self, command: &Command) -> Reply {
         let mut payload = BytesMut::new();
         command.encode_into(&mut payload);
         self.reply_to(&payload.freeze())

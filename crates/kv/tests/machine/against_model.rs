@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use jangada_kv::{
     ApplyResult, COMMAND_VERSION, Command, CommandResponse, CommittedCommand, Compare,
     CompareResult, CompareTarget, DeleteRangeRequest, LeaseCommand, LeaseUid, Options, PutRequest,
-    RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest, WriteHandle, is_read_only,
+    RangeRequest, Reply, RequestOp, SortOrder, SortTarget, TxnRequest, WriteHandle, is_read_only,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -14,6 +14,8 @@ use proptest::prelude::*;
 #[derive(Clone, Debug)]
 enum Step {
     Apply(Command),
+    /// Its response is read only at the end, after whatever else happens.
+    ApplyUnanswered(Command),
     /// Lease IDs, whether the term is the lessor's own, and whether the grants are stale.
     Expire(Vec<i64>, bool, bool),
     Checkpoint(i64, bool, i64),
@@ -35,6 +37,8 @@ struct Subject {
     log_durable: usize,
     now_ms: u64,
     options: Options,
+    /// Replies that are not read yet, and what they must turn out to be.
+    unanswered: Vec<(Reply, Reply)>,
 }
 
 const OPTIONS: Options = Options {
@@ -50,8 +54,8 @@ impl Subject {
     fn new(disk: Option<Directory>, options: Options) -> Subject {
         let machine = open(disk.as_ref(), options);
         assert_eq!(machine.recovered(), None);
-        let (log, digests) = Default::default();
-        Subject { machine, disk, log, digests, log_durable: 0, now_ms: 0, options }
+        let (log, digests, unanswered) = Default::default();
+        Subject { machine, disk, log, digests, log_durable: 0, now_ms: 0, options, unanswered }
     }
 
     fn apply(&mut self, payload: &Bytes) -> ApplyResult {
@@ -59,6 +63,12 @@ impl Subject {
         let outcome = self.machine.apply_one(entry(self.log.len(), payload)).expect("it decodes");
         self.digests.push(outcome.digest);
         outcome
+    }
+
+    fn answer_all(&mut self) {
+        for (reply, expected) in self.unanswered.drain(..) {
+            assert_eq!(reply.complete(&self.machine.reader()), expected);
+        }
     }
 
     fn end_batch(&mut self) {
@@ -80,6 +90,7 @@ impl Subject {
     }
 
     fn crash(&mut self) {
+        self.answer_all();
         let Some(disk) = &self.disk else {
             return;
         };
@@ -136,14 +147,14 @@ fn run(steps: Vec<Step>, value_cache_bytes: u64) {
     for step in steps {
         match lessors(&model, step) {
             Step::Apply(command) => {
-                let expected = model.apply(&command);
-                let payload = encode(&command);
-                let outcomes = subjects.each_mut().map(|subject| subject.apply(&payload));
-                for outcome in &outcomes {
-                    let found = (outcome.reply.revision, outcome.reply.result.clone());
-                    assert_eq!(found, expected, "{command:?}");
+                for (subject, (reply, expected)) in apply(&mut model, &mut subjects, &command) {
+                    assert_eq!(reply.complete(&subject.machine.reader()), expected, "{command:?}");
                 }
-                assert_eq!(outcomes[0].digest, outcomes[1].digest);
+            }
+            Step::ApplyUnanswered(command) => {
+                for (subject, replies) in apply(&mut model, &mut subjects, &command) {
+                    subject.unanswered.push(replies);
+                }
             }
             Step::Expire(..) | Step::Checkpoint(..) => unreachable!("they are commands by now"),
             Step::Read(range) => read(&model, &subjects, &range),
@@ -151,12 +162,16 @@ fn run(steps: Vec<Step>, value_cache_bytes: u64) {
                 if is_read_only(&txn) {
                     let (_, expected) = model.clone().apply(&Command::Txn(txn.clone()));
                     for subject in &subjects {
-                        let in_memory = subject.machine.reader().txn_in_memory(&txn);
-                        let (revision, found) = subject.machine.reader().txn_read(&txn);
-                        assert!(in_memory.is_none_or(|(_, in_memory)| in_memory == found));
-                        assert_eq!(found.clone().map(CommandResponse::Txn), expected, "{txn:?}");
-                        assert_eq!(revision, model.revision());
-                        assert_eq!(subject.machine.reader().read().txn_read(&txn), found);
+                        let reader = subject.machine.reader();
+                        let (in_memory, reply) = (reader.txn_in_memory(&txn), reader.txn(&txn));
+                        assert!(in_memory.is_none_or(|in_memory| in_memory == reply));
+                        if let Ok(CommandResponse::Deferred(deferred)) = &reply.result {
+                            assert!(
+                                deferred.read_in_memory(&reader).is_none_or(|it| it == expected)
+                            );
+                        }
+                        let Reply { revision, result } = reply.complete(&reader);
+                        assert_eq!((revision, &result), (model.revision(), &expected), "{txn:?}");
                     }
                 }
             }
@@ -170,6 +185,7 @@ fn run(steps: Vec<Step>, value_cache_bytes: u64) {
             Step::Hash(revision) => hash(&model, &subjects, revision),
         }
     }
+    subjects.iter_mut().for_each(Subject::answer_all);
     settle(&mut subjects);
     for subject in &mut subjects {
         subject.crash();
@@ -193,6 +209,19 @@ fn run(steps: Vec<Step>, value_cache_bytes: u64) {
             assert_eq!(keys.map(|key| key.to_vec()).collect::<Vec<_>>(), model.keys_of(*id));
         }
     }
+}
+
+/// Applies the command everywhere. Returns each subject with its reply and the model's.
+fn apply<'a>(
+    model: &mut Model,
+    subjects: &'a mut [Subject; 2],
+    command: &Command,
+) -> [(&'a mut Subject, (Reply, Reply)); 2] {
+    let ((revision, result), payload) = (model.apply(command), encode(command));
+    let outcomes = subjects.each_mut().map(|subject| (subject.apply(&payload), subject));
+    assert_eq!(outcomes[0].0.digest, outcomes[1].0.digest);
+    let expected = Reply { revision, result };
+    outcomes.map(|(outcome, subject)| (subject, (outcome.reply, expected.clone())))
 }
 
 fn lessors(model: &Model, step: Step) -> Step {
@@ -237,9 +266,7 @@ fn read(model: &Model, subjects: &[Subject; 2], range: &RangeRequest) {
     for subject in subjects {
         let reader = subject.machine.reader();
         assert!(reader.range_in_memory(range).is_none_or(|(_, found)| found == expected));
-        assert_eq!(reader.range_in_slices(range).1, expected, "{range:?}");
         assert_eq!(reader.range(range), (model.revision(), expected.clone()), "{range:?}");
-        assert_eq!(reader.read().range(range), expected, "{range:?}");
         assert_eq!(reader.fault(), None);
     }
 }
@@ -387,6 +414,8 @@ fn step() -> impl Strategy<Value = Step> {
         8 => put().prop_map(|put| Step::Apply(Command::Put(put))),
         3 => delete().prop_map(|delete| Step::Apply(Command::DeleteRange(delete))),
         6 => txn().prop_map(|txn| Step::Apply(Command::Txn(txn))),
+        1 => delete().prop_map(|delete| Step::ApplyUnanswered(Command::DeleteRange(delete))),
+        2 => txn().prop_map(|txn| Step::ApplyUnanswered(Command::Txn(txn))),
         2 => (-1i64..30).prop_map(|revision| {
             Step::Apply(Command::Compact { revision, physical: false })
         }),

@@ -7,6 +7,7 @@ mod harness;
 mod against_model;
 mod auth;
 mod auth_checks;
+mod deferred;
 mod leases;
 mod rules;
 mod slices;

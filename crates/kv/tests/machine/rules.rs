@@ -26,7 +26,7 @@ impl Subject {
         let entry = CommittedCommand { index, term: 1, time_ms: 0, version, payload: &payload };
         let reply = self.machine.apply_one(entry).expect("it decodes").reply;
         self.machine.end_batch(self.index, Bytes::new());
-        reply
+        reply.complete(&self.machine.reader())
     }
 
     fn put(&mut self, key: &'static str, value: &'static str) -> Reply {
@@ -316,7 +316,7 @@ fn alarms_refuse_what_they_must() {
     assert!(subject.get("k", 0).is_ok(), "healthy members serve reads");
     let reads = vec![RequestOp::Range(range("k"))];
     let reads = TxnRequest { success: reads, ..TxnRequest::default() };
-    assert!(subject.machine.reader().txn_read(&reads).1.is_ok());
+    assert!(subject.machine.reader().txn(&reads).result.is_ok());
     assert_eq!(subject.delete("k", "").result, Err(KvError::Corrupt));
     assert_eq!(subject.compact(4), Err(KvError::Corrupt));
     subject.alarm(AlarmAction::Deactivate, AlarmKind::Corrupt);

@@ -2,9 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{
-    COMMAND_VERSION, Command, CommandResponse, CommittedCommand, DeleteRangeRequest, KvError,
-    Options, PutRequest, RangeRequest, RangeResponse, RangeSlices, RequestOp, ResponseOp,
-    SortOrder, SortTarget, StepResult, TxnRequest, TxnResponse, WriteHandle,
+    COMMAND_VERSION, Command, CommandResponse, CommittedCommand, DeleteRangeRequest, KeyValue,
+    KvError, Options, PutRequest, RangeRequest, RangeResponse, RangeSlices, RequestOp, SortOrder,
+    SortTarget, StepResult, TxnRequest, WriteHandle,
 };
 
 use crate::harness::disk::Disk;
@@ -51,7 +51,7 @@ impl Subject {
         while self.machine.engine_step(self.index * 10).expect("the disk is well")
             == StepResult::More
         {}
-        outcome.reply.result
+        outcome.reply.complete(&self.machine.reader()).result
     }
 
     fn sliced(&mut self, range: &RangeRequest) -> (usize, i64, RangeResponse) {
@@ -105,8 +105,33 @@ fn slices_add_up_to_the_whole_range() {
     }
 }
 
+/// What `range` returns, from the plain list of all keys at its revision.
+fn sorted_naively(range: &RangeRequest, mut kvs: Vec<KeyValue>) -> RangeResponse {
+    let count = kvs.len() as i64;
+    let limit = if range.limit > 0 { range.limit as usize } else { usize::MAX };
+    if range.sort_order == SortOrder::None && range.min_mod_revision == 0 {
+        kvs.truncate(limit.saturating_add(1));
+    }
+    kvs.retain(|kv| kv.mod_revision >= range.min_mod_revision);
+    let rank = |kv: &KeyValue| match range.sort_target {
+        SortTarget::Key => (0, kv.key.clone()),
+        SortTarget::Version => (kv.version, Bytes::new()),
+        SortTarget::Create => (kv.create_revision, Bytes::new()),
+        SortTarget::Mod => (kv.mod_revision, Bytes::new()),
+        SortTarget::Value => (0, kv.value.clone()),
+    };
+    match range.sort_order {
+        SortOrder::Descend => kvs.sort_by_cached_key(|kv| std::cmp::Reverse(rank(kv))),
+        _ => kvs.sort_by_cached_key(rank),
+    }
+    let more = kvs.len() > limit;
+    kvs.truncate(limit);
+    kvs.iter_mut().filter(|_| range.keys_only).for_each(|kv| kv.value = Bytes::new());
+    RangeResponse { kvs, more, count }
+}
+
 #[test]
-fn a_range_gathered_in_slices_equals_a_range_at_once() {
+fn a_sorted_range_over_many_slices_equals_the_sorted_list() {
     let reader = Subject::new(None).machine.reader();
     for sort_target in [
         SortTarget::Key,
@@ -119,51 +144,18 @@ fn a_range_gathered_in_slices_equals_a_range_at_once() {
             let sorted = RangeRequest { sort_target, sort_order, ..all() };
             for range in [
                 sorted.clone(),
+                RangeRequest { limit: 1, ..sorted.clone() },
                 RangeRequest { limit: 700, ..sorted.clone() },
                 RangeRequest { limit: 700, keys_only: true, ..sorted.clone() },
                 RangeRequest { limit: 700, min_mod_revision: 5_500, ..sorted.clone() },
                 RangeRequest { revision: 4_000, ..sorted.clone() },
                 RangeRequest { revision: 1 << 40, ..sorted.clone() },
             ] {
-                assert_eq!(reader.range_in_slices(&range), reader.range(&range), "{range:?}");
-                let success = vec![RequestOp::Range(range), RequestOp::Range(all())];
-                let txn = TxnRequest { success, ..TxnRequest::default() };
-                assert_eq!(reader.txn_in_slices(&txn), reader.txn_read(&txn), "{txn:?}");
+                let (_, list) = reader.range(&RangeRequest { revision: range.revision, ..all() });
+                let expected = list.map(|list| sorted_naively(&range, list.kvs));
+                assert!(reader.range(&range).1 == expected, "{range:?}");
             }
         }
-    }
-}
-
-#[test]
-fn a_transaction_holds_an_older_version_once() {
-    let disk = Disk::default();
-    let mut subject = Subject::new(Some(&disk));
-    subject.put(1, 100_000);
-    let revision = subject.machine.reader().read().revision();
-    subject.put(1, 1);
-    let range = RangeRequest { key: key(1), revision, ..RangeRequest::default() };
-    let read = vec![RequestOp::Range(range); 3];
-    let txn = TxnRequest { success: read, ..TxnRequest::default() };
-    let answered = subject.machine.reader().txn_read(&txn).1.expect("it is not refused");
-    let several = RangeRequest { key: key(1), range_end: key(2), revision, ..Default::default() };
-    let several = vec![RequestOp::Range(several); 3];
-    let several = TxnRequest { success: several, ..TxnRequest::default() };
-    let gathered = subject.machine.reader().txn_in_slices(&several).1.expect("it is not refused");
-    let within = TxnRequest { success: vec![RequestOp::Txn(txn)], ..TxnRequest::default() };
-    let Ok(CommandResponse::Txn(applied)) = subject.apply(&Command::Txn(within)) else {
-        panic!("a txn")
-    };
-    let ResponseOp::Txn(applied) = &applied.responses[0] else { panic!("a txn within") };
-    for TxnResponse { responses, .. } in [&answered, &gathered, applied] {
-        let values: Vec<_> = responses
-            .iter()
-            .map(|response| match response {
-                ResponseOp::Range(range) => range.kvs[0].value.as_ptr_range(),
-                other => panic!("a range is answered as one, not by {other:?}"),
-            })
-            .collect();
-        assert_eq!(values[0].end as usize - values[0].start as usize, 100_000);
-        assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
     }
 }
 
@@ -226,12 +218,4 @@ fn a_compaction_between_slices_ends_the_read() {
     let revision = reader.read().revision();
     subject.apply(&Command::Compact { revision, physical: false }).expect("it is not refused");
     assert_eq!(slices.next(&reader), Err(KvError::Compacted));
-}
-
-#[test]
-fn counts_and_sorted_ranges_are_not_sliced() {
-    assert!(RangeSlices::fit(&all()));
-    assert!(!RangeSlices::fit(&RangeRequest { range_end: Bytes::new(), ..all() }));
-    assert!(!RangeSlices::fit(&RangeRequest { count_only: true, ..all() }));
-    assert!(!RangeSlices::fit(&RangeRequest { sort_target: SortTarget::Value, ..all() }));
 }

@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 use jangada_kv::auth::AuthInfo;
 use jangada_kv::{
     COMMAND_VERSION, Command, CommandResponse, CommittedCommand, Compare, CompareResult,
-    CompareTarget, DeleteRangeRequest, EngineError, KvError, Options, Prefetch, PrefetchPlan,
-    PutRequest, RangeRequest, RangeSlices, ReadHandle, RequestOp, TxnRequest,
+    CompareTarget, EngineError, KvError, Options, Prefetch, PrefetchPlan, PutRequest, RangeRequest,
+    RangeSlices, ReadHandle, RequestOp, SortTarget, TxnRequest,
 };
 
 use crate::harness::disk::Disk;
@@ -72,7 +72,7 @@ fn the_limit_holds_after_writes_a_restart_and_a_snapshot() {
         assert_eq!([cache.bytes, cache.bytes_max], [SMALL.value_cache_bytes; 2]);
         assert_eq!(evicted(&reader).len(), KEYS - 100);
         assert!(!reader.read().is_evicted(b"a short one"));
-        let kvs = reader.range_in_slices(&all()).1.expect("the disk is well").kvs;
+        let kvs = reader.range(&all()).1.expect("the disk is well").kvs;
         assert!(kvs.into_iter().map(|kv| kv.value).eq((0..KEYS).map(value)));
     }
 }
@@ -81,7 +81,7 @@ fn the_limit_holds_after_writes_a_restart_and_a_snapshot() {
 fn a_read_of_one_key_brings_its_value_back_and_a_scan_displaces_none() {
     let (_subject, reader) = filled(&Disk::default());
     let before = evicted(&reader);
-    reader.range_in_slices(&all()).1.expect("the disk is well");
+    reader.range(&all()).1.expect("the disk is well");
     assert_eq!(evicted(&reader), before);
     let read = get(before[0]);
     assert_eq!(reader.range_in_memory(&read), None);
@@ -100,8 +100,9 @@ fn requests_that_need_no_value_do_not_read_the_disk() {
         RangeRequest { keys_only: true, ..all() },
         RangeRequest { count_only: true, ..all() },
         RangeRequest { min_mod_revision: i64::MAX, ..all() },
+        RangeRequest { keys_only: true, sort_target: SortTarget::Mod, ..all() },
     ] {
-        assert!(reader.range_in_memory(&range).is_some_and(|(_, read)| read.is_ok()), "{range:?}");
+        assert!(reader.range(&range).1.is_ok(), "{range:?}");
     }
     assert_eq!(RangeSlices::new(all()).next_in_memory(&reader), None);
     // An update by Kubernetes, which reads the value only if its condition fails.
@@ -115,9 +116,9 @@ fn requests_that_need_no_value_do_not_read_the_disk() {
         success: vec![RequestOp::Put(PutRequest { key: key(at).into(), ..PutRequest::default() })],
         failure: vec![RequestOp::Range(get(at))],
     };
-    assert_eq!(reader.read().evicted_keys(&update(1)), [key(at)]);
+    let stale = subject.deferred_reply(&Command::Txn(update(1))).result;
+    assert!(matches!(stale, Ok(CommandResponse::Deferred(_))));
     let current = update(at as i64 + 3);
-    assert_eq!(reader.read().evicted_keys(&current), [""; 0]);
     let result = subject.reply(&Command::Txn(current)).result;
     assert!(matches!(result, Ok(CommandResponse::Txn(txn)) if txn.succeeded));
     subject.delete(&key(at + 1));
@@ -168,7 +169,7 @@ fn corruption_that_an_export_finds_is_a_fault_of_the_store() {
     let disk = Disk::default();
     let (_subject, reader) = filled(&disk);
     // The scan leaves only the last rows in the engine's cache.
-    reader.range_in_slices(&all()).1.expect("the disk is well");
+    reader.range(&all()).1.expect("the disk is well");
     disk.corruption(&value(evicted(&reader)[0]));
     let mut tolerant = reader.export().expect("the metadata are intact");
     tolerant.tolerate_corruption();
@@ -183,7 +184,7 @@ fn corruption_that_an_export_finds_is_a_fault_of_the_store() {
 fn a_corrupted_value_is_not_served() {
     let disk = Disk::default();
     let (_subject, reader) = filled(&disk);
-    reader.range_in_slices(&all()).1.expect("the disk is well");
+    reader.range(&all()).1.expect("the disk is well");
     let at = evicted(&reader)[0];
     disk.corruption(&value(at));
     assert_eq!(reader.range(&get(at)).1, Err(KvError::Corrupt));
@@ -204,11 +205,8 @@ fn commands_read_evicted_values_while_the_disk_is_full() {
     assert!(matches!(error, Some(EngineError::NoSpace(_))), "{error:?}");
     // First the engine has failed and is not closed yet, then it is closed.
     for at in evicted(&reader).into_iter().step_by(300).take(2) {
-        let put = PutRequest { key: key(at).into(), prev_kv: true, ..PutRequest::default() };
-        let Ok(CommandResponse::Put(put)) = subject.reply(&Command::Put(put)).result else {
-            panic!("a put is answered as a put")
-        };
-        assert_eq!(put.prev_kv.map(|kv| kv.value), Some(value(at)));
+        subject.apply(&keep_value(at));
+        assert_eq!(reader.range(&get(at)).1.expect("it is in a batch").kvs[0].value, value(at));
         writer.close();
     }
     assert_eq!(reader.range(&get(1)).1.expect("the file is readable").kvs[0].value, value(1));
@@ -259,33 +257,29 @@ fn if_equal(at: usize, target: CompareTarget, success: RequestOp) -> TxnRequest 
     TxnRequest { compare, success: vec![success], failure: Vec::new() }
 }
 
-fn put_with_previous(at: usize) -> Command {
-    Command::Put(PutRequest { key: key(at).into(), prev_kv: true, ..PutRequest::default() })
+fn keep(at: usize) -> PutRequest {
+    PutRequest { key: key(at).into(), ignore_value: true, ..PutRequest::default() }
+}
+
+fn keep_value(at: usize) -> Command {
+    Command::Put(keep(at))
 }
 
 #[test]
 fn after_a_prefetch_commands_do_not_read_the_disk() {
     let (disk, other_disk) = (Disk::default(), Disk::default());
     let [(mut subject, _), (mut other, _)] = [&disk, &other_disk].map(filled);
-    let (revision, key) = (subject.revision(), |at| Bytes::from(key(at)));
+    let key = |at| Bytes::from(key(at));
     let txn = |compare, op| TxnRequest { compare, success: vec![op], failure: Vec::new() };
     let (result, target) = (CompareResult::NotEqual, CompareTarget::Value(Bytes::new()));
     let compare = Compare { result, target, key: key(10), range_end: key(20) };
-    let range = RequestOp::Range(RangeRequest { range_end: key(60), limit: 5, ..get(30) });
     let if_unchanged = |at, op| if_equal(at, CompareTarget::Value(value(at)), op);
-    let inner = if_unchanged(61, RequestOp::Range(RangeRequest { range_end: key(90), ..get(62) }));
+    let inner = if_unchanged(61, RequestOp::Put(keep(62)));
     for command in [
         Command::Txn(if_unchanged(60, RequestOp::Txn(inner))),
-        put_with_previous(0),
-        Command::Put(PutRequest { key: key(1), ignore_value: true, ..PutRequest::default() }),
-        Command::Txn(txn(vec![compare], RequestOp::Range(get(25)))),
-        Command::Txn(txn(Vec::new(), RequestOp::Txn(txn(Vec::new(), range)))),
-        Command::DeleteRange(DeleteRangeRequest {
-            key: key(99),
-            range_end: key(500),
-            prev_kv: true,
-        }),
-        Command::Txn(txn(Vec::new(), RequestOp::Range(RangeRequest { revision, ..get(200) }))),
+        keep_value(1),
+        Command::Txn(txn(vec![compare], RequestOp::Put(keep(25)))),
+        Command::Txn(txn(Vec::new(), RequestOp::Txn(txn(Vec::new(), RequestOp::Put(keep(30)))))),
     ] {
         prefetch(&mut subject, &disk, std::slice::from_ref(&command));
         let (reads, other_reads) = (disk.reads(), other_disk.reads());
@@ -297,35 +291,10 @@ fn after_a_prefetch_commands_do_not_read_the_disk() {
 }
 
 #[test]
-fn a_prefetch_foresees_the_earlier_writes_of_a_transaction() {
-    let put = RequestOp::Put(PutRequest { key: key(20).into(), ..PutRequest::default() });
-    let (key, range_end) = (key(0).into(), key(10).into());
-    let delete = RequestOp::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false });
-    let old = RangeRequest { revision: 31, ..all() };
-    for (value_cache_bytes, write, range) in [
-        (0, delete.clone(), RangeRequest { limit: 3, ..all() }),
-        (1 << 20, delete, old.clone()),
-        (1 << 20, put, old),
-    ] {
-        let disk = Disk::default();
-        let mut subject = Subject::open_with(Some(&disk), Options { value_cache_bytes, ..SMALL });
-        (0..30).for_each(|at| subject.put(&self::key(at), &value(at)));
-        subject.settle();
-        let success = vec![write, RequestOp::Range(range)];
-        let command = Command::Txn(TxnRequest { success, ..TxnRequest::default() });
-        assert!(plan(&subject, &command).is_some(), "{command:?}");
-        prefetch(&mut subject, &disk, std::slice::from_ref(&command));
-        let reads = disk.reads();
-        subject.apply(&command);
-        assert_eq!(disk.reads(), reads, "{command:?}");
-    }
-}
-
-#[test]
 fn readers_evict_no_value_between_a_plan_and_its_batch() {
     let disk = Disk::default();
     let (mut subject, reader) = filled(&disk);
-    let (cold, command) = (evicted(&reader), put_with_previous(KEYS - 1));
+    let (cold, command) = (evicted(&reader), keep_value(KEYS - 1));
     assert!(plan(&subject, &command).is_none());
     cold.iter().for_each(|at| drop(reader.range(&get(*at))));
     assert!(reader.read().value_cache().bytes < 3 * SMALL.value_cache_bytes / 2);
@@ -344,7 +313,7 @@ fn a_prefetch_from_before_a_snapshot_is_dropped() {
         subject.settle();
         subject
     });
-    let prefetched = plan(&subject, &put_with_previous(0)).expect("the value is evicted").run();
+    let prefetched = plan(&subject, &keep_value(0)).expect("the value is evicted").run();
     subject.restore(&sender.chunks(&[]));
     subject.machine.set_prefetched(prefetched);
     let read = subject.machine.reader().range(&get(0)).1.expect("the disk is well");
@@ -357,7 +326,7 @@ fn a_branch_that_does_not_run_prefetches_nothing() {
     let (subject, _) = filled(&disk);
     let (result, target) = (CompareResult::Equal, CompareTarget::Version(0));
     let compare = vec![Compare { result, target, key: "x".into(), range_end: "y".into() }];
-    let failure = [all()].into_iter().chain((0..100).map(get)).map(RequestOp::Range).collect();
+    let failure = (0..100).map(keep).map(RequestOp::Put).collect();
     let command = Command::Txn(TxnRequest { compare, success: Vec::new(), failure });
     assert!(plan(&subject, &command).is_none());
 }
@@ -367,22 +336,20 @@ fn a_command_whose_reads_depend_on_an_earlier_one_begins_a_batch() {
     let disk = Disk::default();
     let (mut subject, _) = filled(&disk);
     let put = Command::Put(PutRequest { key: key(0).into(), ..PutRequest::default() });
-    let then =
-        |range| Command::Txn(if_equal(0, CompareTarget::Version(2), RequestOp::Range(range)));
-    let old = RangeRequest { revision: subject.revision(), ..get(0) };
-    for (range, ready) in [(get(0), 2), (get(1), 1), (old, 1), (all(), 1)] {
-        assert_eq!(prefetch(&mut subject, &disk, &[put.clone(), then(range)]), ready);
+    let then = |at| Command::Txn(if_equal(0, CompareTarget::Version(2), RequestOp::Put(keep(at))));
+    for (at, ready) in [(0, 2), (1, 1)] {
+        assert_eq!(prefetch(&mut subject, &disk, &[put.clone(), then(at)]), ready);
     }
-    assert!(plan(&subject, &then(get(1))).is_none());
+    assert!(plan(&subject, &then(1)).is_none());
     subject.apply(&put);
-    assert!(plan(&subject, &then(get(1))).is_some());
+    assert!(plan(&subject, &then(1)).is_some());
 }
 
 #[test]
 fn a_batch_holds_about_a_megabyte_of_prefetched_values() {
     let disk = Disk::default();
     let (mut subject, reader) = filled(&disk);
-    let commands: Vec<_> = evicted(&reader).into_iter().map(put_with_previous).collect();
+    let commands: Vec<_> = evicted(&reader).into_iter().map(keep_value).collect();
     let bytes = prefetch(&mut subject, &disk, &commands) * VALUE_BYTES;
     assert!((1_000_000..1_200_000).contains(&bytes), "{bytes} bytes");
 }
@@ -392,7 +359,7 @@ fn a_prefetch_that_fails_is_a_fault_of_the_store() {
     let disk = Disk::default();
     let (mut subject, reader) = filled(&disk);
     disk.corruption(&value(1));
-    assert_eq!(prefetch(&mut subject, &disk, &[put_with_previous(1)]), 1);
+    assert_eq!(prefetch(&mut subject, &disk, &[keep_value(1)]), 1);
     assert!(reader.fault().as_ref().is_some_and(EngineError::is_corruption));
 }
 
@@ -422,8 +389,8 @@ fn a_command_without_permission_prefetches_nothing() {
     let put = PutRequest { key: key(0).into(), value: value(0), ..PutRequest::default() };
     subject.apply(&by("root", Command::Put(put)));
     subject.settle();
-    assert!(plan(&subject, &by("root", put_with_previous(0))).is_some());
-    assert!(plan(&subject, &by("u", put_with_previous(0))).is_none());
+    assert!(plan(&subject, &by("root", keep_value(0))).is_some());
+    assert!(plan(&subject, &by("u", keep_value(0))).is_none());
 }
 
 #[test]

@@ -82,7 +82,7 @@ fn parts(subject: &Subject, range: &RangeRequest) -> (Vec<ListPart>, bool, i64) 
 }
 
 fn encoded(subject: &Subject, parts: Vec<ListPart>) -> Result<Vec<u8>, KvError> {
-    let encode = |part: ListPart| part.encode(&subject.machine.reader());
+    let encode = |part: ListPart| part.encode(2, &subject.machine.reader());
     Ok(parts.into_iter().map(encode).collect::<Result<Vec<_>, _>>()?.concat())
 }
 
