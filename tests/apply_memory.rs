@@ -11,6 +11,7 @@ use pb::response_op::Response;
 use crate::support;
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, Plan, Program};
+use crate::support::http::Http;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
@@ -103,6 +104,14 @@ fn no_member_loads_a_whole_prefix_for_one_request() {
         });
         let response = bounded(cluster, "comparison and list", client.txn(txn)).await;
         assert!(is_all(returned(response.unwrap())));
+
+        let mut http = Http::connect(&cluster.members[0].client_url).await;
+        let all = r#"{"request_range": {"key": "b2JqZWN0cy8=", "range_end": "b2JqZWN0czA="}}"#;
+        let txn = format!(r#"{{"success": [{all}, {{"request_put": {{"key": "eA=="}}}}]}}"#);
+        let json = bounded(cluster, "list as JSON", http.post("/v3/kv/txn", txn)).await.json();
+        let kvs = json["responses"][0]["response_range"]["kvs"].as_array().unwrap();
+        let base64_bytes = VALUE_BYTES.div_ceil(3) * 4;
+        assert!(kvs.iter().map(|kv| kv["value"].as_str().unwrap().len()).eq([base64_bytes; KEYS]));
 
         let (key, range_end) = (prefix().key, prefix().range_end);
         let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };

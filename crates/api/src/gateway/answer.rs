@@ -7,35 +7,112 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use http::HeaderMap;
 use http_body::Frame;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, StreamBody};
 use prost_reflect::MessageDescriptor;
 use tokio::time::Sleep;
 use tonic::{Code, Status};
 
 use super::request::Refusal;
+use super::transcoder::Transcoder;
 use super::translate::{Pending, Translator};
 use super::{Described, ErrorFormat, too_late};
 use crate::backlog::Backlog;
+use crate::context;
 use crate::grpc::body::{Body, BodyError};
 use crate::grpc::framing::{PREFIX_BYTES, message_bytes};
+use crate::http_common::HttpBody;
+use crate::member_api::MemberApi;
 
-pub(super) async fn only(
+/// A response up to this length is converted at once, so that it has a `Content-Length` and any
+/// failure has an HTTP status. That covers every single key.
+const WHOLE_BYTES_MAX: usize = 4 << 20;
+
+/// A longer response is converted this many bytes at a time, which takes a few milliseconds.
+const STEP_BYTES: usize = 1 << 20;
+
+/// The JSON of a unary call's response.
+pub(super) async fn only<B: MemberApi>(
+    context: &context::Context<B>,
     translator: &Translator,
-    backlog: &Backlog,
-    body: Body,
+    mut body: Body,
     described: &Described,
-) -> Result<Bytes, Status> {
-    let collected = body.collect().await.map_err(|error| Status::internal(error.to_string()))?;
-    if let Some(status) = collected.trailers().and_then(failure_of) {
-        return Err(status);
+) -> Result<HttpBody, Status> {
+    let mut first = next_data(&mut body).await?.unwrap_or_default();
+    let length =
+        message_bytes(&first).ok_or_else(|| Status::internal("the call has no response"))?;
+    first.advance(PREFIX_BYTES);
+    if length > WHOLE_BYTES_MAX {
+        return Ok(in_pieces(context.clone(), described.output(), length, first, body));
     }
+    let mut pieces = vec![first];
+    while let Some(piece) = next_data(&mut body).await? {
+        pieces.push(piece);
+    }
+    let message = if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
+    drop(pieces);
     // Counts towards the backlog while it waits.
-    let mut message = backlog.count_text(collected.to_bytes());
-    if message.len() < PREFIX_BYTES {
-        return Err(Status::internal("the call has no response"));
+    let message = context.backlog.count_text(message);
+    let text = translator.write(&described.output(), message, [""; 2]).await?;
+    Ok(context.backlog.count_text(text).into())
+}
+
+/// The next bytes of a response; `None` once the call has ended well.
+async fn next_data(body: &mut Body) -> Result<Option<Bytes>, Status> {
+    let frame = body.frame().await.transpose();
+    let Some(frame) = frame.map_err(|error| Status::internal(error.to_string()))? else {
+        return Ok(None);
+    };
+    match frame.into_data() {
+        Ok(data) => Ok(Some(data)),
+        Err(frame) => frame.trailers_ref().and_then(failure_of).map_or(Ok(None), Err),
     }
-    message.advance(PREFIX_BYTES);
-    translator.write(&described.output(), message, [""; 2]).await
+}
+
+/// Converts a message of `length` bytes as the client takes it. The HTTP status has been sent by
+/// then, so a failure can only break the body off.
+fn in_pieces<B: MemberApi>(
+    context: context::Context<B>,
+    kind: MessageDescriptor,
+    length: usize,
+    first: Bytes,
+    body: Body,
+) -> HttpBody {
+    let mut json = Vec::new();
+    let transcoder = Transcoder::new(kind, length, &mut json);
+    let conversion = Conversion { context, body, input: first, transcoder, json };
+    HttpBody::new(StreamBody::new(futures_util::stream::try_unfold(conversion, Conversion::step)))
+}
+
+struct Conversion<B> {
+    context: context::Context<B>,
+    body: Body,
+    /// Taken from `body`, and not converted yet.
+    input: Bytes,
+    transcoder: Transcoder,
+    /// Converted, and not sent yet.
+    json: Vec<u8>,
+}
+
+impl<B: MemberApi> Conversion<B> {
+    async fn step(self) -> Result<Option<(Frame<Bytes>, Conversion<B>)>, Status> {
+        let Conversion { context, mut body, mut input, mut transcoder, mut json } = self;
+        if transcoder.is_done() {
+            // The trailers count the call as successful.
+            return next_data(&mut body).await.map(|_| None);
+        }
+        while json.is_empty() {
+            if input.is_empty() {
+                let cut_short = || Status::internal("the response is cut short");
+                input = next_data(&mut body).await?.ok_or_else(cut_short)?;
+            }
+            let piece = input.split_to(input.len().min(STEP_BYTES));
+            let bytes = piece.len();
+            let convert = move || transcoder.push(&piece, &mut json).map(|()| (transcoder, json));
+            (transcoder, json) = context.work_on(bytes, convert).await?;
+        }
+        let frame = Frame::data(context.backlog.count_text(json.into()));
+        Ok(Some((frame, Conversion { context, body, input, transcoder, json: Vec::new() })))
+    }
 }
 
 #[derive(Default)]

@@ -9,6 +9,7 @@ mod json;
 mod paths;
 mod request;
 mod timeout;
+mod transcoder;
 mod translate;
 mod websocket;
 
@@ -117,10 +118,10 @@ async fn answer_post<B: MemberApi>(
     let answering = call_grpc(context, method, credentials, messages);
     if flow == Flow::Unary {
         let answered = timeout::within(deadline, async {
-            answer::only(&translator, &context.backlog, answering.await?, &described).await
+            answer::only(context, &translator, answering.await?, &described).await
         });
         return match answered.await {
-            Ok(text) => with_json(StatusCode::OK, context.backlog.count_text(text)),
+            Ok(body) => with_json(StatusCode::OK, body),
             Err(status) => errors.response(&status),
         };
     }
