@@ -887,3 +887,43 @@ fn a_member_that_is_forced_at_another_address_ignores_its_own_port() {
         Process::start("forced", command, &cluster.home().join("forced.log")).logged(FORCED).await;
     });
 }
+
+#[test]
+fn a_forced_cluster_raises_the_revision_once_and_later_members_agree() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let old = cluster.client(0).put_key("key", "old").await.expect("a healthy cluster");
+        cluster.terminate(0).await;
+        let seen = until(async || cluster.client(1).put_key("key", "lost").await.ok()).await;
+        for member in 1..3 {
+            cluster.kill(member).await;
+        }
+        let bumped = old + 1_000_000_000;
+        // The flag stays in the configuration.
+        for writes in 1..3 {
+            cluster.start_with(0, &["--force-new-cluster"]);
+            cluster.ready(0).await;
+            let revision = cluster.client(0).put_key("new", "").await.expect("it serves alone");
+            assert_eq!(revision, bumped + writes);
+            cluster.kill(0).await;
+        }
+        cluster.start(0);
+        cluster.ready(0).await;
+        let joiner = cluster.lay_out();
+        cluster.join(joiner, 0, false).await;
+        cluster.ready(joiner).await;
+        let mut hashes = Vec::new();
+        for member in [0, joiner] {
+            let mut client = cluster.client(member);
+            let value = until(async || client.get_key("key").await.ok()).await;
+            assert_eq!(value.as_deref(), Some("old"));
+            let past =
+                RangeRequest { key: "key".into(), revision: seen, ..RangeRequest::default() };
+            let refusal = client.range(past).await.expect_err("its writes are lost");
+            assert!(refusal.message().contains("has been compacted"), "{refusal}");
+            let hashed = client.hash_kv(bumped + 2).await.expect("it has caught up");
+            hashes.push((hashed.hash, hashed.compact_revision));
+        }
+        assert_eq!(hashes, [(hashes[0].0, bumped); 2]);
+    });
+}

@@ -15,6 +15,7 @@ pub(crate) fn of_command(command: &Command) -> String {
         }
         Command::Txn(txn) => transaction(&mut text, txn),
         Command::Compact { revision, .. } => push(&mut text, format_args!("revision:{revision}")),
+        Command::BumpRevision(amount) => push(&mut text, format_args!("bump_revision:{amount}")),
         Command::Lease(LeaseCommand::Grant { id, ttl }) => {
             push(&mut text, format_args!("lease_grant:<ID:{id} TTL:{ttl}>"));
         }

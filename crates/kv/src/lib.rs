@@ -43,7 +43,7 @@ mod watch;
 pub use data::api::*;
 pub use data::command::{
     Alarm, AlarmAction, AlarmKind, COMMAND_VERSION, Command, CommittedCommand, DecodeError,
-    MemberAttributes, PutFlags, encode_put, put_bytes_max,
+    MemberAttributes, PutFlags, REVISION_MAX, encode_put, put_bytes_max,
 };
 pub use data::deferred::DeferredResponse;
 pub use data::lease::{LEASE_BYTES, LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResponse, LeaseUid};

@@ -136,6 +136,7 @@ fn command() -> impl Strategy<Value = Command> {
             Command::Member(MemberAttributes { id, name, client_urls })
         }),
         any::<u64>().prop_map(Command::RemoveMemberAttributes),
+        any::<u64>().prop_map(Command::BumpRevision),
         lease().prop_map(Command::Lease),
         standby().prop_map(Command::Standby),
     ]

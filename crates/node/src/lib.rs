@@ -201,7 +201,8 @@ debug_by_name! {
 #[doc(hidden)]
 pub mod runtime {
     pub use crate::node::{
-        Boots, Contacts, Directory, Move, Moves, OwnAddresses, force_single_member, own_list_entry,
+        Boots, Contacts, Directory, Force, Move, Moves, OwnAddresses, force_single_member,
+        own_list_entry,
     };
 }
 

@@ -114,7 +114,7 @@ impl AccessControl<'_> {
                 self.permit(named, Access::LeaseWrite(*id))
             }
             Command::Lease(LeaseCommand::Expire { .. } | LeaseCommand::Checkpoint { .. }) => Ok(()),
-            Command::Compact { .. } | Command::Alarm { .. } => {
+            Command::Compact { .. } | Command::BumpRevision(_) | Command::Alarm { .. } => {
                 auth_info.map_or(Ok(()), |auth_info| self.permit(auth_info, Access::Root))
             }
             Command::Member(_) | Command::RemoveMemberAttributes(_) => Ok(()),

@@ -21,6 +21,9 @@ use super::validate::TXN_DEPTH_MAX;
 /// The encoding version that this build writes.
 pub const COMMAND_VERSION: u16 = 1;
 
+/// The highest revision that a bump gives a store. It leaves room for 2^62 more writes.
+pub const REVISION_MAX: i64 = i64::MAX / 2;
+
 /// A change to the replicated state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
@@ -37,6 +40,10 @@ pub enum Command {
         /// Whether the client waits for the space to be freed. The state machine ignores this.
         physical: bool,
     },
+    /// Raises the revision by this much, at most to [`REVISION_MAX`], and compacts the history up
+    /// to the result. After a loss of writes, no revision that clients hold is then used again.
+    /// A standby ignores it, because its revisions are those of its source.
+    BumpRevision(u64),
     /// Raises or clears an alarm.
     Alarm {
         /// What to do.
@@ -186,6 +193,7 @@ const TAG_MEMBER: u8 = 6;
 /// Only inside a transaction.
 const TAG_RANGE: u8 = 7;
 const TAG_REMOVE_MEMBER_ATTRIBUTES: u8 = 8;
+const TAG_BUMP_REVISION: u8 = 9;
 
 impl PutFlags {
     /// [`PutRequest::prev_kv`].
@@ -268,6 +276,10 @@ impl Command {
                 buffer.put_u8(TAG_COMPACT);
                 signed(buffer, *revision);
                 buffer.put_u8(u8::from(*physical));
+            }
+            Command::BumpRevision(amount) => {
+                buffer.put_u8(TAG_BUMP_REVISION);
+                unsigned(buffer, *amount);
             }
             Command::Alarm { action, member, kind } => {
                 buffer.put_u8(TAG_ALARM);
@@ -596,6 +608,7 @@ impl<'a, F: Fn(&'a [u8]) -> Bytes> Reader<'a, F> {
             TAG_COMPACT => {
                 Command::Compact { revision: self.signed()?, physical: self.bits(1)? != 0 }
             }
+            TAG_BUMP_REVISION => Command::BumpRevision(self.unsigned()?),
             TAG_ALARM => Command::Alarm {
                 action: match self.byte()? {
                     1 => AlarmAction::Activate,

@@ -14,7 +14,8 @@ pub enum CommandResponse {
     DeleteRange(DeleteRangeResponse),
     /// To [`Command::Txn`](crate::Command::Txn).
     Txn(TxnResponse),
-    /// To [`Command::Compact`](crate::Command::Compact).
+    /// To [`Command::Compact`](crate::Command::Compact) and
+    /// [`Command::BumpRevision`](crate::Command::BumpRevision).
     Compact,
     /// To [`Command::Alarm`](crate::Command::Alarm): the alarms in question that are, or were,
     /// raised.

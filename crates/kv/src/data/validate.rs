@@ -85,6 +85,7 @@ pub fn cost(command: &Command) -> u64 {
         Command::Txn(txn) => txn_cost(txn),
         Command::DeleteRange(_)
         | Command::Compact { .. }
+        | Command::BumpRevision(_)
         | Command::Alarm { .. }
         | Command::Member(_)
         | Command::RemoveMemberAttributes(_)

@@ -28,6 +28,7 @@ impl Command {
             | Command::DeleteRange(_)
             | Command::Txn(_)
             | Command::Compact { .. }
+            | Command::BumpRevision(_)
             | Command::Alarm { .. }
             | Command::Member(_)
             | Command::RemoveMemberAttributes(_)

@@ -131,6 +131,10 @@ impl Store {
                 self.apply_txn(changes, reads, txn).map(CommandResponse::Txn)
             }
             Command::Compact { revision, .. } => self.apply_compact(changes, revision),
+            Command::BumpRevision(amount) => {
+                self.bump_revision(amount);
+                Ok(CommandResponse::Compact)
+            }
             Command::Alarm { action, member, kind } => {
                 Ok(self.apply_alarm(changes, action, Alarm { kind, member }))
             }

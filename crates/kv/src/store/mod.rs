@@ -29,7 +29,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::auth::{AccessControl, Auth, AuthRow};
-use crate::data::command::{Alarm, AlarmKind, MemberAttributes};
+use crate::data::command::{Alarm, AlarmKind, MemberAttributes, REVISION_MAX};
 use crate::data::deferred::Pins;
 use crate::data::interval::Interval;
 use crate::data::row::{ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowView};
@@ -362,6 +362,15 @@ impl Store {
         self.compact_revision = revision;
         self.pins.overtake();
         self.open.metadata_changes.push(MetadataChange::Compacted(revision));
+    }
+
+    /// No row has the new revision, so a restart learns it from the compaction.
+    pub(crate) fn bump_revision(&mut self, amount: u64) {
+        let revision = self.revision.saturating_add_unsigned(amount).min(REVISION_MAX);
+        if self.revision < revision && self.standby_epoch().is_none() {
+            self.revision = revision;
+            self.compact_to(revision);
+        }
     }
 
     /// Returns the key to continue from, or `None` at the end.

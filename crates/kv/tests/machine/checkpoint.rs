@@ -1,7 +1,7 @@
 //! Starts from a checkpoint of the index.
 
 use jangada_kv::{
-    EngineError, KvError, Options, RangeRequest, RangeResponse, Scrubbed, StepResult,
+    Command, EngineError, KvError, Options, RangeRequest, RangeResponse, Scrubbed, StepResult,
     StorageBackend, WriteHandle,
 };
 use redb::{Database, TableDefinition};
@@ -249,4 +249,26 @@ fn an_older_page_is_found_when_it_is_first_read_and_again_by_the_next_start() {
         }
     }
     assert!(20 < found, "{found} older pages were in use");
+}
+
+#[test]
+fn a_bumped_revision_survives_a_crash_at_every_step_and_a_snapshot() {
+    for keys in [3, KEYS] {
+        let (directory, mut subject) = filled(keys);
+        subject.delete("key 1");
+        let bumped = subject.revision() + 1_000_000_000;
+        assert_eq!(subject.reply(&Command::BumpRevision(1_000_000_000)).revision, bumped);
+        while subject.step() == StepResult::More {
+            assert_eq!(restarted(&subject, &directory.file()).revision(), bumped);
+        }
+        subject.settle();
+        assert_eq!(restarted(&subject, &directory.file()).content().compacted, bumped);
+        let mut joiner = Subject::open(Some(&Disk::default()));
+        joiner.restore(&subject.chunks(&[]));
+        assert_eq!(joiner.content(), subject.content());
+        subject.put("next", b"");
+        assert_eq!(subject.revision(), bumped + 1);
+        subject.apply(&Command::BumpRevision(u64::MAX));
+        assert_eq!(subject.revision(), jangada_kv::REVISION_MAX);
+    }
 }

@@ -65,6 +65,11 @@ pub struct Config {
     /// loss. The other members must never run again with their old data. Nothing changes for a
     /// member that is alone already.
     pub force_new_cluster: bool,
+    /// With `force_new_cluster`: a command, of version 1, that tells the state machine that writes
+    /// may be lost, for example so that it skips the numbers that they have used. It reaches the
+    /// log atomically with the new configuration, before any proposal. A member that is alone
+    /// already appends it too, since its directory may be an older copy.
+    pub force_command: Option<Vec<u8>>,
     /// For [`restore`](crate::restore): how often any backup was restored since this one was made.
     /// It keeps indexes and terms rising. All members need the same number. Overestimating is safe.
     pub earlier_restores: u16,
@@ -135,6 +140,7 @@ impl Config {
             seeds: Vec::new(),
             initial_cluster_state: InitialClusterState::Bootstrap,
             force_new_cluster: false,
+            force_command: None,
             earlier_restores: 0,
             advertised: Vec::new(),
             log_directory: log_directory.into(),

@@ -158,14 +158,24 @@ impl Others<'_> {
     }
 }
 
-/// Makes `own` the only member, at `addresses` unless that is empty. `check_gone` fails if another
-/// member runs. Returns the removed members.
+/// What a forced member continues with.
+#[derive(Clone, Copy, Debug)]
+pub struct Force<'a> {
+    /// The member.
+    pub own: NodeId,
+    /// Its addresses; if empty, those in the log.
+    pub addresses: &'a [String],
+    /// See [`Config::force_command`](crate::Config::force_command).
+    pub command: Option<&'a [u8]>,
+}
+
+/// Makes a member the only one. `check_gone` fails if another member runs. Returns the removed
+/// members.
 ///
 /// # Errors
 /// See [`ForceError`]. The log is then unchanged.
 pub fn force_single_member<D: Disk + Clone>(
-    own: NodeId,
-    addresses: &[String],
+    Force { own, addresses, command }: Force<'_>,
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
@@ -195,7 +205,14 @@ pub fn force_single_member<D: Disk + Clone>(
         check_gone(&recovered.configuration)?;
     }
     reset_inflated_term(own, wal, recovered, applied_state).map_err(ForceError::Log)?;
+    let command = command.map(|command| Decision::Command(command.to_vec()));
     if is_alone {
+        if let Some(command) = command
+            && !ends_with(wal, recovered, &command).map_err(ForceError::Log)?
+        {
+            decide_alone(BatchPriority::Essential, wal, recovered, applied_state, vec![command])
+                .map_err(ForceError::Log)?;
+        }
         return Ok(others);
     }
     let known = recovered.configuration.addresses.get(&own).cloned().unwrap_or_default();
@@ -205,9 +222,29 @@ pub fn force_single_member<D: Disk + Clone>(
         forced: true,
         ..Configuration::of_voters([own])
     };
-    decide_alone(BatchPriority::Essential, wal, recovered, applied_state, configuration)
+    let decisions =
+        std::iter::once(Decision::Configuration(configuration)).chain(command).collect();
+    decide_alone(BatchPriority::Essential, wal, recovered, applied_state, decisions)
         .map_err(ForceError::Log)?;
     Ok(others)
+}
+
+/// Whether an earlier start has appended `decision`, and ended before the member ran. A member that
+/// runs appends a no-op as soon as it leads.
+fn ends_with<D: Disk>(
+    wal: &Wal<D>,
+    recovered: &Recovered,
+    decision: &Decision,
+) -> Result<bool, WalError> {
+    let last = recovered.range.last;
+    if last == recovered.range.prev.index {
+        return Ok(false);
+    }
+    let (kind, _, payload) = decision.encode();
+    let entries = wal.read(last, last, 1)?;
+    Ok(entries
+        .last()
+        .is_some_and(|entry| entry.kind() == kind && entry.payload()[..] == payload[..]))
 }
 
 fn reset_inflated_term<D: Disk + Clone>(
@@ -248,36 +285,61 @@ pub(super) fn move_alone<D: Disk>(
     }
     let mut configuration = newest.clone();
     configuration.addresses.insert(own, addresses.advertised().to_vec());
-    decide_alone(BatchPriority::Ordinary, wal, recovered, applied_state, configuration)
-        .map(|()| true)
+    let decisions = vec![Decision::Configuration(configuration)];
+    decide_alone(BatchPriority::Ordinary, wal, recovered, applied_state, decisions).map(|()| true)
 }
 
+/// An entry that a single member appends without an election.
+enum Decision {
+    Configuration(Configuration),
+    Command(Vec<u8>),
+}
+
+impl Decision {
+    /// The entry's type, the version of its payload, and the payload.
+    fn encode(&self) -> (EntryType, u16, Vec<u8>) {
+        match self {
+            Decision::Configuration(configuration) => {
+                let payload = encode_configuration(configuration).into();
+                (EntryType::Configuration, CONFIGURATION_VERSION, payload)
+            }
+            Decision::Command(command) => (EntryType::Command, 1, command.clone()),
+        }
+    }
+}
+
+/// Appends the entries in one batch, so that a crash leaves all of them or none.
 fn decide_alone<D: Disk>(
     weight: BatchPriority,
     wal: &mut Wal<D>,
     recovered: &mut Recovered,
     applied_state: &AppliedState,
-    configuration: Configuration,
+    decisions: Vec<Decision>,
 ) -> Result<(), WalError> {
     let (own, last) = (NodeId(recovered.identity.member), recovered.range.last_log_id());
     // No other member has ever had this term.
     let term = Term(recovered.hard_state.term.0.max(last.term.0) + 1);
-    let log_id = LogId { index: last.index.next(), term };
-    let payload = encode_configuration(&configuration);
-    let mut buffer = EntryBuilder::buffer(payload.len());
-    buffer.extend_from_slice(&payload);
-    let (kind, group) = (EntryType::Configuration, recovered.identity.group);
-    let builder =
-        EntryBuilder::new(buffer, kind, CONFIGURATION_VERSION, group, ProposalId::default());
     let time_ms = last_time_ms(wal, recovered)?.max(applied_state.time_ms);
-    let entries = [builder.stamp(log_id, time_ms)];
+    let group = recovered.identity.group;
+    let entry = |(decision, index): (&Decision, u64)| {
+        let (kind, version, payload) = decision.encode();
+        let mut buffer = EntryBuilder::buffer(payload.len());
+        buffer.extend_from_slice(&payload);
+        let builder = EntryBuilder::new(buffer, kind, version, group, ProposalId::default());
+        builder.stamp(LogId { index: Index(index), term }, time_ms)
+    };
+    let entries: Vec<_> = decisions.iter().zip(last.index.0 + 1..).map(entry).collect();
     let hard_state = HardState { term, vote: Some(own) };
     let batch = Batch { hard_state, metadata: None, after: last.index, entries: &entries };
     wal.append_as(weight, &batch)?;
     recovered.hard_state = hard_state;
-    recovered.range.push(term);
-    recovered.configurations.push((log_id.index, configuration.clone()));
-    recovered.configuration = configuration;
+    for decision in decisions {
+        recovered.range.push(term);
+        if let Decision::Configuration(configuration) = decision {
+            recovered.configurations.push((recovered.range.last, configuration.clone()));
+            recovered.configuration = configuration;
+        }
+    }
     Ok(())
 }
 
@@ -288,6 +350,8 @@ mod tests {
     use super::*;
 
     const OWN: NodeId = NodeId(3);
+
+    const FORCE: Force<'_> = Force { own: OWN, addresses: &[], command: None };
 
     fn three() -> Configuration {
         let at = |id: u64| (NodeId(id), Vec::new());
@@ -329,8 +393,13 @@ mod tests {
         let (disk, mut wal, mut recovered) = log(4);
         let applied_state = AppliedState::default();
         let at = ["http://new:1".to_owned()];
-        let given_up =
-            force_single_member(OWN, &at, &mut wal, &mut recovered, &applied_state, |_| Ok(()));
+        let given_up = force_single_member(
+            Force { addresses: &at, ..FORCE },
+            &mut wal,
+            &mut recovered,
+            &applied_state,
+            |_| Ok(()),
+        );
         assert_eq!(given_up.expect("a sound log"), [1, 2].map(NodeId));
         drop(wal);
         let (mut wal, mut again) = open(&disk);
@@ -341,10 +410,26 @@ mod tests {
         assert_eq!((again.hard_state.term.0, again.hard_state.vote), (6, Some(OWN)));
         let before = (&recovered.configurations, &recovered.range, recovered.hard_state);
         assert_eq!(before, (&again.configurations, &again.range, again.hard_state));
-        let given_up =
-            force_single_member(OWN, &[], &mut wal, &mut again, &applied_state, |_| Ok(()));
+        let given_up = force_single_member(FORCE, &mut wal, &mut again, &applied_state, |_| Ok(()));
         assert_eq!(given_up.expect("a sound log"), [], "it is alone already");
         assert_eq!(wal.last_log_id().index, Index(5));
+    }
+
+    #[test]
+    fn the_command_follows_the_configuration_and_an_interrupted_start_does_not_repeat_it() {
+        let (disk, wal, _) = log(4);
+        drop(wal);
+        let force = Force { command: Some(b"skip"), ..FORCE };
+        for _ in 0..2 {
+            let (mut wal, mut recovered) = open(&disk);
+            let state = AppliedState::default();
+            force_single_member(force, &mut wal, &mut recovered, &state, |_| Ok(()))
+                .expect("a sound log");
+            assert_eq!((recovered.range.last, recovered.configurations[0].0), (Index(6), Index(5)));
+            let entries = wal.read(Index(5), Index(6), u64::MAX).expect("a sound log");
+            assert_eq!(entries[1].kind(), EntryType::Command);
+            assert_eq!(entries[1].payload()[..], *b"skip");
+        }
     }
 
     #[test]
@@ -358,7 +443,7 @@ mod tests {
         let applied = LogId { index: Index(2), term: Term(5) };
         let applied_state = AppliedState { applied, ..AppliedState::default() };
         let given_up =
-            force_single_member(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| Ok(()));
+            force_single_member(FORCE, &mut wal, &mut recovered, &applied_state, |_| Ok(()));
         assert_eq!(given_up.expect("a sound log"), [1, 2].map(NodeId));
         drop(wal);
         let opened = Wal::open(disk, Options::default(), applied.index);
@@ -399,7 +484,7 @@ mod tests {
             change(&mut recovered);
             let applied_state = AppliedState::default();
             let error =
-                force_single_member(OWN, &[], &mut wal, &mut recovered, &applied_state, |_| Ok(()));
+                force_single_member(FORCE, &mut wal, &mut recovered, &applied_state, |_| Ok(()));
             let error = error.expect_err("something is lost").to_string();
             assert!(error.contains(expect), "{error}");
             assert_eq!(wal.last_log_id().index, Index(4), "nothing is written");

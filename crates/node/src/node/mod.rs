@@ -41,7 +41,7 @@ pub use addresses::{Move, Moves, OwnAddresses};
 pub use boots::Boots;
 pub use config::{Config, InitialClusterState, MemberAddress, SyncObserver};
 pub use error::NodeError;
-pub use forced::{ForceError, force_single_member};
+pub use forced::{Force, ForceError, force_single_member};
 pub use metrics::{LogWrites, Metrics, NodeMetrics};
 pub use open::{Opened, open, own_list_entry};
 pub use peers::{Contacts, Directory};

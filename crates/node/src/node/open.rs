@@ -16,7 +16,7 @@ use super::boots::Boots;
 use super::config::{Config, SyncObserver};
 use super::error::NodeError;
 use super::event_loop::tell_quarantine;
-use super::forced::{ForceError, Others, force_single_member, move_alone};
+use super::forced::{Force, ForceError, Others, force_single_member, move_alone};
 use super::keys;
 use super::log_thread::OpenLog;
 use super::metrics::NodeMetrics;
@@ -426,8 +426,9 @@ fn force(
     let addresses = config.advertised_addresses();
     let identity = recovered.identity;
     let check = |known: &Configuration| others.check_gone(&addresses, known, identity);
-    let given_up =
-        force_single_member(config.id, &addresses, &mut wal, &mut recovered, applied_state, check);
+    let command = config.force_command.as_deref();
+    let force = Force { own: config.id, addresses: &addresses, command };
+    let given_up = force_single_member(force, &mut wal, &mut recovered, applied_state, check);
     let given_up = given_up.map_err(NodeError::Force)?;
     if given_up.is_empty() {
         tracing::warn!(

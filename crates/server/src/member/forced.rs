@@ -1,4 +1,8 @@
-//! Makes `--force-new-cluster` act once.
+//! What `--force-new-cluster` does to the store, and that it acts once.
+//!
+//! The lost members may have given out revisions that this one never had. Clients keep them as
+//! fencing tokens, in caches and to resume watches, so the revision jumps past them. The jump is an
+//! entry of the log, which makes it atomic with the new configuration and equal on later members.
 //!
 //! Left in the configuration, the flag would drop members that joined since, and their writes. So
 //! it is ignored until a start without it.
@@ -7,10 +11,23 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
+use bytes::BytesMut;
+use jangada_kv::Command;
+
 use crate::config::Config;
+
+/// The default of `snapshot restore --bump-revision`: more writes than a member can lag by.
+const REVISION_BUMP: u64 = 1_000_000_000;
 
 /// Exists if the last start had the flag.
 const NAME: &str = "forced";
+
+/// The entry that follows the forced configuration.
+pub(super) fn command() -> Vec<u8> {
+    let mut payload = BytesMut::new();
+    Command::BumpRevision(REVISION_BUMP).encode_into(&mut payload);
+    payload.to_vec()
+}
 
 pub(super) struct Forced {
     directory: PathBuf,
@@ -39,7 +56,14 @@ impl Forced {
     }
 
     /// Call once the log is open, before the member serves.
-    pub(super) fn record(self) -> io::Result<()> {
+    pub(super) fn record(self, config: &Config) -> io::Result<()> {
+        if config.force_new_cluster {
+            tracing::warn!(
+                by = REVISION_BUMP,
+                "raising the revision and compacting the history, so that clients notice any lost \
+                 writes; a standby keeps its revision"
+            );
+        }
         let file = self.directory.join(NAME);
         match (self.has_flag, file.exists()) {
             (true, false) => drop(File::create(file)?),

@@ -184,7 +184,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let security = Arc::clone(&peer_security);
     let node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
     let opened = jangada_runtime::open(node, machine)?;
-    forced.record()?;
+    forced.record(&config)?;
     tracing::info!(found = opened.recovered(), "opened the log");
     let applied = opened.handle().status().applied_state.applied;
     let startup = clean_shutdown.startup(applied, has_log)?;
@@ -341,6 +341,7 @@ fn node_config(
         seeds: start.seeds,
         initial_cluster_state: start.initial_cluster_state,
         force_new_cluster: config.force_new_cluster,
+        force_command: Some(forced::command()),
         earlier_restores: 0,
         advertised: start.advertised,
         log_directory: config.wal_dir.clone(),

@@ -20,7 +20,7 @@ use jangada_api::etcd_file::buckets::{
     revision_of,
 };
 use jangada_bolt::{Item, WalkError};
-use jangada_kv::{Import, ImportMetadata, Imported};
+use jangada_kv::{Import, ImportMetadata, Imported, REVISION_MAX};
 use prost::Message;
 
 use super::{CleanShutdown, Start};
@@ -161,8 +161,6 @@ fn check_complete(database: &Path, consistent_index: u64) -> Result<(), Snapshot
         later => Err(SnapshotFileError::Incomplete(format!("its log has {later} later requests"))),
     }
 }
-
-const REVISION_MAX: i64 = i64::MAX / 2;
 
 fn io_at(path: &Path, error: io::Error) -> SnapshotFileError {
     SnapshotFileError::Io { path: path.to_owned(), error }

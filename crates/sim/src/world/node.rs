@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range as Span;
 
 use jangada::runtime::{
-    Boots, Directory, Moves, OwnAddresses, force_single_member, own_list_entry,
+    Boots, Directory, Force, Moves, OwnAddresses, force_single_member, own_list_entry,
 };
 use jangada::{
     AppliedState, Effect, Event, InitialClusterState, Log, LogBatch, LogPurge, LogRead, LogWritten,
@@ -326,7 +326,8 @@ impl<A: Application> SimNode<A> {
             self.opened = Some(Opened { hard_state, log: log.clone(), decides });
         }
         if self.forces {
-            force_single_member(self.id, &at, &mut wal, &mut recovered, applied_state, |_| Ok(()))?;
+            let force = Force { own: self.id, addresses: &at, command: None };
+            force_single_member(force, &mut wal, &mut recovered, applied_state, |_| Ok(()))?;
         }
         let own = own_list_entry(self.id, &at, handle, &mut wal, &mut recovered, applied_state)?;
         Ok(RecoveredLog { wal, recovered, own, hard_state, log })
