@@ -268,9 +268,38 @@ fn the_store_of_a_member_is_not_taken_for_a_snapshot() {
         cluster.terminate(0).await;
         let store = cluster.members[0].data.join("member/snap/db");
         let mut restore = jangada();
-        restore.args(["snapshot", "restore", text(&store)]).current_dir(cluster.home());
+        restore
+            .args(["snapshot", "restore", "--skip-hash-check", text(&store)])
+            .current_dir(cluster.home());
         let told = restore.output().expect("the program starts").stderr;
-        assert!(String::from_utf8_lossy(&told).contains("--force-new-cluster"));
+        let told = String::from_utf8_lossy(&told);
+        assert!(told.contains("member/snap/db is no backup"), "{told}");
+        assert!(told.contains("--force-new-cluster"), "{told}");
+    });
+}
+
+#[test]
+fn a_restore_takes_the_members_peer_urls_from_the_list() {
+    run(LIMIT, async {
+        let old = Plan::new(Program::Jangada, 1).start().await;
+        let snapshot = save(&old, &old.home().join("snapshot.db"));
+        let list = "--initial-cluster=a=http://10.0.0.1:1,b=http://10.0.0.2:1,a=http://10.0.0.1:2";
+        let restore = |folder: &str, flags: &[&str]| {
+            let mut command = jangada();
+            command.args(["snapshot", "restore", text(&snapshot), list, "-o=json", "--data-dir"]);
+            command.arg(old.home().join(folder)).args(flags).output().expect("the program starts")
+        };
+        let member_id = |output: Output| {
+            assert!(output.status.success(), "{output:?}");
+            serde_json::from_slice::<Value>(&output.stdout).expect("JSON")["member_id"].clone()
+        };
+        let urls = "--initial-advertise-peer-urls=http://10.0.0.1:2,http://10.0.0.1:1";
+        let implied = member_id(restore("implied", &["--name=a"]));
+        assert_eq!(implied, member_id(restore("given", &["--name=a", urls])));
+        assert_ne!(implied, member_id(restore("other", &["--name=b"])));
+        for flags in [&["--name=b", urls][..], &["--name=c"]] {
+            assert!(!restore("refused", flags).status.success(), "{flags:?}");
+        }
     });
 }
 

@@ -41,12 +41,10 @@ Examples:
 Examples:
   jangada snapshot restore backup.db --data-dir data
   jangada snapshot restore backup.db --name a --data-dir a.data \\
-    --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380 \\
-    --initial-advertise-peer-urls http://10.0.0.1:2380
+    --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380
 
 The file can be from Jangada or etcd. Restore every member from the same file,
-each with its own --name and --initial-advertise-peer-urls. Then start them with
-the same flags.
+each with its own --name. Then start them with the same names and list.
 
 The revision rises and the history is compacted, so that clients notice the
 change. --bump-revision=0 keeps both. So does --standby, which prepares a move
@@ -76,15 +74,9 @@ pub(crate) struct SnapshotRestore {
     /// Cluster name
     #[arg(long, default_value = "etcd-cluster", value_name = "TOKEN")]
     pub(crate) initial_cluster_token: String,
-    /// Peer URLs [default: localhost:2380]
-    #[arg(
-        long,
-        default_value = "http://localhost:2380",
-        hide_default_value = true,
-        value_name = "URLS",
-        requires = "initial_cluster"
-    )]
-    pub(crate) initial_advertise_peer_urls: String,
+    /// Peer URLs [default: NAME's in the list]
+    #[arg(long, value_name = "URLS", requires = "initial_cluster")]
+    pub(crate) initial_advertise_peer_urls: Option<String>,
     /// Accept a file without a checksum
     #[arg(long)]
     pub(crate) skip_hash_check: bool,

@@ -201,8 +201,10 @@ fn check_kind(path: &Path) -> Result<(), Failure> {
         _ if path.is_dir() => "is a directory; name a file that 'snapshot save' has written",
         [0x1f, 0x8b, ..] => "is compressed; unpack it with gunzip first",
         b"redb" => {
-            "is the store of a Jangada member, not a snapshot; to recover from its whole data \
-             directory, start the server there with --force-new-cluster"
+            "is the store of a Jangada member, not a snapshot: unlike etcd's, its member/snap/db is \
+             no backup, since it lacks the large values and the latest writes; back up with \
+             'jangada snapshot save'; to recover from a whole data directory, start the server \
+             there with --force-new-cluster"
         }
         _ => return Ok(()),
     };
@@ -255,7 +257,7 @@ fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Fa
         ("wal-dir", what.wal_dir.as_ref().map(path)),
         ("initial-cluster", what.initial_cluster.as_ref().map(text)),
         ("initial-cluster-token", Some(text(&what.initial_cluster_token))),
-        ("initial-advertise-peer-urls", Some(text(&what.initial_advertise_peer_urls))),
+        ("initial-advertise-peer-urls", own_peer_urls(what).map(OsString::from)),
     ];
     let words = given.iter().filter_map(|(name, value)| Some(flag(name, value.as_ref()?)));
     let Invocation::Serve(config) = Invocation::parse(words, [])? else {
@@ -295,6 +297,18 @@ fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Fa
         )?,
     }
     Ok(())
+}
+
+/// Without the flag, the member has the URLs that the list gives its name. If the list lacks the
+/// name, the server's parser says so.
+fn own_peer_urls(what: &SnapshotRestore) -> Option<String> {
+    what.initial_advertise_peer_urls.clone().or_else(|| {
+        let members = what.initial_cluster.as_ref()?.split(',');
+        let members = members.filter_map(|member| member.trim().split_once('='));
+        let urls: Vec<&str> =
+            members.filter(|(name, _)| *name == what.name).map(|(_, url)| url).collect();
+        (!urls.is_empty()).then(|| urls.join(","))
+    })
 }
 
 impl From<SnapshotFileError> for Failure {
