@@ -1,5 +1,7 @@
 //! What operators' scripts find in a data directory, and what they do to it.
 
+mod rollback;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -58,7 +58,7 @@ pub use data::validate::{
 pub use data::versions::{CLUSTER_VERSION, COMMAND_VERSIONS, command_version_max};
 pub use engine::file::{
     Replacement, ReplacementFile, VALUES_FOLDER, in_smallest_pieces, open_file, open_storage,
-    rename_corrupt_file,
+    rename_corrupt_file, request_verification,
 };
 pub use engine::import::{Import, ImportError, ImportMetadata, Imported};
 pub use engine::value_log::{Folder, ValueLogOptions};

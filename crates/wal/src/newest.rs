@@ -1,12 +1,24 @@
-//! Detects that the newest segments were deleted.
+//! Records the number of the newest durable segment, in two ways.
 //!
-//! An empty file's name records a durable segment's number. It may lag, so it needs no sync.
+//! The *marker* is an empty file with the number in its name. It reveals that the newest segments
+//! were deleted. The file [`NUMBER_FILE`] has the number as its content. A copy of the directory
+//! that is copied back adds its marker, but replaces that file, so the two together reveal such an
+//! [overlay](crate::Overlay). Both may lag behind the log.
+//!
+//! Invariants, unless another program has written to the directory:
+//! 1. There is at most one marker, because it is renamed.
+//! 2. The number in the file is durable before a marker has it, and never lower than the marker's.
 
 use std::io;
 
-use crate::disk::Disk;
+use crate::disk::{Disk, File};
 use crate::error::OpenError;
-use crate::layout::{newest_name, newest_number, segment_name, segment_number};
+use crate::layout::{newest_name, newest_number, segment_name, segment_number, u32_at, u64_at};
+
+/// Holds the number (8 bytes) and its checksum (4).
+const NUMBER_FILE: &str = "last-segment";
+
+const NUMBER_FILE_BYTES: usize = 12;
 
 pub(crate) fn check(names: &[String]) -> Result<(), OpenError> {
     let highest = |of: fn(&str) -> Option<u64>| names.iter().filter_map(|name| of(name)).max();
@@ -18,11 +30,31 @@ pub(crate) fn check(names: &[String]) -> Result<(), OpenError> {
     }
 }
 
+/// After an error, both records are as before, or the file is ahead of the marker.
 pub(crate) fn record(disk: &impl Disk, number: u64) -> io::Result<()> {
-    match disk.list()?.iter().find(|name| newest_number(name).is_some()) {
-        Some(before) => disk.rename(before, &newest_name(number)),
-        None => disk.create(&newest_name(number)).map(drop),
+    let (file, is_new) = match disk.open(NUMBER_FILE) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => (disk.create(NUMBER_FILE)?, true),
+        file => (file?, false),
+    };
+    let bytes = number.to_le_bytes();
+    file.write_at(0, &[&bytes, &crc32c::crc32c(&bytes).to_le_bytes()])?;
+    file.sync()?;
+    if is_new {
+        disk.sync_directory()?;
     }
+    let mut markers = disk.list()?;
+    markers.retain(|name| newest_number(name).is_some());
+    let Some(highest) = markers.pop() else { return disk.create(&newest_name(number)).map(drop) };
+    // Left by an overlay, whose newer segments this log has continued.
+    markers.iter().try_for_each(|marker| disk.remove(marker))?;
+    disk.rename(&highest, &newest_name(number))
+}
+
+/// The content of [`NUMBER_FILE`]; `None` if it is missing, unreadable or corrupted.
+pub(crate) fn recorded_number(disk: &impl Disk) -> Option<u64> {
+    let mut bytes = [0; NUMBER_FILE_BYTES];
+    disk.open(NUMBER_FILE).and_then(|file| file.read_at(0, &mut bytes)).ok()?;
+    (crc32c::crc32c(&bytes[..8]) == u32_at(&bytes, 8)).then(|| u64_at(&bytes, 0))
 }
 
 /// Call this before the newest segment gets a lower number.

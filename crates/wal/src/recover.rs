@@ -210,9 +210,17 @@ impl<'a> Progress<'a> {
 }
 
 pub(crate) fn survey<D: Disk>(disk: &D, progress: Progress<'_>) -> Result<Survey, OpenError> {
-    let names = disk.list()?;
-    crate::newest::check(&names)?;
-    let numbers = segment_numbers(&names)?;
+    survey_files(disk, &disk.list()?, progress)
+}
+
+/// Like [`survey`], as if the directory held only `names`.
+pub(crate) fn survey_files<D: Disk>(
+    disk: &D,
+    names: &[String],
+    progress: Progress<'_>,
+) -> Result<Survey, OpenError> {
+    crate::newest::check(names)?;
+    let numbers = segment_numbers(names)?;
     let mut leftovers: Vec<String> =
         names.iter().filter(|name| spare_number(name).is_some()).cloned().collect();
     let spare_number = names.iter().filter_map(|name| spare_number(name)).max().unwrap_or(0);
@@ -248,7 +256,7 @@ pub(crate) struct SegmentProbe {
 }
 
 impl SegmentProbe {
-    fn read<D: Disk>(disk: &D, number: u64) -> Result<SegmentProbe, OpenError> {
+    pub(crate) fn read<D: Disk>(disk: &D, number: u64) -> Result<SegmentProbe, OpenError> {
         let file = disk.open(&segment_name(number))?;
         let header = match segment_header(&mut Window::new(&file)?) {
             Ok(header) if header.number == number => Some(header),

@@ -10,4 +10,5 @@ mod crash;
 mod log;
 mod log_repair;
 mod old_bytes;
+mod overlay;
 mod space;

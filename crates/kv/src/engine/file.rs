@@ -15,7 +15,7 @@ use rustix::io::Errno;
 
 use super::closer::LastHandle;
 use super::redb_engine::RedbEngine;
-use super::value_log::Folder;
+use super::value_log::{Folder, SUSPECT};
 use super::{EngineError, Storage};
 
 /// The value log's folder, next to the engine's file.
@@ -48,6 +48,16 @@ pub fn open_storage(path: &Path) -> io::Result<Storage> {
     }
     // `open_file` syncs the folder's name.
     Ok(Storage { values, file: open_file(path)? })
+}
+
+/// Makes the next opening of the store at `path` read and verify all rows and values.
+///
+/// # Errors
+/// The value log's folder cannot be written.
+pub fn request_verification(path: &Path) -> io::Result<()> {
+    let folder = path.with_file_name(VALUES_FOLDER);
+    std::fs::DirBuilder::new().mode(0o700).recursive(true).create(&folder)?;
+    File::create(folder.join(SUSPECT)).map(drop)
 }
 
 /// Without a checkpoint, a start reads all pages, which compactions scatter over the file.

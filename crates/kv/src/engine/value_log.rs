@@ -22,7 +22,7 @@ use crate::data::row::{ROW_CRC_BYTES, Revision, RowError, RowKey, RowView, check
 use crate::index::key_index::Content;
 
 /// The empty file that asks the next start to read all rows.
-const SUSPECT: &str = "verify";
+pub(super) const SUSPECT: &str = "verify";
 
 /// A power failure may destroy the whole block that is being written.
 pub(super) const BLOCK_BYTES: u64 = 4096;

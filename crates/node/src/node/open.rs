@@ -216,7 +216,9 @@ fn recover_wal(
     disk: &FileDisk,
     applied_state: &AppliedState,
 ) -> Result<RecoveredLog, NodeError> {
-    let (wal, recovered) = open_log(config, disk.clone(), applied_state)?;
+    let (mut wal, recovered) = open_log(config, disk.clone(), applied_state)?;
+    // Opening has begun a segment, even if this start fails.
+    wal.record_newest();
     let (mut wal, mut recovered) = force(config, wal, recovered, applied_state)?;
     let advertised = config.advertised_addresses();
     let own = own_list_entry(config.id, &advertised, disk, &mut wal, &mut recovered, applied_state)

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use jangada::raft::LogId;
+use jangada::raft::{Index, LogId};
 use jangada_api::Startup;
 
 /// Contains the applied index and its term, as text.
@@ -48,6 +48,12 @@ impl CleanShutdown {
         })
     }
 
+    /// The applied index at the recorded shutdown, if there is a record.
+    pub(super) fn recorded_index(&self) -> Option<Index> {
+        let text = std::fs::read_to_string(self.path()).ok()?;
+        text.split_once(' ')?.0.parse().ok().map(Index)
+    }
+
     pub(crate) fn write(&self, applied: LogId) -> io::Result<()> {
         let mut file = File::create(self.path())?;
         file.write_all(text(applied).as_bytes())?;
@@ -74,7 +80,7 @@ impl CleanShutdown {
 
 #[cfg(test)]
 mod tests {
-    use jangada::raft::{Index, Term};
+    use jangada::raft::Term;
 
     use super::*;
 

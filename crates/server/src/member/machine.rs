@@ -37,7 +37,7 @@ pub(super) fn open(
     let path: Arc<Path> = directory.join(STORE_FILE).into();
     let bytes = path.metadata().map_or(0, |file| file.len());
     tracing::info!(bytes, "loading the index of keys");
-    let mut machine = match open_machine(&path, options) {
+    let mut machine = match open_store(&path, options) {
         Err(error) if error.is_corruption() && others() => {
             let aside = jangada_kv::rename_corrupt_file(&path).map_err(io)?;
             tracing::error!(
@@ -45,7 +45,7 @@ pub(super) fn open(
                 "{error}; moved it aside; the other members will send their state; delete the \
                  moved file and values.damaged once they have, or earlier if the disk lacks space for both"
             );
-            open_machine(&path, options)?
+            open_store(&path, options)?
         }
         opened => opened?,
     };
@@ -73,7 +73,7 @@ pub(super) fn open(
     Ok((KvMachine::new(machine).with_prefetch_thread().map_err(io)?, thread))
 }
 
-fn open_machine(path: &Path, options: Options) -> Result<WriteHandle, EngineError> {
+pub(super) fn open_store(path: &Path, options: Options) -> Result<WriteHandle, EngineError> {
     let io = |error: io::Error| EngineError::Io(error.into());
     WriteHandle::open(Some(jangada_kv::open_storage(path).map_err(io)?), options)
 }

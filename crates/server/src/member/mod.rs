@@ -14,6 +14,7 @@ mod joined_members;
 mod layout;
 mod machine;
 mod restore;
+mod rollback;
 mod security;
 mod serve;
 mod start;
@@ -150,6 +151,10 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let has_folders = config.member_dir().exists() || config.wal_dir.exists();
     let existing = has_folders.then(|| config.open_directories()).transpose()?;
     config.check_restored()?;
+    let engine_options = engine_options(&config);
+    if let Some(directories) = &existing {
+        rollback::resolve(&config, &directories.log, engine_options)?;
+    }
     let acceptor = security::of_clients(&config)?;
     let peer_security = security::of_peers(&config)?;
     security::warn_of_shared_authority(&config);
@@ -162,7 +167,6 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
         joined_members::save(&config.member_dir(), member_list, start.member);
     }
     joined_members::restore(&config.member_dir(), &mut start);
-    let engine_options = engine_options(&config);
     let metrics = Arc::new(new_metrics(&config));
     let others = || !config.force_new_cluster && start::others_hold_the_state(&disk, start.member);
     if has_log {
@@ -186,6 +190,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let opened = jangada_runtime::open(node, machine)?;
     forced.record(&config)?;
     tracing::info!(found = opened.recovered(), "opened the log");
+    rollback::warn_if_behind(&clean_shutdown, opened.handle().status().last);
     let applied = opened.handle().status().applied_state.applied;
     let startup = clean_shutdown.startup(applied, has_log)?;
     warn_of_crash(startup);

@@ -46,11 +46,14 @@ impl<D: Disk> Wal<D> {
         self.spares.len()
     }
 
-    /// Lets the next opening notice if the newest segment was deleted. Call it between writes.
+    /// Lets the next start notice if the newest segment was deleted, or an older copy of the
+    /// directory was [put over it](crate::Overlay). Call it between writes. It costs one sync for
+    /// each new segment.
     pub fn record_newest(&mut self) {
         let number = self.active().number;
         let is_durable = !self.poisoned && self.pending == Pending::Nothing;
         if is_durable && std::mem::replace(&mut self.recorded, number) != number {
+            // No entry depends on the records, so the log goes on without them.
             let _ = crate::newest::record(&self.disk, number);
         }
     }
