@@ -1,6 +1,7 @@
 //! `jangada migrate` from each etcd and back.
 
 mod gate;
+mod large_revisions;
 mod load;
 
 use std::process::Command;
@@ -18,9 +19,8 @@ use jangada_api::proto::etcdserverpb as pb;
 use jangada_api::proto::jangadapb::{
     Change, Open, Replay, Revision, StepRequest, standby_client::StandbyClient, step_request::Step,
 };
-use load::{Load, channel, txn};
+use load::{Load, channel};
 use pb::lease_client::LeaseClient;
-use pb::request_op::Request;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -361,7 +361,7 @@ fn a_difference_found_in_the_pause_unfreezes_the_source() {
 }
 
 async fn step(standby: &Cluster, step: Step) {
-    let request = StepRequest { step: Some(step), list_leases: false };
+    let request = StepRequest { step: Some(step), ..StepRequest::default() };
     StandbyClient::new(channel(standby, 0)).step(request).await.expect("it serves");
 }
 
@@ -438,22 +438,76 @@ fn the_way_back_renews_leases_stops_at_a_foreign_write_and_can_be_undone() {
 }
 
 #[test]
-fn revisions_larger_than_a_request_move_in_both_directions() {
+fn the_way_back_names_a_lease_that_ended_at_the_target() {
     with_one_etcd(async |etcd| {
-        for (from, to) in [(etcd.clone(), Program::Jangada), (Program::Jangada, etcd)] {
-            let source = plan(from, 1).flag("max-txn-ops", 2000).start().await;
-            assert!(accepts_writes(&source).await);
-            let target = target_of(&source, to, 1).await;
-            for part in 0..2 {
-                let keys = (0..1100).map(|key| format!("large/{part}/{key:01000}").into());
-                let puts = keys.map(|key| pb::PutRequest { key, ..Default::default() });
-                let request = txn(puts.map(Request::RequestPut));
-                until(async || source.client(0).txn(request.clone()).await.ok()).await;
+        let source = plan(Program::Jangada, 1).start().await;
+        let lease = grant(&source, LONG_TTL).await;
+        let put = pb::PutRequest { key: "held".into(), lease, ..Default::default() };
+        source.client(0).put(put).await.expect("it serves");
+        let explanation = format!("lease {lease:x} has ended at the target, which deleted its key");
+        // A revocation leaves the same as an expiry, and needs no wait.
+        let end_lease = async |target: &Cluster| {
+            leases(target)
+                .lease_revoke(pb::LeaseRevokeRequest { id: lease })
+                .await
+                .expect("it has");
+        };
+
+        let target = target_of(&source, etcd.clone(), 1).await;
+        end_lease(&target).await;
+        fails(migrate(&source, &target, FINISH), &explanation).await;
+        // Now the source has the revision too, with another change.
+        assert!(accepts_writes(&source).await);
+        fails(migrate(&source, &target, FINISH), &explanation).await;
+        fails(migrate(&source, &target, "--compare-keys"), &explanation).await;
+
+        let target = target_of(&source, etcd.clone(), 1).await;
+        let mut follower = migrate(&source, &target, "--every=100ms");
+        follower.logged("0 revisions behind").await;
+        end_lease(&target).await;
+        fails(follower, &explanation).await;
+
+        let target = target_of(&source, etcd, 1).await;
+        succeeds(ask(&target, "del held")).await;
+        fails(migrate(&source, &target, FINISH), "revisions that the source lacks").await;
+    });
+}
+
+#[test]
+fn every_member_of_a_standby_shows_its_lag_in_the_metrics() {
+    run(LIMIT, async {
+        let source = plan(Program::Jangada, 1).start().await;
+        let target = target_of(&source, Program::Jangada, 3).await;
+        let shows = async |cluster: &Cluster, sample: &str| {
+            for member in &cluster.members {
+                let address = member.client_url.replace("http://", "");
+                let has_sample = |metrics: &String| metrics.contains(&format!("\n{sample}"));
+                until(async || get_http(&address, "/metrics").await.filter(has_sample)).await;
             }
-            assert_eq!(succeeds(ask(&source, "del large/ --prefix")).await, "2200\n");
-            succeeds(migrate(&source, &target, FINISH)).await;
-            assert_eq!(revision(&target).await, revision(&source).await);
+        };
+        shows(&source, "jangada_standby 0").await;
+        shows(&target, "jangada_standby 1").await;
+        shows(&target, "jangada_standby_last_report_timestamp_seconds 0").await;
+        for _ in 0..5 {
+            assert!(accepts_writes(&source).await);
         }
+
+        // Holds the command after its first report, before it has copied anything.
+        let mut gate = Gate::after(0);
+        let mut follower = migrate_through(&mut gate, &source, &target, "--every=100ms").await;
+        gate.holds().await;
+        while !follower.log().contains("5 revisions behind") {
+            gate.admit(1);
+            gate.holds().await;
+        }
+        shows(&target, "jangada_standby_lag_revisions 5").await;
+        shows(&target, "jangada_standby_last_report_timestamp_seconds 1").await;
+        gate.admit(1_000_000);
+        shows(&target, "jangada_standby_lag_revisions 0").await;
+        follower.kill().await;
+        succeeds(migrate(&source, &target, FINISH)).await;
+        shows(&target, "jangada_standby 0").await;
+        shows(&target, "jangada_standby_last_report_timestamp_seconds 0").await;
     });
 }
 
@@ -492,7 +546,12 @@ fn users_move_over_tls_and_later_changes_must_be_repeated() {
             fails(migrate(&source, &target, &format!("{finish} {ROOT}")), "user \"late\"").await;
             succeeds(ask(&target, &format!("user add late:y {ROOT} {new}"))).await;
             let as_late = format!("{finish} --user=late:y --from-user=root:x");
-            fails(migrate(&source, &target, &as_late), "the role root").await;
+            fails(migrate(&source, &target, &as_late), "the role root (--user)").await;
+            let from_late = format!("{finish} {ROOT} --from-user=late:y");
+            fails(migrate(&source, &target, &from_late), "the role root (--from-user)").await;
+            let untrusted = format!("{FINISH} {new} {ROOT}");
+            let advice = "(https://, --from-cacert) or a client certificate (--from-cert)";
+            fails(migrate(&source, &target, &untrusted), advice).await;
             succeeds(migrate(&source, &target, &format!("{finish} {ROOT}"))).await;
             let put = format!("put key new --prev-kv {ROOT} {new}");
             assert!(succeeds(ask(&target, &put)).await.contains("moved"));

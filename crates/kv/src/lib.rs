@@ -50,7 +50,7 @@ pub use data::lease::{LEASE_BYTES, LEASE_TTL_MAX, Lease, LeaseCommand, LeaseResp
 pub use data::quota::{LOW_WATERMARK_MS, LOW_WATERMARK_PERCENT, Quota};
 pub use data::reply::{ApplyResult, CommandResponse, Reply};
 pub use data::row::{Revision, RowView};
-pub use data::standby::{KeyChange, StandbyCommand};
+pub use data::standby::{KeyChange, SourceReport, StandbyCommand};
 pub use data::validate::{
     TXN_DEPTH_MAX, TXN_OPS_FACTOR, check_delete, check_put, check_range, check_txn, cost,
     is_read_only, put_cost,

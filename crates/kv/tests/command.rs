@@ -4,8 +4,8 @@ use bytes::{Bytes, BytesMut};
 use jangada_kv::{
     AlarmAction, AlarmKind, COMMAND_VERSION, Command, Compare, CompareResult, CompareTarget,
     DecodeError, DeleteRangeRequest, KeyChange, LeaseCommand, LeaseUid, MemberAttributes, PutFlags,
-    PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, StandbyCommand, TXN_DEPTH_MAX,
-    TxnRequest, encode_put, put_bytes_max,
+    PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, SourceReport, StandbyCommand,
+    TXN_DEPTH_MAX, TxnRequest, encode_put, put_bytes_max,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -146,12 +146,17 @@ fn standby() -> impl Strategy<Value = StandbyCommand> {
     let change = prop_oneof![
         put().prop_map(|put| KeyChange::Put { key: put.key, value: put.value, lease: put.lease }),
         delete().prop_map(|one| KeyChange::Delete { key: one.key, range_end: one.range_end }),
+        put().prop_map(|put| KeyChange::PutSameValue { key: put.key, lease: put.lease }),
+        any::<i64>().prop_map(|lease| KeyChange::Revoke { lease }),
     ];
     prop_oneof![
         (any::<i64>(), vec(vec(change, 0..3), 0..3))
             .prop_map(|(first, revisions)| StandbyCommand::Replay { first, revisions }),
         any::<i64>().prop_map(StandbyCommand::Compact),
         Just(StandbyCommand::Fence),
+        any::<(i64, i64)>().prop_map(|(revision, timestamp)| {
+            StandbyCommand::Report(SourceReport { revision, timestamp })
+        }),
         (any::<u64>(), vec(any::<(i64, i64)>(), 0..3))
             .prop_map(|(epoch, leases)| StandbyCommand::SetLeases { epoch, leases }),
         any::<(u64, i64)>().prop_map(|(epoch, revision)| StandbyCommand::Open { epoch, revision }),
@@ -211,6 +216,12 @@ fn the_encoding_is_the_documented_one() {
     let revisions = vec![vec![KeyChange::Put { key: "k".into(), value: "v".into(), lease: 3 }]];
     let replay = Command::Standby(StandbyCommand::Replay { first: 2, revisions });
     assert_eq!(encode(&replay)[..], [48, 4, 1, 1, 1, 1, b'k', 1, b'v', 6]);
+    let same = KeyChange::PutSameValue { key: "k".into(), lease: 3 };
+    let revisions = vec![vec![same, KeyChange::Revoke { lease: 4 }]];
+    let replay = Command::Standby(StandbyCommand::Replay { first: 2, revisions });
+    assert_eq!(encode(&replay)[..], [48, 4, 1, 2, 3, 1, b'k', 6, 4, 8]);
+    let report = StandbyCommand::Report(SourceReport { revision: 2, timestamp: 3 });
+    assert_eq!(encode(&Command::Standby(report))[..], [53, 4, 6]);
 }
 
 #[test]

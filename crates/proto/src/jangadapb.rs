@@ -5,8 +5,11 @@ pub struct StepRequest {
     /// Whether the response lists the leases.
     #[prost(bool, tag = "6")]
     pub list_leases: bool,
+    /// The lease whose keys the response lists; 0 for none.
+    #[prost(int64, tag = "8")]
+    pub list_keys_of_lease: i64,
     /// Without a step, the request is a linearizable read of the state.
-    #[prost(oneof = "step_request::Step", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "step_request::Step", tags = "1, 2, 3, 4, 5, 7")]
     pub step: ::core::option::Option<step_request::Step>,
 }
 /// Nested message and enum types in `StepRequest`.
@@ -29,6 +32,9 @@ pub mod step_request {
         /// Ends the standby mode.
         #[prost(message, tag = "5")]
         Open(super::Open),
+        /// Tells the standby how far its source is.
+        #[prost(message, tag = "7")]
+        Report(super::Report),
     }
 }
 /// The state after a step, which shows whether the step took effect.
@@ -43,6 +49,9 @@ pub struct StepResponse {
     /// All leases of a standby, if requested.
     #[prost(message, repeated, tag = "3")]
     pub leases: ::prost::alloc::vec::Vec<Lease>,
+    /// The keys of the requested lease, in order.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// Consecutive revisions. The standby skips those that it has, and stops at a gap.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -61,12 +70,12 @@ pub struct Revision {
     #[prost(message, repeated, tag = "1")]
     pub changes: ::prost::alloc::vec::Vec<Change>,
 }
-/// A put or a deletion.
+/// An operation that changes keys.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Change {
-    /// Whether it is a deletion.
-    #[prost(bool, tag = "1")]
-    pub delete: bool,
+    /// What it does.
+    #[prost(enumeration = "change::Kind", tag = "1")]
+    pub kind: i32,
     /// The key.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
@@ -76,9 +85,69 @@ pub struct Change {
     /// The value of a put.
     #[prost(bytes = "bytes", tag = "4")]
     pub value: ::prost::bytes::Bytes,
-    /// The lease of a put.
+    /// The lease of a put, or the lease that ends.
     #[prost(int64, tag = "5")]
     pub lease: i64,
+}
+/// Nested message and enum types in `Change`.
+pub mod change {
+    /// What the operation does.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        /// Puts the key with the value and the lease.
+        Put = 0,
+        /// Deletes the key, or the range.
+        Delete = 1,
+        /// Puts the key with the value that it has, and the lease.
+        PutSameValue = 2,
+        /// Ends the lease, and deletes its keys in order.
+        Revoke = 3,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Put => "PUT",
+                Self::Delete => "DELETE",
+                Self::PutSameValue => "PUT_SAME_VALUE",
+                Self::Revoke => "REVOKE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "PUT" => Some(Self::Put),
+                "DELETE" => Some(Self::Delete),
+                "PUT_SAME_VALUE" => Some(Self::PutSameValue),
+                "REVOKE" => Some(Self::Revoke),
+                _ => None,
+            }
+        }
+    }
+}
+/// An observation of the source, for the standby's metrics.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Report {
+    /// The source's revision.
+    #[prost(int64, tag = "1")]
+    pub source_revision: i64,
+    /// When the source had it, in seconds since the Unix epoch.
+    #[prost(int64, tag = "2")]
+    pub timestamp: i64,
 }
 /// Afterwards, steps that name an earlier epoch have no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use jangada_kv::auth::Access;
-use jangada_kv::{Command, CommandResponse, KeyChange, StandbyCommand};
+use jangada_kv::{Command, CommandResponse, KeyChange, SourceReport, StandbyCommand};
 use tonic::Status;
 
 use super::{decode, framing, kv};
@@ -10,7 +10,7 @@ use crate::auth::Credentials;
 use crate::context::Context;
 use crate::errors::ApiError;
 use crate::member_api::MemberApi;
-use crate::proto::jangadapb::{self as pb, step_request::Step};
+use crate::proto::jangadapb::{self as pb, change::Kind, step_request::Step};
 
 pub(crate) async fn step<B: MemberApi>(
     context: &Context<B>,
@@ -25,7 +25,7 @@ pub(crate) async fn step<B: MemberApi>(
         (guard.revision(), guard.standby_epoch())
     };
     // Outside a standby, such a command would stop members of older builds.
-    let pb::StepRequest { step, list_leases } = match epoch {
+    let pb::StepRequest { step, list_leases, list_keys_of_lease } = match epoch {
         Some(_) => decode(context, message).await?.message,
         None => pb::StepRequest::default(),
     };
@@ -41,8 +41,13 @@ pub(crate) async fn step<B: MemberApi>(
     }
     let leases = if list_leases { context.api.store().read().leases() } else { Vec::new() };
     let leases = leases.iter().map(|lease| pb::Lease { id: lease.uid.id, ttl: lease.ttl });
+    let keys: Vec<Bytes> = {
+        let guard = context.api.store().read();
+        guard.lease_keys(list_keys_of_lease).into_iter().flatten().cloned().collect()
+    };
+    kv::room_for(context, keys.iter().map(Bytes::len).sum()).await;
     let epoch = epoch.unwrap_or_default();
-    framing::encode(&pb::StepResponse { revision, epoch, leases: leases.collect() })
+    framing::encode(&pb::StepResponse { revision, epoch, leases: leases.collect(), keys })
 }
 
 pub(super) fn refuse<B: MemberApi>(context: &Context<B>) -> Result<(), ApiError> {
@@ -65,9 +70,19 @@ fn command(step: Step) -> StandbyCommand {
             StandbyCommand::SetLeases { epoch, leases }
         }
         Step::Open(pb::Open { epoch, revision }) => StandbyCommand::Open { epoch, revision },
+        Step::Report(pb::Report { source_revision, timestamp }) => {
+            StandbyCommand::Report(SourceReport { revision: source_revision, timestamp })
+        }
     }
 }
 
-fn change(pb::Change { delete, key, range_end, value, lease }: pb::Change) -> KeyChange {
-    if delete { KeyChange::Delete { key, range_end } } else { KeyChange::Put { key, value, lease } }
+fn change(change: pb::Change) -> KeyChange {
+    let kind = change.kind();
+    let pb::Change { key, range_end, value, lease, .. } = change;
+    match kind {
+        Kind::Put => KeyChange::Put { key, value, lease },
+        Kind::Delete => KeyChange::Delete { key, range_end },
+        Kind::PutSameValue => KeyChange::PutSameValue { key, lease },
+        Kind::Revoke => KeyChange::Revoke { lease },
+    }
 }

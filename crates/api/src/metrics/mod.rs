@@ -429,6 +429,33 @@ fn expose_store(exposition: &mut Exposition, api: &impl MemberApi) {
     }
     expose_watches(exposition, api);
     expose_alarms(exposition, api, alarms);
+    expose_standby(exposition, api);
+}
+
+/// A standby cannot see its source, so it knows its lag only from the reports of `jangada migrate`.
+/// If that command stops, the lag stops growing, and the age of the last report shows the problem.
+fn expose_standby(exposition: &mut Exposition, api: &impl MemberApi) {
+    let (is_standby, report, revision) = {
+        let guard = api.store().read();
+        (guard.standby_epoch().is_some(), guard.source_report(), guard.revision())
+    };
+    let report = report.filter(|_| is_standby).unwrap_or_default();
+    let numbers: [(&str, &str, i64); 3] = [
+        ("jangada_standby", "1 while the cluster is a standby.", i64::from(is_standby)),
+        (
+            "jangada_standby_lag_revisions",
+            "Revisions that the source had at the last report, and that this member lacks.",
+            report.revision.saturating_sub(revision).max(0),
+        ),
+        (
+            "jangada_standby_last_report_timestamp_seconds",
+            "When jangada migrate last reported the revision of the source; 0 if it has not.",
+            report.timestamp,
+        ),
+    ];
+    for (name, help, value) in numbers {
+        exposition.family(name, Kind::Gauge, help).sample(&[], value);
+    }
 }
 
 fn expose_watches(exposition: &mut Exposition, api: &impl MemberApi) {

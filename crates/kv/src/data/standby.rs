@@ -34,14 +34,31 @@ pub enum StandbyCommand {
         /// The required revision.
         revision: i64,
     },
+    /// Tells how far the source is.
+    Report(SourceReport),
+}
+
+/// An observation of a standby's source. It serves only the metrics, so a store keeps the last one
+/// in memory alone, and no command depends on it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SourceReport {
+    /// The source's revision.
+    pub revision: i64,
+    /// When the source had it, in seconds since the Unix epoch by the reporter's clock.
+    pub timestamp: i64,
 }
 
 /// A change within a revision of the source.
+///
+/// A small request can change any number of keys, or rewrite large values. A range, `PutSameValue`
+/// and `Revoke` describe such a revision as briefly as its request did.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[allow(missing_docs, reason = "the fields are those of the requests")]
 pub enum KeyChange {
     Put { key: Bytes, value: Bytes, lease: i64 },
     Delete { key: Bytes, range_end: Bytes },
+    PutSameValue { key: Bytes, lease: i64 },
+    Revoke { lease: i64 },
 }
 
 const TAG_REPLAY: u8 = 48;
@@ -49,11 +66,14 @@ const TAG_COMPACT: u8 = 49;
 const TAG_FENCE: u8 = 50;
 const TAG_SET_LEASES: u8 = 51;
 const TAG_OPEN: u8 = 52;
+const TAG_REPORT: u8 = 53;
 
-pub(crate) const STANDBY_TAGS: std::ops::RangeInclusive<u8> = TAG_REPLAY..=TAG_OPEN;
+pub(crate) const STANDBY_TAGS: std::ops::RangeInclusive<u8> = TAG_REPLAY..=TAG_REPORT;
 
 const CHANGE_PUT: u8 = 1;
 const CHANGE_DELETE: u8 = 2;
+const CHANGE_PUT_SAME_VALUE: u8 = 3;
+const CHANGE_REVOKE: u8 = 4;
 
 impl StandbyCommand {
     #[cold]
@@ -87,6 +107,11 @@ impl StandbyCommand {
                 unsigned(buffer, *epoch);
                 signed(buffer, *revision);
             }
+            StandbyCommand::Report(SourceReport { revision, timestamp }) => {
+                buffer.put_u8(TAG_REPORT);
+                signed(buffer, *revision);
+                signed(buffer, *timestamp);
+            }
         }
     }
 
@@ -109,15 +134,23 @@ impl StandbyCommand {
             TAG_OPEN => {
                 StandbyCommand::Open { epoch: reader.unsigned()?, revision: reader.signed()? }
             }
+            TAG_REPORT => StandbyCommand::Report(SourceReport {
+                revision: reader.signed()?,
+                timestamp: reader.signed()?,
+            }),
             other => return Err(DecodeError::Tag(other)),
         })
     }
 }
 
 impl KeyChange {
-    pub(crate) fn key(&self) -> &Bytes {
-        let (KeyChange::Put { key, .. } | KeyChange::Delete { key, .. }) = self;
-        key
+    pub(crate) fn key(&self) -> Option<&Bytes> {
+        match self {
+            KeyChange::Put { key, .. }
+            | KeyChange::Delete { key, .. }
+            | KeyChange::PutSameValue { key, .. } => Some(key),
+            KeyChange::Revoke { .. } => None,
+        }
     }
 
     fn encode_into(&self, buffer: &mut BytesMut) {
@@ -133,16 +166,32 @@ impl KeyChange {
                 field(buffer, key);
                 field(buffer, range_end);
             }
+            KeyChange::PutSameValue { key, lease } => {
+                buffer.put_u8(CHANGE_PUT_SAME_VALUE);
+                field(buffer, key);
+                signed(buffer, *lease);
+            }
+            KeyChange::Revoke { lease } => {
+                buffer.put_u8(CHANGE_REVOKE);
+                signed(buffer, *lease);
+            }
         }
     }
 
     fn decode<'a, F: Fn(&'a [u8]) -> Bytes>(
         reader: &mut Reader<'a, F>,
     ) -> Result<KeyChange, DecodeError> {
-        let (tag, key) = (reader.byte()?, reader.field()?);
-        Ok(match tag {
-            CHANGE_PUT => KeyChange::Put { key, value: reader.field()?, lease: reader.signed()? },
-            CHANGE_DELETE => KeyChange::Delete { key, range_end: reader.field()? },
+        Ok(match reader.byte()? {
+            CHANGE_PUT => KeyChange::Put {
+                key: reader.field()?,
+                value: reader.field()?,
+                lease: reader.signed()?,
+            },
+            CHANGE_DELETE => KeyChange::Delete { key: reader.field()?, range_end: reader.field()? },
+            CHANGE_PUT_SAME_VALUE => {
+                KeyChange::PutSameValue { key: reader.field()?, lease: reader.signed()? }
+            }
+            CHANGE_REVOKE => KeyChange::Revoke { lease: reader.signed()? },
             other => return Err(DecodeError::Tag(other)),
         })
     }

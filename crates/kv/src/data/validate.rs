@@ -111,7 +111,8 @@ pub fn put_cost(key: &[u8], value: &[u8]) -> u64 {
 fn replay_cost(revisions: &[Vec<KeyChange>]) -> u64 {
     let cost = |change: &KeyChange| match change {
         KeyChange::Put { key, value, .. } => put_cost(key, value),
-        KeyChange::Delete { .. } => 0,
+        KeyChange::PutSameValue { key, .. } => put_cost(key, &[]),
+        KeyChange::Delete { .. } | KeyChange::Revoke { .. } => 0,
     };
     revisions.iter().flatten().map(cost).sum()
 }

@@ -304,6 +304,13 @@ impl ReadGuard<'_> {
         self.store.standby_epoch()
     }
 
+    /// What a standby last learnt about its source, since this member started or installed a
+    /// snapshot.
+    #[must_use]
+    pub fn source_report(&self) -> Option<crate::data::standby::SourceReport> {
+        self.store.source_report
+    }
+
     /// Whether any member has this alarm.
     #[must_use]
     pub fn is_raised(&self, kind: AlarmKind) -> bool {

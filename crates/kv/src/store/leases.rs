@@ -70,6 +70,13 @@ impl Store {
 
     /// Deletes the lease's keys in one revision. Returns whether the lease existed.
     fn revoke_lease(&mut self, changes: &mut Changes, uid: LeaseUid) -> bool {
+        let existed = self.remove_lease(changes, uid);
+        self.end_part(changes);
+        existed
+    }
+
+    /// Like [`Store::revoke_lease`], but the caller ends the revision.
+    pub(super) fn remove_lease(&mut self, changes: &mut Changes, uid: LeaseUid) -> bool {
         let Some(keys) = self.leases_mut().remove(uid) else {
             return false;
         };
@@ -78,7 +85,6 @@ impl Store {
         for key in keys {
             self.delete(changes, Interval::One(&key));
         }
-        self.end_part(changes);
         true
     }
 }

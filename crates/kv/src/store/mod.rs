@@ -33,6 +33,7 @@ use crate::data::command::{Alarm, AlarmKind, MemberAttributes, REVISION_MAX};
 use crate::data::deferred::Pins;
 use crate::data::interval::Interval;
 use crate::data::row::{ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowView};
+use crate::data::standby::SourceReport;
 use crate::engine::Meta;
 use crate::engine::pointer::Pointer;
 use crate::index::bulk::Bulk;
@@ -72,6 +73,7 @@ pub(crate) struct Store {
     interest: Interest,
     recent: VecDeque<Arc<Batch>>,
     hashes: CompactionHashes,
+    pub(crate) source_report: Option<SourceReport>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -130,6 +132,7 @@ impl Store {
             interest: Interest::default(),
             recent: VecDeque::new(),
             hashes: CompactionHashes::default(),
+            source_report: None,
         }
     }
 

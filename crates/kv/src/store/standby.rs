@@ -5,6 +5,8 @@
 //! 2. Only `Replay` changes a standby's keys, and each change gets the revision that it names.
 //! 3. The epoch only rises. A command that names an earlier one has no effect.
 
+use bytes::Bytes;
+
 use super::effects::MetadataChange;
 use super::{Changes, Store, Write};
 use crate::data::api::KvError;
@@ -36,6 +38,7 @@ impl Store {
                 self.clear(Alarm::standby(current));
                 self.raise(Alarm::standby(current.saturating_add(1)));
             }
+            StandbyCommand::Report(report) => self.source_report = Some(report),
             _ if self.is_raised(AlarmKind::Corrupt) => return Err(KvError::Corrupt),
             StandbyCommand::Compact(revision) => {
                 if self.compact_revision() < revision && revision <= self.revision() {
@@ -45,7 +48,7 @@ impl Store {
             }
             _ if self.is_raised(AlarmKind::NoSpace) => return Err(KvError::NoSpace),
             StandbyCommand::Replay { first, revisions } => {
-                if revisions.iter().flatten().any(|change| change.key().is_empty()) {
+                if revisions.iter().flatten().filter_map(KeyChange::key).any(Bytes::is_empty) {
                     return Err(KvError::EmptyKey);
                 }
                 for (number, revision) in (first..=i64::MAX).zip(revisions) {
@@ -71,20 +74,39 @@ impl Store {
     /// A watch reports neither grants nor revocations, so a lease lives as long as its keys until
     /// `SetLeases` arrives.
     fn replay(&mut self, changes: &mut Changes, change: &KeyChange, index: u64) {
-        let previous_lease = self.keys().get(change.key()).map_or(0, |record| record.lease());
+        let record = change.key().and_then(|key| self.keys().get(key));
+        let previous_lease = record.map_or(0, |record| record.lease());
         match change {
             KeyChange::Put { key, value, lease } => {
-                if !self.leases().contains(*lease) {
-                    self.set_lease(changes, *lease, LEASE_TTL_MAX, index);
-                }
-                let write = Write { key, value: Some(value), lease: Some(*lease) };
-                self.put(changes, write);
+                self.replay_put(changes, key, Some(value), *lease, index);
+            }
+            KeyChange::PutSameValue { key, lease } => {
+                self.replay_put(changes, key, None, *lease, index);
             }
             KeyChange::Delete { key, range_end } => {
                 self.delete(changes, Interval::new(key, range_end));
             }
+            KeyChange::Revoke { lease } => {
+                if let Some(lease) = self.leases().get(*lease) {
+                    self.remove_lease(changes, lease.uid);
+                }
+            }
         }
         self.set_lease(changes, previous_lease, 0, index);
+    }
+
+    fn replay_put(
+        &mut self,
+        changes: &mut Changes,
+        key: &[u8],
+        value: Option<&[u8]>,
+        lease: i64,
+        index: u64,
+    ) {
+        if !self.leases().contains(lease) {
+            self.set_lease(changes, lease, LEASE_TTL_MAX, index);
+        }
+        self.put(changes, Write { key, value, lease: Some(lease) });
     }
 
     fn set_lease(&mut self, changes: &mut Changes, id: i64, ttl: i64, index: u64) {

@@ -66,6 +66,24 @@ fn leases_follow_their_keys_and_the_list_of_the_current_epoch() {
 }
 
 #[test]
+fn a_revocation_and_a_put_of_the_same_value_have_the_effect_of_their_events() {
+    let put =
+        |key: &'static str, lease| KeyChange::Put { key: key.into(), value: key.into(), lease };
+    let delete = |key: &'static str| KeyChange::Delete { key: key.into(), range_end: Bytes::new() };
+    let replayed = |second, third| {
+        let mut subject = standby(&Disk::default());
+        let revisions = vec![vec![put("c", 7), put("b", 0), put("a", 7)], second, third];
+        assert_eq!(step(&mut subject, Replay { first: 2, revisions }).0, 4);
+        subject.content()
+    };
+    let same = KeyChange::PutSameValue { key: "b".into(), lease: 8 };
+    assert_eq!(
+        replayed(vec![KeyChange::Revoke { lease: 7 }], vec![same]),
+        replayed(vec![delete("a"), delete("c")], vec![put("b", 8)])
+    );
+}
+
+#[test]
 fn a_standby_opens_only_in_its_epoch_at_its_revision_and_for_good() {
     let subject = &mut standby(&Disk::default());
     assert_eq!(step(subject, Fence), (1, Some(2)));

@@ -54,7 +54,7 @@ pub(super) async fn members(side: &Side) -> Result<(), Failure> {
             return Err(Failure::Failed(format!(
                 "the members of the {} differ at revision {revision}; find the wrong one with \
                  'jangada endpoint hashkv', and replace it",
-                side.name
+                side.role
             )));
         }
     }

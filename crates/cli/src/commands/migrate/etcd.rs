@@ -8,13 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::stream;
 use jangada_api::errors::ApiError;
 use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::jangadapb::{Change, Revision};
+use jangada_api::proto::jangadapb::{Change, Revision, change::Kind};
+use jangada_api::proto::mvccpb::KeyValue;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 
+use super::feed::Feed;
 use super::side::{Leases, Side, lease_client, read_barrier, unless};
 use super::start_again;
 use crate::commands::kv::kv_client;
@@ -70,6 +73,15 @@ impl Etcd<'_> {
         revisions: &[Revision],
     ) -> Result<(), Failure> {
         for (number, Revision { changes }) in (first..).zip(revisions) {
+            if let [change] = &changes[..]
+                && change.kind() == Kind::Revoke
+            {
+                self.check_revision(number - 1).await?;
+                self.revoke(change.lease).await?;
+                self.leases.remove(&change.lease);
+                self.check_revision(number).await?;
+                continue;
+            }
             for id in changes.iter().map(|change| change.lease) {
                 if id != 0 && !self.leases.contains_key(&id) {
                     let ttl = self.source.lease_ttl(id).await?.unwrap_or(ENDED_TTL);
@@ -89,7 +101,7 @@ impl Etcd<'_> {
                 Ok(revision == number && (response.succeeded || is_retry))
             });
             if !written.await? {
-                return Err(foreign_write(number));
+                return Err(self.foreign_write(number).await);
             }
         }
         Ok(())
@@ -99,8 +111,55 @@ impl Etcd<'_> {
         if self.target.revision().await? == expected {
             Ok(())
         } else {
-            Err(foreign_write(expected + 1))
+            Err(self.foreign_write(expected + 1).await)
         }
+    }
+
+    async fn foreign_write(&self, revision: i64) -> Failure {
+        let failure = start_again(&format!(
+            "foreign write at the target at revision {revision}: another client has reached it, or \
+             a lease has expired there"
+        ));
+        self.explain(revision, failure).await
+    }
+
+    /// etcd ends a lease that is not renewed, and deletes its keys in a revision that the source
+    /// does not have. That shows only as some difference between the two sides. Returns an error
+    /// that names the lease if this is how the target's `revision` came about, and else `failure`.
+    pub(super) async fn explain(&self, revision: i64, failure: Failure) -> Failure {
+        let limit = self.target.options.timeout;
+        let found = tokio::time::timeout(limit, Box::pin(self.ended_lease(revision))).await;
+        let Ok(Ok(Some(kv))) = found else { return failure };
+        Failure::Failed(format!(
+            "lease {:x} has ended at the target, which deleted its key \"{}\" at revision \
+             {revision}; etcd counts leases from its start, and only this command renews them \
+             there: restore the target from a new snapshot of the source, and run this command as \
+             soon as etcd serves, within the shortest TTL of any lease",
+            kv.lease,
+            kv.key.escape_ascii()
+        ))
+    }
+
+    /// A key that the target lost at `revision` together with its lease, unlike the source.
+    async fn ended_lease(&self, revision: i64) -> Result<Option<KeyValue>, Failure> {
+        let Some(change) = first_change(self.target, revision).await? else { return Ok(None) };
+        if change.kind() != Kind::Delete
+            || first_change(self.source, revision).await?.as_ref() == Some(&change)
+        {
+            return Ok(None);
+        }
+        let leases = self.target.lease_ids().await?;
+        let before = self.target.get(&change.key, revision - 1).await?;
+        Ok(before.filter(|kv| kv.lease != 0 && !leases.contains(&kv.lease)))
+    }
+
+    /// The keys of a lease, in order.
+    pub(super) async fn lease_keys(&self, id: i64) -> Result<Vec<Bytes>, Failure> {
+        let request = pb::LeaseTimeToLiveRequest { id, keys: true };
+        let ask = async |channel| lease_client(channel).lease_time_to_live(request).await;
+        let mut keys = self.target.call(ask).await?.into_inner().keys;
+        keys.sort_unstable();
+        Ok(keys)
     }
 
     pub(super) async fn set_leases(&mut self, wanted: &Leases) -> Result<(), Failure> {
@@ -109,9 +168,7 @@ impl Etcd<'_> {
             if id == LOCK || wanted.get(&id) == Some(&ttl) {
                 continue;
             }
-            let request = pb::LeaseTimeToLiveRequest { id, keys: true };
-            let ask = async |channel| lease_client(channel).lease_time_to_live(request).await;
-            if self.target.call(ask).await?.into_inner().keys.is_empty() {
+            if self.lease_keys(id).await?.is_empty() {
                 self.revoke(id).await?;
                 self.leases.remove(&id);
             } else if let Some(other) = wanted.get(&id) {
@@ -181,11 +238,13 @@ async fn renew_due(
     Ok(())
 }
 
-fn foreign_write(revision: i64) -> Failure {
-    start_again(&format!(
-        "foreign write at the target at revision {revision}: another client has reached it, or a \
-         lease has expired there"
-    ))
+/// `None` if the side has not reached the revision.
+async fn first_change(side: &Side, revision: i64) -> Result<Option<Change>, Failure> {
+    if side.revision().await? < revision {
+        return Ok(None);
+    }
+    let batch = Feed::after(revision - 1).next(side, Instant::now() + side.options.timeout).await?;
+    Ok(batch.into_iter().flat_map(|revision| revision.changes).next())
 }
 
 fn transaction(number: i64, changes: &[Change]) -> pb::TxnRequest {
@@ -204,7 +263,7 @@ fn transaction(number: i64, changes: &[Change]) -> pb::TxnRequest {
         success = success.chunks(OPERATIONS_MAX).map(|group| nested(group.to_vec())).collect();
     }
     // A timed-out attempt may still arrive, and must not apply twice.
-    let guard = changes.iter().rfind(|change| !change.delete).or(changes.last());
+    let guard = changes.iter().rfind(|change| change.kind() != Kind::Delete).or(changes.last());
     let compare = guard.map(|change| pb::Compare {
         result: CompareResult::Less.into(),
         target: CompareTarget::Mod.into(),
@@ -220,12 +279,24 @@ fn nested(success: Vec<pb::RequestOp>) -> pb::RequestOp {
     pb::RequestOp { request: Some(Request::RequestTxn(txn)) }
 }
 
-fn operation(Change { delete, key, range_end, value, lease }: Change) -> pb::RequestOp {
-    let request = match delete {
-        true => {
+fn operation(change: Change) -> pb::RequestOp {
+    let kind = change.kind();
+    let Change { key, range_end, value, lease, .. } = change;
+    let request = match kind {
+        Kind::Delete => {
             Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
         }
-        false => Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() }),
+        Kind::Put | Kind::PutSameValue => {
+            let ignore_value = kind == Kind::PutSameValue;
+            Request::RequestPut(pb::PutRequest {
+                key,
+                value,
+                lease,
+                ignore_value,
+                ..Default::default()
+            })
+        }
+        Kind::Revoke => unreachable!("the end of a lease is a revision of its own"),
     };
     pb::RequestOp { request: Some(request) }
 }

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use futures_util::FutureExt;
 use jangada_api::proto::etcdserverpb as pb;
-use jangada_api::proto::jangadapb::{Change, Revision};
+use jangada_api::proto::jangadapb::{Change, Revision, change::Kind};
 use jangada_api::proto::mvccpb::event::EventType;
 use tonic::{Status, Streaming};
 
@@ -97,7 +97,7 @@ impl Feed {
             }
         };
         for event in response.events {
-            let delete = event.r#type() == EventType::Delete;
+            let kind = if event.r#type() == EventType::Delete { Kind::Delete } else { Kind::Put };
             let kv = event.kv.unwrap_or_default();
             if kv.mod_revision == self.received + 1 {
                 self.received += 1;
@@ -106,7 +106,7 @@ impl Feed {
             let current = self.waiting.back_mut().filter(|_| kv.mod_revision == self.received);
             let Some(current) = current else { return Err(self.gap()) };
             let (key, value, lease) = (kv.key, kv.value, kv.lease);
-            let change = Change { delete, key, value, lease, ..Change::default() };
+            let change = Change { kind: kind.into(), key, value, lease, ..Change::default() };
             self.waiting_bytes += change_bytes(&change);
             current.changes.push(change);
         }

@@ -12,6 +12,7 @@
 mod compare;
 mod etcd;
 mod feed;
+mod shorten;
 mod side;
 mod target;
 
@@ -31,7 +32,7 @@ use crate::{client::Client, output};
 use compare::Users;
 use etcd::Etcd;
 use feed::Feed;
-use side::{Leases, Side, read_barrier};
+use side::{Leases, Role, Side, read_barrier};
 use target::{Target, not_a_standby};
 
 /// The lag to aim for before the freeze.
@@ -43,6 +44,9 @@ const ROUNDS_MAX: usize = 8;
 /// The lag may take this part of `--max-pause`.
 const LAG_DIVISOR: u32 = 10;
 
+/// The longest wait for one message of the source's watch: gRPC's 2 GiB at 4 MB/s.
+const SILENCE_MAX: Duration = Duration::from_secs(600);
+
 /// A freeze's member ID holds the epoch in these bits, and the target in the others.
 const EPOCH_MASK: u64 = 0xffff_ffff;
 
@@ -50,8 +54,8 @@ pub(crate) fn run(options: &arguments::Client, migrate: &Migrate) -> Result<(), 
     let mut from = migrate.source(options);
     from.login.complete(|prompt| typed(prompt, "give it as --from-user NAME:PASSWORD"))?;
     Client::block_on(Box::pin(async {
-        let source = &Side::connect("source", from).await?;
-        let target = &Side::connect("target", options.clone()).await?;
+        let source = &Side::connect(Role::Source, from).await?;
+        let target = &Side::connect(Role::Target, options.clone()).await?;
         if target::state(source).await?.is_some_and(|state| state.epoch != 0) {
             let sentence = "the source is a standby; --from names the cluster that clients use";
             return Err(Failure::Usage(sentence.to_owned()));
@@ -150,13 +154,23 @@ impl Migration<'_> {
                 let problem = format!("the source has compacted the target's revision {revision}");
                 return Err(start_again(&problem));
             }
-            if self.source.revision().await? < revision {
-                return Err(start_again("the target has revisions that the source lacks"));
+            if let Err(failure) = self.start_after(revision).await {
+                return Err(match &self.target.etcd {
+                    Some(etcd) => etcd.explain(revision, failure).await,
+                    None => failure,
+                });
             }
-            self.feed = Feed::after(revision);
-            self.compare().await?;
         }
         Ok(())
+    }
+
+    /// Checks that the source has the target's history, which ends at `revision`.
+    async fn start_after(&mut self, revision: i64) -> Result<(), Failure> {
+        if self.source.revision().await? < revision {
+            return Err(start_again("the target has revisions that the source lacks"));
+        }
+        self.feed = Feed::after(revision);
+        self.compare().await.map(drop)
     }
 
     async fn follow(&mut self) -> Result<(), Failure> {
@@ -164,6 +178,7 @@ impl Migration<'_> {
         let mut users = self.users().await?;
         while !self.is_open().await? {
             let (revision, newest) = (self.feed.position(), self.source.revision().await?);
+            self.target.report(newest).await?;
             self.report_progress(newest, users.0.difference(&users.1))?;
             if revision < newest {
                 self.catch_up(revision + 1).await?;
@@ -186,7 +201,9 @@ impl Migration<'_> {
     async fn finish(&mut self) -> Result<(), Failure> {
         let (users, at_target) = self.users().await?;
         users.check_equal(&at_target)?;
-        self.catch_up(self.source.revision().await?).await?;
+        let newest = self.source.revision().await?;
+        self.target.report(newest).await?;
+        self.catch_up(newest).await?;
         self.compare().await?;
         self.copy_leases(self.target.fence().await?).await?;
         // A late duplicate of those leases must not replace the final ones.
@@ -322,8 +339,11 @@ impl Migration<'_> {
     }
 
     async fn catch_up(&mut self, revision: i64) -> Result<(), Failure> {
+        let mut patience = self.source.options.timeout;
         while self.feed.position() < revision {
-            if !self.copy(Instant::now() + self.source.options.timeout).await? {
+            if !self.copy(Instant::now() + patience).await? {
+                // A revision is one message, and a large one may need longer on every attempt.
+                patience = (patience * 2).min(SILENCE_MAX).max(patience);
                 tell!("the source's watch is silent before revision {revision}; opening it again");
                 self.feed.reopen();
             }
@@ -449,7 +469,7 @@ fn still_frozen(problem: &str) -> Failure {
 fn alarmed(side: &Side, alarm: &pb::AlarmMember) -> Failure {
     Failure::Failed(format!(
         "the {} has the alarm {} of member {:x}; find its cause first ('jangada alarm --help')",
-        side.name,
+        side.role,
         alarm.alarm().as_str_name(),
         alarm.member_id
     ))

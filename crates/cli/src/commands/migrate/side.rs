@@ -1,11 +1,14 @@
 //! A connection to one cluster, with failover.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jangada_api::errors::ApiError;
 use jangada_api::proto::etcdserverpb as pb;
+use jangada_api::proto::mvccpb::KeyValue;
 use pb::alarm_request::AlarmAction;
 use pb::lease_client::LeaseClient;
 use pb::maintenance_client::MaintenanceClient;
@@ -28,8 +31,51 @@ pub(super) const REQUESTS_MAX: usize = 64;
 /// Granted TTLs, by lease ID.
 pub(super) type Leases = BTreeMap<i64, i64>;
 
+/// The connection flags of the target, and those that take their place for the source.
+const SOURCE_FLAGS: [(&str, &str); 5] = [
+    ("--endpoints", "--from"),
+    ("--cacert", "--from-cacert"),
+    ("--cert", "--from-cert"),
+    ("--key", "--from-key"),
+    ("--user", "--from-user"),
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Source,
+    Target,
+}
+
+impl Role {
+    /// Says which side has the problem. The client's advice names the flags that all commands
+    /// share, but here those belong to the target, so advice about the source names its own.
+    fn describe(self, problem: &str) -> String {
+        let ends_word = |letter: char| letter != '-' && !letter.is_alphanumeric();
+        let rename = |piece: &str| {
+            let word = piece.trim_end_matches(ends_word);
+            match SOURCE_FLAGS.iter().find(|(shared, _)| *shared == word) {
+                Some((shared, own)) if self == Role::Source => piece.replace(shared, own),
+                _ => piece.to_owned(),
+            }
+        };
+        format!(
+            "the {self}: {}",
+            problem.split_inclusive(ends_word).map(rename).collect::<String>()
+        )
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Role::Source => "source",
+            Role::Target => "target",
+        })
+    }
+}
+
 pub(super) struct Side {
-    pub(super) name: &'static str,
+    pub(super) role: Role,
     pub(super) options: arguments::Client,
     connection: Mutex<Connection>,
 }
@@ -41,15 +87,12 @@ struct Connection {
 
 impl Side {
     /// Does not retry, so that a wrong address fails at once.
-    pub(super) async fn connect(
-        name: &'static str,
-        options: arguments::Client,
-    ) -> Result<Side, Failure> {
+    pub(super) async fn connect(role: Role, options: arguments::Client) -> Result<Side, Failure> {
         let connected = Client::new(&options).connect_any().await;
         let (endpoint, channel) =
-            connected.map_err(|failure| Failure::Failed(format!("the {name}: {failure}")))?;
+            connected.map_err(|failure| Failure::Failed(role.describe(&failure.to_string())))?;
         let connection = Mutex::new(Connection { endpoint, channel: Some(channel) });
-        Ok(Side { name, options, connection })
+        Ok(Side { role, options, connection })
     }
 
     /// `call` must be safe to repeat.
@@ -78,7 +121,7 @@ impl Side {
             };
             self.connection.lock().await.channel = None;
             if OUTAGE_MAX <= failing_since.get_or_insert_with(Instant::now).elapsed() {
-                return Err(Failure::Unanswered(format!("the {}: {problem}", self.name)));
+                return Err(Failure::Unanswered(self.role.describe(&problem)));
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -98,7 +141,7 @@ impl Side {
     fn refusal(&self, status: &Status) -> Failure {
         const LARGER: &str = "; restart it with a larger --max-request-bytes, and run this again";
         let remedy = match ApiError::of_text(status.message()) {
-            Some(ApiError::UserEmpty | ApiError::PermissionDenied) => {
+            Some(ApiError::UserEmpty | ApiError::UserNotFound | ApiError::PermissionDenied) => {
                 "; name a user with the role root (--user)"
             }
             Some(ApiError::NoSpace) => "; raise its --quota-backend-bytes",
@@ -108,11 +151,28 @@ impl Side {
             None if status.code() == Code::ResourceExhausted => LARGER,
             _ => "",
         };
-        Failure::Failed(format!("the {}: {}{remedy}", self.name, status.message()))
+        Failure::Failed(self.role.describe(&format!("{}{remedy}", status.message())))
     }
 
     pub(super) async fn revision(&self) -> Result<i64, Failure> {
         Ok(self.call(read_barrier).await?.revision)
+    }
+
+    pub(super) async fn range(
+        &self,
+        request: pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, Failure> {
+        let read = self.call(async |channel| kv_client(channel).range(request.clone()).await);
+        Ok(read.await?.into_inner())
+    }
+
+    pub(super) async fn get(
+        &self,
+        key: &Bytes,
+        revision: i64,
+    ) -> Result<Option<KeyValue>, Failure> {
+        let request = pb::RangeRequest { key: key.clone(), revision, ..Default::default() };
+        Ok(self.range(request).await?.kvs.pop())
     }
 
     pub(super) async fn alarms(&self) -> Result<Vec<pb::AlarmMember>, Failure> {

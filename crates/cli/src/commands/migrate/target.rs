@@ -1,15 +1,19 @@
 //! Writes to the target: a standby or an etcd.
 
+use std::time::SystemTime;
+
+use bytes::Bytes;
 use jangada_api::errors::ApiError;
 use jangada_api::proto::etcdserverpb as pb;
 use jangada_api::proto::jangadapb::standby_client::StandbyClient;
 use jangada_api::proto::jangadapb::step_request::Step;
 use jangada_api::proto::jangadapb::{
-    Fence, Lease, Open, Replay, Revision, SetLeases, StepRequest, StepResponse,
+    Fence, Lease, Open, Replay, Report, Revision, SetLeases, StepRequest, StepResponse,
 };
 
 use super::etcd::Etcd;
 use super::feed::{BATCH_BYTES_MAX, bytes_of};
+use super::shorten::shorten;
 use super::side::{Leases, Side, if_supported, unless};
 use super::start_again;
 use crate::commands::kv::kv_client;
@@ -39,7 +43,12 @@ impl Target<'_> {
         if let [revision] = &mut revisions[..]
             && BATCH_BYTES_MAX < bytes_of(revision)
         {
-            self.join_deletions(first, revision).await?;
+            let shortened = shorten(self, first - 1, revision).await;
+            // Another command may have written the revision while this one read the keys before it.
+            if self.etcd.is_none() && first <= self.side.revision().await? {
+                return Ok(());
+            }
+            shortened?;
         }
         if let Some(etcd) = &mut self.etcd {
             return etcd.replay(first, &revisions).await;
@@ -54,27 +63,22 @@ impl Target<'_> {
         }
     }
 
-    /// Replaces deletions that may not fit into a message by a range deletion, if the range has no
-    /// other keys.
-    async fn join_deletions(&self, number: i64, revision: &mut Revision) -> Result<(), Failure> {
-        let changes = &mut revision.changes;
-        let [first, .., last] = &changes[..] else { return Ok(()) };
-        if !changes.is_sorted_by(|one, next| one.delete && next.delete && one.key < next.key) {
+    /// The keys of a lease, in order.
+    pub(super) async fn lease_keys(&self, id: i64) -> Result<Vec<Bytes>, Failure> {
+        if let Some(etcd) = &self.etcd {
+            return etcd.lease_keys(id).await;
+        }
+        Ok(self.send(StepRequest { list_keys_of_lease: id, ..StepRequest::default() }).await?.keys)
+    }
+
+    /// Tells a standby the revision that its source has now, for its metrics.
+    pub(super) async fn report(&self, source_revision: i64) -> Result<(), Failure> {
+        if self.etcd.is_some() {
             return Ok(());
         }
-        let range = pb::RangeRequest {
-            key: first.key.clone(),
-            range_end: [&last.key[..], &[0]].concat().into(),
-            revision: number - 1,
-            count_only: true,
-            ..pb::RangeRequest::default()
-        };
-        let counted = self.side.call(async |channel| kv_client(channel).range(range.clone()).await);
-        if counted.await?.into_inner().count == changes.len() as i64 {
-            changes.truncate(1);
-            changes[0].range_end = range.range_end;
-        }
-        Ok(())
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let timestamp = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        self.step(Step::Report(Report { source_revision, timestamp })).await.map(drop)
     }
 
     pub(super) async fn compact(&self, revision: i64) -> Result<(), Failure> {
@@ -104,7 +108,9 @@ impl Target<'_> {
             return etcd.set_leases(wanted).await;
         }
         let mut changes = wanted.clone();
-        for lease in self.send(StepRequest { step: None, list_leases: true }).await?.leases {
+        for lease in
+            self.send(StepRequest { list_leases: true, ..StepRequest::default() }).await?.leases
+        {
             if *changes.entry(lease.id).or_insert(0) == lease.ttl {
                 changes.remove(&lease.id);
             }
@@ -128,7 +134,7 @@ impl Target<'_> {
     }
 
     async fn step(&self, step: Step) -> Result<StepResponse, Failure> {
-        self.send(StepRequest { step: Some(step), list_leases: false }).await
+        self.send(StepRequest { step: Some(step), ..StepRequest::default() }).await
     }
 
     async fn send(&self, request: StepRequest) -> Result<StepResponse, Failure> {
