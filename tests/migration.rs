@@ -474,6 +474,26 @@ fn the_way_back_names_a_lease_that_ended_at_the_target() {
 }
 
 #[test]
+fn a_follower_reports_success_even_if_a_gateway_has_replaced_the_source() {
+    run(LIMIT, async {
+        let mut source = plan(Program::Jangada, 1).start().await;
+        let target = target_of(&source, Program::Jangada, 1).await;
+        let mut follower = migrate(&source, &target, "--every=100ms");
+        follower.logged("0 revisions behind").await;
+        follower.signal(Signal::STOP);
+        succeeds(migrate(&source, &target, FINISH)).await;
+        source.kill(0).await;
+        let address = source.endpoints().replace("http://", "");
+        let line =
+            format!("gateway start --listen-addr={address} --endpoints={}", target.endpoints());
+        let mut gateway = start(&target, &line);
+        gateway.logged("ready to proxy").await;
+        follower.signal(Signal::CONT);
+        assert!(succeeds(follower).await.contains("The migration is finished"));
+    });
+}
+
+#[test]
 fn every_member_of_a_standby_shows_its_lag_in_the_metrics() {
     run(LIMIT, async {
         let source = plan(Program::Jangada, 1).start().await;

@@ -98,7 +98,10 @@ impl Migration<'_> {
             return self.undo().await;
         }
         if self.is_open().await? {
-            return self.report_open().await;
+            if self.freezes().await?.is_empty() {
+                return Err(not_a_standby());
+            }
+            return self.report_open();
         }
         let finishes = self.options.finish;
         let work = async {
@@ -195,7 +198,7 @@ impl Migration<'_> {
                 compared = Instant::now();
             }
         }
-        self.report_open().await
+        self.report_open()
     }
 
     async fn finish(&mut self) -> Result<(), Failure> {
@@ -283,7 +286,7 @@ impl Migration<'_> {
             }
         }
         match tokio::time::timeout(self.source.options.timeout, self.is_open()).await {
-            Ok(Ok(true)) if self.target.etcd.is_none() => self.report_open().await,
+            Ok(Ok(true)) if self.target.etcd.is_none() => self.report_open(),
             _ if self.thaws_on_failure => Err(still_frozen(&failure.to_string())),
             _ => Err(failure),
         }
@@ -420,10 +423,9 @@ impl Migration<'_> {
             .collect()
     }
 
-    async fn report_open(&self) -> Result<(), Failure> {
-        if self.freezes().await?.is_empty() {
-            return Err(not_a_standby());
-        }
+    /// Does not ask the source, which may be stopped by now, or replaced by a gateway to the
+    /// target. A standby that has opened implies the freeze (invariant 2).
+    fn report_open(&self) -> Result<(), Failure> {
         // A finished move is indistinguishable from a write before the last comparison.
         if self.target.etcd.is_some() {
             let sentence = "the source is frozen and the target has later writes; unless --finish \
