@@ -8,9 +8,11 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
-	"sync/atomic"
+	"sync"
 	"testing"
+	"time"
 
+	v1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/watch"
@@ -37,12 +39,13 @@ func TestTheGuideMovesFromEtcdWithoutARelist(t *testing.T) {
 	converge()
 	informers := informAboutEverything(t, server)
 	load := objects.startLoad(t, "b")
+	emitEvents(t, server)
 	cacheFills := func() float64 {
 		return server.metric(t, "apiserver_watch_cache_initializations_total")
 	}
-	listsBefore, fillsBefore := informers.lists.Load(), cacheFills()
-	if fillsBefore == 0 {
-		t.Fatal("the API server does not count how often it fills its watch caches")
+	fillsBefore := cacheFills()
+	if fillsBefore == 0 || len(informers.takeLists()) < informers.count {
+		t.Fatal("the first lists of the API server or of the informers were not counted")
 	}
 
 	storage := newCluster(t, certificates, jangadaServer, jangadaHosts, etcdHosts...)
@@ -89,23 +92,38 @@ func TestTheGuideMovesFromEtcdWithoutARelist(t *testing.T) {
 	server.awaitReadiness(t)
 	found, _ := objects.list(t, metav1.ListOptions{Limit: 500})
 	check(t, objects.expected().compare(found))
-	relists, fills := informers.lists.Load()-listsBefore, cacheFills()-fillsBefore
+	relists, fills := informers.takeLists(), cacheFills()-fillsBefore
 	t.Logf("%d informers have listed again %d times, the API server %v times",
-		informers.count, relists, fills)
-	if relists > 0 || fills > 0 {
-		t.Fatal("the move has caused a relist")
+		informers.count, len(relists), fills)
+	if len(relists) > 0 || fills > 0 {
+		t.Fatalf("the move has caused relists: %q", relists)
 	}
 
 	// The guide's last step. It also shows that a relist would have been counted.
 	server.restart(t, storage)
 	until(t, func() error {
-		if informers.lists.Load() == listsBefore {
+		if len(informers.takeLists()) == 0 {
 			return errors.New("no informer has listed again after a restart of the API server")
 		}
 		return nil
 	})
 	found, _ = objects.list(t, metav1.ListOptions{})
 	check(t, objects.expected().compare(found))
+}
+
+// emitEvents creates Events all the time, as the kubelets and controllers of a cluster do.
+//
+// Events have no watch cache, and their watches ask the storage for no progress notifications. If
+// none was written since the last compaction, any reconnection makes their informers list again.
+func emitEvents(t *testing.T, server *apiServer) {
+	event := &v1.Event{InvolvedObject: v1.ObjectReference{Namespace: namespace}}
+	event.GenerateName = "event-"
+	go func(ctx context.Context) {
+		for ; ctx.Err() == nil; time.Sleep(time.Second) {
+			// It fails while etcd is frozen.
+			server.core.Events(namespace).Create(ctx, event, metav1.CreateOptions{})
+		}
+	}(t.Context())
 }
 
 // awaitCompaction waits until the API server has compacted the cluster's current revision.
@@ -158,8 +176,24 @@ func (g *guide) run(t *testing.T, words string, variables ...string) *process {
 
 type informers struct {
 	count int
-	// How often they have asked for all objects, by a list or by a watch that begins with them.
-	lists atomic.Int64
+
+	mutex sync.Mutex
+	// The resource of each request for all objects: a list, or a watch that begins with them.
+	lists []string
+}
+
+func (i *informers) note(resource string) {
+	i.mutex.Lock()
+	defer i.mutex.Unlock()
+	i.lists = append(i.lists, resource)
+}
+
+// takeLists returns the lists since the last call.
+func (i *informers) takeLists() (lists []string) {
+	i.mutex.Lock()
+	defer i.mutex.Unlock()
+	lists, i.lists = i.lists, nil
+	return lists
 }
 
 // informAboutEverything starts an informer for each resource, as the garbage collector does.
@@ -173,7 +207,7 @@ func informAboutEverything(t *testing.T, server *apiServer) *informers {
 	all, client := &informers{count: len(resources)}, metadata.NewForConfigOrDie(server.config)
 	var started []cache.SharedInformer
 	for resource := range resources {
-		source := all.source(client.Resource(resource))
+		source := all.source(resource.String(), client.Resource(resource))
 		informer := cache.NewSharedInformer(source, &metav1.PartialObjectMetadata{}, 0)
 		go informer.RunWithContext(t.Context())
 		started = append(started, informer)
@@ -190,14 +224,14 @@ func informAboutEverything(t *testing.T, server *apiServer) *informers {
 	return all
 }
 
-func (i *informers) source(resource metadata.ResourceInterface) *cache.ListWatch {
+func (i *informers) source(name string, resource metadata.ResourceInterface) *cache.ListWatch {
 	list := func(ctx context.Context, options metav1.ListOptions) (runtime.Object, error) {
-		i.lists.Add(1)
+		i.note(name)
 		return resource.List(ctx, options)
 	}
 	follow := func(ctx context.Context, options metav1.ListOptions) (watch.Interface, error) {
 		if options.SendInitialEvents != nil && *options.SendInitialEvents {
-			i.lists.Add(1)
+			i.note(name)
 		}
 		return resource.Watch(ctx, options)
 	}
