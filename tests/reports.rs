@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, Plan, Program, get_http};
-use crate::support::{run, until};
+use crate::support::{run, third_party, until};
 use rustix::process::Signal;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -145,4 +145,30 @@ fn the_version_is_printed_as_text_and_as_json() {
     let json = printed(&["version", "-o", "json"]);
     let json: serde_json::Value = serde_json::from_str(&json).expect("it is JSON");
     assert_eq!(json["jangada_version"], env!("CARGO_PKG_VERSION"));
+}
+
+#[test]
+fn the_status_shows_the_version_of_jangada_that_each_member_reports() {
+    run(LIMIT, async {
+        let ours = Plan::new(Program::Jangada, 1).start().await;
+        let status = |cluster: &Cluster, format: &str| {
+            let words =
+                ["status", "--timeout=60s", "-o", format, "--endpoints", &cluster.endpoints()];
+            let output = jangada(&words).output().expect("the program runs");
+            String::from_utf8_lossy(&output.stdout).into_owned()
+        };
+        let own = env!("CARGO_PKG_VERSION");
+        for (format, expected) in [
+            ("table", format!("| {own} ")),
+            ("simple", format!(", {own}, ")),
+            ("json", format!("\"JangadaVersion\":\"{own}\"")),
+        ] {
+            assert!(status(&ours, format).contains(&expected), "{}", status(&ours, format));
+        }
+        // The version is the member's, and not that of the program which asks.
+        let Some(etcd) = third_party::etcds().pop() else { return third_party::skip("etcd") };
+        let theirs = Plan::new(Program::Etcd(etcd.clone()), 1).start().await;
+        assert!(status(&theirs, "simple").contains(&format!(", etcd {}, ", etcd.version)));
+        assert!(status(&theirs, "json").contains("\"JangadaVersion\":null"));
+    });
 }

@@ -53,6 +53,7 @@ pub use connection::tune_socket;
 pub use connection_slots::{ConnectionSlot, ConnectionSlots};
 pub use duration::parse_duration;
 pub use grpc::cluster::CATCH_UP_METADATA;
+pub use grpc::maintenance::VERSION_METADATA;
 pub use http_common::StreamBody;
 pub use ids::{ClusterId, MemberId};
 pub use jangada_proto as proto;

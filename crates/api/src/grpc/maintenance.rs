@@ -3,10 +3,13 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use http::{HeaderMap, HeaderValue};
+use jangada_http2::ServerResponse;
 use jangada_kv::auth::Access;
 use jangada_kv::{Alarm, AlarmAction as Action, AlarmKind, Command, CommandResponse, EngineError};
 use tonic::Status;
 
+use super::body::Body;
 use super::{Received, framing, header::header, kv};
 use crate::auth::Credentials;
 use crate::context::Context;
@@ -56,6 +59,24 @@ pub(crate) fn status<B: MemberApi>(
         db_size_quota: signed(sizes.quota),
         downgrade_info: Some(pb::DowngradeInfo::default()),
     })
+}
+
+/// Metadata of `Status`. If the request has it, the response has it too, with the version of
+/// Jangada that the member runs. The message itself has only the version of etcd's API.
+pub const VERSION_METADATA: &str = "jangada-version";
+
+/// Adds [`VERSION_METADATA`] if the client asks for it, so other clients see etcd's response.
+pub(crate) fn with_own_version(
+    metadata: &HeaderMap,
+    response: ServerResponse<Body>,
+) -> ServerResponse<Body> {
+    if !metadata.contains_key(VERSION_METADATA) {
+        return response;
+    }
+    let mut response = framing::response(response);
+    let version = HeaderValue::from_static(env!("CARGO_PKG_VERSION"));
+    response.headers_mut().insert(VERSION_METADATA, version);
+    ServerResponse::Http(response)
 }
 
 /// Deactivating for member 0 covers every member. As in etcd, an alarm without a type changes

@@ -19,7 +19,7 @@ mod kv;
 mod lease;
 mod lock;
 mod lock_queue;
-mod maintenance;
+pub(crate) mod maintenance;
 pub(crate) mod messages;
 mod once_then_pending;
 mod outgoing;
@@ -99,6 +99,10 @@ pub(crate) async fn answer<B: MemberApi>(
         // Boxed, to keep other calls' futures small.
         let streaming = answer_with_many(context, method, credentials, body, encoding, call);
         ServerResponse::Http(Box::pin(streaming).await)
+    };
+    let response = match method {
+        Method::Status => maintenance::with_own_version(credentials.headers, response),
+        _ => response,
     };
     match encoding {
         // A health check needs no credentials, so it must not lengthen the connection's time

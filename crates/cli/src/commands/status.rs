@@ -2,13 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::ops::Deref;
 use std::time::Duration;
 
+use jangada_api::VERSION_METADATA;
 use jangada_api::errors::ApiError;
 use jangada_api::proto::etcdserverpb::cluster_client::ClusterClient;
 use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_api::proto::etcdserverpb::{Member, MemberListRequest, StatusRequest, StatusResponse};
 use serde_json::{Value, json};
+use tonic::Request;
+use tonic::metadata::MetadataValue;
 
 use super::{endpoint, member};
 use crate::arguments::{self, Format, Status};
@@ -122,7 +126,7 @@ fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
     match format {
         Format::Table => {
             let table: Vec<_> = rows.iter().map(|answer| table_row(answer, names)).collect();
-            output::print_narrowed(HEADING, &table, &["version", "size", "applied"])?;
+            output::print_narrowed(HEADING, &table, &["size", "applied", "version"])?;
             let mut out = io::stdout().lock();
             for (endpoint, answer) in rows {
                 let errors = match answer {
@@ -151,7 +155,30 @@ fn print(format: Format, rows: &[Answer], names: &Names) -> io::Result<()> {
     Ok(())
 }
 
-type Answer = (String, Result<StatusResponse, String>);
+type Answer = (String, Result<MemberStatus, String>);
+
+/// What a member reports of itself.
+pub(super) struct MemberStatus {
+    response: StatusResponse,
+    /// The version of the member's program; `None` for etcd, and behind a gRPC proxy.
+    jangada_version: Option<String>,
+}
+
+impl Deref for MemberStatus {
+    type Target = StatusResponse;
+
+    fn deref(&self) -> &StatusResponse {
+        &self.response
+    }
+}
+
+impl MemberStatus {
+    /// All builds may report one version of etcd's API, so only Jangada's own version shows how far
+    /// a rolling upgrade has come.
+    fn version_text(&self) -> String {
+        self.jangada_version.clone().unwrap_or_else(|| format!("etcd {}", self.response.version))
+    }
+}
 
 #[derive(Default)]
 pub(super) struct Names {
@@ -190,7 +217,12 @@ async fn gather(client: &Client, cluster: bool) -> Result<(Vec<Answer>, Names), 
 
 pub(super) async fn ask(client: &Client, endpoint: &str) -> Answer {
     let answer = client.ask(endpoint, async |channel| {
-        Ok(MaintenanceClient::new(channel).status(StatusRequest {}).await?.into_inner())
+        let mut request = Request::new(StatusRequest {});
+        request.metadata_mut().insert(VERSION_METADATA, MetadataValue::from_static("true"));
+        let response = MaintenanceClient::new(channel).status(request).await?;
+        let version = response.metadata().get(VERSION_METADATA);
+        let jangada_version = version.and_then(|value| value.to_str().ok()).map(str::to_owned);
+        Ok(MemberStatus { response: response.into_inner(), jangada_version })
     });
     (endpoint.to_owned(), answer.await)
 }
@@ -236,7 +268,7 @@ fn table_row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
         endpoint.clone(),
         names.by_id.get(&member).cloned().unwrap_or_else(|| format!("{member:x}")),
         role(status).to_owned(),
-        status.version.clone(),
+        status.version_text(),
         output::bytes_text(status.db_size.unsigned_abs()),
         status.raft_applied_index.to_string(),
     ]
@@ -262,7 +294,7 @@ fn row((endpoint, answer): &Answer, names: &Names) -> Vec<String> {
         endpoint.clone(),
         format!("{member:x}"),
         names.by_id.get(&member).cloned().unwrap_or_default(),
-        status.version.clone(),
+        status.version_text(),
         output::bytes_text(status.db_size.unsigned_abs()),
         role(status).to_owned(),
         status.raft_term.to_string(),
@@ -282,6 +314,7 @@ pub(super) fn row_json((endpoint, answer): &Answer, names: &Names) -> Value {
         "Endpoint": endpoint,
         "Name": names.by_id.get(&member_of(status)),
         "Role": role(status),
+        "JangadaVersion": status.jangada_version,
         "Status": {
             "header": output::header_json(status.header),
             "version": status.version,

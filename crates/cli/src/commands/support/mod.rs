@@ -15,8 +15,6 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use jangada_api::proto::etcdserverpb::StatusRequest;
-use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use serde_json::{Map, Value, json};
 
 use super::{alarm, member, status};
@@ -111,15 +109,14 @@ async fn cluster(options: &arguments::Client, support: &Support, missing: &mut M
         let mut add = |name: &str, part: Result<Value, String>| {
             report["endpoints"][&endpoint][name] = missing.note(format!("{endpoint} {name}"), part);
         };
-        let ask = async |channel| MaintenanceClient::new(channel).status(StatusRequest {}).await;
         // Concurrent, so that a silent member costs one timeout.
-        let (status, ready, variables, metrics) = tokio::join!(
-            client.ask(&endpoint, ask),
+        let ((_, status), ready, variables, metrics) = tokio::join!(
+            status::ask(&client, &endpoint),
             client.get(&endpoint, "/readyz?verbose"),
             client.get(&endpoint, "/debug/vars"),
             client.get(&endpoint, "/metrics"),
         );
-        let status = status.map(|status| (endpoint.clone(), Ok(status.into_inner())));
+        let status = status.map(|status| (endpoint.clone(), Ok(status)));
         add("status", status.map(|answer| status::row_json(&answer, &names)));
         add("health", ready.map(|text| text.lines().collect()));
         add("flags", variables.and_then(|text| flags(&text)));
