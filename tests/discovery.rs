@@ -122,6 +122,13 @@ fn members_find_one_another_and_clients_find_them() {
         assert_eq!(status, Some(1));
         assert!(log.contains("plain text alone"), "{log}");
 
+        let mut etcdctl = Command::new(env!("CARGO_BIN_EXE_jangada-under-test"));
+        std::os::unix::process::CommandExt::arg0(&mut etcdctl, "etcdctl");
+        etcdctl.args(["-d", "cluster.test", "get", "a", "--command-timeout=60s"]);
+        etcdctl.env("JANGADA_DISCOVERY_SRV_RESOLVER", server.address.to_string());
+        let got = ended(Process::start("etcdctl", etcdctl, &home.join("etcdctl.log"))).await;
+        assert_eq!(got, (Some(0), "a\n1\n".to_owned()));
+
         server.records.lock().expect("no test panics with it").clear();
         cluster.kill(0).await;
         cluster.start_with(0, &["--initial-cluster="]);

@@ -4,6 +4,7 @@
 mod support;
 
 mod apply_memory;
+mod as_etcdctl;
 mod auth;
 mod bad_input;
 mod bench;

@@ -143,6 +143,36 @@ pub(crate) struct Client {
     /// How members are connected to.
     #[command(flatten)]
     pub(crate) tls: Tls,
+    #[arg(skip)]
+    pub(crate) transport: Transport,
+}
+
+/// The timers of a connection. Only `etcdctl` has flags for them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Transport {
+    /// How long one attempt to connect may take.
+    pub(crate) dial_timeout: Duration,
+    /// The silence after which the client sends a ping to detect a frozen member; `None` for never.
+    pub(crate) keep_alive_time: Option<Duration>,
+    /// How long the client waits for the response to a ping before it closes the connection.
+    pub(crate) keep_alive_timeout: Duration,
+}
+
+impl Transport {
+    /// gRPC's shortest interval. By default, servers allow one ping in five seconds.
+    pub(crate) const KEEP_ALIVE_TIME_MIN: Duration = Duration::from_secs(10);
+    /// The default of etcdctl.
+    pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+}
+
+impl Default for Transport {
+    fn default() -> Transport {
+        Transport {
+            dial_timeout: Transport::DIAL_TIMEOUT,
+            keep_alive_time: Some(Transport::KEEP_ALIVE_TIME_MIN),
+            keep_alive_timeout: Transport::KEEP_ALIVE_TIME_MIN / 3,
+        }
+    }
 }
 
 impl Client {
@@ -154,6 +184,7 @@ impl Client {
             discover: Discover::default(),
             login: Login::default(),
             tls: Tls::default(),
+            transport: Transport::default(),
         }
     }
 
@@ -216,7 +247,8 @@ Ctrl-C stops all members. Their data stays for the next run.")]
 Examples:
   jangada put greeting hello
   jangada put config < config.json    read the value from standard input
-  jangada put -- -key -value")]
+  jangada put -- -key -value
+  jangada put flag ''                 an empty value; empty input is refused")]
     Put(Put),
     /// Read keys.
     #[command(after_help = "\

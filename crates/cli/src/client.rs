@@ -33,10 +33,7 @@ use tonic::{Code, Request, Status};
 use crate::arguments;
 use crate::failure::Failure;
 
-/// etcdctl's dial timeout.
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Detects a frozen member. Servers allow a ping every five seconds by default.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+pub(crate) const CONNECT_TIMEOUT: Duration = arguments::Transport::DIAL_TIMEOUT;
 /// Nothing was proposed, although the gRPC code leaves that open.
 const REFUSALS: &[&str] = &[
     "etcdserver: no leader",
@@ -68,6 +65,7 @@ pub(crate) struct Client {
     token: OnceLock<Token>,
     endpoints: Vec<String>,
     tls: arguments::Tls,
+    transport: arguments::Transport,
     dialer: OnceLock<Result<Arc<Dialer>, String>>,
     timeout: Duration,
     deadline: Instant,
@@ -93,11 +91,13 @@ impl Attempt {
 impl Client {
     /// The command's time limit starts now.
     pub(crate) fn new(options: &arguments::Client) -> Client {
+        let given_token = options.login.token().map(|text| Token(text.parse().ok()));
         Client {
             user: options.login.user(),
-            token: OnceLock::new(),
+            token: given_token.map_or_else(OnceLock::new, OnceLock::from),
             endpoints: options.endpoints(),
             tls: options.tls.clone(),
+            transport: options.transport,
             dialer: OnceLock::new(),
             timeout: options.timeout,
             deadline: Instant::now() + options.timeout,
@@ -247,8 +247,8 @@ impl Client {
         call: &impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Result<T, Attempt> {
         let begin = Instant::now();
-        let channel =
-            self.connect(endpoint, time.min(CONNECT_TIMEOUT)).await.map_err(Attempt::NotSent)?;
+        let dial_timeout = time.min(self.transport.dial_timeout);
+        let channel = self.connect(endpoint, dial_timeout).await.map_err(Attempt::NotSent)?;
         let left = time.saturating_sub(begin.elapsed());
         let channel = match tokio::time::timeout(left, self.log_in(channel)).await {
             Ok(Ok(channel)) => channel,
@@ -267,8 +267,8 @@ impl Client {
     /// Logs in once, so only one member receives the password.
     pub(crate) async fn log_in(&self, channel: transport::Channel) -> Result<Channel, Status> {
         let token = match (&self.user, self.token.get()) {
-            (None, _) => Token::default(),
-            (Some(_), Some(token)) => token.clone(),
+            (_, Some(token)) => token.clone(),
+            (None, None) => Token::default(),
             (Some((name, password)), None) => {
                 let request =
                     AuthenticateRequest { name: name.clone(), password: password.clone() };
@@ -303,11 +303,13 @@ impl Client {
         let channel = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|_| "this is not an endpoint; write host:port".to_owned())?;
         let origin = format!("{scheme}://{authority}").parse();
-        let channel = channel
+        let mut channel = channel
             .origin(origin.expect("it was parsed with another scheme"))
             .connect_timeout(time)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE / 3);
+            .keep_alive_timeout(self.transport.keep_alive_timeout);
+        if let Some(interval) = self.transport.keep_alive_time {
+            channel = channel.http2_keep_alive_interval(interval);
+        }
         let connecting = channel.connect_with_connector(tower::service_fn(move |uri| {
             open(uri, path.clone(), dialer.clone())
         }));
@@ -453,7 +455,7 @@ pub(crate) fn authority_of(endpoint: &str) -> &str {
     endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest).trim_end_matches('/')
 }
 
-fn root_cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {
         cause = next;

@@ -1,10 +1,11 @@
 //! The `jangada` command line.
 //!
 //! If the program is called `etcd`, or given only server flags, it runs the server. So a link can
-//! replace etcd's binary.
+//! replace etcd's binary. Under the names `etcdctl` and `etcdutl` it has the syntax, the output and
+//! the exit statuses of those programs (the module `etcdctl`).
 //!
-//! The exit status is 1 for a failure and 2 for an invalid command line. Only results go to
-//! standard output.
+//! Otherwise the exit status is 1 for a failure and 2 for an invalid command line. Only results go
+//! to standard output.
 
 #[macro_use]
 mod output;
@@ -14,7 +15,9 @@ mod client;
 mod commands;
 mod dev;
 mod discovery_service;
+mod etcdctl;
 mod failure;
+mod go;
 mod server;
 mod signals;
 
@@ -31,6 +34,9 @@ use failure::Failure;
 pub fn main() -> ExitCode {
     let mut words = std::env::args_os();
     let program = words.next().unwrap_or_else(|| OsString::from("jangada"));
+    if let Some(tool) = etcdctl::tool_named(&name_of(&program)) {
+        return etcdctl::main(tool, words.collect());
+    }
     match run(&program, words.collect()).map_err(commands::advice::given) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

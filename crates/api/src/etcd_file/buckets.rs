@@ -29,7 +29,8 @@ pub const FINISHED: &[u8] = b"finishedCompactRev";
 pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 const TERM: &[u8] = b"term";
 const CONF_STATE: &[u8] = b"confState";
-const STORAGE_VERSION: &[u8] = b"storageVersion";
+/// The version of the schema.
+pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 
 /// The oldest versioned schema. etcd rejects a schema that is newer than itself.
 const SCHEMA: &[u8] = b"3.6.0";

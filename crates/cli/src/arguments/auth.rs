@@ -17,6 +17,9 @@ pub(crate) struct Login {
     /// Whether to ignore environment variables, which are about another cluster.
     #[arg(skip)]
     is_alone: bool,
+    /// A token that was issued elsewhere, which replaces the login.
+    #[arg(skip)]
+    token: Option<String>,
 }
 
 /// Passwords must not be printed.
@@ -28,7 +31,15 @@ impl std::fmt::Debug for Login {
 
 impl Login {
     pub(crate) fn alone(user: Option<String>, password: Option<String>) -> Login {
-        Login { user, password, is_alone: true }
+        Login { user, password, is_alone: true, token: None }
+    }
+
+    pub(crate) fn with_token(token: String) -> Login {
+        Login { token: Some(token), ..Login::alone(None, None) }
+    }
+
+    pub(crate) fn token(&self) -> Option<&str> {
+        self.token.as_deref()
     }
 
     pub(crate) fn user(&self) -> Option<(String, String)> {

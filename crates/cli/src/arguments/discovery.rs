@@ -34,6 +34,15 @@ pub(crate) struct Found {
 }
 
 impl Discover {
+    pub(crate) fn of(domain: String, service_name: String, insecure: bool) -> Discover {
+        Discover {
+            discovery_srv: Some(domain),
+            discovery_srv_name: Some(service_name),
+            discovery_srv_resolver: None,
+            insecure_discovery: Some(insecure),
+        }
+    }
+
     /// Whether the gateway must verify discovered endpoints.
     pub(crate) fn needs_verification(&self) -> bool {
         self.discovery_srv.is_some() && self.insecure_discovery != Some(true)

@@ -18,13 +18,17 @@ pub(crate) enum SnapshotCommand {
 Examples:
   jangada snapshot save backup.db
   jangada snapshot save etcd.db --endpoints 10.0.0.1:2379
+  jangada snapshot save - | gzip > backup.db.gz
 
 The member can be Jangada or etcd. The endpoints must belong to one cluster.
 They are tried in turn until one has sent a complete snapshot. --timeout limits
 how long it may pause. etcdctl and etcdutl can read the file, and etcd can
-restore it.")]
+restore it.
+
+A pipe receives the checksum at the end only if it matches. Check the exit
+status, because a pipe cannot take back an incomplete snapshot.")]
     Save {
-        /// The file to write
+        /// The file to write, or - for standard output
         file: PathBuf,
     },
     /// Verify a snapshot; print its hash, revision, keys and size.

@@ -65,6 +65,7 @@ impl MakeMirror {
             discover: Discover::default(),
             login: Login::alone(self.login.user.clone(), self.login.password.clone()),
             tls: Tls::alone([cacert, cert, key], *skip_verify, *insecure_transport),
+            transport: source.transport,
         }
     }
 }

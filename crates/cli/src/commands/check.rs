@@ -1,6 +1,7 @@
 //! `check perf`, with etcdctl's criteria.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -18,12 +19,15 @@ use crate::output;
 const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
 
+/// Bounds the list of errors, whose texts may each be different.
+const ERROR_KINDS_MAX: usize = 100;
+
 const CLIENTS_PER_CONNECTION: usize = 50;
 
 /// etcdctl's criteria. Times are in seconds.
-const RATE_PART_MIN: f64 = 0.9;
-const SLOWEST_MAX: f64 = 0.5;
-const DEVIATION_MAX: f64 = 0.1;
+pub(crate) const RATE_PART_MIN: f64 = 0.9;
+pub(crate) const SLOWEST_MAX: f64 = 0.5;
+pub(crate) const DEVIATION_MAX: f64 = 0.1;
 
 pub(crate) fn run(options: &arguments::Client, check: &ClusterCheck) -> Result<(), Failure> {
     match &check.command {
@@ -41,14 +45,59 @@ fn figures(load: PerfLoad) -> (u32, usize) {
     }
 }
 
+/// A load of writes, each to a new key.
+pub(crate) struct Load {
+    pub(crate) prefix: String,
+    pub(crate) clients: usize,
+    pub(crate) key_bytes: usize,
+    pub(crate) value_bytes: usize,
+    pub(crate) extent: Extent,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Extent {
+    /// `rate` writes per second, until `duration` has passed.
+    Paced { rate: u32, duration: Duration },
+    /// This number of writes, as fast as the cluster takes them.
+    Count(u64),
+}
+
+impl Load {
+    /// The load of `check perf`, and its writes per second.
+    pub(crate) fn of_perf(perf: &CheckPerf) -> (Load, u32) {
+        let (rate, clients) = figures(perf.load);
+        let extent = Extent::Paced { rate, duration: perf.duration };
+        let prefix = perf.prefix.clone();
+        (Load { prefix, clients, key_bytes: KEY_BYTES, value_bytes: VALUE_BYTES, extent }, rate)
+    }
+
+    pub(crate) fn connections(&self) -> usize {
+        self.clients.div_ceil(CLIENTS_PER_CONNECTION)
+    }
+
+    /// Writes the load. The clients share `channels`, and stop if this future is dropped.
+    pub(crate) async fn write(self, channels: &[Channel]) -> Taken {
+        let (begin, next, taken) = (Instant::now(), Cell::new(0), RefCell::default());
+        let run = Rc::new(Run { load: self, begin, next, taken });
+        let clients = tokio::task::LocalSet::new();
+        for channel in channels.iter().cycle().take(run.load.clients) {
+            clients.spawn_local(write(KvClient::new(channel.clone()), Rc::clone(&run)));
+        }
+        clients.await;
+        run.taken.take()
+    }
+}
+
 /// Request durations, in seconds.
-#[derive(Clone, Copy, Default)]
-struct Taken {
-    done: u64,
-    failed: u64,
+#[derive(Default)]
+pub(crate) struct Taken {
+    pub(crate) done: u64,
+    pub(crate) failed: u64,
+    /// The number of failed requests for each error text.
+    pub(crate) errors: BTreeMap<String, u64>,
     sum: f64,
     squares: f64,
-    slowest: f64,
+    pub(crate) slowest: f64,
 }
 
 impl Taken {
@@ -59,51 +108,41 @@ impl Taken {
         self.slowest = self.slowest.max(seconds);
     }
 
-    fn deviation(&self) -> f64 {
+    fn add_error(&mut self, text: &str) {
+        self.failed += 1;
+        if self.errors.len() < ERROR_KINDS_MAX || self.errors.contains_key(text) {
+            *self.errors.entry(text.to_owned()).or_default() += 1;
+        }
+    }
+
+    pub(crate) fn deviation(&self) -> f64 {
         let count = self.done.max(1) as f64;
         let mean = self.sum / count;
         (self.squares / count - mean * mean).max(0.0).sqrt()
     }
 }
 
-struct Pace {
+/// What the clients of one load share.
+struct Run {
+    load: Load,
     begin: Instant,
-    end: Instant,
-    rate: u32,
-    next: u64,
-    taken: Taken,
+    /// The number of the next write.
+    next: Cell<u64>,
+    taken: RefCell<Taken>,
 }
 
 fn perf(options: &arguments::Client, perf: &CheckPerf) -> Result<(), Failure> {
-    let (rate, clients) = figures(perf.load);
+    let (load, rate) = Load::of_perf(perf);
     let client = Client::new(options);
     let taken = Client::block_on(async {
         let (endpoint, first) = client.connect_any().await?;
         check_empty(&endpoint, first.clone(), &perf.prefix).await?;
         let mut channels = vec![first];
-        while channels.len() < clients.div_ceil(CLIENTS_PER_CONNECTION) {
+        while channels.len() < load.connections() {
             channels.push(client.connect_any().await?.1);
         }
-        let begin = Instant::now();
-        let pace =
-            Pace { begin, end: begin + perf.duration, rate, next: 0, taken: Taken::default() };
-        let pace = Rc::new(RefCell::new(pace));
-        let work = (0..clients).map(|number| {
-            let channel = channels[number % channels.len()].clone();
-            write(KvClient::new(channel), Rc::clone(&pace), perf.prefix.clone())
-        });
-        let local = tokio::task::LocalSet::new();
-        local
-            .run_until(async {
-                let tasks: Vec<_> = work.map(tokio::task::spawn_local).collect();
-                for task in tasks {
-                    task.await.map_err(|error| Failure::Failed(error.to_string()))?;
-                }
-                Ok::<_, Failure>(())
-            })
-            .await?;
+        let taken = load.write(&channels).await;
         remove(&endpoint, channels.swap_remove(0), &perf.prefix).await?;
-        let taken = pace.borrow().taken;
         Ok::<_, Failure>(taken)
     })?;
     evaluate(options, perf, rate, &taken)
@@ -151,29 +190,29 @@ fn end_of(prefix: &str) -> Vec<u8> {
     end
 }
 
-async fn write(mut kv: KvClient<Channel>, pace: Rc<RefCell<Pace>>, prefix: String) {
+async fn write(mut kv: KvClient<Channel>, run: Rc<Run>) {
+    let load = &run.load;
     loop {
-        let (number, due, end) = {
-            let mut pace = pace.borrow_mut();
-            let number = pace.next;
-            pace.next += 1;
-            let after = Duration::from_secs_f64(number as f64 / f64::from(pace.rate));
-            (number, pace.begin + after, pace.end)
-        };
-        if end <= due.max(Instant::now()) {
-            return;
+        let number = run.next.replace(run.next.get() + 1);
+        match load.extent {
+            Extent::Count(count) if number >= count => return,
+            Extent::Count(_) => {}
+            Extent::Paced { rate, duration } => {
+                let due = run.begin + Duration::from_secs_f64(number as f64 / f64::from(rate));
+                if due.max(Instant::now()) >= run.begin + duration {
+                    return;
+                }
+                tokio::time::sleep_until(due.into()).await;
+            }
         }
-        tokio::time::sleep_until(due.into()).await;
-        let mut key = format!("{prefix}{number:016x}").into_bytes();
-        key.resize(KEY_BYTES.max(key.len()), b'.');
-        let value = vec![b'.'; VALUE_BYTES].into();
+        let mut key = format!("{}{number:016x}", load.prefix).into_bytes();
+        key.resize(load.key_bytes.max(key.len()), b'.');
+        let value = vec![b'.'; load.value_bytes].into();
         let request = pb::PutRequest { key: key.into(), value, ..pb::PutRequest::default() };
         let begin = Instant::now();
-        let answer = kv.put(request).await;
-        let mut pace = pace.borrow_mut();
-        match answer {
-            Ok(_) => pace.taken.add(begin.elapsed().as_secs_f64()),
-            Err(_) => pace.taken.failed += 1,
+        match kv.put(request).await {
+            Ok(_) => run.taken.borrow_mut().add(begin.elapsed().as_secs_f64()),
+            Err(status) => run.taken.borrow_mut().add_error(status.message()),
         }
     }
 }

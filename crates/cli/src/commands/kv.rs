@@ -19,7 +19,7 @@ use crate::client::{Channel, Client};
 use crate::failure::Failure;
 use crate::output::{self, KEY_HEADING};
 
-const VALUE_BYTES_MAX: u64 = 1 << 30;
+pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 30;
 
 pub(crate) fn kv_client(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(usize::MAX)
@@ -99,7 +99,7 @@ pub(crate) fn compact(options: &arguments::Client, compact: &Compact) -> Result<
     Ok(())
 }
 
-pub(super) fn bytes_of(text: &OsStr) -> Bytes {
+pub(crate) fn bytes_of(text: &OsStr) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
@@ -116,6 +116,12 @@ pub(crate) fn put_request(put: &Put, input: &mut impl Read) -> Result<PutRequest
             input.take(VALUE_BYTES_MAX).read_to_end(&mut value).map_err(|error| {
                 Failure::Failed(format!("the value cannot be read from the input: {error}"))
             })?;
+            // `put KEY $VALUE` with an unset variable must not empty the key.
+            if value.is_empty() {
+                let sentence = "there is no value: give it after the key or on standard input, or \
+                                write '' for an empty value";
+                return Err(Failure::Usage(sentence.to_owned()));
+            }
             Bytes::from(value)
         }
     };
@@ -193,7 +199,7 @@ pub(crate) fn range(
 }
 
 /// `None` if the range has no end.
-pub(super) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
@@ -312,6 +318,8 @@ mod tests {
         };
         let request = put_request(&put, &mut &b"from input\n"[..]).expect("a good put");
         assert_eq!(request.value, Bytes::from("from input\n"));
+        let refused = put_request(&put, &mut io::empty()).expect_err("the input is empty");
+        assert_eq!(refused.exit_status(), 2);
         let ignoring = Put { ignore_value: true, value: Some("v".into()), ..put };
         assert!(put_request(&ignoring, &mut io::empty()).is_err());
     }

@@ -18,7 +18,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output;
 
-pub(super) const RETRY: Duration = Duration::from_millis(500);
+pub(crate) const RETRY: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(options: &arguments::Client, lease: &Lease) -> Result<(), Failure> {
     let format = options.output.unwrap_or(Format::Simple);

@@ -2,7 +2,7 @@
 //!
 //! Both hold their key with a lease, and print its create revision as a fencing token.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
@@ -14,8 +14,9 @@ use bytes::Bytes;
 use jangada_api::proto::etcdserverpb::lease_client::LeaseClient;
 use jangada_api::proto::etcdserverpb::watch_create_request::FilterType;
 use jangada_api::proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, WatchCreateRequest,
+    LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, RangeResponse, WatchCreateRequest,
 };
+use jangada_api::proto::mvccpb::KeyValue;
 use jangada_api::proto::v3electionpb::election_client::ElectionClient;
 use jangada_api::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
 use jangada_api::proto::v3lockpb::LockRequest;
@@ -40,11 +41,47 @@ const REVISION_VARIABLE: &str = "JANGADA_LOCK_REV";
 /// The holder also polls, because a partitioned member sends no events.
 const RECHECK: Duration = Duration::from_secs(10);
 
+/// How the holding of a lock or of a leadership ended, unless it was lost.
+pub(crate) enum Ended {
+    /// A signal came while this client was waiting for its turn.
+    Interrupted(Wake),
+    /// A signal came while this client was the holder.
+    Released,
+    /// The command ended while this client held the lock.
+    Ran(ExitStatus),
+    /// The command could not be started.
+    NotStarted { program: OsString, error: io::Error },
+}
+
+/// Receives the key of the holder or leader, as the response to a read of it.
+pub(crate) type Announce<'a> = &'a dyn Fn(&RangeResponse) -> Result<(), Failure>;
+
 pub(crate) fn lock(options: &arguments::Client, lock: &Lock) -> Result<(), Failure> {
+    let status = match hold(options, lock, &|held| print_lock(options, held))? {
+        Ended::Ran(status) => status_of(status),
+        Ended::NotStarted { program, error } => {
+            return Err(Failure::Failed(format!("{} cannot be run: {error}", program.display())));
+        }
+        Ended::Released => 0,
+        Ended::Interrupted(_) if lock.command.is_empty() => 0,
+        Ended::Interrupted(Wake::Terminate) => SIGNALLED + SIGTERM,
+        Ended::Interrupted(Wake::Hangup) => SIGNALLED + SIGHUP,
+        Ended::Interrupted(_) => SIGNALLED + SIGINT,
+    };
+    if status == 0 { Ok(()) } else { Err(Failure::Command(status)) }
+}
+
+/// Takes the lock and runs the command. Without a command, announces the key and waits for a
+/// signal.
+pub(crate) fn hold(
+    options: &arguments::Client,
+    lock: &Lock,
+    announce: Announce<'_>,
+) -> Result<Ended, Failure> {
     Client::block_on(async {
         let mut signals = Signals::open()?.with_hangup();
         let lease = Held::grant(options, lock.ttl).await?;
-        let done = locked(options, lock, &lease, &mut signals).await;
+        let done = locked(options, lock, &lease, &mut signals, announce).await;
         lease.end().await;
         done
     })
@@ -56,18 +93,15 @@ async fn locked(
     lock: &Lock,
     lease: &Held<'_>,
     signals: &mut Signals,
-) -> Result<(), Failure> {
+    announce: Announce<'_>,
+) -> Result<Ended, Failure> {
     let mut gone = pin!(lease.keep_alive());
-    let (key, created) = tokio::select! {
+    let (held, acquired_at) = tokio::select! {
         taken = take(options, lock, lease.id) => taken?,
         gone = &mut gone => return Err(gone),
-        wake = signals.next() => return match (lock.command.is_empty(), wake) {
-            (true, _) => Ok(()),
-            (false, Wake::Terminate) => Err(Failure::Command(SIGNALLED + SIGTERM)),
-            (false, Wake::Hangup) => Err(Failure::Command(SIGNALLED + SIGHUP)),
-            (false, _) => Err(Failure::Command(SIGNALLED + SIGINT)),
-        },
+        wake = signals.next() => return Ok(Ended::Interrupted(wake)),
     };
+    let KeyValue { key, create_revision: created, .. } = own_key(&held)?.clone();
     let mut gone = pin!(async {
         tokio::select! {
             gone = gone => gone,
@@ -75,28 +109,29 @@ async fn locked(
         }
     });
     let Some((program, words)) = lock.command.split_first() else {
-        print_lock(options, &key, created)?;
+        announce(&held)?;
         return tokio::select! {
             gone = gone => Err(gone),
-            _ = signals.next() => Ok(()),
+            _ = signals.next() => Ok(Ended::Released),
         };
     };
-    let failed =
-        |error| Failure::Failed(format!("{} cannot be run: {error}", program.to_string_lossy()));
-    let mut child = std::process::Command::new(program)
+    let spawned = std::process::Command::new(program)
         .args(words)
         .env(KEY_VARIABLE, OsStr::from_bytes(&key))
         .env(REVISION_VARIABLE, created.to_string())
-        .spawn()
-        .map_err(failed)?;
+        // The names and meanings of etcdctl.
+        .env("ETCD_LOCK_KEY", OsStr::from_bytes(&key))
+        .env("ETCD_LOCK_REV", acquired_at.to_string())
+        .spawn();
+    let mut child = match spawned {
+        Ok(child) => child,
+        Err(error) => return Ok(Ended::NotStarted { program: program.clone(), error }),
+    };
+    let failed = |error| Failure::Failed(format!("the command cannot be waited for: {error}"));
     let mut is_lost = false;
     loop {
         if let Some(status) = child.try_wait().map_err(failed)? {
-            return match status_of(status) {
-                _ if is_lost => Err(Failure::AlreadyReported),
-                0 => Ok(()),
-                status => Err(Failure::Command(status)),
-            };
+            return if is_lost { Err(Failure::AlreadyReported) } else { Ok(Ended::Ran(status)) };
         }
         let signal = tokio::select! {
             wake = signals.next() => match wake {
@@ -130,29 +165,35 @@ fn status_of(status: ExitStatus) -> u8 {
     }
 }
 
-/// Returns the lock's key and create revision.
+/// Returns the response to a read of the lock's key, and the revision at which it was acquired.
 async fn take(
     options: &arguments::Client,
     lock: &Lock,
     lease: i64,
-) -> Result<(Bytes, i64), Failure> {
+) -> Result<(RangeResponse, i64), Failure> {
     let taken = insist(options, false, async |channel| {
         let request = LockRequest { name: bytes_of(&lock.name), lease };
-        let key = LockClient::new(channel.clone()).lock(request).await?.into_inner().key;
-        let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let answer = kv_client(channel).range(request).await?.into_inner();
-        Ok((key, answer.kvs.first().map(|kv| kv.create_revision)))
+        let locked = LockClient::new(channel.clone()).lock(request).await?.into_inner();
+        let acquired_at = locked.header.map_or(0, |header| header.revision);
+        Ok((read_key(channel, locked.key).await?, acquired_at))
     });
-    let (key, created) = taken.await?;
+    taken.await
+}
+
+async fn read_key(channel: Channel, key: Bytes) -> Result<RangeResponse, Status> {
+    let request = RangeRequest { key, ..RangeRequest::default() };
+    Ok(kv_client(channel).range(request).await?.into_inner())
+}
+
+fn own_key(held: &RangeResponse) -> Result<&KeyValue, Failure> {
     let lost = || Failure::Failed("the lock was lost at once: its lease expired".to_owned());
-    Ok((key, created.ok_or_else(lost)?))
+    held.kvs.first().ok_or_else(lost)
 }
 
 /// Resolves once the key is deleted. Ignores errors: without a connection, the lease's TTL decides.
 async fn deleted(options: &arguments::Client, key: &Bytes, created: i64) -> Failure {
     let watch_if_held = async |channel: Channel| {
-        let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let found = kv_client(channel.clone()).range(request).await?.into_inner();
+        let found = read_key(channel.clone(), key.clone()).await?;
         if found.kvs.first().is_none_or(|kv| kv.create_revision != created) {
             return Ok(None);
         }
@@ -221,7 +262,8 @@ async fn insist<T>(
     }
 }
 
-fn print_lock(options: &arguments::Client, key: &[u8], created: i64) -> Result<(), Failure> {
+fn print_lock(options: &arguments::Client, held: &RangeResponse) -> Result<(), Failure> {
+    let KeyValue { key, create_revision: created, .. } = own_key(held)?;
     match options.output.unwrap_or(Format::Simple) {
         Format::Json => output::print_json(&json!({
             "key": output::base64(key),
@@ -235,39 +277,60 @@ fn print_lock(options: &arguments::Client, key: &[u8], created: i64) -> Result<(
 }
 
 pub(crate) fn elect(options: &arguments::Client, elect: &Elect) -> Result<(), Failure> {
+    take_part(options, elect, &|leader| print_leader(options, leader)).map(drop)
+}
+
+/// Campaigns and leads until a signal comes. Without a proposal, announces each leader instead.
+pub(crate) fn take_part(
+    options: &arguments::Client,
+    elect: &Elect,
+    announce: Announce<'_>,
+) -> Result<Ended, Failure> {
     let name = bytes_of(&elect.name);
     let Some(proposal) = &elect.proposal else {
-        return Client::block_on(listen(options, name));
+        return Client::block_on(listen(options, name, announce)).map(|()| Ended::Released);
     };
     Client::block_on(async {
         let mut signals = Signals::open()?.with_hangup();
         let lease = Held::grant(options, elect.ttl).await?;
+        let request = CampaignRequest { name, lease: lease.id, value: bytes_of(proposal) };
         let done = tokio::select! {
-            done = led(options, name, lease.id, bytes_of(proposal)) => done,
+            done = lead(options, request, &mut signals, announce) => done,
             gone = lease.keep_alive() => Err(gone),
-            _ = signals.next() => Ok(()),
         };
         lease.end().await;
         done
     })
 }
 
-async fn led(
+async fn lead(
     options: &arguments::Client,
-    name: Bytes,
-    lease: i64,
-    value: Bytes,
-) -> Result<(), Failure> {
-    let answer = insist(options, false, async |channel| {
-        let request = CampaignRequest { name: name.clone(), lease, value: value.clone() };
-        Ok(ElectionClient::new(channel).campaign(request).await?.into_inner())
+    request: CampaignRequest,
+    signals: &mut Signals,
+    announce: Announce<'_>,
+) -> Result<Ended, Failure> {
+    let campaign = insist(options, false, async |channel| {
+        let won = ElectionClient::new(channel.clone()).campaign(request.clone()).await?;
+        read_key(channel, won.into_inner().leader.unwrap_or_default().key).await
     });
-    let leader = answer.await?.leader.unwrap_or_default();
-    print_leader(options, &leader.key, &value, leader.rev)?;
-    Err(deleted(options, &leader.key, leader.rev).await)
+    let held = tokio::select! {
+        held = campaign => held?,
+        wake = signals.next() => return Ok(Ended::Interrupted(wake)),
+    };
+    let own = own_key(&held)?;
+    announce(&held)?;
+    tokio::select! {
+        gone = deleted(options, &own.key, own.create_revision) => Err(gone),
+        _ = signals.next() => Ok(Ended::Released),
+    }
 }
 
-async fn listen(options: &arguments::Client, name: Bytes) -> Result<(), Failure> {
+async fn listen(
+    options: &arguments::Client,
+    name: Bytes,
+    announce: Announce<'_>,
+) -> Result<(), Failure> {
+    let mut signals = Signals::open()?;
     let shown = async {
         let mut last = (Bytes::new(), 0);
         let mut has_connected = false;
@@ -281,8 +344,8 @@ async fn listen(options: &arguments::Client, name: Bytes) -> Result<(), Failure>
             .await?;
             has_connected = true;
             loop {
-                let kv = match answers.message().await {
-                    Ok(Some(LeaderResponse { kv, .. })) => kv.unwrap_or_default(),
+                let (header, kv) = match answers.message().await {
+                    Ok(Some(LeaderResponse { header, kv })) => (header, kv.unwrap_or_default()),
                     Ok(None) => break,
                     Err(status) if is_transient(&status) => break,
                     Err(status) => return Err(failed(status)),
@@ -290,23 +353,19 @@ async fn listen(options: &arguments::Client, name: Bytes) -> Result<(), Failure>
                 // A new stream repeats the current leader.
                 let shown = (kv.key.clone(), kv.mod_revision);
                 if std::mem::replace(&mut last, shown.clone()) != shown {
-                    print_leader(options, &kv.key, &kv.value, kv.create_revision)?;
+                    announce(&RangeResponse { header, kvs: vec![kv], more: false, count: 0 })?;
                 }
             }
         }
     };
     tokio::select! {
         done = shown => done,
-        interrupted = tokio::signal::ctrl_c() => interrupted.map_err(Failure::from),
+        _ = signals.next() => Ok(()),
     }
 }
 
-fn print_leader(
-    options: &arguments::Client,
-    key: &[u8],
-    value: &[u8],
-    created: i64,
-) -> Result<(), Failure> {
+fn print_leader(options: &arguments::Client, leader: &RangeResponse) -> Result<(), Failure> {
+    let KeyValue { key, value, create_revision: created, .. } = own_key(leader)?;
     match options.output.unwrap_or(Format::Simple) {
         Format::Json => output::print_json(&json!({
             "key": output::base64(key),

@@ -29,7 +29,7 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod support;
 pub(crate) mod txn;
-mod txn_text;
+pub(crate) mod txn_text;
 pub(crate) mod user;
 pub(crate) mod version;
 pub(crate) mod watch;

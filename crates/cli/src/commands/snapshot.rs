@@ -1,5 +1,7 @@
 //! `snapshot`: saves, checks and restores snapshot files.
 
+mod pipe;
+
 use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};
@@ -12,9 +14,9 @@ use std::time::Duration;
 
 use jangada_api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use jangada_api::proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use jangada_server::Restoration;
 use jangada_server::config::Invocation;
 use jangada_server::etcd_file::{self, SnapshotFileError, SnapshotStatus};
+use jangada_server::{Restoration, Restored};
 use serde_json::json;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
@@ -36,23 +38,15 @@ pub(crate) fn run(options: &arguments::Client, snapshot: &SnapshotFile) -> Resul
     }
 }
 
-struct Saved {
+pub(crate) struct Saved {
     endpoint: String,
-    version: String,
+    /// The storage version that the member reports; empty before etcd 3.6.
+    pub(crate) version: String,
     bytes: u64,
 }
 
 fn save(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
-    let mut part = path.as_os_str().to_owned();
-    part.push(".part");
-    let part = PathBuf::from(part);
-    let mut file = open_alone(&part)?;
-    let saved = Client::block_on(receive_from_any(options, &mut file, &part));
-    let finished = saved.and_then(|saved| {
-        std::fs::rename(&part, path).map_err(|error| unwritable(path, &error))?;
-        Ok(saved)
-    });
-    let (saved, revision) = finished.inspect_err(|_| drop(std::fs::remove_file(&part)))?;
+    let Some((saved, revision)) = save_within(options, path, None)? else { return Ok(()) };
     match options.output.unwrap_or(Format::Simple) {
         Format::Json => output::print_json(&json!({
             "endpoint": saved.endpoint,
@@ -71,6 +65,47 @@ fn save(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Saves a snapshot, and returns it with its revision. `limit` bounds the whole transfer.
+///
+/// Returns `None` if `path` is a pipe. Standard output may then hold the snapshot, so the caller
+/// must print nothing there.
+pub(crate) fn save_within(
+    options: &arguments::Client,
+    path: &Path,
+    limit: Option<Duration>,
+) -> Result<Option<(Saved, i64)>, Failure> {
+    if let Some(pipe) = pipe::open(path)? {
+        let send = async |endpoint: &str, stream| {
+            pipe::receive(endpoint, stream, options.timeout, &pipe).await
+        };
+        let saved = Client::block_on(within(limit, receive_from_any(options, send)))?;
+        tell!("Snapshot of {} bytes from {} written and verified", saved.bytes, saved.endpoint);
+        return Ok(None);
+    }
+    let mut part = path.as_os_str().to_owned();
+    part.push(".part");
+    let part = PathBuf::from(part);
+    let mut file = open_alone(&part)?;
+    let write = async |endpoint: &str, stream| {
+        receive(endpoint, stream, options.timeout, &mut file, &part).await
+    };
+    let saved = Client::block_on(within(limit, receive_from_any(options, write)));
+    let finished = saved.and_then(|saved| {
+        std::fs::rename(&part, path).map_err(|error| unwritable(path, &error))?;
+        Ok(Some(saved))
+    });
+    finished.inspect_err(|_| drop(std::fs::remove_file(&part)))
+}
+
+async fn within<T>(
+    limit: Option<Duration>,
+    transfer: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let Some(limit) = limit else { return transfer.await };
+    let late = |_| Failure::Failed("context deadline exceeded".to_owned());
+    tokio::time::timeout(limit, transfer).await.map_err(late)?
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> Failure {
@@ -107,12 +142,12 @@ async fn sources(options: &arguments::Client) -> Result<Vec<String>, Failure> {
     Ok(answers.into_iter().map(|(endpoint, _)| endpoint).collect())
 }
 
-/// Also returns the revision. A member without a leader may be far behind, so it comes last.
-async fn receive_from_any(
+/// Passes the members' streams to `receive` in turn, for as long as it fails with
+/// [`Failure::Unanswered`]. A member without a leader may be far behind, so it comes last.
+async fn receive_from_any<T>(
     options: &arguments::Client,
-    file: &mut File,
-    path: &Path,
-) -> Result<(Saved, i64), Failure> {
+    mut receive: impl AsyncFnMut(&str, Streaming<SnapshotResponse>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
     let client = Client::new(options);
     let mut left: VecDeque<_> = sources(options).await?.into_iter().map(|it| (it, true)).collect();
     let mut problems = Vec::new();
@@ -125,7 +160,7 @@ async fn receive_from_any(
             Ok(MaintenanceClient::new(channel).snapshot(request).await?.into_inner())
         });
         let received = match begun.await {
-            Ok(stream) => receive(&endpoint, stream, options.timeout, file, path).await,
+            Ok(stream) => receive(&endpoint, stream).await,
             Err(_) if needs_leader => {
                 left.push_back((endpoint, false));
                 continue;
@@ -194,7 +229,7 @@ fn start_syncer(file: &File) -> io::Result<(SyncSender<()>, JoinHandle<io::Resul
     Ok((sender, std::thread::Builder::new().spawn(sync)?))
 }
 
-fn check_kind(path: &Path) -> Result<(), Failure> {
+pub(crate) fn check_kind(path: &Path) -> Result<(), Failure> {
     let mut start = [0; 4];
     let _ = File::open(path).and_then(|mut file| file.read_exact(&mut start));
     let problem = match &start {
@@ -214,7 +249,7 @@ fn check_kind(path: &Path) -> Result<(), Failure> {
 fn status(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
     check_kind(path)?;
     let figures = etcd_file::status(path)?;
-    let SnapshotStatus { hash, revision, total_keys, total_bytes } = figures;
+    let SnapshotStatus { hash, revision, total_keys, total_bytes, .. } = figures;
     let row = vec![
         format!("{hash:x}"),
         revision.to_string(),
@@ -236,7 +271,8 @@ fn status(options: &arguments::Client, path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Failure> {
+/// Makes the data directory, and also returns its path.
+pub(crate) fn restore_directory(what: &SnapshotRestore) -> Result<(Restored, String), Failure> {
     if what.mark_compacted && what.bump_revision == 0 {
         return Err(Failure::Usage(
             "--mark-compacted goes with a --bump-revision above 0".to_owned(),
@@ -279,7 +315,11 @@ fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Fa
             restored.leases_recreated
         );
     }
-    let data_dir = config.data_dir.display().to_string();
+    Ok((restored, config.data_dir.display().to_string()))
+}
+
+fn restore(options: &arguments::Client, what: &SnapshotRestore) -> Result<(), Failure> {
+    let (restored, data_dir) = restore_directory(what)?;
     match options.output.unwrap_or(Format::Simple) {
         Format::Json => output::print_json(&json!({
             "member_id": restored.member_id,

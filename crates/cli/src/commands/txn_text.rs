@@ -10,6 +10,7 @@ use jangada_api::proto::etcdserverpb::{Compare, RequestOp, TxnRequest, request_o
 use super::kv;
 use crate::arguments::{Del, Get, Put};
 use crate::failure::Failure;
+use crate::go;
 
 /// An operation of a transaction, in the syntax of the command with the same name.
 #[derive(Parser, Clone, PartialEq, Eq, Debug)]
@@ -66,14 +67,14 @@ fn wrong(number: usize, problem: &str) -> Failure {
     Failure::Usage(format!("line {} of the transaction: {problem}", number + 1))
 }
 
-fn parse_compare(line: &str) -> Result<Compare, String> {
+pub(crate) fn parse_compare(line: &str) -> Result<Compare, String> {
     let malformed =
         || format!("'{line}' is no compare; write one as mod(\"key\") > \"0\", with quotes");
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
-    let (key, rest) = quoted(rest.trim_start()).ok_or_else(malformed)?;
+    let (key, rest) = go::unquote(rest.trim_start()).ok_or_else(malformed)?;
     let rest = rest.trim_start().strip_prefix(')').ok_or_else(malformed)?.trim_start();
     let (relation, rest) = rest.split_at(rest.find(['"', ' ']).ok_or_else(malformed)?);
-    let (operand, rest) = quoted(rest.trim_start()).ok_or_else(malformed)?;
+    let (operand, rest) = go::unquote(rest.trim_start()).ok_or_else(malformed)?;
     if !rest.trim().is_empty() {
         return Err(malformed());
     }
@@ -144,33 +145,6 @@ fn request_of(operation: &Operation) -> Result<RequestOp, Failure> {
         }
     };
     Ok(RequestOp { request: Some(request) })
-}
-
-/// Parses a leading quoted string with Go's common escapes. Also returns the rest.
-fn quoted(text: &str) -> Option<(Vec<u8>, &str)> {
-    let inner = text.strip_prefix('"')?;
-    let mut bytes = Vec::new();
-    let mut letters = inner.char_indices();
-    while let Some((at, letter)) = letters.next() {
-        match letter {
-            '"' => return Some((bytes, &inner[at + 1..])),
-            '\\' => match letters.next()?.1 {
-                'n' => bytes.push(b'\n'),
-                'r' => bytes.push(b'\r'),
-                't' => bytes.push(b'\t'),
-                '0' => bytes.push(0),
-                'x' => {
-                    let high = letters.next()?.1.to_digit(16)?;
-                    let low = letters.next()?.1.to_digit(16)?;
-                    bytes.push(u8::try_from(high * 16 + low).ok()?);
-                }
-                escaped @ ('"' | '\\' | '\'') => bytes.push(escaped as u8),
-                _ => return None,
-            },
-            letter => bytes.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
-        }
-    }
-    None
 }
 
 fn words(line: &str) -> Option<Vec<String>> {
@@ -355,7 +329,7 @@ mod tests {
             let mut text = String::from("\"");
             key.iter().for_each(|byte| text.push_str(&format!("\\x{byte:02x}")));
             text.push_str("\" rest");
-            assert_eq!(quoted(&text), Some((key, " rest")));
+            assert_eq!(go::unquote(&text), Some((key, " rest")));
         }
     }
 }

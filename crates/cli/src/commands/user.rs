@@ -154,7 +154,7 @@ pub(crate) fn typed(prompt: &str, otherwise: &str) -> Result<String, Failure> {
     line
 }
 
-fn first_line() -> Result<String, Failure> {
+pub(crate) fn first_line() -> Result<String, Failure> {
     let mut line = String::new();
     io::stdin()
         .read_line(&mut line)
@@ -162,12 +162,13 @@ fn first_line() -> Result<String, Failure> {
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-struct Hidden {
+/// Turns the echo of the terminal off until it is dropped.
+pub(crate) struct Hidden {
     before: rustix::termios::Termios,
 }
 
 impl Hidden {
-    fn begin() -> io::Result<Hidden> {
+    pub(crate) fn begin() -> io::Result<Hidden> {
         use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
         let stdin = io::stdin();
         let before = tcgetattr(&stdin)?;

@@ -19,7 +19,7 @@ use super::kv::range;
 use crate::arguments::{self, Format, LeftOut, Watch};
 use crate::client::Client;
 use crate::failure::Failure;
-use crate::output;
+use crate::{go, output};
 
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -177,15 +177,8 @@ impl Watching<'_> {
 
     fn run_command(&self, event: &Event, revision: i64) -> Result<(), Broken> {
         let Some((program, arguments)) = self.command.split_first() else { return Ok(()) };
-        let empty = KeyValue::default();
-        let kv = event.kv.as_ref().unwrap_or(&empty);
-        let status = Command::new(program)
-            .args(arguments)
-            .env("ETCD_WATCH_REVISION", revision.to_string())
-            .env("ETCD_WATCH_EVENT_TYPE", quoted(kind(event).as_bytes()))
-            .env("ETCD_WATCH_KEY", quoted(&kv.key))
-            .env("ETCD_WATCH_VALUE", quoted(&kv.value))
-            .status();
+        let status =
+            Command::new(program).args(arguments).envs(variables(event, revision)).status();
         let program = program.to_string_lossy();
         let problem = match status {
             Ok(status) if status.success() => return Ok(()),
@@ -194,6 +187,17 @@ impl Watching<'_> {
         };
         Err(Broken::Failed(Failure::Failed(problem)))
     }
+}
+
+/// The environment in which a program finds its event.
+pub(crate) fn variables(event: &Event, revision: i64) -> [(&'static str, String); 4] {
+    let kv = event.kv.clone().unwrap_or_default();
+    [
+        ("ETCD_WATCH_REVISION", revision.to_string()),
+        ("ETCD_WATCH_EVENT_TYPE", go::quote(kind(event).as_bytes())),
+        ("ETCD_WATCH_KEY", go::quote(&kv.key)),
+        ("ETCD_WATCH_VALUE", go::quote(&kv.value)),
+    ]
 }
 
 pub(super) fn is_loss(status: &Status) -> bool {
@@ -268,33 +272,6 @@ fn key_json(kv: &KeyValue) -> Value {
     value
 }
 
-/// Quotes bytes as etcdctl does.
-fn quoted(bytes: &[u8]) -> String {
-    let mut text = String::from("\"");
-    for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
-                '"' | '\\' => text.extend(['\\', letter]),
-                '\n' => text.push_str("\\n"),
-                '\r' => text.push_str("\\r"),
-                '\t' => text.push_str("\\t"),
-                letter if letter.is_control() => {
-                    let mut buffer = [0; 4];
-                    for byte in letter.encode_utf8(&mut buffer).bytes() {
-                        text.push_str(&format!("\\x{byte:02x}"));
-                    }
-                }
-                letter => text.push(letter),
-            }
-        }
-        for byte in chunk.invalid() {
-            text.push_str(&format!("\\x{byte:02x}"));
-        }
-    }
-    text.push('"');
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -323,12 +300,5 @@ mod tests {
         let kv = json!({"key": "YQ==", "mod_revision": 2});
         let before = json!({"key": "YQ==", "mod_revision": 2, "value": "b2xk"});
         assert_eq!(event_json(&event(true)), json!({"type": 1, "kv": kv, "prev_kv": before}));
-    }
-
-    #[test]
-    fn keys_and_values_are_quoted_on_one_line() {
-        assert_eq!(quoted(b"a \"b\"\\\n"), r#""a \"b\"\\\n""#);
-        assert_eq!(quoted(&[b'x', 0xff, 1]), r#""x\xff\x01""#);
-        assert_eq!(quoted("\u{e9}".as_bytes()), "\"\u{e9}\"");
     }
 }

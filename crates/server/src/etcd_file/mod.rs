@@ -5,4 +5,4 @@ pub(crate) mod log;
 mod status;
 
 pub use file::SnapshotFileError;
-pub use status::{SnapshotStatus, status};
+pub use status::{SnapshotStatus, count_existing_keys, status};

@@ -1,14 +1,17 @@
 //! The status of a snapshot file, as `etcdctl` shows it.
 
+use std::collections::HashSet;
 use std::path::Path;
 
-use jangada_api::etcd_file::buckets::{KEY, revision_of};
+use jangada_api::etcd_file::buckets::{KEY, META, STORAGE_VERSION, revision_of};
+use jangada_api::proto::mvccpb::KeyValue;
 use jangada_bolt::{Item, WalkError};
+use prost::Message;
 
 use super::file::{Check, SnapshotFile, SnapshotFileError};
 
 /// The status of a snapshot file.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SnapshotStatus {
     /// CRC-32C over all buckets.
     pub hash: u32,
@@ -18,6 +21,8 @@ pub struct SnapshotStatus {
     pub total_keys: u64,
     /// The size of all pages, in bytes.
     pub total_bytes: u64,
+    /// The version of the file's schema; empty before etcd 3.6.
+    pub storage_version: String,
 }
 
 /// Reads a snapshot file, and verifies its checksum if it has one.
@@ -33,20 +38,60 @@ pub fn status(path: &Path) -> Result<SnapshotStatus, SnapshotFileError> {
     })
 }
 
+/// Counts the keys that exist at the snapshot's revision. Holds all of them in memory meanwhile.
+///
+/// # Errors
+/// The file cannot be read, or is corrupted.
+pub fn count_existing_keys(path: &Path) -> Result<usize, SnapshotFileError> {
+    /// The key of a row is two revisions with a separator. That of a deletion has one more byte.
+    const DELETION_KEY_BYTES: usize = 18;
+    let file = SnapshotFile::open(path, Check::Never)?;
+    let (mut existing, mut in_keys) = (HashSet::new(), false);
+    let walked = file.reader()?.walk(&mut |item| {
+        match item {
+            Item::Bucket(name) => in_keys = name == KEY,
+            Item::Entry { key: row_key, value } if in_keys => {
+                let row = KeyValue::decode(value).map_err(|error| SnapshotFileError::Entry {
+                    bucket: "key",
+                    problem: error.to_string(),
+                })?;
+                if row_key.len() == DELETION_KEY_BYTES {
+                    existing.remove(&row.key);
+                } else {
+                    existing.insert(row.key);
+                }
+            }
+            Item::Entry { .. } => {}
+        }
+        Ok(())
+    });
+    walked.map(|()| existing.len()).map_err(walk_error)
+}
+
+fn walk_error(error: WalkError<SnapshotFileError>) -> SnapshotFileError {
+    match error {
+        WalkError::Read(error) => error.into(),
+        WalkError::Visit(error) => error,
+    }
+}
+
 fn walk(file: &SnapshotFile) -> Result<SnapshotStatus, SnapshotFileError> {
     let reader = file.reader()?;
     let mut status = SnapshotStatus { total_bytes: reader.bytes(), ..SnapshotStatus::default() };
-    let mut in_keys = false;
+    let (mut in_keys, mut in_meta) = (false, false);
     let walked = reader.walk(&mut |item| {
         match item {
             Item::Bucket(name) => {
-                in_keys = name == KEY;
+                (in_keys, in_meta) = (name == KEY, name == META);
                 status.hash = crc32c::crc32c_append(status.hash, name);
             }
             Item::Entry { key, value } => {
                 status.hash = crc32c::crc32c_append(status.hash, key);
                 status.hash = crc32c::crc32c_append(status.hash, value);
                 status.total_keys += 1;
+                if in_meta && key == STORAGE_VERSION {
+                    status.storage_version = String::from_utf8_lossy(value).into_owned();
+                }
                 if in_keys {
                     let revision = revision_of(key).ok_or_else(|| SnapshotFileError::Entry {
                         bucket: "key",
@@ -58,9 +103,5 @@ fn walk(file: &SnapshotFile) -> Result<SnapshotStatus, SnapshotFileError> {
         }
         Ok(())
     });
-    match walked {
-        Ok(()) => Ok(status),
-        Err(WalkError::Read(error)) => Err(error.into()),
-        Err(WalkError::Visit(error)) => Err(error),
-    }
+    walked.map(|()| status).map_err(walk_error)
 }

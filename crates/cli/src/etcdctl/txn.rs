@@ -1,0 +1,138 @@
+//! `txn`, and the splitting of an input line into words, which `watch -i` shares.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead, Read, Write};
+use std::os::unix::ffi::OsStringExt;
+
+use jangada_api::methods::Method;
+use jangada_api::proto::etcdserverpb as pb;
+use pb::request_op::Request;
+
+use super::exit::{Exit, INVALID_INPUT};
+use super::kv;
+use super::print::Report;
+use super::session::Session;
+use super::syntax::{self, Command, Flag, Line};
+use crate::commands::kv::VALUE_BYTES_MAX;
+use crate::commands::txn_text::parse_compare;
+use crate::go;
+
+pub(super) const TXN: Command =
+    Command::new("txn", "", "Run a transaction from standard input", run)
+        .with_flags(&[Flag::switch("interactive", "prompt for each part").short('i')]);
+
+/// What a line of a branch may be.
+static OPERATIONS: Command = Command::group("txn", "", &[kv::PUT, kv::GET, kv::DEL]);
+
+fn run(line: &Line) -> Result<(), Exit> {
+    let [] = line.exactly("txn command does not accept argument")?;
+    let session = Session::open_patient(line)?;
+    let prompt = |text: &str| {
+        if line.is_on("interactive") { writeln!(io::stdout(), "{text}") } else { Ok(()) }
+    };
+    prompt("compares:")?;
+    let compare = read_part(compare)?;
+    prompt("success requests (get, put, del):")?;
+    let success = read_part(operation)?;
+    prompt("failure requests (get, put, del):")?;
+    let failure = read_part(operation)?;
+    let request = pb::TxnRequest { compare, success, failure };
+    session.print(&Report::Txn(&session.call(Method::Txn, request)?))
+}
+
+/// Reads lines up to an empty one. Input that ends before it may have been cut short, and fails.
+fn read_part<T>(parse: fn(&[u8]) -> Result<T, Exit>) -> Result<Vec<T>, Exit> {
+    let mut items = Vec::new();
+    loop {
+        let text = read_line().map_err(|problem| Exit::new(INVALID_INPUT, problem))?;
+        match text.trim_ascii() {
+            [] => return Ok(items),
+            text => items.push(parse(text)?),
+        }
+    }
+}
+
+/// The next complete line of standard input, without its line feed.
+pub(super) fn read_line() -> Result<Vec<u8>, String> {
+    let mut text = Vec::new();
+    let read = io::stdin().lock().take(VALUE_BYTES_MAX).read_until(b'\n', &mut text);
+    read.map_err(|error| error.to_string())?;
+    if text.pop() == Some(b'\n') { Ok(text) } else { Err("EOF".to_owned()) }
+}
+
+fn compare(text: &[u8]) -> Result<pb::Compare, Exit> {
+    let text = String::from_utf8_lossy(text);
+    parse_compare(&text)
+        .map_err(|problem| Exit::new(INVALID_INPUT, format!("malformed comparison: {problem}")))
+}
+
+fn operation(text: &[u8]) -> Result<pb::RequestOp, Exit> {
+    let invalid = |what| {
+        Exit::new(INVALID_INPUT, format!("invalid txn {what}: {}", String::from_utf8_lossy(text)))
+    };
+    let words = words_of(text)?;
+    if words.len() < 2 {
+        return Err(invalid("compare request"));
+    }
+    let (path, words) = syntax::find(&OPERATIONS, words);
+    let line = Line::parse(&path, words).map_err(|_| invalid("request"))?;
+    let request = match line.command().name {
+        // Standard input holds the transaction, so it cannot give the value.
+        "put" => Request::RequestPut(kv::put_request(&line, io::empty())?),
+        "get" => Request::RequestRange(kv::range_request(&line)?),
+        "del" => Request::RequestDeleteRange(kv::delete_request(&line)?),
+        _ => return Err(invalid("request")),
+    };
+    Ok(pb::RequestOp { request: Some(request) })
+}
+
+/// Splits a line at white space. A word that begins with a quote ends at the matching quote, and
+/// only double quotes have escapes. As in etcdctl, a quote without a match is skipped.
+pub(super) fn words_of(mut text: &[u8]) -> Result<Vec<OsString>, Exit> {
+    let mut words = Vec::new();
+    while let Some(&first) = text.first() {
+        let length = match first {
+            b'"' | b'\'' => quoted_length(text),
+            _ if first.is_ascii_whitespace() => None,
+            _ => Some(text.iter().position(u8::is_ascii_whitespace).unwrap_or(text.len())),
+        };
+        let word;
+        (word, text) = text.split_at(length.unwrap_or(1));
+        words.push(OsString::from_vec(match (length, first) {
+            (None, _) => continue,
+            (_, b'\'') => word[1..word.len() - 1].to_vec(),
+            (_, b'"') => {
+                let literal = String::from_utf8_lossy(word);
+                go::unquote(&literal).ok_or(Exit::new(INVALID_INPUT, "invalid syntax"))?.0
+            }
+            _ => word.to_vec(),
+        }));
+    }
+    Ok(words)
+}
+
+/// The length of the quoted word at the start of `text`, with its quotes.
+fn quoted_length(text: &[u8]) -> Option<usize> {
+    let quote = text[0];
+    let mut place = 1;
+    while *text.get(place)? != quote {
+        place += if quote == b'"' && text[place] == b'\\' { 2 } else { 1 };
+    }
+    Some(place + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_quote_at_the_start_of_a_word_groups_words() {
+        let check = |text: &str, expect: &[&str]| {
+            assert_eq!(words_of(text.as_bytes()).expect("a good line"), expect, "{text}");
+        };
+        check(r#"put  "a \"b\"\n" 'c \n'"#, &["put", "a \"b\"\n", r"c \n"]);
+        check(r#"put k {"a":"b c"}"#, &["put", "k", r#"{"a":"b"#, r#"c"}"#]);
+        check(r#"put "" "open"#, &["put", "", "open"]);
+        assert!(words_of(br#"put "\q""#).is_err());
+    }
+}
