@@ -23,6 +23,7 @@ mod fuzzed;
 mod gateway;
 mod hostile;
 mod hostile_clients;
+mod images;
 mod install;
 mod leases;
 mod members;

@@ -26,11 +26,8 @@ mutants:
   prints: or its clone ends
   edits:
   - file: crates/net/src/handshake/boots.rs
-    before: is_fork.then_some(current.address)
-    after: None
-  - file: crates/net/src/handshake/boots.rs
-    before: Some(current.boot.boot_id)
-    after: None
+    before: self.clones.push_back((boot_id, original));
+    after: ""
 
 - name: corrupt_alarm_refuses_reads
   bug: The alarm CORRUPT of one member makes healthy members refuse reads
@@ -103,9 +100,36 @@ mutants:
   find: jangada sim --seed 0 --world operator --faults disk-rolled-back=0.005
   prints: invariant 12
   edits:
-  - file: crates/node/src/member/received.rs
+  - file: crates/node/src/member/recovery.rs
     before: self.raft.durable_index() < heartbeat.commit
     after: "false"
+
+- name: rollback_is_forgotten_at_a_restart
+  bug: A member on an older image votes again after a restart during its recovery
+  find: "cargo test --workspace --test binary images::a_member_waits_for_a_stopped_peer"
+  prints: it still may not vote
+  edits:
+  - file: crates/node/src/member/start.rs
+    before: (start.recovering || metadata.is_rolled_back)
+    after: start.recovering
+
+- name: boot_counts_are_forgotten_at_a_restart
+  bug: A restart of its peers hides that a member is on an older image
+  find: "cargo test --workspace --test binary images::a_member_waits_for_a_stopped_peer"
+  prints: member 1 remembers
+  edits:
+  - file: crates/node/src/node/transport.rs
+    before: boots.iter().for_each(|(peer, boot)| tcp.remember_boot(*peer, *boot));
+    after: ""
+
+- name: boot_count_rises_before_the_mark_is_durable
+  bug: Peers accept a member on an older image before a crash would keep it from voting
+  find: "cargo test --workspace --test node a_rejected_member_shows"
+  prints: the mark is not durable yet
+  edits:
+  - file: crates/node/src/member/recovery.rs
+    before: self.rolled_back(witness);
+    after: self.rolled_back(witness); self.show_boot_count();
 
 - name: refused_start_leaves_a_log
   bug: A refused start leaves a log, so that the server cannot be added again

@@ -158,7 +158,7 @@ pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
         }
         3 => {
             let (term, granted) = (Term(input.small()), input.byte() & 1 == 1);
-            raft(Message::VoteResponse(VoteResponse { term, granted }))
+            raft(Message::VoteResponse(VoteResponse { term, granted, last: log_id(input) }))
         }
         4 => {
             let (term, outcome) = (Term(input.small()), AppendOutcome::Match(Index(input.small())));

@@ -130,7 +130,7 @@ fn accept(us: &Identity, data: &[u8]) {
                     let mut reply = BytesMut::from(&reply[..]);
                     let reply = Reply::decode(&mut reply).expect("ours is sound");
                     let reply = reply.expect("ours is whole");
-                    assert_eq!(RefusalCode::of(reply.code), refusal.code);
+                    assert_eq!(RefusalCode::of_reply(&reply), refusal.code);
                     assert_eq!(reply.sentence, refusal.sentence, "both sides have the sentence");
                 }
                 Ok(Some(HandshakeOutcome::Probe { reply })) => {
@@ -347,7 +347,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let hello = identity(1).hello(NodeId(2), Some(1002), ConnectionClass::Entries).encode();
     let welcome = identity(2).welcome(NEWEST_VERSION).encode();
     let refusal = Reply {
-        code: RefusalCode::Version as u8,
+        code: RefusalCode::Version.number(),
         sentence: "member 1 and member 2 have no version in common".to_owned(),
         ..Reply::decode(&mut BytesMut::from(&welcome[..]))
             .expect("ours is sound")

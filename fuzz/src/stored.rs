@@ -199,8 +199,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds.push([&[4][..], &applied_state.encode()].concat());
     seeds.push([&[4][..], &met.encode()].concat());
     let quarantine = Some(Quarantine { index: Index(5), own: 6, others: 7 });
-    seeds
-        .push([&[4][..], &MemberMetadata { peer_incarnations: met, quarantine }.encode()].concat());
+    let metadata = MemberMetadata { peer_incarnations: met, quarantine, ..Default::default() };
+    seeds.push([&[4][..], &metadata.encode()].concat());
     seeds.extend(crate::entry::seeds().iter().map(|seed| [&[5][..], seed].concat()));
     seeds
 }

@@ -15,7 +15,7 @@ use crate::support::users::{disable, enable, login, read_with, users};
 
 const MEMBERS_MAX: usize = 5;
 
-const COPIED: &str = "runs on a cloned or an older copy of its data directory";
+const COPIED: &str = "runs on a clone of its data directory";
 
 const FLAGS: [&str; 4] = [
     "--election-timeout=500",

@@ -61,6 +61,8 @@ pub struct Status {
     pub is_removed: bool,
     /// Whether its state differs from the majority's.
     pub is_quarantined: bool,
+    /// Whether it may have lost entries or votes, and does not count for a quorum yet.
+    pub is_recovering: bool,
     /// Leader changes since the start.
     pub leader_changes: u64,
     /// Proposals in flight.

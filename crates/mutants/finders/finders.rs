@@ -95,7 +95,7 @@ fn member_histories(states: &mut u64) -> Option<String> {
         histories::a_response_to_an_earlier_process_completes_no_read();
         histories::entries_read_for_one_place_are_not_sent_for_another();
         histories::a_durable_entry_can_be_overwritten_before_it_is_committed();
-        histories::a_leader_names_the_recovery_target_once_its_leadership_is_confirmed();
+        histories::a_leader_names_the_recovery_target_once_the_others_have_committed_it();
         histories::the_log_is_purged_up_to_the_persisted_state();
         operators::an_admin_request_waits_for_a_leader_and_is_sent_once();
         operators::a_membership_change_completes_once_it_is_applied_locally();
@@ -216,6 +216,28 @@ fn model_checker(states: &mut u64) -> Option<String> {
             reads_max: 2,
             duplicates_max: 1,
             faults_max: 1,
+            ..base.clone()
+        },
+        // A member that forgets its vote for the leader's rival.
+        Bounds {
+            opening: Opening::Contested,
+            terms_max: 2,
+            elections_max: 0,
+            heartbeats_max: 2,
+            rollbacks_max: 1,
+            faults_max: 1,
+            in_flight_max: 3,
+            ..base.clone()
+        },
+        // A member that loses entries, and recovers.
+        Bounds {
+            opening: Opening::Led,
+            elections_max: 0,
+            heartbeats_max: 2,
+            crashes_max: 1,
+            corruptions_max: 1,
+            faults_max: 2,
+            in_flight_max: 3,
             ..base.clone()
         },
         // A single voter.

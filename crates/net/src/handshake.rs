@@ -22,7 +22,7 @@ use jangada_raft::NodeId;
 use crate::ConnectionClass;
 
 pub use crate::wire::{NEWEST_VERSION, OLDEST_VERSION};
-pub use boots::{Boot, BootHistory};
+pub use boots::{Boot, BootHistory, Fork};
 pub use known_peer::KnownPeer;
 pub(crate) use proof::Challenge;
 pub use proof::{Offer, PeerKey, PublicKey};
@@ -100,7 +100,9 @@ pub enum Known {
     Guest(Option<u64>),
     /// It was removed.
     Removed,
-    /// Its data directory is a clone or an older image.
+    /// Its data directory lacks a start that has this boot count.
+    OlderImage(u32),
+    /// It runs on a clone of the data directory, at the same time as the original.
     ClonedDirectory {
         /// The address from which this process dials.
         here: SocketAddr,
@@ -137,8 +139,11 @@ pub fn check_hello(
         Known::Guest(incarnation) if !hello.addresses.is_empty() => incarnation,
         Known::Removed => return Err(Refusal::removed(hello.from, identity)),
         Known::Unproven => return Err(Refusal::unproven(hello.from, identity.member)),
+        Known::OlderImage(boots) => {
+            return Err(Refusal::older_image(hello.from, boots, identity.member));
+        }
         Known::ClonedDirectory { here, other } => {
-            return Err(Refusal::fork(hello.from, here, other, identity.member));
+            return Err(Refusal::cloned(hello.from, here, other, identity.member));
         }
         Known::Guest(_) | Known::Stranger if knows_other_life => {
             return Err(Refusal::forgotten_member(hello.from, identity));
@@ -251,7 +256,11 @@ impl Identity {
     /// The reply that rejects a dialer, or ends its connection.
     #[must_use]
     pub fn refuse(&self, refusal: &Refusal) -> Reply {
-        self.reply(refusal.code as u8, 0, refusal.sentence.clone())
+        let reply = self.reply(refusal.code.number(), 0, refusal.sentence.clone());
+        match refusal.code {
+            RefusalCode::OlderImage { boots } => Reply { boots, ..reply },
+            _ => reply,
+        }
     }
 
     #[must_use]

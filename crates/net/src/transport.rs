@@ -33,7 +33,8 @@ use std::sync::Arc;
 use jangada_raft::{NodeId, Term};
 
 use crate::handshake::{
-    Advertised, Identity, NEWEST_VERSION, OLDEST_VERSION, PeerKey, PublicKey, Refusal, RefusalCode,
+    Advertised, Boot, Identity, NEWEST_VERSION, OLDEST_VERSION, PeerKey, PublicKey, Refusal,
+    RefusalCode,
 };
 use crate::{MemberList, PeerListener, PeerMessage, Security};
 
@@ -184,6 +185,19 @@ impl Transport {
         self.handle.shared.expect_incarnation(peer, incarnation);
     }
 
+    /// Rejects processes of `peer` that lack this start, which [`TransportEvent::Started`] reported
+    /// to an earlier process of this member. Call it after [`Transport::expect_incarnation`],
+    /// before the transport's tasks first run.
+    pub fn remember_boot(&self, peer: NodeId, boot: Boot) {
+        self.handle.shared.remember_boot(peer, boot);
+    }
+
+    /// Shows at least this boot count from now on, and dials the peers that rejected the old one.
+    /// The next start must have a higher count.
+    pub fn raise_boot_count(&self, boots: u32) {
+        self.handle.shared.raise_boot_count(boots);
+    }
+
     /// All peers' keys, if changed since the last call. Pass them to the next start
     /// ([`Proof::peers`]).
     #[must_use]
@@ -240,6 +254,6 @@ impl Transport {
 
 impl std::fmt::Debug for Transport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Transport").field("member", &self.handle.shared.identity.member).finish()
+        f.debug_struct("Transport").field("member", &self.handle.shared.identity().member).finish()
     }
 }

@@ -98,8 +98,8 @@ fn raft() -> impl Strategy<Value = Message> {
             Message::VoteRequest(VoteRequest { term: Term(term), last, transfer })
         }),
         number.clone().prop_map(|term| Message::TimeoutNow(TimeoutNow { term: Term(term) })),
-        (number.clone(), any::<bool>()).prop_map(|(term, granted)| {
-            Message::VoteResponse(VoteResponse { term: Term(term), granted })
+        (number.clone(), any::<bool>(), log_id()).prop_map(|(term, granted, last)| {
+            Message::VoteResponse(VoteResponse { term: Term(term), granted, last })
         }),
         (number.clone(), number.clone()).prop_map(|(term, index)| {
             let outcome = AppendOutcome::Match(Index(index));

@@ -67,7 +67,7 @@ fn every_refusal_reaches_both_sides() {
     type ChangeHello = fn(&mut Hello);
     let (met, unknown) = (Known::Member(Some(1001)), RefusalCode::UnknownMember);
     let fork = Known::ClonedDirectory { here: address(1), other: address(2) };
-    let cases: [(ChangeIdentity, ChangeHello, Known, Result<u16, RefusalCode>); 23] = [
+    let cases: [(ChangeIdentity, ChangeHello, Known, Result<u16, RefusalCode>); 24] = [
         (|_| {}, |_| {}, met, Ok(5)),
         (|_| {}, |_| {}, Known::Member(None), Ok(5)),
         (|_| {}, |hello| hello.to_incarnation = Some(1002), met, Ok(5)),
@@ -89,6 +89,7 @@ fn every_refusal_reaches_both_sides() {
         (|own| own.incarnation = 7, |_| {}, met, Err(RefusalCode::Wiped)),
         (|own| own.boots = 7, |_| {}, met, Ok(5)),
         (|_| {}, |_| {}, fork, Err(RefusalCode::ClonedDirectory)),
+        (|_| {}, |_| {}, Known::OlderImage(7), Err(RefusalCode::OlderImage { boots: 7 })),
         (|_| {}, |hello| hello.to_incarnation = Some(7), met, Err(RefusalCode::Incarnation)),
         (|_| {}, |hello| hello.lane = 9, met, Err(RefusalCode::ConnectionClass)),
     ];
@@ -107,7 +108,7 @@ fn every_rejection_names_the_member_and_the_remedy() {
     let member = Known::Member(Some(1010));
     let fork = Known::ClonedDirectory { here: address(1), other: address(2) };
     let cases: [(Hello, Known, &[&str]); 8] = [
-        (hello(|_| {}), fork, &["member a at 10.0.0.1:2380", "10.0.0.2:2380", "clone", "remove"]),
+        (hello(|_| {}), fork, &["member a at 10.0.0.1:2380", "10.0.0.2:2380", "clone", "keep"]),
         (
             hello(|_| {}),
             Known::Removed,

@@ -402,7 +402,7 @@ fn a_cloned_member_is_refused_and_the_original_stays() {
             let forked =
                 TransportEvent::Rejected { by: NodeId(1), code: RefusalCode::ClonedDirectory };
             clone.until_told(forked.clone(), 1).await;
-            let words = "runs on a cloned or an older copy of its data directory";
+            let words = "runs on a clone of its data directory";
             let sentence = one.until_refused(words).await;
             assert_eq!(sentence.matches("127.0.0.1:").count(), 3, "{sentence}");
             clone.until_refused(words).await;

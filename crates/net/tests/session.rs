@@ -143,6 +143,8 @@ proptest! {
                     // These rejections would end the dialer.
                     let ends = [RefusalCode::Removed, RefusalCode::Wiped, RefusalCode::ClonedDirectory];
                     prop_assert!(!ends.contains(&refusal.code), "{refusal:?}");
+                    let recovers = matches!(refusal.code, RefusalCode::OlderImage { .. });
+                    prop_assert!(!recovers, "{refusal:?}");
                     break;
                 }
             }

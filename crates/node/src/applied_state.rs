@@ -129,6 +129,8 @@ pub enum MetadataError {
     Length(usize),
     /// Peers are duplicated or out of order.
     Order,
+    /// It holds values that no member writes.
+    Encoding,
     /// Its configuration cannot be decoded.
     Configuration(ConfigurationError),
 }
@@ -141,6 +143,9 @@ impl std::fmt::Display for MetadataError {
                 "the node's metadata has version {version}, which this program does not support; \
                  start a program that is at least as new as the program that wrote it"
             ),
+            MetadataError::Encoding => {
+                write!(f, "the node's metadata holds values that no member writes; it is corrupt")
+            }
             MetadataError::Length(length) => {
                 write!(f, "the node's metadata has an impossible length of {length} bytes")
             }

@@ -11,8 +11,8 @@ use jangada_raft::{Index, NodeId, SoftState};
 use crate::handle::{Handle, Inbox, Shared};
 use crate::machine::{Placement, StateMachine};
 use crate::member::{
-    Effect, Event, LogBatch, LogPurge, LogRead, Member, Now, Peers, RepairCommand, SnapshotWork,
-    StopReason,
+    Effect, Event, LogBatch, LogPurge, LogRead, Member, Now, Peers, RecoveryReport, RepairCommand,
+    SnapshotWork, StopReason,
 };
 use crate::metadata::Quarantine;
 use crate::pending_requests::PendingRequests;
@@ -40,6 +40,9 @@ pub(crate) trait Io {
     fn peers(&mut self, peers: Peers);
     /// A write to the log has stalled, and the process must stop.
     fn abort(&mut self, stalled_us: u64);
+    /// Handshakes show at least this boot count from now on.
+    fn raise_boot_count(&mut self, boots: u32);
+    fn recovery(&mut self, report: RecoveryReport);
     fn quarantined(&mut self, quarantine: Quarantine);
     fn hashes_differ(&mut self, index: Index, hashes: BTreeMap<NodeId, u64>);
 }
@@ -153,6 +156,8 @@ impl<M: StateMachine> Driver<M> {
                 }
                 Effect::Peers(peers) => io.peers(peers),
                 Effect::Abort { stalled_us } => io.abort(stalled_us),
+                Effect::RaiseBootCount(boots) => io.raise_boot_count(boots),
+                Effect::Recovery(report) => io.recovery(report),
                 Effect::Quarantined(quarantine) => io.quarantined(quarantine),
                 Effect::HashesDiffer { index, hashes } => io.hashes_differ(index, hashes),
                 Effect::Stop(stop_reason) => {

@@ -144,9 +144,9 @@ pub use machine::{ApplyResult, Placement, StateMachine};
 pub use member::{
     Bound, ChangeError, Effect, Event, LeaderCall, LeaderCallError, LeaderCaller, LogBatch,
     LogPurge, LogRead, LogReader, LogWritten, MachineWork, Member, MemberStart, Now, Options,
-    Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, ReadBatch, RepairCommand,
-    RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning, Status,
-    StopReason, TransferError, ViewRequest,
+    Overshoot, PeerRejection, PeerSnapshots, Peers, ProposeError, ReadBatch, RecoveryReport,
+    RepairCommand, RepairResult, RequestId, SnapshotWork, SpaceReport, StartError, StartupWarning,
+    Status, StopReason, TransferError, ViewRequest,
 };
 pub use metadata::{MemberMetadata, Quarantine};
 pub use node::{

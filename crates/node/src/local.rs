@@ -379,6 +379,13 @@ impl Io for Memory<'_> {
         unreachable!("a log in memory does not stall")
     }
 
+    fn raise_boot_count(&mut self, _: u32) {
+        unreachable!("members of one process count no starts")
+    }
+
+    /// The member's status shows it.
+    fn recovery(&mut self, _: crate::member::RecoveryReport) {}
+
     /// The member's status shows it.
     fn quarantined(&mut self, _: Quarantine) {}
 

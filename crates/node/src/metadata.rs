@@ -3,19 +3,30 @@
 //! | bytes | metadata of version 2 |
 //! |---|---|
 //! | 0..2 | version: 2 |
-//! | 2..26 | the quarantine: index, own hash, hash of the majority |
-//! | 26.. | the incarnations of the peers, encoded as metadata of version 1 |
+//! | 2..4 | flags: bit 0, the member is quarantined; bit 1, it is rolled back |
+//! | 4..8 | the boot count that the next start must exceed |
+//! | 8..32 | the quarantine: index, own hash, hash of the majority; else zeros |
+//! | 32..34 | the number of starts that follow |
+//! | 34.. | the newest start of each peer, in order: member ID (8), boot count (4), boot ID (8) |
+//! | then | the incarnations of the peers, encoded as metadata of version 1 |
 //!
-//! Version 1, used without a quarantine, holds only the incarnations.
+//! Version 1 holds only the incarnations, and is written when there is nothing else.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use jangada_raft::Index;
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use jangada_net::handshake::Boot;
+use jangada_raft::{Index, NodeId};
 
 use crate::applied_state::{MetadataError, PeerIncarnations};
 
-const QUARANTINED: u16 = 2;
+const VERSION: u16 = 2;
 
-const QUARANTINE_BYTES: usize = 2 + 24;
+const QUARANTINED: u16 = 1;
+const ROLLED_BACK: u16 = 2;
+
+const HEAD_BYTES: usize = 34;
+const BOOT_BYTES: usize = 20;
 
 /// Why a member is quarantined.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -35,19 +46,41 @@ pub struct MemberMetadata {
     pub peer_incarnations: PeerIncarnations,
     /// The quarantine, which survives a restart.
     pub quarantine: Option<Quarantine>,
+    /// Whether the disk was recognised as an older image, and the member has not recovered yet.
+    pub is_rolled_back: bool,
+    /// The highest boot count that the member has shown since its start, if it has raised the
+    /// count. The next start must exceed it.
+    pub boots_min: u32,
+    /// The newest start of each peer.
+    pub peer_boots: BTreeMap<NodeId, Boot>,
 }
 
 impl MemberMetadata {
     /// Encodes the metadata.
+    ///
+    /// # Panics
+    /// If it holds the starts of more than 65,535 peers.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let met = self.peer_incarnations.encode();
-        let Some(Quarantine { index, own, others }) = self.quarantine else { return met };
-        let mut bytes = BytesMut::with_capacity(QUARANTINE_BYTES + met.len());
-        bytes.put_u16_le(QUARANTINED);
-        bytes.put_u64_le(index.0);
-        bytes.put_u64_le(own);
-        bytes.put_u64_le(others);
+        let flag = |is_set: bool, bit: u16| if is_set { bit } else { 0 };
+        let flags =
+            flag(self.quarantine.is_some(), QUARANTINED) | flag(self.is_rolled_back, ROLLED_BACK);
+        if flags == 0 && self.boots_min == 0 && self.peer_boots.is_empty() {
+            return met;
+        }
+        let mut bytes = BytesMut::new();
+        bytes.put_u16_le(VERSION);
+        bytes.put_u16_le(flags);
+        bytes.put_u32_le(self.boots_min);
+        let quarantine = self.quarantine.map_or([0; 3], |it| [it.index.0, it.own, it.others]);
+        quarantine.into_iter().for_each(|word| bytes.put_u64_le(word));
+        bytes.put_u16_le(u16::try_from(self.peer_boots.len()).expect("a member has few peers"));
+        for (peer, boot) in &self.peer_boots {
+            bytes.put_u64_le(peer.0);
+            bytes.put_u32_le(boot.count);
+            bytes.put_u64_le(boot.boot_id);
+        }
         bytes.extend_from_slice(&met);
         bytes.freeze()
     }
@@ -57,28 +90,37 @@ impl MemberMetadata {
     /// # Errors
     /// If the bytes are malformed or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<MemberMetadata, MetadataError> {
-        if !bytes.starts_with(&QUARANTINED.to_le_bytes()) {
+        if !bytes.starts_with(&VERSION.to_le_bytes()) {
             let peer_incarnations = PeerIncarnations::decode(bytes)?;
-            return Ok(MemberMetadata { peer_incarnations, quarantine: None });
+            return Ok(MemberMetadata { peer_incarnations, ..MemberMetadata::default() });
         }
-        let split = bytes.split_at_checked(QUARANTINE_BYTES);
-        let (head, met) = split.ok_or(MetadataError::Length(bytes.len()))?;
-        if met.is_empty() {
-            return Err(MetadataError::Length(bytes.len()));
+        let truncated = MetadataError::Length(bytes.len());
+        let (mut head, rest) = bytes.split_at_checked(HEAD_BYTES).ok_or(truncated)?;
+        head.advance(2);
+        let (flags, boots_min) = (head.get_u16_le(), head.get_u32_le());
+        let (index, own, others) = (Index(head.get_u64_le()), head.get_u64_le(), head.get_u64_le());
+        let split = rest.split_at_checked(usize::from(head.get_u16_le()) * BOOT_BYTES);
+        let (mut boots, met) = split.filter(|(_, met)| !met.is_empty()).ok_or(truncated)?;
+        let mut peer_boots = BTreeMap::new();
+        while boots.has_remaining() {
+            let peer = NodeId(boots.get_u64_le());
+            peer_boots
+                .insert(peer, Boot { count: boots.get_u32_le(), boot_id: boots.get_u64_le() });
         }
-        let word = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("8 bytes"));
-        let quarantine = Quarantine { index: Index(word(2)), own: word(10), others: word(18) };
-        Ok(MemberMetadata {
+        let metadata = MemberMetadata {
             peer_incarnations: PeerIncarnations::decode(met)?,
-            quarantine: Some(quarantine),
-        })
+            quarantine: (flags & QUARANTINED != 0).then_some(Quarantine { index, own, others }),
+            is_rolled_back: flags & ROLLED_BACK != 0,
+            boots_min,
+            peer_boots,
+        };
+        // This rejects unknown flags, and peers that are out of order.
+        if metadata.encode() == bytes { Ok(metadata) } else { Err(MetadataError::Encoding) }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use jangada_raft::NodeId;
-
     use super::*;
 
     #[test]
@@ -88,6 +130,9 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(MemberMetadata::decode(&metadata.encode()), Ok(metadata.clone()));
             metadata.peer_incarnations.insert(NodeId(7), 99);
+            assert_eq!(MemberMetadata::decode(&metadata.encode()), Ok(metadata.clone()));
+            metadata.peer_boots.insert(NodeId(7), Boot { count: 3, boot_id: u64::MAX });
+            (metadata.is_rolled_back, metadata.boots_min) = (true, 4);
             assert_eq!(MemberMetadata::decode(&metadata.encode()), Ok(metadata.clone()));
             metadata = MemberMetadata::default();
             metadata.quarantine = Some(Quarantine { index: Index(5), own: 6, others: u64::MAX });
@@ -99,8 +144,9 @@ mod tests {
         let quarantine = Some(Quarantine { index: Index(5), own: 6, others: 7 });
         let mut metadata = MemberMetadata { quarantine, ..MemberMetadata::default() };
         metadata.peer_incarnations.insert(NodeId(7), 99);
+        metadata.peer_boots.insert(NodeId(7), Boot { count: 3, boot_id: 4 });
         let bytes = metadata.encode();
-        let whole = [QUARANTINE_BYTES + 2, bytes.len()];
+        let whole = [HEAD_BYTES + BOOT_BYTES + 2, bytes.len()];
         for length in (1..=bytes.len()).filter(|length| !whole.contains(length)) {
             assert!(
                 MemberMetadata::decode(&bytes[..length]).is_err(),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::journals::{Journal, config, places, propose, start, start_all};
+use crate::journals::{Journal, config, journal, places, propose, start, start_all};
 use jangada::{Node, NodeError, NodeId, StopReason};
 
 fn copy(from: &Path, to: &Path) {
@@ -19,7 +19,7 @@ fn copy(from: &Path, to: &Path) {
 /// Peers recognise a stopped member's image by its boot count, and a running one's by its
 /// acknowledgements.
 #[test]
-fn a_member_on_an_older_image_of_its_disk_ends_at_each_start() {
+fn a_member_on_an_older_image_of_its_disk_recovers_and_counts_again() {
     for is_running in [false, true] {
         let directory = tempfile::tempdir().expect("a folder");
         let members = places(3);
@@ -41,17 +41,14 @@ fn a_member_on_an_older_image_of_its_disk_ends_at_each_start() {
 
         std::fs::remove_dir_all(&disk).expect("it is there");
         std::fs::rename(&image, &disk).expect("it is there");
-        let ended = again().and_then(Node::wait);
-        assert!(
-            matches!(ended, Err(NodeError::Ended(StopReason::ClonedDirectory { .. }))),
-            "{ended:?}"
-        );
-        drop(nodes);
-        let ended = again().map(drop);
-        assert!(
-            matches!(ended, Err(NodeError::Ended(StopReason::ClonedDirectory { .. }))),
-            "{ended:?}"
-        );
+        nodes.push(again().expect("it starts"));
+        propose(&nodes[2], b"after");
+        // Only a member that has recovered can lead.
+        while nodes[0].handle().transfer_leadership(Some(NodeId(3))).wait().is_err() {}
+        nodes.remove(1).stop().expect("it stops");
+        propose(&nodes[1], b"with its acknowledgement");
+        let all = ["before", "forgotten", "after", "with its acknowledgement"];
+        assert_eq!(journal(&nodes[1]), all.map(str::as_bytes));
     }
 }
 

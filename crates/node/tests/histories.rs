@@ -18,8 +18,8 @@ fn a_durable_entry_can_be_overwritten_before_it_is_committed() {
 }
 
 #[test]
-fn a_leader_names_the_recovery_target_once_its_leadership_is_confirmed() {
-    chosen::a_leader_names_the_recovery_target_once_its_leadership_is_confirmed();
+fn a_leader_names_the_recovery_target_once_the_others_have_committed_it() {
+    chosen::a_leader_names_the_recovery_target_once_the_others_have_committed_it();
 }
 
 #[test]

@@ -10,8 +10,9 @@ use jangada::raft::{
     NodeId, PreVoteResponse, ReadRound, RoleKind, Term, VoteResponse,
 };
 use jangada::{
-    AppliedState, Configuration, Effect, Event, FEATURE_LEVEL, Log, LogBatch, Member, MemberStart,
-    MemoryLog, Now, Options, ProposeError, ReadBatch, StartError, StartupWarning, StopReason,
+    AppliedState, Configuration, Effect, Event, FEATURE_LEVEL, Log, LogBatch, Member,
+    MemberMetadata, MemberStart, MemoryLog, Now, Options, PeerRejection, ProposeError, ReadBatch,
+    RecoveryReport, StartError, StartupWarning, StopReason,
 };
 
 use crate::single_member::{
@@ -241,32 +242,51 @@ fn a_peer_counts_once_its_incarnation_is_durable_and_an_unknown_one_never() {
     assert_eq!(harness.member.status().soft_state.term, Term(1), "nothing of it counts");
 }
 
+const ROLLED_BACK: Observed = Observed::Recovery(RecoveryReport::RolledBack { witness: TWO });
+
 #[test]
-fn a_member_that_has_forgotten_what_it_acknowledged_ends() {
+fn a_member_that_has_forgotten_what_it_acknowledged_begins_to_recover() {
     let mut harness = Harness::follower();
     harness.step([heartbeat(TWO, 1, 0)]);
     assert_eq!(harness.observed, []);
-    harness.step([heartbeat(TWO, 1, 3), append(TWO, 1, at(0, 0), 4, 4)]);
-    assert_eq!(
-        harness.observed,
-        [Observed::Stopped(StopReason::ClonedDirectory { id: SELF, witness: TWO })]
-    );
-    assert_eq!(harness.member.raft().last_index(), Index(0), "a copy takes part in nothing");
+    harness.step([heartbeat(TWO, 1, 3)]);
+    assert_eq!(harness.observed, [ROLLED_BACK]);
+    assert!(harness.member.status().is_recovering);
 }
 
 #[test]
-fn an_older_image_with_replaced_entries_commits_none_of_them_and_ends() {
+fn an_older_image_with_replaced_entries_commits_none_of_them_and_begins_to_recover() {
     let mut harness = Harness::follower();
     harness.step([append(TWO, 1, at(0, 0), 5, 1)]);
     let written = harness.write();
     harness.step(written);
     // The image lacks entries 2 and 3 of term 2, which the member had acknowledged.
     harness.step([heartbeat(TWO, 2, 3)]);
-    assert_eq!(harness.member.raft().commit_index(), Index(1));
-    let stopped = Observed::Stopped(StopReason::ClonedDirectory { id: SELF, witness: TWO });
-    assert!(!harness.observed.contains(&stopped), "its entries could still be the leader's");
+    assert!(!harness.observed.contains(&ROLLED_BACK), "its entries could still be the leader's");
     harness.step([append(TWO, 2, at(3, 2), 4, 3)]);
-    assert_eq!(harness.observed.last(), Some(&stopped));
+    assert_eq!(harness.observed.last(), Some(&ROLLED_BACK));
+    assert_eq!(harness.member.raft().commit_index(), Index(1));
+}
+
+#[test]
+fn a_rejected_member_shows_a_higher_boot_count_only_once_it_is_durably_marked() {
+    let boots = u32::MAX - 7;
+    let rejected = || Event::Rejected { by: TWO, reason: PeerRejection::OlderImage { boots } };
+    let mut harness = Harness::leader();
+    harness.disk = Disk::Stalled;
+    harness.step([rejected()]);
+    assert_eq!(harness.observed, [ROLLED_BACK], "the mark is not durable yet");
+    assert_eq!(harness.member.status().soft_state.role, RoleKind::Follower);
+
+    let metadata = harness.unwritten.last().and_then(|batch| batch.metadata.clone());
+    let metadata = MemberMetadata::decode(&metadata.expect("it is written")).expect("it is valid");
+    assert_eq!((metadata.is_rolled_back, metadata.boots_min), (true, boots + 1));
+    let written = harness.write();
+    harness.step(written);
+    assert_eq!(harness.observed.last(), Some(&Observed::RaiseBootCount(boots + 1)));
+
+    harness.step([rejected()]);
+    assert!(harness.unwritten.is_empty(), "a late rejection of the old count changes nothing");
 }
 
 #[test]
@@ -290,7 +310,8 @@ fn a_lost_lane_does_not_multiply_the_reads_of_the_log() {
     }
     let (term, granted) = (Term(2), true);
     harness.step([raft(TWO, Message::PreVoteResponse(PreVoteResponse { term, granted }))]);
-    harness.step([raft(TWO, Message::VoteResponse(VoteResponse { term, granted }))]);
+    let last = at(5, 1);
+    harness.step([raft(TWO, Message::VoteResponse(VoteResponse { term, granted, last }))]);
     assert_eq!(harness.member.status().soft_state.role, RoleKind::Leader);
     let outcome = AppendOutcome::Conflict { rejected_index: Index(5), hint: LogId::default() };
     let refusal = Message::AppendResponse(AppendResponse { term, outcome, recovering: None });

@@ -87,7 +87,11 @@ fn attack(config: TransportConfig, refusal: &str) {
         };
         let listeners: [std::net::TcpListener; 0] = [];
         let transport = Transport::start(config, listeners, sink).expect("it needs no listener");
-        let vote = VoteResponse { term: Term(1 << 40), granted: false };
+        let vote = VoteResponse {
+            term: Term(1 << 40),
+            granted: false,
+            last: jangada::raft::LogId::default(),
+        };
         let message = PeerMessage::Raft(Message::VoteResponse(vote));
         while !observed.borrow().contains(refusal) {
             let _ = transport.send(NodeId(1), &message);

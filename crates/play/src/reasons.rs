@@ -479,6 +479,14 @@ impl<'a> Explanation<'a> {
 
     fn output(&mut self, output: &Output) {
         match output {
+            Output::NoOp { log_id } if self.before.role() == RoleKind::Leader => say!(
+                self,
+                Decision,
+                rules::RECOVERY_REPORTED,
+                "appends a no-op as entry {}, which the others must commit for the recovering \
+                 member.",
+                log_id.index
+            ),
             Output::NoOp { log_id: LogId { index, term } } => say!(
                 self,
                 Decision,
@@ -527,7 +535,7 @@ impl<'a> Explanation<'a> {
                 self,
                 Decision,
                 rules::RECOVERED,
-                "has recovered: it holds the log of a leader that a majority has confirmed since \
+                "has recovered: it holds an entry that a majority has committed without it since \
                  the restart."
             ),
             Output::Send { to, message: Message::TimeoutNow(_) } => say!(

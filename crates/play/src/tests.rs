@@ -253,7 +253,7 @@ fn the_recovery_of_the_log_decides_what_a_lost_log_means() {
     passes(
         LED,
         "lose-log 2; restart 2; expect said 2 opens its log, and finds corruption at byte; \
-         expect 2 log; expect 2 term 1; until said 2 has recovered; expect 2 log 1",
+         expect 2 log; expect 2 term 1; until said 2 has recovered; expect 2 log 1 1",
     );
     passes(
         LED,

@@ -30,16 +30,16 @@ wait 20
 timeout 1
 until 1 leader
 until said 2 has recovered
-expect 2 log 1 1 2
-say Member 2 holds everything again, and votes from now on. This works because its term and vote
-  have survived. Next, its whole disk is gone.
+expect 2 log 1 1 2 2
+say Member 2 holds everything again, and votes from now on. It has waited until the others
+  committed a new no-op without it. Next, its whole disk is gone.
 wait 30
 power-off 2
 wait 20
-say A member that has forgotten its votes could vote twice in a term. It must never return under its
-  old ID. The operator replaces it by a new member, 4.
+say A member on an empty disk does not know that it has forgotten anything. It must never return
+  under its old ID. The operator replaces it by a new member, 4.
 voters 1 3 4
 until 4 voters 1 3 4
 wait 50
-expect 4 commit 6
+expect 4 commit 7
 say Member 4 has caught up as a learner, and taken the place of 2 through a joint configuration.

@@ -69,7 +69,7 @@ impl Bench {
         let granted = PreVoteResponse { term: Term(1), granted: true };
         bench.receive(NodeId(2), Message::PreVoteResponse(granted));
         bench.persist();
-        let vote = VoteResponse { term: Term(1), granted: true };
+        let vote = VoteResponse { term: Term(1), granted: true, last: bench.raft.last_log_id() };
         bench.receive(NodeId(2), Message::VoteResponse(vote));
         assert_eq!(bench.raft.role(), RoleKind::Leader);
         bench.flush();

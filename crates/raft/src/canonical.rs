@@ -131,7 +131,7 @@ mod tests {
 
     fn election(peer: u64) -> Vec<Input> {
         let pre_vote = PreVoteResponse { term: Term(1), granted: true };
-        let vote = VoteResponse { term: Term(1), granted: true };
+        let vote = VoteResponse { term: Term(1), granted: true, last: LogId::default() };
         let from = NodeId(peer);
         vec![
             Input::Timer(Timer::Election),

@@ -252,6 +252,10 @@ pub enum Input {
     ForgetLeader,
     /// A leader steps down, as when its storage is stalled.
     StepDown,
+    /// The driver has learned that this member's disk is an older image. The member becomes a
+    /// follower and recovers, as after a start with [`InitialState::recovering`]. This does not
+    /// undo the votes and acknowledgements that it has sent since the start.
+    StartRecovery(RecoveryNonce),
     /// The peer has installed the snapshot that this leader's driver sent. Replication continues
     /// after it. If the log was purged past the snapshot meanwhile, the module requests another
     /// one. Ignored if no snapshot is in progress.
@@ -311,8 +315,8 @@ pub enum Output {
         /// The entries' log IDs.
         range: LogIdRange,
     },
-    /// The leader starts its term with a no-op (§8), which the driver encodes. Its
-    /// [`Output::Write`] follows.
+    /// The leader appends a no-op, which the driver encodes: at the start of its term (§8), and for
+    /// a peer that begins to recover. Its [`Output::Write`] follows.
     NoOp {
         /// The entry's log ID.
         log_id: LogId,
@@ -525,8 +529,8 @@ pub struct RecoveryNonce(pub u64);
 pub struct RecoverTo {
     /// The recovery that this responds to.
     pub nonce: RecoveryNonce,
-    /// The leader's last entry when it learned of the recovery. The leader has confirmed its
-    /// leadership since.
+    /// The no-op that the leader appended when it learned of the recovery. A quorum without the
+    /// recovering member has committed it since.
     pub last: Index,
 }
 
@@ -566,6 +570,9 @@ pub struct VoteResponse {
     pub term: Term,
     /// Whether the candidate received the vote.
     pub granted: bool,
+    /// The candidate's last entry, as its request named it. A member that was put back to an older
+    /// image may campaign twice in one term, and this tells the campaigns apart.
+    pub last: LogId,
 }
 
 /// `AppendEntries` of figure 2, without the payloads.
@@ -651,13 +658,11 @@ pub struct InitialState {
     pub log: LogIdRange,
     /// The state machine's durable applied index.
     pub commit: Index,
-    /// Set if acknowledged entries may be lost. The member does not vote, campaign or count until
-    /// it durably holds all entries of a leader. That leader must have confirmed its leadership
-    /// after this start, in at least this member's term.
+    /// Set if acknowledged entries, votes or terms may be lost. The member does not vote, campaign
+    /// or count until it durably holds an entry that was appended after this start, and committed
+    /// without it.
     ///
-    /// `hard_state` must still be the newest durable one, because no other member knows this
-    /// member's vote. Every start is recovering, with a new nonce, until [`Output::Recovered`] is
-    /// durable.
+    /// Every start is recovering, with a new nonce, until [`Output::Recovered`] is durable.
     pub recovering: Option<RecoveryNonce>,
     /// The module's limits.
     pub limits: Limits,

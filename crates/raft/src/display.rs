@@ -214,7 +214,7 @@ impl Display for Output {
             }
             Output::Recovered => write!(f, "has recovered"),
             Output::LogIdsAssigned { range } => write!(f, "assigns {range}"),
-            Output::NoOp { log_id } => write!(f, "opens its term with {log_id}"),
+            Output::NoOp { log_id } => write!(f, "appends no-op {log_id}"),
             Output::ProposalRejected(refused) => write!(f, "refuses the proposal: {refused}"),
             Output::ReadQueued(round) => write!(f, "queues the read for round {}", round.0),
             Output::ReadRejected(refused) => write!(f, "refuses the read: {refused}"),

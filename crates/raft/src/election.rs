@@ -211,7 +211,7 @@ impl Raft {
         let up_to_date = self.log.is_up_to_date(request.last) && !self.is_recovering();
         let granted = self.may_vote_for(from) && up_to_date;
         let term = self.term();
-        let message = Message::VoteResponse(VoteResponse { term, granted });
+        let message = Message::VoteResponse(VoteResponse { term, granted, last: request.last });
         if !granted {
             out.push(Output::Send { to: from, message });
             return;

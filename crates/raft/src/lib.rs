@@ -50,7 +50,7 @@
 //! 7. `membership.rs`: the members, and a membership change from start to end (§6). `transfer.rs`:
 //!    leadership transfer (thesis §3.10).
 //! 8. `snapshot.rs`: what a snapshot means for a peer and for the log (§7). `recovery.rs`: members
-//!    that may have lost acknowledged entries.
+//!    that may have lost acknowledged entries or votes.
 //! 9. `stable.rs`: which writes are durable, and what a late completion counts for.
 //! 10. `quorum.rs`, `joint.rs` and `log.rs`: small, pure, tested exhaustively.
 //! 11. [`invariants`]: what must hold after every step.
@@ -99,8 +99,8 @@
 //! - **Learners first** (thesis §4.2.1). New voters catch up before they vote. The configuration
 //!   names the target, so the next leader can continue the change.
 //! - **Leadership transfer** (thesis §3.10), on request and by a leader that is no longer a voter.
-//! - **Recovering members.** A member whose log is corrupt neither votes nor counts until it again
-//!   holds everything that it may have helped to commit.
+//! - **Recovering members.** A member whose log is corrupt, or whose disk is an older image,
+//!   neither votes nor counts until nothing that it may have forgotten can matter any more.
 //! - **Separate snapshot transfer.** The module requests a snapshot for a peer, and the driver
 //!   reports how the transfer ended.
 //! - **Asynchronous storage only.** Writes are numbered, and a message that must wait for one names

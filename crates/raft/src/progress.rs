@@ -35,7 +35,7 @@
 //! Invariants:
 //!
 //! 1. `match_index < next_index`.
-//! 2. Within a term, `match_index` never decreases, unless the peer reports a possible loss
+//! 2. Within a term, `match_index` never decreases, unless the peer begins or ends a recovery
 //!    (`recovery.rs`).
 //! 3. The window holds the appends sent after `match_index`, in order. While probing, it holds at
 //!    most the probe.
@@ -154,16 +154,22 @@ impl Progress {
     /// index.
     pub(crate) fn begin_recovery(&mut self, recovery: Recovery, last: Index) {
         self.recovery = Some(recovery);
+        self.forget_responses(last);
+    }
+
+    /// The peer may count again, but only with responses that do not say that it is recovering.
+    pub(crate) fn end_recovery(&mut self, last: Index) {
+        self.recovery = None;
+        self.forget_responses(last);
+    }
+
+    fn forget_responses(&mut self, last: Index) {
         self.round = ReadRound(0);
         self.recent_active = RecentActive::No;
         self.match_index = Index(0);
         if self.state != State::Snapshot {
             self.become_probe(last.next(), Pause::Ready);
         }
-    }
-
-    pub(crate) fn end_recovery(&mut self) {
-        self.recovery = None;
     }
 
     /// The number and bytes of unanswered appends.

@@ -249,7 +249,7 @@ fn a_recovering_peer_counts_for_nothing_and_starts_from_nothing() {
     let mut progress = replicating(7);
     progress.confirm(ReadRound(3));
     progress.hear();
-    let recovery = Recovery { nonce: crate::RecoveryNonce(1), last: Index(9), round: ReadRound(4) };
+    let recovery = Recovery { nonce: crate::RecoveryNonce(1), no_op: Index(10) };
     progress.begin_recovery(recovery, Index(9));
     assert_eq!((progress.match_index(), progress.held()), (Index(0), Index(0)));
     assert_eq!(progress.state(), PROBE);
@@ -259,9 +259,12 @@ fn a_recovering_peer_counts_for_nothing_and_starts_from_nothing() {
     assert_eq!((progress.match_index(), progress.held()), (Index(0), Index(5)));
     assert_eq!(progress.round(), ReadRound(0));
     assert!(!progress.is_recently_active());
-    assert_eq!(recovery.answer(ReadRound(3)), None);
-    assert!(recovery.answer(ReadRound(4)).is_some());
-    progress.end_recovery();
-    assert_eq!((progress.match_index(), progress.round()), (Index(5), ReadRound(4)));
+    assert_eq!(recovery.answer(Index(9)), None);
+    assert!(recovery.answer(Index(10)).is_some());
+    progress.end_recovery(Index(10));
+    assert_eq!((progress.match_index(), progress.round()), (Index(0), ReadRound(0)));
+    assert!(progress.advance(Index(10), Index(0)));
+    progress.hear();
+    assert_eq!(progress.match_index(), Index(10));
     assert!(progress.is_recently_active());
 }

@@ -40,7 +40,7 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    pub(crate) fn wait(&mut self) -> ReadRound {
+    fn wait(&mut self) -> ReadRound {
         self.waiting = true;
         self.next()
     }
@@ -140,7 +140,7 @@ impl Raft {
         }
     }
 
-    pub(crate) fn confirmed_round(&self) -> ReadRound {
+    fn confirmed_round(&self) -> ReadRound {
         let Role::Leader(Leader { peers, reads, .. }) = &self.role else { return ReadRound(0) };
         let newest = reads.newest();
         ReadRound(self.configuration().quorum_value(|id| {
@@ -152,7 +152,6 @@ impl Raft {
     }
 
     fn send_heartbeats(&self, out: &mut Vec<Output>) {
-        let confirmed = self.confirmed_round();
         let Role::Leader(leader) = &self.role else { return };
         for (to, peer) in &leader.peers {
             // As in etcd, the commit index covers only entries that the follower is known to hold.
@@ -162,7 +161,7 @@ impl Raft {
                 term: self.term(),
                 commit,
                 round,
-                recover_to: peer.recovery().and_then(|recovery| recovery.answer(confirmed)),
+                recover_to: peer.recovery().and_then(|recovery| recovery.answer(self.commit_index)),
             });
             out.push(Output::Send { to: *to, message });
         }

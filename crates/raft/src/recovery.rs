@@ -1,10 +1,12 @@
-//! The *recovering* state: a member that may have lost entries that it had acknowledged.
+//! The *recovering* state: a member that may have forgotten what it had promised.
 //!
-//! The log detects a loss when the member starts
-//! ([`InitialState::recovering`](crate::InitialState::recovering)).
+//! The paper assumes stable storage (§5.1). But a corrupted log loses acknowledged entries, and a
+//! disk that is put back to an older image loses votes and terms as well. The driver reports either
+//! at the start ([`InitialState::recovering`](crate::InitialState::recovering)) or when it learns
+//! of it ([`Input::StartRecovery`](crate::Input::StartRecovery)).
 //!
-//! The paper assumes stable storage (§5.1), but disks corrupt data. The majority that holds a
-//! committed entry and the majority that elects a leader may share only the member that lost it.
+//! **Forgotten entries.** The majority that holds a committed entry and the majority that elects a
+//! leader may share only the member that lost it:
 //!
 //! ```text
 //!   index   1  2  3
@@ -13,60 +15,74 @@
 //!   3       1  1        campaigns: 2 must not vote for it, though its log looks up to date
 //! ```
 //!
+//! **Forgotten votes.** A vote promises to vote for no other member in that term, and to
+//! acknowledge nothing in an earlier one. The candidate may count it long after it was forgotten:
+//!
+//! ```text
+//!   1   leads term 1
+//!   2   voted for 5 in term 2, and is back in term 1
+//!   3   follows 1       if 2 counted, then 1, 2 and 3 would commit an entry ...
+//!   4   is slow
+//!   5   campaigns       ... which 5 lacks when it wins with its own vote, that of 2, and that of 4
+//! ```
+//!
 //! So the member neither votes nor campaigns, and reports in each response that it is recovering.
-//! It has recovered once it durably holds *all entries of a leader at an instant after this start
-//! at which that leader certainly led*. That leader holds everything that the member helped to
-//! commit (Leader Completeness, §5.4.3). A read round confirms the instant (thesis §6.4):
+//! It has recovered once it durably holds *an entry that was appended after the loss, and committed
+//! without it*. The leader appends a no-op for that purpose:
 //!
 //! ```text
 //!   member                               leader
 //!   starts, draws nonce 8
-//!   -- responses, recovering 8 -------->  records its last entry, 5, and waits for the next round
-//!                                        round 3 opens; a quorum without the member confirms it
-//!   <- Heartbeat, recovery 8 to 5 -----
+//!   -- responses, recovering 8 -------->  stops counting the member, and appends no-op 5
+//!                                         a quorum without the member commits 5
+//!   <- Heartbeat, recovery 8 to 5 ------
 //!   holds 5, verified and durable
-//!   -- normal responses ---------------->  counts it again
+//!   -- normal responses --------------->  counts it again
 //! ```
 //!
-//! A deposed leader that does not know of its successor cannot confirm a round. The successor was
-//! elected without this member, or with a vote that it gave before.
+//! That commit makes everything harmless that the member may have forgotten:
+//!
+//! - No later term had a leader before the loss, or that leader's voters would have kept a quorum
+//!   from accepting the no-op. So the log up to the no-op holds every entry that the member helped
+//!   to commit (Leader Completeness, §5.4.3).
+//! - A campaign for a later term that began before the loss cannot win any more, because its log
+//!   lacks the no-op (§5.4.1). A forgotten vote in such a term therefore elects no leader. If the
+//!   candidate has forgotten its campaign and repeats the term, it does not count the old votes
+//!   ([`VoteResponse::last`](crate::VoteResponse::last)).
+//! - The member cannot vote again in the leader's own term: it now holds an entry of that term,
+//!   which the term's other candidates lacked when they asked.
 //!
 //! Recovery needs a quorum without the member, so it stalls in a cluster of two, or of three with
-//! another member down. The leader rejects voter changes that would cause this
-//! ([`Raft::can_confirm_with`]). If the other member is gone for good, an operator must step in
+//! another member down or recovering. The leader rejects voter changes that would cause this
+//! ([`Raft::can_confirm_with`]). If the others are gone for good, an operator must step in
 //! (`docs/operations.md`).
 //!
-//! Each start draws a new nonce, so that a delayed response to an earlier recovery cannot end this
-//! one.
-//!
-//! Only *entries* may be lost. Term and vote must be the newest durable ones: no leader can tell
-//! for whom the member has voted.
+//! Each recovery has a new nonce, so that a delayed response to an earlier one cannot end it.
 //!
 //! Invariants:
 //!
 //! 1. A recovering member is a follower, and grants no vote.
 //! 2. While a member is recovering, its leader does not count it for commits, reads or the quorum
 //!    check.
-//! 3. Once the leader knows of the recovery, it ignores responses from before the restart, unless
-//!    it also knows that the member can have recovered.
+//! 3. Once the leader knows of the recovery, it ignores responses from before the loss, unless it
+//!    also knows that the member can have recovered.
 
-use crate::contract::{Configuration, Index, NodeId, Output, ReadRound, RecoverTo, RecoveryNonce};
+use crate::contract::{Configuration, Index, NodeId, Output, RecoverTo, RecoveryNonce};
 use crate::raft::Raft;
 use crate::role::{PendingAck, Role};
 
+/// What a leader knows about a peer's recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Recovery {
     pub(crate) nonce: RecoveryNonce,
-    /// The leader's last entry when it learned of the recovery.
-    pub(crate) last: Index,
-    /// The first round that was opened after that.
-    pub(crate) round: ReadRound,
+    /// The no-op that the leader appended when it learned of the recovery.
+    pub(crate) no_op: Index,
 }
 
 impl Recovery {
-    /// `None` until a quorum has confirmed the recovery's round.
-    pub(crate) fn answer(&self, confirmed: ReadRound) -> Option<RecoverTo> {
-        (self.round <= confirmed).then_some(RecoverTo { nonce: self.nonce, last: self.last })
+    /// What the peer must hold; `None` until the no-op is committed.
+    pub(crate) fn answer(&self, commit: Index) -> Option<RecoverTo> {
+        (self.no_op <= commit).then_some(RecoverTo { nonce: self.nonce, last: self.no_op })
     }
 }
 
@@ -86,9 +102,9 @@ impl Raft {
         &mut self,
         from: NodeId,
         recovering: Option<RecoveryNonce>,
+        out: &mut Vec<Output>,
     ) -> bool {
-        let confirmed = self.confirmed_round();
-        let last = self.log.last_index();
+        let (commit, last) = (self.commit_index, self.log.last_index());
         let Role::Leader(leader) = &mut self.role else { return true };
         let Some(progress) = leader.peers.get_mut(&from) else { return true };
         match (progress.recovery(), recovering) {
@@ -96,14 +112,14 @@ impl Raft {
             (Some(known), Some(nonce)) if known.nonce == nonce => true,
             (_, Some(nonce)) => {
                 mark!(recovery_begun);
-                let round = leader.reads.wait();
-                progress.begin_recovery(Recovery { nonce, last, round }, last);
+                progress.begin_recovery(Recovery { nonce, no_op: last.next() }, last);
+                self.append_no_op(out);
                 true
             }
             // The peer has recovered, or sent this before its restart. The latter is harmless: it
             // grants no vote yet, and its next response restarts the recovery.
-            (Some(known), None) if known.answer(confirmed).is_some() => {
-                progress.end_recovery();
+            (Some(known), None) if known.answer(commit).is_some() => {
+                progress.end_recovery(last);
                 true
             }
             (Some(_), None) => false,
@@ -114,6 +130,13 @@ impl Raft {
 impl Raft {
     pub(crate) fn is_recovering(&self) -> bool {
         self.recovering.is_some()
+    }
+
+    /// Ends a campaign or a leadership, which may rest on what was forgotten.
+    pub(crate) fn start_recovery(&mut self, nonce: RecoveryNonce, out: &mut Vec<Output>) {
+        let leader = self.leader().filter(|leader| *leader != self.id);
+        self.become_follower(self.term(), leader, out);
+        self.recovering = Some(nonce);
     }
 
     pub(crate) fn note_recover_to(&mut self, recover_to: Option<RecoverTo>) {

@@ -70,7 +70,8 @@ impl Raft {
         self.append(range, out);
     }
 
-    /// The no-op entry (§8) also commits the entries of earlier terms.
+    /// The no-op that starts a term (§8) also commits the entries of earlier terms. A later one
+    /// lets a peer recover (`recovery.rs`).
     pub(crate) fn append_no_op(&mut self, out: &mut Vec<Output>) {
         let prev = self.log.last_log_id();
         let log_id = LogId { index: prev.index.next(), term: self.term() };

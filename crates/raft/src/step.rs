@@ -36,6 +36,7 @@ impl Raft {
             Input::TransferLeadership { to } => self.transfer_leadership(to, out),
             Input::ForgetLeader => self.forget_leader(out),
             Input::StepDown => self.step_down(out),
+            Input::StartRecovery(nonce) => self.start_recovery(nonce, out),
             Input::SnapshotDelivered { peer, last } => self.snapshot_delivered(peer, last),
             Input::SnapshotFailed(peer) => self.snapshot_failed(peer),
             Input::SnapshotInstalled { last, configuration } => {
@@ -154,7 +155,7 @@ impl Raft {
         assert!(!is_forbidden(self.role(), &message), "election safety: a second leader of a term");
         if let Message::AppendResponse(AppendResponse { recovering, .. })
         | Message::HeartbeatResponse(HeartbeatResponse { recovering, .. }) = &message
-            && !self.is_from_current_boot(from, *recovering)
+            && !self.is_from_current_boot(from, *recovering, out)
         {
             mark!(response_from_before_restart_ignored);
             return;
@@ -194,6 +195,12 @@ impl Raft {
             // Late: the pre-vote campaign is over, won or lost.
             (_, Message::PreVoteResponse(_)) => mark!(late_prevote_ignored),
 
+            // This member has forgotten an earlier campaign for the same term (`recovery.rs`).
+            (Role::Candidate(_), Message::VoteResponse(response))
+                if response.last != self.log.last_log_id() =>
+            {
+                mark!(vote_for_forgotten_campaign_ignored);
+            }
             (Role::Candidate(_), Message::VoteResponse(VoteResponse { granted: true, .. })) => {
                 self.count_vote(from, out);
             }
@@ -240,7 +247,9 @@ impl Raft {
     fn reject_older_term(&mut self, to: NodeId, message: &Message, out: &mut Vec<Output>) {
         let term = self.term();
         let message = match message {
-            Message::VoteRequest(_) => Message::VoteResponse(VoteResponse { term, granted: false }),
+            Message::VoteRequest(request) => {
+                Message::VoteResponse(VoteResponse { term, granted: false, last: request.last })
+            }
             Message::AppendRequest(_) => {
                 let hint = LogId::default();
                 let outcome = AppendOutcome::Conflict { rejected_index: Index(1), hint };

@@ -29,7 +29,11 @@ fn in_role(role: RoleKind) -> Raft {
         Input::Persisted { write: WriteNumber(1), last: LogId::default() },
         Input::Receive {
             from: NodeId(2),
-            message: Message::VoteResponse(VoteResponse { term: Term(1), granted: true }),
+            message: Message::VoteResponse(VoteResponse {
+                term: Term(1),
+                granted: true,
+                last: LogId::default(),
+            }),
         },
     ];
     for input in inputs {
@@ -52,8 +56,8 @@ fn messages(term: Term) -> Vec<Message> {
         Message::PreVoteResponse(PreVoteResponse { term, granted: false }),
         Message::PreVoteResponse(PreVoteResponse { term: Term(term.0 + 1), granted: true }),
         Message::VoteRequest(VoteRequest { term, last, transfer: false }),
-        Message::VoteResponse(VoteResponse { term, granted: true }),
-        Message::VoteResponse(VoteResponse { term, granted: false }),
+        Message::VoteResponse(VoteResponse { term, granted: true, last }),
+        Message::VoteResponse(VoteResponse { term, granted: false, last }),
         Message::AppendRequest(AppendRequest { term, range, commit, configurations: Vec::new() }),
         Message::AppendResponse(AppendResponse { term, outcome, recovering: None }),
         Message::Heartbeat(Heartbeat { term, commit, round, recover_to: None }),

@@ -673,8 +673,41 @@ mutants:
 - name: recovery_is_answered_unconfirmed
   bug: A leader that may be deposed tells a recovering member what it must hold
   seen: thesis §6.4 in kind
-  finders: [member histories]
+  finders: [model checker, member histories]
   edits:
   - file: crates/raft/src/recovery.rs
-    before: (self.round <= confirmed).then_some(
+    before: (self.no_op <= commit).then_some(
     after: Some(
+
+- name: recovery_needs_no_new_entry
+  bug: A member recovers with an entry that was committed before it lost its data
+  finders: [model checker]
+  edits:
+  - file: crates/raft/src/recovery.rs
+    before: "Recovery { nonce, no_op: last.next() }"
+    after: "Recovery { nonce, no_op: last }"
+
+- name: recovery_ends_without_the_entries
+  bug: A member has recovered as soon as its leader has answered, whatever it holds
+  finders: [model checker]
+  edits:
+  - file: crates/raft/src/recovery.rs
+    before: follower.recover_to.is_none_or(|last| held < last)
+    after: follower.recover_to.is_none()
+
+- name: rolled_back_leader_stays
+  bug: A leader or candidate that learns of its rollback keeps its role
+  finders: [random schedules]
+  edits:
+  - file: crates/raft/src/recovery.rs
+    before: self.become_follower(self.term(), leader, out);
+    after: ""
+
+- name: vote_for_a_forgotten_campaign_counts
+  bug: A member that repeats a forgotten campaign counts the votes for the first one
+  find: "cargo test --workspace --test raft scripts::"
+  prints: vote_for_a_forgotten_campaign_is_ignored
+  edits:
+  - file: crates/raft/src/step.rs
+    before: response.last != self.log.last_log_id()
+    after: "false"

@@ -127,7 +127,8 @@ fn campaign(raft: &mut Raft) -> Vec<Output> {
 fn lead(raft: &mut Raft) -> Vec<Output> {
     let out = campaign(raft);
     persist(raft, &out);
-    let vote = Message::VoteResponse(VoteResponse { term: raft.term(), granted: true });
+    let (term, last) = (raft.term(), raft.last_log_id());
+    let vote = Message::VoteResponse(VoteResponse { term, granted: true, last });
     let out = receive(raft, TWO, vote);
     assert_eq!(raft.role(), RoleKind::Leader);
     out
@@ -307,7 +308,8 @@ fn all_servers_1_what_is_committed_is_handed_out_in_order() {
 fn all_servers_2_a_higher_term_in_a_request_or_answer_makes_a_follower() {
     let mut raft = member(1, None, &[]);
     lead(&mut raft);
-    let refusal = Message::VoteResponse(VoteResponse { term: Term(7), granted: false });
+    let last = LogId::default();
+    let refusal = Message::VoteResponse(VoteResponse { term: Term(7), granted: false, last });
     let out = receive(&mut raft, THREE, refusal);
     assert_eq!((raft.role(), raft.term(), raft.vote()), (RoleKind::Follower, Term(7), None));
     let written = |output: &Output| matches!(output, Output::Write(write) if write.hard_state.term == Term(7));
@@ -377,7 +379,8 @@ fn candidates_1_raise_the_term_vote_for_themselves_and_ask_everyone() {
 fn candidates_2_votes_from_a_majority_make_a_leader() {
     let mut raft = member(1, None, &[]);
     let out = campaign(&mut raft);
-    let vote = Message::VoteResponse(VoteResponse { term: Term(2), granted: true });
+    let last = raft.last_log_id();
+    let vote = Message::VoteResponse(VoteResponse { term: Term(2), granted: true, last });
     receive(&mut raft, TWO, vote.clone());
     assert_eq!(raft.role(), RoleKind::Candidate, "its own vote is not durable");
     persist(&mut raft, &out);

@@ -94,7 +94,7 @@ fn three_members_are_safe_and_recover() {
 
 #[test]
 fn five_members_are_safe_and_recover() {
-    run_many(1_200, &voters(5), 2_500, &DEMANDED);
+    run_many(2_400, &voters(5), 2_500, &DEMANDED);
 }
 
 #[test]

@@ -22,6 +22,7 @@
 //! | `deliver 1->2`, `deliver 1->2 last`, `deliver 1->2 3` | delivers a message of the link |
 //! | `deliver all` | delivers messages until none is left |
 //! | `drop 1->2`, `drop 1->2 3`, `drop all` | drops the messages of a link, its third one, or all |
+//! | `delay 1->2`, `release` | holds the messages of a link back, also from `settle`; returns them |
 //! | `duplicate 1->2`, `duplicate 1->2 3` | duplicates the first or third message of a link |
 //! | `persist 1`, `persist 1 all`, `persist all` | completes the oldest write, or all in order |
 //! | `persist 1 merged 2` | completes the two oldest writes at once, as merged ones |
@@ -31,7 +32,10 @@
 //! | `restart 1` | starts the member from its disk |
 //! | `corrupt 1 2` | drops the last 2 writes of a stopped member's log; it restarts recovering |
 //! | `corrupt 1 to 5` | the same, but keeps the entries up to 5 |
-//! | `roll-back 1` | restores a stopped member's disk from an image before its first write |
+//! | `image 1` | takes an image of a member's disk |
+//! | `roll-back 1` | puts a stopped member's disk back to its image, or else to an empty one |
+//! | `roll-back 1 noticed` | the same; the member restarts recovering |
+//! | `recover 1` | tells a running member that its disk may be an older image |
 //! | `snapshot 1->3` | delivers and installs the requested snapshot, with all applied entries |
 //! | `snapshot 1->3 5/2` | the same with an older snapshot up to 5/2 |
 //! | `snapshot 1->3 fails` | the snapshot is lost |
@@ -118,13 +122,14 @@ fn first_difference(expected: &str, actual: &str) -> String {
 
 struct Script {
     cluster: Cluster,
+    delayed: Vec<((NodeId, NodeId), Message)>,
     text: String,
 }
 
 impl Script {
     fn run(script: &str) -> String {
         let _ = marks::take();
-        let mut run = Script { cluster: Cluster::new(0), text: String::new() };
+        let mut run = Script { cluster: Cluster::new(0), delayed: Vec::new(), text: String::new() };
         for line in script.lines() {
             let Some(command) = line.strip_prefix("> ") else {
                 if line.is_empty() || line.starts_with('#') {
@@ -204,6 +209,18 @@ impl Script {
                 waiting.remove(place(which)).expect("so many messages wait");
                 vec![]
             }
+            ["delay", link] => {
+                let link = parse_link(link);
+                let waiting = cluster.network.remove(&link).expect("the link is in use");
+                self.delayed.extend(waiting.into_iter().map(|message| (link, message)));
+                vec![]
+            }
+            ["release"] => {
+                for (link, message) in self.delayed.drain(..) {
+                    cluster.network.entry(link).or_default().push_back(message);
+                }
+                vec![]
+            }
             ["duplicate", link, ref which @ ..] => {
                 let at = which.first().map_or(0, |which| place(which));
                 let link = cluster.network.get_mut(&parse_link(link)).expect("the link is in use");
@@ -251,6 +268,19 @@ impl Script {
             ["roll-back", id] => {
                 cluster.roll_back(node(id));
                 vec![]
+            }
+            ["roll-back", id, "noticed"] => {
+                cluster.roll_back(node(id));
+                cluster.mark_recovering(node(id));
+                vec![]
+            }
+            ["image", id] => {
+                cluster.take_image(node(id));
+                vec![]
+            }
+            ["recover", id] => {
+                cluster.start_recovery(node(id));
+                vec![node(id)]
             }
             ["corrupt", id, "to", last] => {
                 cluster.corrupt_to(node(id), Index(number(last)));
@@ -451,7 +481,9 @@ fn parse_lie(words: &[&str]) -> Message {
             let last = LogId::default();
             Message::VoteRequest(VoteRequest { term, last, transfer: true })
         }
-        ("VoteResponse", ["no"]) => Message::VoteResponse(VoteResponse { term, granted: false }),
+        ("VoteResponse", ["no"]) => {
+            Message::VoteResponse(VoteResponse { term, granted: false, last: LogId::default() })
+        }
         ("PreVoteResponse", ["yes"]) => {
             Message::PreVoteResponse(PreVoteResponse { term, granted: true })
         }

@@ -32,6 +32,14 @@ fn peers_recognise_clones_and_older_images() {
     assert!(0 < held.deeds.copies_ended, "{}", held.deeds);
 }
 
+/// The simulator fails a run in which such a member stops, or is still recovering at the end.
+#[test]
+fn a_member_on_an_older_image_recovers() {
+    let held = simulate(8, "disk-rolled-back=0.005,member-restarted=0.01");
+    assert!(held.deeds.rollbacks_noticed > 0, "{}", held.deeds);
+    assert_eq!(held.deeds.copies_ended, 0);
+}
+
 #[test]
 fn a_forced_cluster_keeps_what_its_member_held() {
     let held = simulate(8, "cluster-forced=0.003,membership-requested=0.02");

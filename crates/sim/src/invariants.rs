@@ -295,6 +295,15 @@ impl Invariants {
         self.forgotten.extend(led.map(|(term, _)| (member, *term)));
     }
 
+    /// What the member has forgotten excuses nothing from now on. It may repeat a term's vote,
+    /// because its earlier votes can no longer elect a leader.
+    pub(crate) fn recovered(&mut self, member: NodeId) {
+        if self.copied.remove(&member) {
+            self.forgotten.retain(|(leader, _)| *leader != member);
+            self.votes.retain(|(voter, _), _| *voter != member);
+        }
+    }
+
     pub(crate) fn copied(&mut self, member: NodeId) {
         self.copied.insert(member);
         self.corrupted(member);

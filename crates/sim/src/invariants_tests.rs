@@ -102,7 +102,13 @@ fn batch(term: u64, vote: Option<NodeId>, after: u64, last: LogId) -> Written {
 
 #[test]
 fn messages_sent_before_durability_are_violations() {
-    let vote = |term| Message::VoteResponse(VoteResponse { term: Term(term), granted: true });
+    let vote = |term| {
+        Message::VoteResponse(VoteResponse {
+            term: Term(term),
+            granted: true,
+            last: LogId::default(),
+        })
+    };
     let stand =
         Message::VoteRequest(VoteRequest { term: Term(2), last: at(0, 0), transfer: false });
     let outcome = AppendOutcome::Match(Index(5));

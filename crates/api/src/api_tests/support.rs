@@ -243,6 +243,7 @@ impl MemberApi for Fake {
             is_learner: script.is_learner,
             is_removed: script.is_removed,
             is_quarantined: script.is_quarantined,
+            is_recovering: false,
             leader_changes: 3,
             proposals_pending: 2,
             proposals_failed: 1,

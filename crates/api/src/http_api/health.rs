@@ -76,7 +76,11 @@ async fn check_health<B: MemberApi>(
     if read == Read::Linearizable && context.api.status().leader.is_none() {
         return Err("RAFT NO LEADER".to_owned());
     }
-    check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))
+    check_read(context, read).await.map_err(|error| format!("RANGE ERROR:{error}"))?;
+    if read == Read::Linearizable && context.api.status().is_recovering {
+        return Err("RAFT RECOVERING".to_owned());
+    }
+    Ok(())
 }
 
 pub(super) async fn checks<B: MemberApi>(
@@ -147,7 +151,14 @@ async fn check<B: MemberApi>(
             check_read(context, Read::Any).await.map_err(range_error)
         }
         "serializable_read" => check_read(context, Read::Serializable).await.map_err(range_error),
-        "linearizable_read" => check_read(context, Read::Linearizable).await.map_err(range_error),
+        "linearizable_read" => {
+            check_read(context, Read::Linearizable).await.map_err(range_error)?;
+            // An operator who waits for this member may then stop the next, and needs this vote.
+            match context.api.status().is_recovering {
+                true => Err("the member is recovering, and does not vote yet".to_owned()),
+                false => Ok(()),
+            }
+        }
         "non_learner" if context.api.status().is_learner => {
             Err("the member is a learner; promote it first".to_owned())
         }

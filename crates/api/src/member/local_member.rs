@@ -677,6 +677,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
                 .removed()
                 .contains(&NodeId(member.member_id)),
             is_quarantined: status.quarantine.is_some(),
+            is_recovering: status.is_recovering,
             leader_changes: status.leader_changes,
             proposals_pending: counts.pending.load(Ordering::Relaxed),
             proposals_failed: counts.failed.load(Ordering::Relaxed),

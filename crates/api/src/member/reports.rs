@@ -199,7 +199,7 @@ impl Reports {
             sentence.push_str("; these members count since a membership change that has begun");
         }
         if leader.is_none() && api.node_status().is_recovering {
-            sentence.push_str("; this member does not vote, since its log was corrupted");
+            sentence.push_str("; this member does not vote, since it is recovering");
         }
         let listed =
             |ids: &[NodeId]| ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");

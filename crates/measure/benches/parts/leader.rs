@@ -129,7 +129,8 @@ fn vote(message: Message) -> Option<Message> {
             Some(Message::PreVoteResponse(response))
         }
         Message::VoteRequest(request) => {
-            Some(Message::VoteResponse(VoteResponse { term: request.term, granted: true }))
+            let response = VoteResponse { term: request.term, granted: true, last: request.last };
+            Some(Message::VoteResponse(response))
         }
         _ => None,
     }

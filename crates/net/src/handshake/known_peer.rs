@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use jangada_raft::NodeId;
 
-use super::{BootHistory, Hello, Known, PeerIdentity, Refusal};
+use super::{Boot, BootHistory, Fork, Hello, Known, PeerIdentity, Refusal};
 
 /// The results of the handshakes with one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -31,17 +31,39 @@ impl KnownPeer {
         self.incarnation = incarnation;
     }
 
-    /// What is known about the peer that dials from `here`, for
-    /// [`check_hello`](super::check_hello).
+    /// Rejects processes that lack this start of the expected incarnation. Call it before the first
+    /// handshake.
+    pub fn remember(&mut self, boot: Boot) {
+        if let Some(incarnation) = self.incarnation {
+            self.boots = BootHistory::remembered(incarnation, boot);
+        }
+    }
+
+    /// The peer's newest start, if it counts its starts.
     #[must_use]
-    pub fn known(&self, hello: &Hello, here: SocketAddr) -> Known {
-        match self.boots.fork_of(hello.incarnation, hello.boot()) {
-            Some(other) => Known::ClonedDirectory { here, other },
+    pub fn boot(&self) -> Option<Boot> {
+        self.boots.current().filter(|boot| boot.count > 0)
+    }
+
+    /// What is known about the peer that dials from `here`, for
+    /// [`check_hello`](super::check_hello). `is_connected` says whether the newest known process is
+    /// still connected.
+    #[must_use]
+    pub fn known(&self, hello: &Hello, here: SocketAddr, is_connected: bool) -> Known {
+        match self.boots.fork_of(hello.incarnation, hello.boot(), is_connected) {
+            Some(Fork::OlderImage(boots)) => Known::OlderImage(boots),
+            Some(Fork::Clone(other)) => Known::ClonedDirectory { here, other },
             None => Known::Member(self.incarnation),
         }
     }
 
-    /// Records that the peer at `at` has accepted the member `own`.
+    /// See [`BootHistory::rivalled`].
+    pub fn rivalled(&mut self, hello: &Hello) -> bool {
+        self.boots.rivalled(hello.boot_id)
+    }
+
+    /// Records that the peer at `at` has accepted the member `own`. `is_connected` says whether the
+    /// newest known process is still connected.
     ///
     /// # Errors
     /// The peer is a copy, or its incarnation has changed.
@@ -50,11 +72,14 @@ impl KnownPeer {
         peer_identity: &PeerIdentity,
         own: NodeId,
         at: Option<SocketAddr>,
+        is_connected: bool,
     ) -> Result<(), Refusal> {
         self.meet(peer_identity, own)?;
-        match self.boots.fork_of(peer_identity.incarnation, peer_identity.boot()) {
-            Some(other) => {
-                Err(Refusal::fork(peer_identity.member, at.unwrap_or(other), other, own))
+        let PeerIdentity { member, incarnation, .. } = *peer_identity;
+        match self.boots.fork_of(incarnation, peer_identity.boot(), is_connected) {
+            Some(Fork::OlderImage(boots)) => Err(Refusal::older_image(member, boots, own)),
+            Some(Fork::Clone(other)) => {
+                Err(Refusal::cloned(member, at.unwrap_or(other), other, own))
             }
             None => Ok(()),
         }
@@ -63,7 +88,7 @@ impl KnownPeer {
     /// Records that `own` has accepted the peer. `is_connected` says whether the newest known
     /// process was still connected.
     ///
-    /// Returns the boot ID of a revealed clone, whose connections must be closed.
+    /// Returns the boot ID of a revealed clone whose connections must be closed.
     ///
     /// # Errors
     /// The peer's incarnation has changed.

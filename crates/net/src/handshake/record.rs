@@ -110,7 +110,8 @@ pub struct Reply {
     pub boot_id: u64,
     /// The acceptor's highest feature level; 0 if unknown.
     pub level: u16,
-    /// The acceptor's boot count; 0 if unknown.
+    /// The acceptor's boot count; 0 if unknown. With [`super::RefusalCode::OlderImage`], the count
+    /// that the dialer must exceed.
     pub boots: u32,
     /// The reason for a rejection. Decoding replaces control characters.
     pub sentence: String,

@@ -9,39 +9,43 @@ use crate::wire::DecodeError;
 
 /// Why a connection is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[repr(u8)]
 #[non_exhaustive]
 pub enum RefusalCode {
     /// The members belong to different clusters.
-    Cluster = 1,
+    Cluster,
     /// The dialer wanted another member.
-    WrongMember = 2,
+    WrongMember,
     /// The acceptor does not know the dialer.
-    UnknownMember = 3,
+    UnknownMember,
     /// The dialer claims the acceptor's own member ID.
-    OwnId = 4,
+    OwnId,
     /// The dialer knows the acceptor with another data directory.
-    Incarnation = 5,
+    Incarnation,
     /// The two sides have no common version.
-    Version = 6,
+    Version,
     /// The acceptor does not know the connection class.
-    ConnectionClass = 7,
+    ConnectionClass,
     /// A handshake or message is invalid.
-    Malformed = 8,
+    Malformed,
     /// The dialer was removed from the cluster.
-    Removed = 9,
+    Removed,
     /// The acceptor knows the dialer with another data directory.
-    Wiped = 10,
+    Wiped,
     /// The connection could not be secured. This code is never sent.
-    Insecure = 11,
-    /// The dialer uses a clone or an older image of the member's data directory.
-    ClonedDirectory = 12,
+    Insecure,
+    /// The dialer runs on a clone of the member's data directory, and the original runs too.
+    ClonedDirectory,
     /// The acceptor is about to exit, for the given reason.
-    Ending = 13,
+    Ending,
     /// One side has not proven its key.
-    Unproven = 14,
+    Unproven,
+    /// The dialer's data directory lacks a start that the acceptor has met.
+    OlderImage {
+        /// The boot count of that start.
+        boots: u32,
+    },
     /// An unknown code.
-    Other = 255,
+    Other,
 }
 
 /// A rejection, with a code for programs and a reason for people.
@@ -62,11 +66,45 @@ impl std::fmt::Display for Refusal {
 impl std::error::Error for Refusal {}
 
 impl RefusalCode {
+    /// Whether dialling again cannot help, so that the rejected member itself must act.
     pub(crate) fn is_final(self) -> bool {
-        matches!(self, RefusalCode::Removed | RefusalCode::Wiped | RefusalCode::ClonedDirectory)
+        use RefusalCode::{ClonedDirectory, OlderImage, Removed, Wiped};
+        matches!(self, Removed | Wiped | ClonedDirectory | OlderImage { .. })
     }
 
-    /// The code with this number.
+    /// The code's number on the wire.
+    #[must_use]
+    pub fn number(self) -> u8 {
+        match self {
+            RefusalCode::Cluster => 1,
+            RefusalCode::WrongMember => 2,
+            RefusalCode::UnknownMember => 3,
+            RefusalCode::OwnId => 4,
+            RefusalCode::Incarnation => 5,
+            RefusalCode::Version => 6,
+            RefusalCode::ConnectionClass => 7,
+            RefusalCode::Malformed => 8,
+            RefusalCode::Removed => 9,
+            RefusalCode::Wiped => 10,
+            RefusalCode::Insecure => 11,
+            RefusalCode::ClonedDirectory => 12,
+            RefusalCode::Ending => 13,
+            RefusalCode::Unproven => 14,
+            RefusalCode::OlderImage { .. } => 15,
+            RefusalCode::Other => 255,
+        }
+    }
+
+    /// The code that a reply carries.
+    #[must_use]
+    pub fn of_reply(reply: &Reply) -> RefusalCode {
+        match RefusalCode::of(reply.code) {
+            RefusalCode::OlderImage { .. } => RefusalCode::OlderImage { boots: reply.boots },
+            code => code,
+        }
+    }
+
+    /// The code with this number, without the values that a reply adds to it.
     #[must_use]
     pub fn of(number: u8) -> RefusalCode {
         match number {
@@ -83,6 +121,7 @@ impl RefusalCode {
             12 => RefusalCode::ClonedDirectory,
             13 => RefusalCode::Ending,
             14 => RefusalCode::Unproven,
+            15 => RefusalCode::OlderImage { boots: 0 },
             _ => RefusalCode::Other,
         }
     }
@@ -193,8 +232,19 @@ impl Refusal {
         }
     }
 
-    /// `here` is the fork's address, and `other` the original's.
-    pub(crate) fn fork(
+    pub(super) fn older_image(member: NodeId, boots: u32, witness: NodeId) -> Refusal {
+        Refusal {
+            code: RefusalCode::OlderImage { boots },
+            sentence: format!(
+                "member {member} runs on an older copy of its data directory: member {witness} has \
+                 met a later state of it; it is accepted once it has begun to recover and no other \
+                 process of it is connected"
+            ),
+        }
+    }
+
+    /// `here` is the clone's address, and `other` the original's.
+    pub(super) fn cloned(
         member: NodeId,
         here: SocketAddr,
         other: SocketAddr,
@@ -203,10 +253,9 @@ impl Refusal {
         Refusal {
             code: RefusalCode::ClonedDirectory,
             sentence: format!(
-                "member {member} at {here} runs on a cloned or an older copy of its data \
-                 directory: member {witness} met another process of it at {other}, of which this \
-                 copy does not know; if the machine was cloned, delete the clone; if its disk was \
-                 put back, remove the member and add it again with an empty data directory"
+                "member {member} at {here} runs on a clone of its data directory: member {witness} \
+                 has met another process of it at {other}, which runs at the same time; stop the \
+                 clone, and keep its data until the cluster is healthy without it"
             ),
         }
     }
@@ -248,7 +297,7 @@ impl Refusal {
     }
 
     pub(crate) fn from_reply(reply: &Reply) -> Refusal {
-        let code = RefusalCode::of(reply.code);
+        let code = RefusalCode::of_reply(reply);
         if reply.sentence.is_empty() {
             let sentence =
                 format!("member {} gave no reason but code {}", reply.member, reply.code);

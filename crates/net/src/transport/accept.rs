@@ -74,7 +74,7 @@ fn insecure(shared: &Shared, address: SocketAddr, why: &str) {
 }
 
 async fn serve(shared: Rc<Shared>, mut stream: Box<dyn Duplex>, address: SocketAddr, number: u64) {
-    let mut session = Incoming::accept(shared.identity, shared.group);
+    let mut session = Incoming::accept(shared.identity(), shared.group);
     if let Some(key) = &shared.key {
         session = session.proving(Arc::clone(key));
     }

@@ -2,7 +2,7 @@
 
 use jangada_raft::NodeId;
 
-use crate::handshake::{Advertised, RefusalCode};
+use crate::handshake::{Advertised, Boot, RefusalCode};
 use crate::wire::EncodeError;
 use crate::{ConnectionClass, PeerMessage};
 
@@ -25,8 +25,16 @@ pub enum TransportEvent {
         /// Its highest feature level; 0 if unknown.
         level: u16,
     },
-    /// A peer rejects this member with [`RefusalCode::Removed`], [`RefusalCode::Wiped`] or
-    /// [`RefusalCode::ClonedDirectory`].
+    /// A peer has dialled with a new boot ID or a higher boot count. Pass it to the next start
+    /// ([`Transport::remember_boot`](crate::Transport::remember_boot)).
+    Started {
+        /// The peer.
+        peer: NodeId,
+        /// Its newest start.
+        boot: Boot,
+    },
+    /// A peer rejects this member with [`RefusalCode::Removed`], [`RefusalCode::Wiped`],
+    /// [`RefusalCode::ClonedDirectory`] or [`RefusalCode::OlderImage`].
     Rejected {
         /// The peer.
         by: NodeId,
@@ -171,6 +179,6 @@ pub struct PeerStats {
     pub dial_failures: u64,
     /// Rejected handshakes, on either side.
     pub refusals: u64,
-    /// The report about the last clone or older image of the peer.
+    /// The report about the last clone of the peer.
     pub copy_seen: Option<String>,
 }

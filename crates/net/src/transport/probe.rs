@@ -92,7 +92,7 @@ fn check_reply(shared: &Shared, address: &str, (reply, key): &(Reply, Option<Pub
     if RefusalCode::of(reply.code) == RefusalCode::Ending {
         return;
     }
-    if reply.cluster == shared.identity.cluster {
+    if reply.cluster == shared.identity().cluster {
         return shared.answered_at(address, reply.member, reply.incarnation, *key);
     }
     let refusal = Refusal { code: RefusalCode::Cluster, sentence: reply.sentence.clone() };

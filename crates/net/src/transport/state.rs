@@ -23,7 +23,7 @@ use super::{
     TransportLimits, dial, socket,
 };
 use crate::handshake::{
-    Advertised, Hello, Identity, Known, KnownPeer, PeerIdentity, PeerKey, PublicKey, Refusal,
+    Advertised, Boot, Hello, Identity, Known, KnownPeer, PeerIdentity, PeerKey, PublicKey, Refusal,
     RefusalCode,
 };
 use crate::session::{Outgoing, PushError};
@@ -32,7 +32,9 @@ use crate::{
 };
 
 pub(super) struct Shared {
-    pub(super) identity: Identity,
+    /// Its boot count is that of the start; [`Shared::identity`] has the present one.
+    identity: Identity,
+    boots: Cell<u32>,
     pub(super) group: u64,
     pub(super) limits: TransportLimits,
     pub(super) security: Option<Arc<dyn Security>>,
@@ -65,6 +67,8 @@ struct State {
     removed: BTreeSet<NodeId>,
     /// The incarnations in this member's log, including future peers'.
     expected: BTreeMap<NodeId, u64>,
+    /// The newest starts that earlier processes of this member have met, until the peer is added.
+    remembered: BTreeMap<NodeId, Boot>,
     keys: BTreeMap<NodeId, PublicKey>,
     have_keys_changed: bool,
     /// Whether an unknown member has dialled since the peers were last asked for their member
@@ -156,6 +160,7 @@ impl Shared {
             peers: BTreeMap::new(),
             removed: BTreeSet::new(),
             expected: BTreeMap::new(),
+            remembered: BTreeMap::new(),
             keys: proof.as_ref().map(|proof| proof.peers.clone()).unwrap_or_default(),
             have_keys_changed: false,
             has_strangers: false,
@@ -173,6 +178,7 @@ impl Shared {
         let term_max = Cell::new(Term(u64::MAX));
         Shared {
             identity,
+            boots: Cell::new(identity.boots),
             group,
             limits,
             security,
@@ -182,6 +188,18 @@ impl Shared {
             next_hello: Default::default(),
             sink,
             state,
+        }
+    }
+
+    pub(super) fn identity(&self) -> Identity {
+        Identity { boots: self.boots.get(), ..self.identity }
+    }
+
+    pub(super) fn raise_boot_count(&self, boots: u32) {
+        self.boots.set(boots.max(self.boots.get()));
+        for peer in self.state.borrow_mut().peers.values_mut() {
+            peer.say_hello_again();
+            peer.poke.notify_waiters();
         }
     }
 
@@ -505,6 +523,10 @@ impl Shared {
             .map(|class| dial::keep_connection(Rc::clone(self), peer.id, class))
             .map(|task| spawn(Box::pin(task)))
             .collect();
+        let mut met = KnownPeer::expected(self.state.borrow().expected.get(&peer.id).copied());
+        if let Some(boot) = self.state.borrow_mut().remembered.remove(&peer.id) {
+            met.remember(boot);
+        }
         let known = PeerState {
             addresses: peer.addresses.into(),
             shown: Advertised::default(),
@@ -514,7 +536,7 @@ impl Shared {
             is_misdirected: false,
             sites: [None; 2],
             standing,
-            met: KnownPeer::expected(self.state.borrow().expected.get(&peer.id).copied()),
+            met,
             key_found: None,
             boot_id: None,
             is_answerable: false,
@@ -554,7 +576,7 @@ impl Shared {
 
     pub(super) fn ending(&self) -> Option<Bytes> {
         let state = self.state.borrow();
-        state.ending.as_ref().map(|refusal| self.identity.refuse(refusal).encode())
+        state.ending.as_ref().map(|refusal| self.identity().refuse(refusal).encode())
     }
 
     pub(super) fn emit(&self, event: TransportEvent) {
@@ -640,7 +662,7 @@ impl Shared {
             ConnectionClass::Snapshots => self.limits.snapshots_bytes_max,
         };
         let incarnation = peer.met.incarnation();
-        let (identity, group) = (self.identity, self.group);
+        let (identity, group) = (self.identity(), self.group);
         let own = &state.own;
         let mut session = Outgoing::dial(identity, id, incarnation, class, group, bytes_max, own);
         if let Some(key) = &self.key {
@@ -660,7 +682,7 @@ impl Shared {
     }
 
     pub(super) fn probing(&self) -> Outgoing {
-        let (identity, own) = (self.identity, Advertised::default());
+        let (identity, own) = (self.identity(), Advertised::default());
         let member = identity.member;
         let session =
             Outgoing::dial(identity, member, None, ConnectionClass::Control, self.group, 0, &own);
@@ -694,7 +716,8 @@ impl Shared {
             let Some(known) = state.peers.get_mut(&peer) else {
                 return Ok(wake);
             };
-            known.met.answered(&peer_identity, self.identity.member, link.peer_address())?;
+            let (own, is_connected) = (self.identity.member, known.is_connected());
+            known.met.answered(&peer_identity, own, link.peer_address(), is_connected)?;
             known.sites[0] = link.peer_address().map(|address| site(address.ip()));
             if let Some(key) = peer_identity.key.filter(|_| self.is_proof_demanded) {
                 state.have_keys_changed |= state.keys.insert(peer, key) != Some(key);
@@ -857,7 +880,7 @@ impl Shared {
 
     pub(super) fn known(&self, hello: &Hello, here: SocketAddr) -> Known {
         let id = hello.from;
-        let state = self.state.borrow();
+        let mut state = self.state.borrow_mut();
         if state.removed.contains(&id) {
             return Known::Removed;
         }
@@ -868,7 +891,7 @@ impl Shared {
             if is_same && self.is_proof_demanded && !state.is_proven(id, key) {
                 return Known::Unproven;
             }
-            return peer.met.known(hello, here);
+            return state.peers.get_mut(&id).expect("it was just seen").known(hello, here);
         }
         let is_named = !self.claimable(&state, &hello.addresses).is_empty();
         match is_named && state.guests() < GUESTS_MAX {
@@ -912,7 +935,7 @@ impl Shared {
         else {
             return false;
         };
-        let is_connected = peer.incoming.iter().any(Option::is_some);
+        let (is_connected, boot_before) = (peer.is_connected(), peer.met.boot());
         let own = self.identity.member;
         let Ok(clone) = peer.met.dialled(&peer_identity, own, address, is_connected) else {
             return false;
@@ -925,6 +948,11 @@ impl Shared {
             peer.disconnect(clone, number);
         }
         peer.poke.notify_waiters();
+        let started = peer.met.boot().filter(|boot| Some(*boot) != boot_before);
+        drop(state);
+        if let Some(boot) = started {
+            self.emit(TransportEvent::Started { peer: peer_identity.member, boot });
+        }
         true
     }
 
@@ -968,6 +996,14 @@ impl Shared {
         };
         if let Some(peer) = state.peers.get_mut(&id) {
             peer.met.expect(incarnation);
+        }
+    }
+
+    pub(super) fn remember_boot(&self, id: NodeId, boot: Boot) {
+        let State { peers, remembered, .. } = &mut *self.state.borrow_mut();
+        match peers.get_mut(&id) {
+            Some(peer) => peer.met.remember(boot),
+            None => drop(remembered.insert(id, boot)),
         }
     }
 
@@ -1021,6 +1057,24 @@ fn is_same(one: &str, other: &str) -> bool {
 }
 
 impl PeerState {
+    fn is_connected(&self) -> bool {
+        self.incoming.iter().any(Option::is_some)
+    }
+
+    /// If a copy dials while another process is connected, that one has to show that it still runs.
+    /// It loses its snapshots connection, which consensus does not need, and must open it again.
+    fn known(&mut self, hello: &Hello, here: SocketAddr) -> Known {
+        let known = self.met.known(hello, here, self.is_connected());
+        if matches!(known, Known::OlderImage(_))
+            && self.is_connected()
+            && self.met.rivalled(hello)
+            && let Some(connection) = self.incoming[ConnectionClass::Snapshots as usize].take()
+        {
+            connection.task.abort();
+        }
+        known
+    }
+
     fn is_at(&self, address: IpAddr) -> bool {
         let listed = || self.addresses.iter().filter_map(|listed| host_port(listed).parse().ok());
         self.sites.contains(&Some(address))

@@ -107,7 +107,8 @@ fn decode_body(
             Message::VoteRequest(VoteRequest { term, last, transfer: fields.flag()? })
         }
         kind::VOTE_RESPONSE => {
-            Message::VoteResponse(VoteResponse { term: fields.term()?, granted: fields.flag()? })
+            let (term, granted) = (fields.term()?, fields.flag()?);
+            Message::VoteResponse(VoteResponse { term, granted, last: fields.log_id()? })
         }
         kind::APPEND => return append(group, fields, payloads),
         kind::APPEND_RESPONSE => Message::AppendResponse(append_response(fields)?),

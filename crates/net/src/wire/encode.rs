@@ -187,8 +187,8 @@ fn raft_bytes(message: &Message) -> usize {
     match message {
         Message::TimeoutNow(_) => 8,
         Message::PreVoteRequest(_) => 24,
-        Message::VoteRequest(_) => 32,
-        Message::PreVoteResponse(_) | Message::VoteResponse(_) => 16,
+        Message::VoteRequest(_) | Message::VoteResponse(_) => 32,
+        Message::PreVoteResponse(_) => 16,
         Message::Heartbeat(heartbeat) => 24 + heartbeat.recover_to.map_or(0, |_| 16),
         Message::HeartbeatResponse(response) => 16 + response.recovering.map_or(0, |_| 8),
         Message::AppendResponse(response) => 40 + response.recovering.map_or(0, |_| 8),
@@ -214,6 +214,7 @@ fn put_raft(message: &Message, out: &mut BytesMut) {
         Message::VoteResponse(response) => {
             out.put_u64_le(response.term.0);
             put_flag(response.granted, out);
+            put_log_id(response.last, out);
         }
         Message::AppendResponse(response) => {
             out.put_u64_le(response.term.0);

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use jangada_entry::{Entry, EntryBuilder};
-use jangada_net::handshake::RefusalCode;
+use jangada_net::handshake::{Boot, RefusalCode};
 use jangada_net::{ConfigurationTag, LeaderCallRejection, PeerMessage, Proposal};
 use jangada_raft::{Configuration, Index, LogId, MemberChange, NodeId, SoftState, Term};
 
 use super::{
     ChangeError, LeaderCall, LeaderCallError, LeaderCaller, LogBatch, LogPurge, LogRead, LogReader,
-    LogWritten, ReadBatch, RepairCommand, RepairResult, SnapshotWork, TransferError, ViewRequest,
+    LogWritten, ReadBatch, RecoveryReport, RepairCommand, RepairResult, SnapshotWork,
+    TransferError, ViewRequest,
 };
 use crate::applied_state::Membership;
 use crate::metadata::Quarantine;
@@ -36,6 +37,13 @@ pub enum Event {
         incarnation: u64,
         /// Its encoded [`Versions`], or 0.
         level: u16,
+    },
+    /// A peer has dialled with a new boot ID or a higher boot count.
+    PeerStarted {
+        /// The peer.
+        peer: NodeId,
+        /// Its newest start.
+        boot: Boot,
     },
     /// A peer rejected this member's handshake.
     Rejected {
@@ -167,8 +175,13 @@ pub enum PeerRejection {
     Removed,
     /// The peer has met this member with another data directory.
     Wiped,
-    /// The peer has met a diverged copy of this member.
+    /// The peer has met another process of this member, which runs at the same time.
     ClonedDirectory,
+    /// The peer has met a start of this member that its data directory lacks.
+    OlderImage {
+        /// The boot count of that start.
+        boots: u32,
+    },
 }
 
 impl PeerRejection {
@@ -179,6 +192,7 @@ impl PeerRejection {
             RefusalCode::Removed => Some(PeerRejection::Removed),
             RefusalCode::Wiped => Some(PeerRejection::Wiped),
             RefusalCode::ClonedDirectory => Some(PeerRejection::ClonedDirectory),
+            RefusalCode::OlderImage { boots } => Some(PeerRejection::OlderImage { boots }),
             _ => None,
         }
     }
@@ -189,6 +203,10 @@ impl PeerRejection {
 pub enum Effect<R> {
     /// Persist this batch and report [`Event::LogWritten`].
     Write(LogBatch),
+    /// Show at least this boot count in handshakes from now on. It is durable.
+    RaiseBootCount(u32),
+    /// Tell the operator about this member's recovery.
+    Recovery(RecoveryReport),
     /// Read entries back and report [`Event::LogRead`].
     Read(LogRead),
     /// Purge the log and report [`Event::LogPurged`].
@@ -320,11 +338,11 @@ pub enum StopReason {
         /// The member that knows it by another incarnation ID.
         witness: NodeId,
     },
-    /// Its data directory is a clone or an older image, and lacks votes or entries.
+    /// Its data directory is a clone, and the original runs too.
     ClonedDirectory {
         /// This member.
         id: NodeId,
-        /// The member that knows of these votes or entries.
+        /// The member that has met both.
         witness: NodeId,
     },
     /// A leader lacks committed entries, so a majority has lost data. This member is one of the two
@@ -365,12 +383,12 @@ impl std::fmt::Display for StopReason {
             ),
             StopReason::ClonedDirectory { id, witness } => write!(
                 f,
-                "member {id} runs on a cloned or an older copy of its data directory and has \
-                 stopped: member {witness} knows of votes or entries that this copy does not hold; \
-                 if the host was cloned, delete the clone and check that the member list has the \
-                 original's addresses; if its disk was restored, remove the member (jangada member \
-                 remove {id}), add it again (jangada member add) and start \
-                 it with an empty data directory and the initial cluster state \"existing\""
+                "member {id} runs on a clone of its data directory and has stopped: member \
+                 {witness} has met another process of it that runs at the same time; keep this \
+                 directory until the cluster is healthy without it, and check that the member list \
+                 has the addresses of the other process; if that is gone too, replace the member \
+                 (jangada member remove {id}), or, without a majority, start one member with \
+                 --force-new-cluster"
             ),
             StopReason::EntriesLost { holder, leader } => write!(
                 f,

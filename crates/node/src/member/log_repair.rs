@@ -178,7 +178,10 @@ impl<M: StateMachine> Member<M> {
         };
         repair.working = false;
         match result {
-            RepairResult::Missing(0) => self.repair = None,
+            RepairResult::Missing(0) => {
+                self.repair = None;
+                self.recover_if_rolled_back();
+            }
             RepairResult::Missing(missing) if missing < repair.missing.len() => {
                 let gone = repair.missing.len() - missing;
                 repair.missing.drain(..gone);
@@ -200,6 +203,7 @@ impl<M: StateMachine> Member<M> {
         start.configurations.retain(|(index, _)| *index <= last.index);
         start.recovering = Some(RecoveryNonce(self.boot_id));
         self.raft = Raft::new(start);
+        self.recovery.is_corrupted = true;
         self.log.entry_cache = EntryCache::new(last);
         // A configuration may be among the entries that are gone.
         self.members_changed();

@@ -245,9 +245,12 @@ impl<M: StateMachine> Member<M> {
                 StopReason::Wiped { id: self.id, witness: by }
             }
             // Any program may listen at the address of a member that has not started yet.
-            PeerRejection::ClonedDirectory if is_stranger && self.may_ignore_clone_report(by) => {
+            PeerRejection::ClonedDirectory | PeerRejection::OlderImage { .. }
+                if is_stranger && self.may_ignore_clone_report(by) =>
+            {
                 return;
             }
+            PeerRejection::OlderImage { boots } => return self.boot_count_rejected(by, boots),
             // One witness is enough, or two copies could vote in one term.
             PeerRejection::ClonedDirectory => {
                 StopReason::ClonedDirectory { id: self.id, witness: by }
@@ -257,7 +260,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     /// Whether the witness has no vote, and a voter other than this member has accepted this
-    /// process. A real witness repeats its rejection, so a copy stops once either has changed.
+    /// process. A real witness repeats its rejection, so a copy acts on it once either has changed.
     fn may_ignore_clone_report(&self, witness: NodeId) -> bool {
         let configuration = self.raft.configuration();
         let is_accepted = self.leader().is_some() && configuration.voters != [self.id];
@@ -294,6 +297,7 @@ impl<M: StateMachine> Member<M> {
             let gone: Vec<NodeId> = gone.map(|(id, _)| *id).collect();
             self.members.departing.retain(|_, departing| !is_over(departing));
             self.identities.known.forget(&gone);
+            self.recovery.peer_boots.retain(|peer, _| !gone.contains(peer));
             self.snapshots.forget(&gone);
             gone.iter().for_each(|id| self.connections.down(*id));
             self.queue_metadata();

@@ -26,6 +26,7 @@ mod own_log;
 mod proposals;
 mod reads;
 mod received;
+mod recovery;
 mod requests;
 mod sending;
 mod snapshots;
@@ -51,6 +52,7 @@ pub use log::{LogBatch, LogPurge, LogRead, LogReader, LogWritten};
 pub use log_repair::{RepairCommand, RepairResult};
 pub use options::Options;
 pub use reads::ReadBatch;
+pub use recovery::RecoveryReport;
 pub use snapshots::{PeerSnapshots, SnapshotWork, ViewRequest};
 pub use start::{MemberStart, StartError};
 pub use status::{StartupWarning, Status};
@@ -71,6 +73,7 @@ use own_log::OwnLog;
 use proposals::{Proposals, Submission, entry_builder};
 use reads::Reads;
 use received::Identities;
+use recovery::Recovery;
 use sending::Replication;
 use snapshots::SnapshotTransfers;
 use time::ClusterTime;
@@ -103,6 +106,7 @@ pub struct Member<M: StateMachine> {
     log: OwnLog,
     disk: StallDetector,
     repair: Option<LogRepair>,
+    recovery: Recovery,
     replication: Replication,
 
     // Clients
@@ -149,6 +153,7 @@ impl<M: StateMachine> Member<M> {
         self.tick_connections();
         self.tick_snapshots();
         self.tick_repair();
+        self.tick_recovery();
         self.tick_proposals();
         if self.log.writes_at_once {
             self.write_log();
@@ -284,6 +289,7 @@ impl<M: StateMachine> Member<M> {
                 self.hello(peer, incarnation);
                 self.level_shown(peer, level);
             }
+            Event::PeerStarted { peer, boot } => self.peer_started(peer, boot),
             Event::Rejected { by, reason } => self.rejected(by, reason),
             Event::ChangeMembers { request_id, change, tag } => {
                 self.admin_request(request_id, AdminRequest::ChangeMembers { change, tag });
@@ -337,8 +343,13 @@ impl<M: StateMachine> Member<M> {
 
     /// The metadata becomes durable with the next batch.
     fn queue_metadata(&mut self) {
-        let peer_incarnations = self.identities.known.clone();
-        let metadata = MemberMetadata { peer_incarnations, quarantine: self.hashes.quarantine() };
+        let metadata = MemberMetadata {
+            peer_incarnations: self.identities.known.clone(),
+            quarantine: self.hashes.quarantine(),
+            is_rolled_back: self.recovery.is_rolled_back,
+            boots_min: self.recovery.boots_min,
+            peer_boots: self.recovery.peer_boots.clone(),
+        };
         self.log.writer.queue_metadata(metadata.encode());
     }
 
@@ -402,7 +413,7 @@ impl<M: StateMachine> Member<M> {
             Output::ChangeRejected(refused) => self.configured(Configured::Refused(refused)),
             Output::MembersChanged => self.members_changed(),
             Output::TransferAborted(aborted) => self.transfers.aborted.push(aborted),
-            Output::Recovered => self.effects.push(Effect::Repair(RepairCommand::EndRecovering)),
+            Output::Recovered => self.recovered(),
             Output::SendSnapshot { peer, at_least } => self.snapshot_asked_for(peer, at_least),
             Output::ProposalRejected(refused) => self.forward_hold_or_reject(refused),
             Output::ReadQueued(_) | Output::ReadRejected(_) => self.reads.outcome = Some(output),

@@ -105,6 +105,7 @@ impl<M: StateMachine> Member<M> {
         self.input(Input::Persisted { write: written.number, last: written.last });
         // Later metadata gets its own batch, and its peers' messages wait for that one.
         if !self.log.writer.has_metadata() {
+            self.show_boot_count();
             for (peer, messages) in std::mem::take(&mut self.identities.unmet) {
                 for message in messages {
                     self.received(peer, message);

@@ -25,7 +25,7 @@ pub(super) struct Identities {
     pub(super) unmet: BTreeMap<NodeId, Vec<PeerMessage>>,
     strangers: BTreeSet<NodeId>,
     /// Its sender, term and commit index.
-    last_heartbeat: Option<(NodeId, Term, Index)>,
+    pub(super) last_heartbeat: Option<(NodeId, Term, Index)>,
 }
 
 impl Identities {
@@ -82,8 +82,8 @@ impl<M: StateMachine> Member<M> {
             }
             return;
         }
-        if self.detect_rollback(from, &message) {
-            self.end(StopReason::ClonedDirectory { id: self.id, witness: from });
+        if self.shows_rollback(from, &message) {
+            self.rolled_back(from);
         }
         if let Some(stop_reason) = self.entries_lost_by_leader(from, &message) {
             self.end(stop_reason);
@@ -158,30 +158,12 @@ impl<M: StateMachine> Member<M> {
         }
     }
 
-    /// Whether this member's disk is an older image. A leader names no commit index beyond what
-    /// this member has durably acknowledged.
-    fn detect_rollback(&mut self, from: NodeId, message: &PeerMessage) -> bool {
-        let term = self.raft.term();
-        match message {
-            _ if self.is_repairing() || self.raft.recovering().is_some() => false,
-            PeerMessage::Raft(Message::Heartbeat(heartbeat)) if term <= heartbeat.term => {
-                self.identities.last_heartbeat = Some((from, heartbeat.term, heartbeat.commit));
-                self.raft.durable_index() < heartbeat.commit
-            }
-            // The image's log may be long enough, with entries that this leader has replaced.
-            PeerMessage::Append { request, .. } if term == request.term => {
-                self.identities.last_heartbeat.is_some_and(|(leader, led_in, index)| {
-                    (leader, led_in) == (from, term)
-                        && self.conflicts_up_to(index, request)
-                        && !self.conflicts_up_to(self.raft.commit_index(), request)
-                })
-            }
-            _ => false,
-        }
-    }
-
     /// Whether the request proves that its sender's log differs at or before `index`.
-    fn conflicts_up_to(&self, index: Index, AppendRequest { range, .. }: &AppendRequest) -> bool {
+    pub(super) fn conflicts_up_to(
+        &self,
+        index: Index,
+        AppendRequest { range, .. }: &AppendRequest,
+    ) -> bool {
         let index = index.min(range.last);
         // Terms never fall along a log.
         let differs = |own| range.term_at(index).map_or(range.prev.term < own, |it| it != own);
@@ -193,7 +175,7 @@ impl<M: StateMachine> Member<M> {
         let raft = &self.raft;
         match message {
             PeerMessage::Append { request: request @ AppendRequest { term, .. }, .. }
-                if raft.term() <= *term && raft.recovering().is_none() && !self.is_repairing() =>
+                if raft.term() <= *term && !self.recovery.is_corrupted && !self.is_repairing() =>
             {
                 let differs = self.conflicts_up_to(raft.commit_index(), request);
                 differs.then_some(StopReason::EntriesLost { holder: self.id, leader: from })

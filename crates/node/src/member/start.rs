@@ -20,6 +20,7 @@ use super::own_log::OwnLog;
 use super::proposals::Proposals;
 use super::reads::Reads;
 use super::received::Identities;
+use super::recovery::Recovery;
 use super::sending::Replication;
 use super::snapshots::{SnapshotSaver, SnapshotTransfers};
 use super::time::ClusterTime;
@@ -176,11 +177,11 @@ impl<M: StateMachine> Member<M> {
         let (mut applied_state, saver) = recovered(&mut machine, start.saved.as_ref())?;
         let applied = applied_state.applied.index;
         let needed = check(&start, &applied_state, machine.snapshots())?;
-        let MemberMetadata { peer_incarnations, quarantine } =
-            MemberMetadata::decode(&start.metadata)?;
+        let metadata = MemberMetadata::decode(&start.metadata)?;
         know_members(&mut applied_state, &start);
         let (begins, last) = (start.log.prev, start.log.last_log_id());
-        let recovering = start.recovering.then_some(RecoveryNonce(start.boot_id));
+        let recovering =
+            (start.recovering || metadata.is_rolled_back).then_some(RecoveryNonce(start.boot_id));
         let raft_start = InitialState {
             id: start.id,
             hard_state: start.hard_state,
@@ -209,6 +210,7 @@ impl<M: StateMachine> Member<M> {
             applying: Applying::default(),
             log: OwnLog::new(begins, last, start.hard_state, now),
             repair,
+            recovery: Recovery::new(&metadata, start.recovering),
             replication: Replication::default(),
             proposals: Proposals::default(),
             reads: Reads::new(start.boot_id, &options),
@@ -216,7 +218,7 @@ impl<M: StateMachine> Member<M> {
             leader_calls: LeaderCalls::default(),
             transfers: Transfers::default(),
             members: Members::new(applied),
-            identities: Identities::new(peer_incarnations),
+            identities: Identities::new(metadata.peer_incarnations),
             connections: Connections::default(),
             levels: Levels::new(start.level),
             disk: StallDetector::new(now.monotonic_us),
@@ -228,7 +230,7 @@ impl<M: StateMachine> Member<M> {
             effects: Vec::new(),
         };
         member.start_with_members();
-        if let Some(quarantine) = quarantine {
+        if let Some(quarantine) = metadata.quarantine {
             member.stay_quarantined(quarantine);
         }
         Ok(member)

@@ -81,8 +81,8 @@ pub struct Status {
     pub snapshots_by_peer: Arc<BTreeMap<NodeId, PeerSnapshots>>,
     /// Whether the member serves nothing until it has installed a snapshot.
     pub needs_snapshot: bool,
-    /// Whether the log may have lost entries to corruption. The member does not vote until a leader
-    /// has replaced them.
+    /// Whether the member may have lost entries or votes, to corruption or with an older image of
+    /// its disk. It does not vote until it has recovered from a leader.
     pub is_recovering: bool,
     /// Whether the log is short of space.
     pub log_full: bool,

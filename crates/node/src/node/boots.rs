@@ -5,12 +5,13 @@
 //! | 0..8 | magic: `jboots` and two line feeds |
 //! | 8..12 | the number of starts |
 //! | 12..20 | a random number, drawn at the last start |
-//! | 20..28 | the member that recognised this directory as a copy, 0 if none did |
+//! | 20..28 | the member that recognised this directory as a clone, 0 if none did |
 //! | 28..32 | CRC-32C of the bytes before |
 //!
 //! The file is written in place and synced before any peer receives the count. If it is missing or
 //! torn, the count restarts at the Unix time in seconds. Peers would take a lower count for an
-//! older image.
+//! older image. A running member raises its count in the log instead
+//! ([`MemberMetadata::boots_min`](crate::MemberMetadata::boots_min)).
 
 use std::io::{self, ErrorKind};
 
@@ -30,7 +31,7 @@ pub struct Boots {
     /// Counts the starts, this one included.
     pub count: u32,
     boot_id: u64,
-    /// The member that recognised this directory as a copy, which ends its use.
+    /// The member that recognised this directory as a clone, which ends its use.
     pub copy_seen_by: Option<NodeId>,
 }
 
@@ -60,18 +61,23 @@ impl Boots {
         }))
     }
 
-    /// Durably counts this start. `boot_id` is random. Returns `None` if the disk is full, which
-    /// does not prevent the start.
+    /// Durably counts this start, with a count above `boots_min`. `boot_id` is random. Returns
+    /// `None` if the disk is full, which does not prevent the start.
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn count<D: Disk>(disk: &D, boot_id: u64, time_s: u32) -> io::Result<Option<Boots>> {
+    pub fn count<D: Disk>(
+        disk: &D,
+        boot_id: u64,
+        time_s: u32,
+        boots_min: u32,
+    ) -> io::Result<Option<Boots>> {
         let before = Boots::load(disk)?.map(|boots| boots.count);
         if before.is_none() && disk.open(NAME).is_ok() {
             // A write to a part of an unreadable sector would have to read the rest.
             disk.remove(NAME)?;
         }
-        let before = before.unwrap_or(time_s);
+        let before = before.unwrap_or(time_s).max(boots_min);
         let boots = Boots { count: before.saturating_add(1), boot_id, copy_seen_by: None };
         match boots.save(disk) {
             Ok(()) => Ok(Some(boots)),
@@ -120,7 +126,7 @@ mod tests {
     use super::*;
 
     fn count(disk: &MemoryDisk, boot_id: u64, time_s: u32) -> Boots {
-        Boots::count(disk, boot_id, time_s).expect("a sound disk").expect("there is space")
+        Boots::count(disk, boot_id, time_s, 0).expect("a sound disk").expect("there is space")
     }
 
     #[test]
@@ -128,6 +134,8 @@ mod tests {
         let disk = MemoryDisk::new();
         let counts = (1..4).map(|boot_id| count(&disk, boot_id, 1000));
         assert_eq!(counts.map(|boots| boots.count).collect::<Vec<_>>(), [1001, 1002, 1003]);
+        let raised = Boots::count(&disk, 4, 1000, 2000).expect("a sound disk");
+        assert_eq!(raised.map(|boots| boots.count), Some(2001));
     }
 
     #[test]

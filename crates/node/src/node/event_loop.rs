@@ -32,8 +32,8 @@ use crate::driver::{Driver, Io};
 use crate::handle::{Inbox, Shared};
 use crate::machine::StateMachine;
 use crate::member::{
-    Event, LogBatch, LogPurge, LogRead, Member, PeerRejection, Peers, RepairCommand, SnapshotWork,
-    Status, StopReason,
+    Event, LogBatch, LogPurge, LogRead, Member, PeerRejection, Peers, RecoveryReport,
+    RepairCommand, SnapshotWork, Status, StopReason,
 };
 use crate::metadata::Quarantine;
 use crate::saved::UnsavedState;
@@ -65,7 +65,8 @@ impl<M: StateMachine> Opened<M> {
         let (options, met) = (driver.member().options(), &self.peer_incarnations);
         let spent_seeds = keys::load_spent_seeds(&boots_disk);
         let fresh_seeds = Some(self.transport.seeds.clone()).filter(|seeds| *seeds != spent_seeds);
-        let transport = Transport::start(self.transport, self.carrier, options, met, sink)
+        let boots = driver.member().peer_boots();
+        let transport = Transport::start(self.transport, self.carrier, options, met, boots, sink)
             .map_err(NodeError::System)?;
         transport.set_spent_seeds(spent_seeds);
         let corrector = {
@@ -165,8 +166,7 @@ async fn run_loop<M: StateMachine>(
         if let Some(stop_reason) = driver.ended() {
             tracing::error!("{stop_reason}");
             if let StopReason::ClonedDirectory { .. } = stop_reason {
-                // An image of a running member continues its boot count, so the peers may not have
-                // recognised it.
+                // Only one peer may have recognised the clone, and the others should log it too.
                 io.transport.end(stop_reason.to_string());
                 tokio::time::sleep(FAREWELL).await;
             }
@@ -229,6 +229,7 @@ fn transport_event<M: StateMachine>(shared: &Shared<M>, moves: &Moves, event: Tr
         TransportEvent::Received { from, message } => {
             shared.push(Event::Received { from, message });
         }
+        TransportEvent::Started { peer, boot } => shared.push(Event::PeerStarted { peer, boot }),
         TransportEvent::Rejected { by, code } => {
             if let Some(reason) = PeerRejection::of(code) {
                 shared.push(Event::Rejected { by, reason });
@@ -365,6 +366,20 @@ impl Io for Network {
 
     fn abort(&mut self, stalled_us: u64) {
         stuck(Duration::from_micros(stalled_us))
+    }
+
+    fn raise_boot_count(&mut self, boots: u32) {
+        self.transport.raise_boot_count(boots);
+    }
+
+    fn recovery(&mut self, report: RecoveryReport) {
+        match report {
+            RecoveryReport::RolledBack { witness } => tracing::warn!(%witness, "{report}"),
+            RecoveryReport::Waiting { last } => {
+                tracing::error!(last_term = last.term.0, last_index = last.index.0, "{report}");
+            }
+            RecoveryReport::Recovered => tracing::info!("{report}"),
+        }
     }
 
     fn quarantined(&mut self, quarantine: Quarantine) {

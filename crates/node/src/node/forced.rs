@@ -213,6 +213,7 @@ pub fn force_single_member<D: Disk + Clone>(
             decide_alone(BatchPriority::Essential, wal, recovered, applied_state, vec![command])
                 .map_err(ForceError::Log)?;
         }
+        end_recovery(metadata, wal, recovered).map_err(ForceError::Log)?;
         return Ok(others);
     }
     let known = recovered.configuration.addresses.get(&own).cloned().unwrap_or_default();
@@ -226,6 +227,7 @@ pub fn force_single_member<D: Disk + Clone>(
         std::iter::once(Decision::Configuration(configuration)).chain(command).collect();
     decide_alone(BatchPriority::Essential, wal, recovered, applied_state, decisions)
         .map_err(ForceError::Log)?;
+    end_recovery(metadata, wal, recovered).map_err(ForceError::Log)?;
     Ok(others)
 }
 
@@ -245,6 +247,24 @@ fn ends_with<D: Disk>(
     Ok(entries
         .last()
         .is_some_and(|entry| entry.kind() == kind && entry.payload()[..] == payload[..]))
+}
+
+/// The operator accepts what a member on an older image has forgotten. This must follow the forced
+/// entry, or a crash in between would let the member vote among its old peers.
+fn end_recovery<D: Disk>(
+    metadata: MemberMetadata,
+    wal: &mut Wal<D>,
+    recovered: &mut Recovered,
+) -> Result<(), WalError> {
+    if !metadata.is_rolled_back {
+        return Ok(());
+    }
+    let metadata = MemberMetadata { is_rolled_back: false, ..metadata }.encode();
+    let (hard_state, after) = (recovered.hard_state, recovered.range.last);
+    let batch = Batch { hard_state, metadata: Some(metadata.clone()), after, entries: &[] };
+    wal.append_as(BatchPriority::Essential, &batch)?;
+    recovered.metadata = metadata;
+    Ok(())
 }
 
 fn reset_inflated_term<D: Disk + Clone>(

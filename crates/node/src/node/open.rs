@@ -103,10 +103,15 @@ pub fn open<M: StateMachine>(mut config: Config, machine: M) -> Result<Opened<M>
     };
     log_corruption(&recovered);
     let boot_id = random()?;
-    let MemberMetadata { peer_incarnations, quarantine } =
+    let MemberMetadata { peer_incarnations, quarantine, is_rolled_back, boots_min, .. } =
         MemberMetadata::decode(&recovered.metadata)?;
+    if is_rolled_back {
+        tracing::warn!(
+            "still recovering from an older copy of the data directory; this member does not vote"
+        );
+    }
     let clock = Clock::start();
-    let boots = count_boot(&config, &disk, &clock)?;
+    let boots = count_boot(&config, &disk, &clock, boots_min)?;
     let start = member_start::<M>(&config, &recovered, boot_id, time_ms, saved)?;
     let member = Member::new(clock.now(), start, machine)?;
     if let Some(quarantine) = quarantine.filter(|_| member.quarantine().is_some()) {
@@ -278,9 +283,14 @@ fn copy_seen_by(config: &Config, disk: &FileDisk) -> Result<Option<NodeId>, Node
     Ok(boots.and_then(|boots| boots.copy_seen_by).filter(|_| !config.force_new_cluster))
 }
 
-fn count_boot(config: &Config, disk: &FileDisk, clock: &Clock) -> Result<Option<Boots>, NodeError> {
+fn count_boot(
+    config: &Config,
+    disk: &FileDisk,
+    clock: &Clock,
+    boots_min: u32,
+) -> Result<Option<Boots>, NodeError> {
     let time_s = u32::try_from(clock.now().wall_ms / 1000).unwrap_or(u32::MAX / 2);
-    Boots::count(disk, random()?, time_s).map_err(|error| disk_failed(config, error))
+    Boots::count(disk, random()?, time_s, boots_min).map_err(|error| disk_failed(config, error))
 }
 
 /// On a full disk, a member starts without a key and neither gives nor demands proof.

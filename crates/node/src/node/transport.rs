@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use jangada_net::custom::{CustomTransport, PeerTransport};
-use jangada_net::handshake::PublicKey;
+use jangada_net::handshake::{Boot, PublicKey};
 use jangada_net::transport::EventHandler;
 use jangada_net::{PeerListener, PeerMessage, PeerStats, SendError, TransportConfig};
 use jangada_raft::{NodeId, Term};
@@ -30,12 +30,14 @@ impl Transport {
         carrier: TransportSource,
         options: &Options,
         incarnations: &PeerIncarnations,
+        boots: &BTreeMap<NodeId, Boot>,
         sink: EventHandler,
     ) -> io::Result<Transport> {
         match carrier {
             TransportSource::Tcp(listeners) => {
                 let tcp = jangada_net::Transport::start(config, listeners, sink)?;
                 incarnations.iter().for_each(|(peer, met)| tcp.expect_incarnation(peer, Some(met)));
+                boots.iter().for_each(|(peer, boot)| tcp.remember_boot(*peer, *boot));
                 Ok(Transport::Tcp(tcp))
             }
             TransportSource::Custom(carrier) => {
@@ -79,6 +81,12 @@ impl Transport {
                 }
             }
             Transport::Custom(custom) => custom.set_peers(contacts.peers, contacts.removed),
+        }
+    }
+
+    pub(super) fn raise_boot_count(&self, boots: u32) {
+        if let Transport::Tcp(tcp) = self {
+            tcp.raise_boot_count(boots);
         }
     }
 

@@ -124,8 +124,8 @@ pub(crate) fn the_log_is_purged_up_to_the_persisted_state() {
     assert!(harness.purges.iter().all(|purge| purge.up_to == at(1, 1)), "{:?}", harness.purges);
 }
 
-/// A deposed leader would name too few entries (thesis §6.4).
-pub(crate) fn a_leader_names_the_recovery_target_once_its_leadership_is_confirmed() {
+/// A deposed leader would name too few entries, and cannot commit a new one.
+pub(crate) fn a_leader_names_the_recovery_target_once_the_others_have_committed_it() {
     let mut harness = Harness::leader();
     let recovering = Some(RecoveryNonce(5));
     let answers = |from, round, recovering| {
@@ -143,14 +143,14 @@ pub(crate) fn a_leader_names_the_recovery_target_once_its_leadership_is_confirme
     let until_us = harness.now_us + 300_000;
     while harness.now_us < until_us {
         harness.sleep();
-        harness.step([matched(TWO, 1, 1), answers(TWO, 0, None), answers(THREE, 1, recovering)]);
+        harness.step([matched(TWO, 1, 1), answers(TWO, 0, None), answers(THREE, 0, recovering)]);
     }
-    assert_eq!(named(&harness), None, "no peer has confirmed that this member still leads");
-    harness.step([answers(TWO, 1, None)]);
+    assert_eq!(named(&harness), None, "no peer has acknowledged the no-op");
+    harness.step([matched(TWO, 1, 2)]);
     let until_us = harness.now_us + 300_000;
     while harness.now_us < until_us {
         harness.sleep();
     }
-    let recover_to = RecoverTo { nonce: RecoveryNonce(5), last: Index(1) };
+    let recover_to = RecoverTo { nonce: RecoveryNonce(5), last: Index(2) };
     assert_eq!(named(&harness), Some(recover_to));
 }

@@ -123,6 +123,8 @@ pub(crate) enum Observed {
     IncarnationMismatch(NodeId),
     ReadRejected(u64),
     Abort(u64),
+    RaiseBootCount(u32),
+    Recovery(jangada::RecoveryReport),
     Quarantined(Quarantine),
     HashesDiffer(Index, usize),
 }
@@ -266,7 +268,8 @@ impl Harness {
         let term = Term(self.member.status().soft_state.term.0 + 1);
         let granted = true;
         self.step([raft(TWO, Message::PreVoteResponse(PreVoteResponse { term, granted }))]);
-        self.step([raft(TWO, Message::VoteResponse(VoteResponse { term, granted }))]);
+        let last = self.member.raft().last_log_id();
+        self.step([raft(TWO, Message::VoteResponse(VoteResponse { term, granted, last }))]);
     }
 
     pub(crate) fn leader() -> Harness {
@@ -336,6 +339,8 @@ impl Harness {
             Effect::ReadReady(batch) => Observed::ReadReady(batch.0),
             Effect::ReadExpired(batch) => Observed::ReadExpired(batch.0),
             Effect::ReadRejected(batch) => Observed::ReadRejected(batch.0),
+            Effect::RaiseBootCount(boots) => Observed::RaiseBootCount(boots),
+            Effect::Recovery(report) => Observed::Recovery(report),
             Effect::Abort { stalled_us } => Observed::Abort(stalled_us),
             Effect::Quarantined(quarantine) => Observed::Quarantined(quarantine),
             Effect::HashesDiffer { index, hashes } => Observed::HashesDiffer(index, hashes.len()),

@@ -79,6 +79,8 @@ pub(crate) struct Cluster {
     /// By sender and receiver: the sender's term, and its applied state at the time of the request.
     pub(crate) transfers: BTreeMap<(NodeId, NodeId), (Term, Snapshot)>,
     pub(crate) recoveries: u64,
+    /// The last image that was taken of each member's disk.
+    pub(crate) images: BTreeMap<NodeId, Disk>,
 }
 
 const FORMER_MAX: usize = 6;
@@ -176,6 +178,7 @@ impl Cluster {
             cut: BTreeSet::new(),
             transfers: BTreeMap::new(),
             recoveries: 0,
+            images: BTreeMap::new(),
         };
         let ids: Vec<NodeId> = cluster.configuration.members().collect();
         for id in ids {
@@ -403,10 +406,26 @@ impl Cluster {
         }
     }
 
+    pub(crate) fn take_image(&mut self, id: NodeId) {
+        self.images.insert(id, self.members[&id].disk.clone());
+    }
+
     pub(crate) fn roll_back(&mut self, id: NodeId) {
         let member = self.members.get_mut(&id).expect("a known member");
         assert!(member.raft.is_none(), "a disk is restored while its member is down");
-        member.disk = Disk::empty();
+        member.disk = self.images.get(&id).cloned().unwrap_or_else(Disk::empty);
+    }
+
+    /// Makes the member's starts recovering, until it has recovered.
+    pub(crate) fn mark_recovering(&mut self, id: NodeId) {
+        let member = self.members.get_mut(&id).expect("a known member");
+        member.disk.recovering = Some(RecoveryNonce(0));
+    }
+
+    pub(crate) fn start_recovery(&mut self, id: NodeId) {
+        self.mark_recovering(id);
+        self.recoveries += 1;
+        self.step(id, Input::StartRecovery(RecoveryNonce(self.recoveries)));
     }
 
     pub(crate) fn corrupt_to(&mut self, id: NodeId, last: Index) {

@@ -71,6 +71,7 @@ struct Faults {
     changes: u64,
     purges: u64,
     corruption: u64,
+    rollbacks: u64,
     partition: u64,
     cut: BTreeSet<(NodeId, NodeId)>,
 }
@@ -90,6 +91,7 @@ impl Faults {
             changes: 0,
             purges: some(100),
             corruption: some(60),
+            rollbacks: some(100),
             cut: BTreeSet::new(),
         }
     }
@@ -244,9 +246,20 @@ fn act(cluster: &mut Cluster, random: &mut Random, faults: &mut Faults, id: Node
             if random.percent(faults.corruption) && may_corrupt(cluster, id) {
                 cluster.corrupt(id, 1 + random.below(4) as usize);
             }
+            let has_image = cluster.images.contains_key(&id);
+            if has_image && random.percent(faults.rollbacks) && may_corrupt(cluster, id) {
+                cluster.roll_back(id);
+                cluster.mark_recovering(id);
+            }
             cluster.restart(id);
         }
         return;
+    }
+    if random.percent(faults.rollbacks) && random.percent(2) {
+        match random.below(10) {
+            0 if may_corrupt(cluster, id) => cluster.start_recovery(id),
+            _ => cluster.take_image(id),
+        }
     }
     if random.percent(15) {
         snapshot(cluster, random, id);

@@ -20,10 +20,15 @@ pub(crate) fn acts(bounds: &Bounds, member: &Member) -> Vec<(Act, Spent)> {
         // With entries in the log, recovery would detect their loss before the lost vote.
         let has_voted = member.disk.vote.is_some_and(|vote| vote != member.id);
         let rollback = (has_voted && member.disk.log.is_empty())
-            .then_some((Act::Rollback, Cost::Rollback.spent()));
+            .then_some((Act::UnnoticedRollback, Cost::UnnoticedRollback.spent()));
         return std::iter::once((Act::Restart, free)).chain(corruptions).chain(rollback).collect();
     };
     let mut acts = vec![(Act::Flush, free)];
+    acts.push((Act::TakeImage, Cost::Image.spent()));
+    acts.push((Act::Rollback, Cost::Rollback.spent()));
+    if raft.recovering().is_none() {
+        acts.push((Act::StartRecovery, Cost::Suspicion.spent()));
+    }
     for count in 1..=member.pending.len() {
         acts.push((Act::Persist(count), free));
     }
@@ -83,7 +88,7 @@ fn lies_to(raft: &Raft) -> Vec<Message> {
         let (last, round) = (LogId::default(), ReadRound(0));
         [
             Message::VoteRequest(VoteRequest { term, last, transfer: true }),
-            Message::VoteResponse(VoteResponse { term, granted: false }),
+            Message::VoteResponse(VoteResponse { term, granted: false, last }),
             Message::PreVoteResponse(PreVoteResponse { term, granted: true }),
             Message::HeartbeatResponse(HeartbeatResponse { term, round, recovering: None }),
         ]

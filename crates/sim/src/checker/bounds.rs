@@ -19,6 +19,9 @@ pub enum Opening {
     Fresh,
     /// The first member leads, and all know that its no-op is committed.
     Led,
+    /// As `Led`, but the last member has just become a candidate for the next term. No message
+    /// passes between it and the leader, so both compete for the members in between.
+    Contested,
 }
 
 /// Bounds one path. No event count may exceed [`COUNT_MAX`].
@@ -82,8 +85,16 @@ pub struct Bounds {
     pub snapshot_failures_max: u64,
     /// Logs that lose their last entries.
     pub corruptions_max: u64,
-    /// Disks without entries that are rolled back to before their vote. Raft does not survive this.
+    /// Images that are taken of a disk. Until then, a member's image is its empty disk.
+    pub images_max: u64,
+    /// Members whose process ends, and whose disk is put back to its image. They restart
+    /// recovering.
     pub rollbacks_max: u64,
+    /// Running members that begin to recover, although they have forgotten nothing.
+    pub suspicions_max: u64,
+    /// Disks without entries that are put back to before their vote, which no member notices. Raft
+    /// does not survive this.
+    pub unnoticed_rollbacks_max: u64,
     /// Process crashes.
     pub crashes_max: u64,
     /// The total of crashes, losses, corruptions, rollbacks, duplicates, disconnects and peer-down
@@ -118,7 +129,10 @@ pub(crate) enum Cost {
     Purge,
     SnapshotFailure,
     Corruption,
+    Image,
     Rollback,
+    Suspicion,
+    UnnoticedRollback,
     Lie,
 }
 
@@ -141,6 +155,7 @@ impl Cost {
                 | Cost::Crash
                 | Cost::Corruption
                 | Cost::Rollback
+                | Cost::UnnoticedRollback
         );
         Spent(one(self) | if is_fault { one(Cost::Fault) } else { 0 })
     }
@@ -193,7 +208,10 @@ impl Bounds {
             purges_max: 0,
             snapshot_failures_max: 0,
             corruptions_max: 0,
+            images_max: 0,
             rollbacks_max: 0,
+            suspicions_max: 0,
+            unnoticed_rollbacks_max: 0,
             crashes_max: 0,
             faults_max: 0,
             lies_max: 0,
@@ -214,6 +232,24 @@ impl Bounds {
     #[must_use]
     pub fn liar(&self) -> Option<NodeId> {
         self.members().pop().filter(|_| 0 < self.lies_max)
+    }
+
+    /// The two members between which no message passes.
+    pub(crate) fn cut(&self) -> Option<[NodeId; 2]> {
+        let members = self.members();
+        let ends = [*members.first()?, *members.last()?];
+        (self.opening == Opening::Contested).then_some(ends)
+    }
+
+    /// Whether a message can pass between these members.
+    pub(crate) fn connects(&self, one: NodeId, other: NodeId) -> bool {
+        self.cut().is_none_or(|cut| cut != [one, other] && cut != [other, one])
+    }
+
+    /// Whether a member may forget its term, or recover without a restart. The specification
+    /// allows neither.
+    pub(crate) fn exceeds_specification(&self) -> bool {
+        self.rollbacks_max + self.suspicions_max + self.unnoticed_rollbacks_max > 0
     }
 
     /// Named bounds, for reports.
@@ -248,6 +284,9 @@ impl Bounds {
             match self.opening {
                 Opening::Fresh => "empty disks".to_owned(),
                 Opening::Led => "a leader with a committed no-op entry".to_owned(),
+                Opening::Contested => {
+                    "a leader, and a candidate that is cut off from it".to_owned()
+                }
             },
         ));
         let counts = [
@@ -276,7 +315,10 @@ impl Bounds {
             ("purged logs", self.purges_max),
             ("failed snapshots", self.snapshot_failures_max),
             ("corrupted logs", self.corruptions_max),
-            ("disks restored from an older image", self.rollbacks_max),
+            ("images of a disk", self.images_max),
+            ("disks put back to an older image", self.rollbacks_max),
+            ("running members that begin to recover", self.suspicions_max),
+            ("disks put back unnoticed", self.unnoticed_rollbacks_max),
             ("crashes", self.crashes_max),
             ("faults in total", self.faults_max),
             ("lies about a term", self.lies_max),
@@ -299,7 +341,7 @@ impl Bounds {
             && self.counts().iter().all(|(_, count)| *count <= COUNT_MAX)
     }
 
-    fn counts(&self) -> [(Cost, u64); 24] {
+    fn counts(&self) -> [(Cost, u64); 27] {
         [
             (Cost::Election, self.elections_max),
             (Cost::ElectionSoon, self.elections_soon_max),
@@ -323,7 +365,10 @@ impl Bounds {
             (Cost::Purge, self.purges_max),
             (Cost::SnapshotFailure, self.snapshot_failures_max),
             (Cost::Corruption, self.corruptions_max),
+            (Cost::Image, self.images_max),
             (Cost::Rollback, self.rollbacks_max),
+            (Cost::Suspicion, self.suspicions_max),
+            (Cost::UnnoticedRollback, self.unnoticed_rollbacks_max),
             (Cost::Lie, self.lies_max),
         ]
     }

@@ -4,8 +4,10 @@
 //! stays isolated. The cluster must reach this state:
 //!
 //! 1. All members follow one leader, and the configuration is stable.
-//! 2. Their logs are equal, durable and fully committed.
+//! 2. Their logs are equal, durable and fully committed, and none is recovering.
 //! 3. A new command commits on every member, and a new read succeeds.
+//!
+//! A cluster that has no quorum without its recovering members may wait for an operator instead.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +30,9 @@ pub(crate) fn check(
     packets: Vec<(NodeId, NodeId, InFlightMessage)>,
     history: History,
 ) -> Result<(), Violation> {
+    if may_need_operator(tables, &members) {
+        return Ok(());
+    }
     let ground = Ground { numbering: Numbering::Plain, ..tables.ground.clone() };
     let mut stage = Stage {
         members: members.into_iter().map(|member| (member.id, member)).collect(),
@@ -40,6 +45,16 @@ pub(crate) fn check(
     let liar = tables.bounds.liar();
     let mut calm = Calm { stage, ground, liar, reads_served: 0 };
     guarded(|| calm.run()).and_then(|result| result)
+}
+
+/// Whether the voters of some configuration, present or requested, need a recovering member.
+fn may_need_operator(tables: &Tables, members: &[Member]) -> bool {
+    let is_sound = |id| !members.iter().any(|member| member.id == id && member.disk.is_recovering);
+    let changes = tables.bounds.changes.iter();
+    let mut requested =
+        changes.map(|change| Configuration::of_voters(change.voters.iter().copied()));
+    !tables.bounds.configuration.is_quorum(is_sound)
+        || requested.any(|voters| !voters.is_quorum(is_sound))
 }
 
 struct Calm {
@@ -167,7 +182,9 @@ impl Calm {
         let mut rafts = self.rafts().filter(|raft| configuration.is_member(raft.id()));
         stays
             && members.map(Member::log).all(|other| other == log)
-            && rafts.all(|raft| raft.commit_index() == last && raft.durable_index() == last)
+            && rafts.all(|raft| {
+                (raft.commit_index(), raft.durable_index(), raft.recovering()) == (last, last, None)
+            })
     }
 
     fn unfinished(&self, what: &str) -> Violation {

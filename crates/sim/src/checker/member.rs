@@ -65,7 +65,6 @@ pub(crate) struct Disk {
     /// An installed snapshot from which the log does not continue yet.
     pub(crate) installed: Option<Covered>,
     pub(crate) is_recovering: bool,
-    recoveries: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -85,6 +84,10 @@ pub(crate) struct Member {
     pub(crate) raft: Option<Raft>,
     prefix: Vec<Term>,
     pub(crate) disk: Disk,
+    /// The disk to which a rollback returns.
+    image: Disk,
+    /// Gives each recovery a new nonce, as a driver's random numbers would.
+    recoveries: u64,
     pub(crate) pending: VecDeque<Pending>,
     durable: WriteNumber,
     held: Vec<(WriteNumber, NodeId, Message)>,
@@ -93,7 +96,10 @@ pub(crate) struct Member {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Act {
-    Receive { from: NodeId, message: InFlightMessage },
+    Receive {
+        from: NodeId,
+        message: InFlightMessage,
+    },
     Timer(Timer),
     PeerDown(NodeId),
     PeerUp(NodeId),
@@ -105,11 +111,21 @@ pub(crate) enum Act {
     ForgetLeader,
     StepDown,
     Persist(usize),
-    Crash { survive: usize, applied: Index },
+    Crash {
+        survive: usize,
+        applied: Index,
+    },
     Purge,
     SnapshotFailed(NodeId),
-    Corrupt { kept: u64 },
+    Corrupt {
+        kept: u64,
+    },
+    TakeImage,
+    /// Ends the process, puts the disk back to its image, and starts the member recovering. A start
+    /// at once loses no behaviour, because messages to the member may take any time.
     Rollback,
+    UnnoticedRollback,
+    StartRecovery,
     Restart,
     Flush,
 }
@@ -145,6 +161,16 @@ impl Turn {
 }
 
 impl Disk {
+    fn renamed(&self, name: &dyn Fn(NodeId) -> NodeId) -> Disk {
+        Disk {
+            vote: self.vote.map(name),
+            configurations: renamed_all(&self.configurations, name),
+            base: self.base.as_ref().map(|base| base.renamed(name)),
+            installed: self.installed.as_ref().map(|covered| covered.renamed(name)),
+            ..self.clone()
+        }
+    }
+
     fn range(&self) -> LogIdRange {
         let start = self.start.0 as usize;
         let term = start.checked_sub(1).map_or(Term(0), |last| self.log[last]);
@@ -191,6 +217,8 @@ impl Member {
             raft: None,
             prefix: Vec::new(),
             disk: Disk::default(),
+            image: Disk::default(),
+            recoveries: 0,
             pending: VecDeque::new(),
             durable: WriteNumber(0),
             held: Vec::new(),
@@ -228,7 +256,18 @@ impl Member {
                 self.disk.configurations.retain(|(index, _)| index.0 <= *kept);
                 self.disk.is_recovering = true;
             }
-            Act::Rollback => self.disk = Disk::default(),
+            Act::TakeImage => self.image = self.disk.clone(),
+            Act::Rollback => {
+                self.crash(0, self.disk.applied, &mut turn);
+                self.disk = Disk { is_recovering: true, ..self.image.clone() };
+                self.start(ground, &mut turn);
+            }
+            Act::UnnoticedRollback => self.disk = Disk::default(),
+            Act::StartRecovery => {
+                self.disk.is_recovering = true;
+                let nonce = self.next_nonce();
+                self.step(Input::StartRecovery(nonce), &mut turn);
+            }
             Act::Timer(timer) => self.step(Input::Timer(*timer), &mut turn),
             Act::PeerDown(peer) => self.step(Input::PeerDown(*peer), &mut turn),
             Act::PeerUp(peer) => self.step(Input::PeerUp(*peer), &mut turn),
@@ -334,18 +373,13 @@ impl Member {
             reset: write.reset.as_ref().map(|covered| covered.renamed(name)),
             ..write.clone()
         });
-        let configurations = renamed_all(&self.disk.configurations, name);
         Member {
             id: name(self.id),
             raft: self.raft.as_ref().map(|raft| raft.renamed(name)),
             prefix: self.prefix.clone(),
-            disk: Disk {
-                vote: self.disk.vote.map(name),
-                configurations,
-                base: self.disk.base.as_ref().map(|base| base.renamed(name)),
-                installed: self.disk.installed.as_ref().map(|covered| covered.renamed(name)),
-                ..self.disk.clone()
-            },
+            disk: self.disk.renamed(name),
+            image: self.image.renamed(name),
+            recoveries: self.recoveries,
             pending: pending.collect(),
             durable: self.durable,
             held,
@@ -367,8 +401,7 @@ impl Member {
         }
         let configuration = self.disk.base.clone().unwrap_or(configuration);
         self.prefix = self.disk.log[..self.disk.start.0 as usize].to_vec();
-        self.disk.recoveries += u64::from(self.disk.is_recovering);
-        let recovering = self.disk.is_recovering.then_some(RecoveryNonce(self.disk.recoveries));
+        let recovering = self.disk.is_recovering.then(|| self.next_nonce());
         let kept = self.disk.configurations.iter().filter(|(at, _)| self.disk.start < *at);
         let start = InitialState {
             id: self.id,
@@ -382,6 +415,11 @@ impl Member {
         };
         turn.acts([specification::recovery(&start)]);
         self.raft = Some(Raft::new(start));
+    }
+
+    fn next_nonce(&mut self) -> RecoveryNonce {
+        self.recoveries += 1;
+        RecoveryNonce(self.recoveries)
     }
 
     fn crash(&mut self, survive: usize, applied: Index, turn: &mut Turn) {

@@ -17,7 +17,10 @@
 //! | a member purges its log up to its applied index | `purges_max` |
 //! | a requested snapshot arrives late, twice or never; it fails | `snapshot_failures_max` |
 //! | a log loses its last entries to corruption, and its member recovers | `corruptions_max` |
-//! | a disk is restored from an older image, which Raft does not survive | `rollbacks_max` |
+//! | an image is taken of a disk | `images_max` |
+//! | a disk is put back to its image, with older term, vote and log; it recovers | `rollbacks_max` |
+//! | the same, but no member notices, which Raft does not survive | `unnoticed_rollbacks_max` |
+//! | a running member begins to recover | `suspicions_max` |
 //! | a process crashes: any prefix of its pending writes survives | `crashes_max` |
 //! | the process restarts, at any later time | |
 //! | an input arrives together with the next one, without a flush between them | `held_max` |
@@ -84,7 +87,8 @@ pub struct Options {
     pub bounds: Bounds,
     /// Whether to reduce by symmetry.
     pub symmetry: Symmetry,
-    /// Whether to check against the specification.
+    /// Whether to check against the specification. Bounds with rollbacks never are, because the
+    /// specification lets no member forget its term.
     pub refinement: Refinement,
     /// Up to 8 threads. Only a single thread gives a reproducible counterexample.
     pub threads: usize,
@@ -186,7 +190,9 @@ pub fn check(
         return Err(Box::new(Counterexample { violation, script, events: 0, progress }));
     }
     let members = bounds.members();
-    let ground = Ground::new(bounds, Numbering::Canonical, options.refinement);
+    let refinement =
+        if bounds.exceeds_specification() { Refinement::Unchecked } else { options.refinement };
+    let ground = Ground::new(bounds, Numbering::Canonical, refinement);
     let permutations = match options.symmetry {
         Symmetry::Reduced => permutations::keeping(bounds),
         Symmetry::Ignored => permutations::identity(&members),
@@ -194,7 +200,15 @@ pub fn check(
     let mut stage = Stage::new(bounds, &ground);
     let opening = stage.open(bounds.opening, &ground);
     let tables = Tables::new(bounds.clone(), ground, permutations);
+    let mut packets = Vec::new();
+    for ((from, to), messages) in &stage.links {
+        if bounds.connects(*from, *to) {
+            packets.extend(messages.iter().map(|message| tables.packet(*from, *to, message)));
+        }
+    }
+    packets.sort_unstable();
     let root = State {
+        packets,
         members: stage.members.into_values().map(|member| tables.member(member)).collect(),
         past: tables.past(stage.history),
         ..State::default()

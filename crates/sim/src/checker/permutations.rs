@@ -41,6 +41,9 @@ pub(crate) fn keeping(bounds: &Bounds) -> Vec<Permutation> {
 
 fn keeps(permutation: &Permutation, bounds: &Bounds) -> bool {
     let name = |id: NodeId| permutation.name(id);
+    if bounds.cut().is_some_and(|cut| cut.map(name) != cut) {
+        return false;
+    }
     let list = |members: &[NodeId]| {
         let mut members: Vec<NodeId> = members.iter().map(|id| name(*id)).collect();
         members.sort_unstable();

@@ -10,6 +10,8 @@ use super::bounds::{Bounds, Opening};
 pub const UNCOVERED: &[&str] = &[
     "more than one purge, and more than one corrupted log, along one path; the core-only \
      simulation covers them",
+    "a whole recovery from an older image among five voters, which takes too many events; the \
+     random schedules and the simulator cover it",
     "more than one membership change along one path, or more than four members in it; the \
      core-only simulation covers them",
     "send credits used late or in part, and appends reported late: see the core-only simulation",
@@ -45,6 +47,9 @@ pub struct Scope {
 
 const PURGE_STATES_MAX: u64 = 1_000_000;
 
+/// Four such scopes take about eight minutes on one core.
+const ROLLBACK_STATES_MAX: u64 = 15_000_000;
+
 /// One such scope fits into 4 GB.
 const NIGHTLY_STATES_MAX: u64 = 60_000_000;
 
@@ -64,6 +69,7 @@ impl Preset {
             scopes.extend(self.other_configurations());
             scopes.extend(self.changes());
             scopes.extend(self.purges());
+            scopes.extend(self.rollbacks());
         }
         scopes
     }
@@ -215,8 +221,10 @@ impl Preset {
             in_flight_max: 3,
             ..calm(3)
         };
-        let scopes =
-            vec![scope("a snapshot", alone), scope("a log with lost entries", loses.clone())];
+        let scopes = vec![
+            scope("a snapshot", alone),
+            scope("a log with lost entries", Bounds { heartbeats_max: 1, ..loses.clone() }),
+        ];
         if self == Preset::Small {
             return scopes;
         }
@@ -227,6 +235,7 @@ impl Preset {
                 "a snapshot, and another leads",
                 Bounds { elections_max: 1, quiets_max: 1, heartbeats_max: 0, ..behind },
             ),
+            scope("a log with lost entries, and two heartbeats", loses.clone()),
             scope(
                 "a log with lost entries, and another leads",
                 Bounds { elections_max: 1, quiets_max: 1, ..loses.clone() },
@@ -238,6 +247,53 @@ impl Preset {
         ];
         more.iter_mut().for_each(|scope| scope.states_max = PURGE_STATES_MAX);
         [scopes, more].concat()
+    }
+}
+
+impl Preset {
+    /// Members that have forgotten terms, votes and entries (`docs/adr/005`).
+    fn rollbacks(self) -> Vec<Scope> {
+        let once = Bounds { rollbacks_max: 1, faults_max: 1, heartbeats_max: 2, ..calm(3) };
+        let contested = Bounds { opening: Opening::Contested, ..once.clone() };
+        let written = Bounds { images_max: 1, proposals_max: 1, ..once.clone() };
+        let mut scopes = vec![
+            scope("an older image", once.clone()),
+            scope("an older image, and a forgotten vote", contested.clone()),
+        ];
+        if self == Preset::Small {
+            return scopes;
+        }
+        let crashed = Bounds { crashes_max: 1, faults_max: 2, ..contested.clone() };
+        let suspected = Bounds { rollbacks_max: 0, suspicions_max: 1, ..contested.clone() };
+        let elected = Bounds { elections_max: 1, quiets_max: 1, ..once.clone() };
+        scopes.extend([
+            scope("an older image, and another leads", elected),
+            scope("an older image, and a command", Bounds { in_flight_max: 2, ..written.clone() }),
+            scope("an older image, and a crash", Bounds { heartbeats_max: 1, ..crashed }),
+            scope("a running member recovers", Bounds { proposals_max: 1, ..suspected }),
+        ]);
+        let replaced = Bounds {
+            joiners: vec![NodeId(4)],
+            changes: vec![wanted(&[1, 2, 4], CatchUp::Skip)],
+            changes_max: 1,
+            heartbeats_max: 1,
+            ..once
+        };
+        let all =
+            Bounds { rollbacks_max: 3, faults_max: 3, heartbeats_max: 1, ..contested.clone() };
+        let configuration = Configuration::of_voters((1..=5).map(NodeId));
+        let large = [
+            ("an older image, and more in flight", written),
+            ("an older image, and a member is replaced", replaced),
+            ("all on older images", all),
+            ("an older image among five", Bounds { configuration, in_flight_max: 5, ..contested }),
+        ];
+        let states_max = match self {
+            Preset::Nightly => ROLLBACK_STATES_MAX,
+            _ => PURGE_STATES_MAX,
+        };
+        scopes.extend(large.map(|(name, bounds)| Scope { name, bounds, states_max }));
+        scopes
     }
 }
 

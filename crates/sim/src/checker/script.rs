@@ -139,7 +139,10 @@ impl Script {
             }
             Act::SnapshotFailed(peer) => format!("failed {id} {peer}"),
             Act::Corrupt { kept } => format!("corrupt {id} to {kept}"),
-            Act::Rollback => format!("roll-back {id}"),
+            Act::TakeImage => format!("image {id}"),
+            Act::Rollback => format!("crash {id}\n> roll-back {id} noticed\n> restart {id}"),
+            Act::UnnoticedRollback => format!("roll-back {id}"),
+            Act::StartRecovery => format!("recover {id}"),
             Act::Flush => format!("flush {id}"),
         }
     }

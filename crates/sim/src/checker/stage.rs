@@ -99,20 +99,45 @@ impl Stage {
         }
     }
 
+    /// Leads to the first state of the search, and returns the way there.
     pub(crate) fn open(&mut self, opening: Opening, ground: &Ground) -> Vec<Transition> {
-        let mut transitions = Vec::new();
-        if opening == Opening::Led {
-            let member = *self.members.keys().next().expect("there is a member");
-            let act = Act::Timer(Timer::Election);
-            let first = Transition::Take { member, act, ending: Ending::Flushed };
-            self.perform(&first, ground);
-            transitions.push(first);
-            while let Some(transition) = self.quiet_deed() {
-                self.perform(&transition, ground);
-                transitions.push(transition);
-            }
+        let mut way = Vec::new();
+        if opening == Opening::Fresh {
+            return way;
         }
-        transitions
+        let members: Vec<NodeId> = self.members.keys().copied().collect();
+        let (first, last) = (members[0], members[members.len() - 1]);
+        self.fire(first, Timer::Election, ground, &mut way);
+        self.run_until(|_| false, ground, &mut way);
+        if opening == Opening::Contested {
+            for follower in &members[1..] {
+                self.fire(*follower, Timer::MinElectionTimeout, ground, &mut way);
+            }
+            self.fire(last, Timer::Election, ground, &mut way);
+            let term = self.members[&last].disk.term;
+            self.run_until(|stage| stage.members[&last].disk.term > term, ground, &mut way);
+        }
+        way
+    }
+
+    fn fire(&mut self, member: NodeId, timer: Timer, ground: &Ground, way: &mut Vec<Transition>) {
+        let transition =
+            Transition::Take { member, act: Act::Timer(timer), ending: Ending::Flushed };
+        self.perform(&transition, ground);
+        way.push(transition);
+    }
+
+    /// Delivers messages and completes writes until the goal is reached, or nothing is left.
+    fn run_until(
+        &mut self,
+        is_reached: impl Fn(&Stage) -> bool,
+        ground: &Ground,
+        way: &mut Vec<Transition>,
+    ) {
+        while let Some(transition) = self.quiet_deed().filter(|_| !is_reached(self)) {
+            self.perform(&transition, ground);
+            way.push(transition);
+        }
     }
 
     pub(crate) fn quiet_deed(&self) -> Option<Transition> {

@@ -208,8 +208,10 @@ impl Tables {
             Ok(taken) => taken,
         };
         let sent = turn.said.iter().filter_map(|said| match said {
-            Said::Sent(to, message) => Some(self.packet(id, *to, message)),
-            Said::Output(_) => None,
+            Said::Sent(to, message) if self.bounds.connects(id, *to) => {
+                Some(self.packet(id, *to, message))
+            }
+            Said::Sent(..) | Said::Output(_) => None,
         });
         let sent = sent.collect();
         let member = self.member(member);

@@ -275,13 +275,34 @@ fn a_member_on_an_older_image_votes_twice_in_one_term() {
     let bounds = Bounds {
         elections_max: 2,
         crashes_max: 1,
-        rollbacks_max: 1,
+        unnoticed_rollbacks_max: 1,
         faults_max: 2,
         ..Bounds::of_voters(3)
     };
     let refinement = Refinement::Unchecked;
     let options = Options { refinement, ..Options::new(bounds) };
     replays("member_on_an_older_image_votes_twice", &options);
+}
+
+/// Deliberately wrong: a member that has recovered from a rollback has forgotten its vote.
+const NEVER_RECOVERS: &[ClusterInvariant] = &[ClusterInvariant {
+    number: 996,
+    name: "a member that is not recovering has voted",
+    holds: |members| {
+        members.iter().all(|member| member.recovering().is_some() || member.vote().is_some())
+    },
+}];
+
+#[test]
+fn a_member_that_has_forgotten_its_vote_recovers_within_the_small_bounds() {
+    let scopes = Preset::Small.scopes(None);
+    let scope = scopes.into_iter().find(|it| it.name == "an older image").expect("it is there");
+    let report = check(&Options::new(scope.bounds.clone()), |_| Next::Go);
+    assert_eq!(report.unwrap_or_else(|bad| panic!("{bad}")).coverage, Coverage::Exhausted);
+    let options = Options { also: NEVER_RECOVERS, ..Options::new(scope.bounds) };
+    let broken = check(&options, |_| Next::Go).expect_err("the invariant is too strong");
+    assert!(broken.script.contains(" noticed\n"), "{broken}");
+    assert!(broken.script.contains(" has recovered\n"), "{broken}");
 }
 
 /// Deliberately wrong: the disk holds the old log until the reset is written.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use jangada::{Effect, Now, Peers, StopReason};
+use jangada::{Effect, Now, Peers, RecoveryReport, StopReason};
 use jangada_raft::{
     Configuration, HardState, Index, LogId, Message, NodeId, Raft, Timer, WriteNumber,
 };
@@ -277,7 +277,9 @@ impl Sandbox {
                 self.observe(Observation::Violation(format!("{id} stops: {cause}.")));
                 self.exit(id);
             }
-            Effect::SoftStateChanged(_)
+            // No disk is rolled back here, so a report of that is a violation.
+            Effect::Recovery(RecoveryReport::Waiting { .. } | RecoveryReport::Recovered)
+            | Effect::SoftStateChanged(_)
             | Effect::ChangeAnswered { .. }
             | Effect::TransferAnswered { .. } => {}
             effect => {

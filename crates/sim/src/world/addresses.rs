@@ -33,6 +33,15 @@ pub(crate) struct KnownPeers {
 }
 
 impl KnownPeers {
+    /// Takes the peers' starts that earlier processes have met, as the transport does.
+    pub(crate) fn remember(&mut self, metadata: &jangada::MemberMetadata) {
+        for (peer, boot) in &metadata.peer_boots {
+            let mut known = KnownPeer::expected(metadata.peer_incarnations.of(*peer));
+            known.remember(*boot);
+            self.met.insert(*peer, known);
+        }
+    }
+
     fn of(&self, peer: NodeId) -> impl Iterator<Item = &String> {
         let listed = self.listed.get(&peer).into_iter().flatten();
         let shown = self.shown.get(&peer).into_iter().flat_map(|shown| &shown.addresses);

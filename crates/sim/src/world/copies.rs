@@ -4,7 +4,10 @@
 //!
 //! 1. Data lost in this way counts as corruption, which affects at most a minority.
 //! 2. A clone differs from its original only by its address. Clients never find it.
+//! 3. Only a clone or its original stops. A rolled-back member recovers, and no other member does
+//!    so for a rollback.
 
+use jangada::RecoveryReport;
 use jangada_net::ConnectionClass;
 use jangada_raft::NodeId;
 
@@ -60,9 +63,34 @@ impl<A: Application> World<A> {
         let node = self.nodes.get_mut(&machine).expect("there is such a machine");
         node.disk.kill_process();
         node.refused = true;
-        require(node.was_copied || node.is_miscounted, "only a copy is taken for one", || {
+        require(node.was_cloned, "only a clone is taken for one", || {
             format!("member {machine} does not start")
         })
+    }
+
+    /// Copies invariant 3.
+    pub(crate) fn recovery_reported(
+        &mut self,
+        machine: NodeId,
+        report: RecoveryReport,
+    ) -> Result<(), Violation> {
+        let node = &self.nodes[&machine];
+        match report {
+            RecoveryReport::RolledBack { witness } => {
+                let is_copy = node.was_copied || node.is_miscounted;
+                require(is_copy, "only a copy is taken for one", || {
+                    format!("member {witness} makes member {machine} recover")
+                })?;
+                self.operator.deeds.rollbacks_noticed += 1;
+                self.tell(
+                    Who::Member(machine),
+                    format_args!("learns that its disk is an older copy"),
+                );
+            }
+            RecoveryReport::Recovered if !node.was_cloned => self.invariants.recovered(machine),
+            RecoveryReport::Recovered | RecoveryReport::Waiting { .. } => {}
+        }
+        Ok(())
     }
 
     pub(crate) fn copies(&mut self, member: NodeId) {
@@ -136,13 +164,14 @@ impl<A: Application> World<A> {
         let node = &self.nodes[&member];
         let mut copy = SimNode::new(member, node.origin);
         copy.machine = clone;
-        copy.was_copied = true;
+        (copy.was_copied, copy.was_cloned) = (true, true);
         copy.disk = node.disk.durable_copy();
         copy.incarnation = node.incarnation;
         copy.given.clone_from(&node.given);
         copy.address = format!("{}-clone", node.address);
         self.nodes.insert(clone, copy);
-        self.nodes.get_mut(&member).expect("listed").was_copied = true;
+        let original = self.nodes.get_mut(&member).expect("listed");
+        (original.was_copied, original.was_cloned) = (true, true);
         self.invariants.clones(clone, member);
         self.ledger.is_cloned(member, clone);
         let now_us = self.now_us();

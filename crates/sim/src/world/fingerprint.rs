@@ -115,6 +115,7 @@ pub(crate) fn event(event: &Event, into: &mut Fingerprint) {
         Event::HandshakeCompleted { peer, incarnation, level } => {
             (peer, incarnation, level).hash(into)
         }
+        Event::PeerStarted { peer, boot } => (peer, boot).hash(into),
         Event::Rejected { by, reason } => (by, reason).hash(into),
         Event::ChangeMembers { request_id, change, tag } => (request_id, change, tag).hash(into),
         Event::TransferLeadership { request_id, to } => (request_id, to).hash(into),
@@ -182,6 +183,8 @@ pub(crate) fn effect<R: fmt::Debug>(effect: &Effect<R>, into: &mut Fingerprint) 
         Effect::ReadReady(batch) | Effect::ReadExpired(batch) | Effect::ReadRejected(batch) => {
             batch.hash(into);
         }
+        Effect::RaiseBootCount(boots) => boots.hash(into),
+        Effect::Recovery(report) => report.hash(into),
         Effect::Abort { stalled_us } => stalled_us.hash(into),
         Effect::Quarantined(quarantine) => quarantine.hash(into),
         Effect::HashesDiffer { index, hashes } => (index, hashes).hash(into),

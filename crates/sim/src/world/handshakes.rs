@@ -1,8 +1,8 @@
 //! Handshakes, decided by the production [`check_hello`] and [`check_welcome`].
 //!
 //! 1. A member has one connection per peer, class and direction. A new one replaces another host's.
-//! 2. A peer that has met a later start rejects a rolled-back member, unless it accepted this
-//!    process just before that start.
+//! 2. A peer that has met a later start rejects a rolled-back member until that has begun to
+//!    recover, unless it accepted this process just before that start.
 //! 3. If two copies reach the same peer, one of them ends within [`COPIES_TIMEOUTS_MAX`] election
 //!    timeouts.
 
@@ -55,7 +55,7 @@ impl<A: Application> World<A> {
             oldest: OLDEST_VERSION,
             newest: node.program.wire,
             level: node.program.level,
-            boots: running.boots.map_or(0, |boots| boots.count),
+            boots: running.boot_count,
         })
     }
 
@@ -71,21 +71,22 @@ impl<A: Application> World<A> {
             return Ok(Shaken::Refused);
         };
         let hello = self.hello(from, &dialer, acceptor.member, class);
-        let peer_identity =
-            match check_hello(&acceptor, &hello, |hello| self.known(to, hello, from)) {
-                Ok(peer_identity) => peer_identity,
-                Err(refusal) => {
-                    self.refused(from, to, &refusal);
-                    return Ok(Shaken::Refused);
-                }
-            };
+        let known = self.known(to, &hello, from);
+        let peer_identity = match check_hello(&acceptor, &hello, |_| known) {
+            Ok(peer_identity) => peer_identity,
+            Err(refusal) => {
+                self.refused(from, to, &refusal);
+                return Ok(Shaken::Refused);
+            }
+        };
         self.look_at_older_image(from, to)?;
         self.welcomes((from, to, class), &peer_identity);
         let reply = acceptor.welcome(peer_identity.version);
+        let is_connected = self.hears(from, acceptor.member);
         let answered = check_welcome(&dialer, &hello, &reply).and_then(|peer_identity| {
             let peers = &mut self.nodes.get_mut(&from).expect("it dials").peers;
             let peer = peers.met.entry(peer_identity.member).or_default();
-            peer.answered(&peer_identity, dialer.member, Some(socket_of(to)))
+            peer.answered(&peer_identity, dialer.member, Some(socket_of(to)), is_connected)
         });
         match answered {
             Ok(()) => Ok(Shaken::Connected),
@@ -110,13 +111,28 @@ impl<A: Application> World<A> {
         Hello { addresses, replaces, ..dialer.hello(to, incarnation, class) }
     }
 
-    fn known(&self, member: NodeId, hello: &Hello, from: NodeId) -> Known {
-        let peers = &self.nodes[&member].peers;
+    /// Whether a process of `member` has a connection to this machine.
+    fn hears(&self, machine: NodeId, member: NodeId) -> bool {
+        self.machines_of(member).any(|from| {
+            let is_open = |class| self.network.is_connected(from, machine, class);
+            ConnectionClass::ALL.into_iter().any(is_open)
+        })
+    }
+
+    fn known(&mut self, acceptor: NodeId, hello: &Hello, from: NodeId) -> Known {
+        let is_connected = self.hears(acceptor, hello.from);
+        let peers = &mut self.nodes.get_mut(&acceptor).expect("it was dialled").peers;
         if peers.removed.contains(&hello.from) {
             return Known::Removed;
         }
-        let peer = peers.met.get(&hello.from);
-        peer.map_or(Known::Guest(None), |peer| peer.known(hello, socket_of(from)))
+        let Some(peer) = peers.met.get_mut(&hello.from) else { return Known::Guest(None) };
+        let known = peer.known(hello, socket_of(from), is_connected);
+        if matches!(known, Known::OlderImage(_)) && is_connected && peer.rivalled(hello) {
+            for machine in self.machines_of(hello.from).collect::<Vec<_>>() {
+                self.hang_up((machine, acceptor, ConnectionClass::Snapshots));
+            }
+        }
+        known
     }
 
     fn refused(&mut self, from: NodeId, to: NodeId, refusal: &Refusal) {
@@ -134,12 +150,7 @@ impl<A: Application> World<A> {
     ) {
         let own = self.plays(to);
         let machines: Vec<NodeId> = self.machines_of(peer_identity.member).collect();
-        let hears = |machine: &NodeId| {
-            ConnectionClass::ALL
-                .into_iter()
-                .any(|class| self.network.is_connected(*machine, to, class))
-        };
-        let is_connected = machines.iter().any(hears);
+        let is_connected = self.hears(to, peer_identity.member);
         let at_us = self.started_us(from);
         let peers = &mut self.nodes.get_mut(&to).expect("it was dialled").peers;
         let last = peers.starts.get(&peer_identity.member);
@@ -148,7 +159,11 @@ impl<A: Application> World<A> {
         let start = MetStart { at_us, counted: peer_identity.boots != 0, former_us };
         peers.starts.insert(peer_identity.member, start);
         let peer = peers.met.entry(peer_identity.member).or_default();
+        let boot_before = peer.boot();
         let clone = peer.dialled(peer_identity, own, socket_of(from), is_connected).ok().flatten();
+        if let Some(boot) = peer.boot().filter(|boot| Some(*boot) != boot_before) {
+            self.deliver(to, jangada::Event::PeerStarted { peer: peer_identity.member, boot });
+        }
         for machine in machines {
             let is_clone = self.process(machine).is_some_and(|boot_id| Some(boot_id) == clone);
             for other in ConnectionClass::ALL {
@@ -160,6 +175,17 @@ impl<A: Application> World<A> {
                     self.hang_up((to, machine, other));
                 }
             }
+        }
+    }
+
+    /// The peers learn the new count from the next snapshots connection.
+    pub(crate) fn raise_boot_count(&mut self, machine: NodeId, boots: u32) {
+        let node = self.nodes.get_mut(&machine).expect("there is such a machine");
+        let running = node.running.as_mut().expect("it has just been stepped");
+        running.boot_count = running.boot_count.max(boots);
+        node.forgotten = None;
+        for peer in self.nodes.keys().copied().collect::<Vec<_>>() {
+            self.hang_up((machine, peer, ConnectionClass::Snapshots));
         }
     }
 

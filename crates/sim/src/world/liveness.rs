@@ -97,7 +97,7 @@ impl<A: Application> World<A> {
             if status.commit != status.last || status.applied_state.applied.index != status.last {
                 return false;
             }
-            if status.quarantine.is_some() || self.has_diverged(node.id) {
+            if status.is_recovering || status.quarantine.is_some() || self.has_diverged(node.id) {
                 return false;
             }
             if status.configuration.is_joint() || !status.configuration.pending_voters.is_empty() {

@@ -66,7 +66,10 @@ pub(crate) struct SimNode<A: Application> {
     pub(crate) rests_until_us: u64,
     pub(crate) ended_us: u64,
     pub(crate) disk: SimDisk,
+    /// Its disk was rolled back or cloned.
     pub(crate) was_copied: bool,
+    /// It is a clone or has had one, so peers may make it stop.
+    pub(crate) was_cloned: bool,
     /// The start count was corrupted, so peers may take the disk for an older image.
     pub(crate) is_miscounted: bool,
     pub(crate) image: Option<Image>,
@@ -129,6 +132,8 @@ pub(crate) struct Running<A: Application> {
     pub(crate) since_us: u64,
     /// `None` if the disk was full.
     pub(crate) boots: Option<Boots>,
+    /// The count in its handshakes; 0 if it has none.
+    pub(crate) boot_count: u32,
     pub(crate) directory: Directory,
     pub(crate) moves: Moves,
     /// The checksum of the addresses that its last handshakes replaced.
@@ -190,6 +195,7 @@ impl<A: Application> SimNode<A> {
             ended_us: 0,
             disk: SimDisk::new(),
             was_copied: false,
+            was_cloned: false,
             is_miscounted: false,
             image: None,
             forgotten: None,
@@ -259,7 +265,11 @@ impl<A: Application> SimNode<A> {
         self.peers = KnownPeers::default();
         let boot_id = self.next_process();
         let time_s = u32::try_from(now.wall_ms / 1000).unwrap_or(u32::MAX / 2);
-        let boots = Boots::count(&handle, boot_id, time_s).map_err(OpenError::Io)?;
+        let metadata = jangada::MemberMetadata::decode(&recovered.metadata)
+            .map_err(|error| ExitReason::Start(error.to_string()))?;
+        self.peers.remember(&metadata);
+        let boots =
+            Boots::count(&handle, boot_id, time_s, metadata.boots_min).map_err(OpenError::Io)?;
         let newest = recovered.configurations.last().map_or(Index(0), |(index, _)| *index);
         let directory =
             Directory::new(self.id, self.initial_cluster_state(), &self.given(), own, newest);
@@ -280,6 +290,7 @@ impl<A: Application> SimNode<A> {
             boot_id,
             since_us: now_us,
             boots,
+            boot_count: boots.map_or(0, |boots| boots.count),
             directory,
             moves,
             replaces,

@@ -63,8 +63,10 @@ pub struct OperatorActions {
     pub too_old: u64,
     /// How long the rule of service applied.
     pub service_due_us: u64,
-    /// Processes that ended as recognised copies.
+    /// Processes that ended as recognised clones.
     pub copies_ended: u64,
+    /// Members that learned of a rollback of their disk, and began to recover.
+    pub rollbacks_noticed: u64,
     /// Runs that an unrecognisable copy ended early.
     pub copies_unrecognised: u64,
 }
@@ -87,6 +89,7 @@ impl OperatorActions {
         self.too_old += other.too_old;
         self.service_due_us += other.service_due_us;
         self.copies_ended += other.copies_ended;
+        self.rollbacks_noticed += other.rollbacks_noticed;
         self.copies_unrecognised += other.copies_unrecognised;
     }
 }
@@ -105,7 +108,7 @@ impl fmt::Display for OperatorActions {
              quarantined, {brought_back} recovered, {found_out} parts of wrong snapshots \
              rejected, {} copies recognised, {} runs ended early by an unrecognised one, \
              the rule of service applied for {} s",
-            self.copies_ended,
+            self.copies_ended + self.rollbacks_noticed,
             self.copies_unrecognised,
             self.service_due_us / 1_000_000
         )
@@ -294,7 +297,7 @@ impl<A: Application> World<A> {
         let is_removed = matches!(stop_reason, StopReason::Removed(_));
         let node = &self.nodes[&member];
         if let StopReason::ClonedDirectory { witness, .. } = stop_reason
-            && (node.was_copied || node.is_miscounted)
+            && node.was_cloned
         {
             let running = node.running.as_ref().expect("it has just been stepped");
             running.mark_copy(witness);

@@ -172,6 +172,8 @@ impl<A: Application> World<A> {
             Effect::LeaderResponded { request_id, outcome } => {
                 self.happened.push_back(Happened::LeaderResponded { boot_id, request_id, outcome });
             }
+            Effect::RaiseBootCount(boots) => self.raise_boot_count(member, boots),
+            Effect::Recovery(report) => self.recovery_reported(member, report)?,
             Effect::Abort { stalled_us } => self.aborts(member, stalled_us)?,
             Effect::Quarantined(quarantine) => self.quarantined(member, quarantine)?,
             Effect::HashesDiffer { index, hashes } => self.hashes_differ(index, &hashes)?,
