@@ -269,3 +269,26 @@ fn a_member_of_three_returns_to_the_state_of_its_peers() {
         });
     }
 }
+
+#[test]
+fn a_member_whose_log_ends_before_its_last_shutdown_recovers_without_a_witness() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        put(&cluster, 2, "key", "copied").await;
+        cluster.client(2).defragment().await.expect("the disk has room");
+        let backup = back_up(&cluster, 2);
+        put(&cluster, 2, "key", "later").await;
+        for member in [2, 1, 0] {
+            cluster.terminate(member).await;
+        }
+        copy(&backup, &cluster.members[2].data);
+        cluster.start(2);
+        cluster
+            .process(2)
+            .logged("older copy of the data directory; this member does not vote")
+            .await;
+        [0, 1].into_iter().for_each(|member| cluster.start(member));
+        cluster.process(2).logged("has recovered, and votes again").await;
+        assert_eq!(value(&cluster, 2, "key").await.as_deref(), Some("later"));
+    });
+}

@@ -9,7 +9,7 @@ use jangada_entry::{ADDRESS_BYTES_MAX, CONFIGURATION_MEMBERS_MAX, MEMBER_ADDRESS
 use jangada_net::custom::PeerTransport;
 use jangada_net::handshake::PublicKey;
 use jangada_net::{MemberInfo, MemberList, PeerListener, Security, TransportLimits, host_port};
-use jangada_raft::{Configuration, NodeId};
+use jangada_raft::{Configuration, Index, NodeId};
 use jangada_wal::FileDisk;
 
 use crate::log_store::LogStore;
@@ -70,6 +70,10 @@ pub struct Config {
     /// log atomically with the new configuration, before any proposal. A member that is alone
     /// already appends it too, since its directory may be an older copy.
     pub force_command: Option<Vec<u8>>,
+    /// An index that this member is known to have applied, from a record outside its log; 0 if
+    /// there is none. A built-in log that ends earlier is an older copy, so a member with peers
+    /// then recovers from them without voting.
+    pub known_applied: Index,
     /// For [`restore`](crate::restore): how often any backup was restored since this one was made.
     /// It keeps indexes and terms rising. All members need the same number. Overestimating is safe.
     pub earlier_restores: u16,
@@ -141,6 +145,7 @@ impl Config {
             initial_cluster_state: InitialClusterState::Bootstrap,
             force_new_cluster: false,
             force_command: None,
+            known_applied: Index(0),
             earlier_restores: 0,
             advertised: Vec::new(),
             log_directory: log_directory.into(),

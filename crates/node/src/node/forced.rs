@@ -259,7 +259,16 @@ fn end_recovery<D: Disk>(
     if !metadata.is_rolled_back {
         return Ok(());
     }
-    let metadata = MemberMetadata { is_rolled_back: false, ..metadata }.encode();
+    write_metadata(&MemberMetadata { is_rolled_back: false, ..metadata }, wal, recovered)
+}
+
+/// Durably replaces the metadata of a member that has not started yet.
+pub(super) fn write_metadata<D: Disk>(
+    metadata: &MemberMetadata,
+    wal: &mut Wal<D>,
+    recovered: &mut Recovered,
+) -> Result<(), WalError> {
+    let metadata = metadata.encode();
     let (hard_state, after) = (recovered.hard_state, recovered.range.last);
     let batch = Batch { hard_state, metadata: Some(metadata.clone()), after, entries: &[] };
     wal.append_as(BatchPriority::Essential, &batch)?;

@@ -16,7 +16,7 @@ use super::boots::Boots;
 use super::config::{Config, SyncObserver};
 use super::error::NodeError;
 use super::event_loop::tell_quarantine;
-use super::forced::{Force, ForceError, Others, force_single_member, move_alone};
+use super::forced::{Force, ForceError, Others, force_single_member, move_alone, write_metadata};
 use super::keys;
 use super::log_thread::OpenLog;
 use super::metrics::NodeMetrics;
@@ -225,6 +225,12 @@ fn recover_wal(
     // Opening has begun a segment, even if this start fails.
     wal.record_newest();
     let (mut wal, mut recovered) = force(config, wal, recovered, applied_state)?;
+    let has_peers = members_of(&recovered.configuration).any(|member| member != config.id);
+    if has_peers && recovered.range.last < config.known_applied {
+        let metadata = MemberMetadata::decode(&recovered.metadata)?;
+        let marked = MemberMetadata { is_rolled_back: true, ..metadata };
+        write_metadata(&marked, &mut wal, &mut recovered).map_err(NodeError::Read)?;
+    }
     let advertised = config.advertised_addresses();
     let own = own_list_entry(config.id, &advertised, disk, &mut wal, &mut recovered, applied_state)
         .map_err(NodeError::Read)?;

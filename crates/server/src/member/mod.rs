@@ -186,7 +186,8 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     let peer_listeners = listeners.peer.drain(..).map(PeerListener::from).collect();
     let ids = (start.cluster, start.member);
     let security = Arc::clone(&peer_security);
-    let node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
+    let mut node = node_config(&config, start, disk, peer_listeners, peer_security, &metrics);
+    node.known_applied = clean_shutdown.recorded_index().unwrap_or_default();
     let opened = jangada_runtime::open(node, machine)?;
     forced.record(&config)?;
     tracing::info!(found = opened.recovered(), "opened the log");
@@ -347,6 +348,7 @@ fn node_config(
         initial_cluster_state: start.initial_cluster_state,
         force_new_cluster: config.force_new_cluster,
         force_command: Some(forced::command()),
+        known_applied: Default::default(),
         earlier_restores: 0,
         advertised: start.advertised,
         log_directory: config.wal_dir.clone(),
