@@ -329,7 +329,7 @@ impl Decision {
     fn encode(&self) -> (EntryType, u16, Vec<u8>) {
         match self {
             Decision::Configuration(configuration) => {
-                let payload = encode_configuration(configuration).into();
+                let payload = encode_configuration(configuration);
                 (EntryType::Configuration, CONFIGURATION_VERSION, payload)
             }
             Decision::Command(command) => (EntryType::Command, 1, command.clone()),
