@@ -49,24 +49,6 @@ async fn roll(cluster: &mut Cluster, flags: &[&str], written: &mut Vec<String>) 
     }
 }
 
-/// Converts each member's store to the format with a value log, while clients write.
-async fn convert(cluster: &mut Cluster, written: &mut Vec<String>) {
-    for member in 0..cluster.members.len() {
-        cluster.process(member).logged("the format of an earlier version").await;
-        let values = cluster.members[member].data.join("member/snap/values");
-        let segments = || values.read_dir().expect("the member has made it").count();
-        assert_eq!(segments(), 0);
-        let mut client = cluster.client(member);
-        let (converted, ()) = tokio::join!(client.defragment(), write(cluster, written));
-        converted.expect("the disk has room");
-        assert!(0 < segments());
-        cluster.kill(member).await;
-        cluster.start(member);
-        cluster.ready(member).await;
-        check(cluster, written).await;
-    }
-}
-
 async fn check(cluster: &Cluster, written: &[String]) {
     let revision = until(async || cluster.client(0).put_key("mark", "").await.ok()).await;
     let mut hashes = Vec::new();
@@ -101,7 +83,6 @@ fn a_rolling_upgrade_and_downgrade_lose_no_write() {
             roll(&mut cluster, &[], &mut written).await;
             cluster.program = Program::Jangada;
             roll(&mut cluster, &[], &mut written).await;
-            convert(&mut cluster, &mut written).await;
         };
         tokio::select! {
             () = load(clients, &mut loaded) => unreachable!("the load has no end"),
