@@ -178,3 +178,12 @@ mutants:
   - file: crates/api/src/grpc/mod.rs
     before: status.leader.is_none() && wants_leader(metadata)
     after: status.leader.is_none() && wants_leader(metadata) && method != Method::Watch
+
+- name: vote_for_a_forgotten_campaign_counts
+  bug: A member that repeats a forgotten campaign counts the votes for the first one
+  find: "cargo test --workspace --test raft scripts::"
+  prints: vote_for_a_forgotten_campaign_is_ignored
+  edits:
+  - file: crates/raft/src/step.rs
+    before: response.last != self.log.last_log_id()
+    after: "false"

@@ -702,12 +702,3 @@ mutants:
   - file: crates/raft/src/recovery.rs
     before: self.become_follower(self.term(), leader, out);
     after: ""
-
-- name: vote_for_a_forgotten_campaign_counts
-  bug: A member that repeats a forgotten campaign counts the votes for the first one
-  find: "cargo test --workspace --test raft scripts::"
-  prints: vote_for_a_forgotten_campaign_is_ignored
-  edits:
-  - file: crates/raft/src/step.rs
-    before: response.last != self.log.last_log_id()
-    after: "false"

@@ -78,7 +78,7 @@ pub(crate) struct SnapshotRestore {
     /// Cluster name
     #[arg(long, default_value = "etcd-cluster", value_name = "TOKEN")]
     pub(crate) initial_cluster_token: String,
-    /// Peer URLs [default: NAME's in the list]
+    /// Peer URLs [default: from the list]
     #[arg(long, value_name = "URLS", requires = "initial_cluster")]
     pub(crate) initial_advertise_peer_urls: Option<String>,
     /// Accept a file without a checksum
