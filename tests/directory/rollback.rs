@@ -292,3 +292,24 @@ fn a_member_whose_log_ends_before_its_last_shutdown_recovers_without_a_witness()
         assert_eq!(value(&cluster, 2, "key").await.as_deref(), Some("later"));
     });
 }
+
+#[test]
+fn a_majority_that_keeps_its_newer_logs_elects_a_leader_and_loses_nothing() {
+    run(LIMIT, async {
+        let mut cluster = Cluster::three().await;
+        let backups = [0, 1].map(|member| cluster.home().join(format!("backup-{member}")));
+        for member in 0..3 {
+            cluster.terminate(member).await;
+        }
+        (0..2).for_each(|member| copy(&cluster.members[member].data, &backups[member]));
+        cluster.start_all().await;
+        cluster.terminate(2).await;
+        put(&cluster, 0, "key", "only the two have it").await;
+        for (member, backup) in backups.iter().enumerate() {
+            cluster.terminate(member).await;
+            copy(backup, &cluster.members[member].data);
+        }
+        cluster.start_all().await;
+        assert_eq!(value(&cluster, 2, "key").await.as_deref(), Some("only the two have it"));
+    });
+}

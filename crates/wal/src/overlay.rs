@@ -64,6 +64,14 @@ impl Overlay {
         Ok(Some(Overlay { newer_files, older_files, copied }))
     }
 
+    /// The number of segments that the log has begun since the copy, purged ones included. Each
+    /// start begins one, so there have been no more starts than that.
+    #[must_use]
+    pub fn segments_begun(&self) -> u64 {
+        let newest = self.newer_files.iter().filter_map(|name| newest_number(name)).max();
+        newest.map_or(0, |newest| newest - self.copied)
+    }
+
     /// Whether the copy and the newer segments certainly belong to the same life of one member.
     ///
     /// # Errors

@@ -90,6 +90,17 @@ impl Boots {
         }
     }
 
+    /// Durably adds `starts` that an older version of the file does not count. Only for a member
+    /// that has kept its log from these starts: peers then do not take it for an older image.
+    ///
+    /// # Errors
+    /// If the disk is full or fails.
+    pub fn add_starts<D: Disk>(disk: &D, starts: u64) -> io::Result<()> {
+        let Some(boots) = Boots::load(disk)? else { return Ok(()) };
+        let count = boots.count.saturating_add(u32::try_from(starts).unwrap_or(u32::MAX));
+        Boots { count, ..boots }.save(disk)
+    }
+
     /// Records that `witness` recognised a copy, unless another process has taken the directory
     /// over.
     ///

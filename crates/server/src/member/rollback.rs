@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use jangada::AppliedState;
 use jangada::raft::{Configuration, Index};
+use jangada::runtime::Boots;
 use jangada::wal::{FileDisk, LastApplied, LogSummary, OpenError, Overlay};
 use jangada_kv::{EngineError, Options, VALUES_FOLDER};
 
@@ -96,6 +97,8 @@ fn resolve_overlay(
     };
     let newer = match overlay.newer_log(log) {
         Ok(newer) if !is_alone(&newer.configuration) => {
+            // The copy has put the count of starts back, but the member has forgotten nothing.
+            Boots::add_starts(log, overlay.segments_begun())?;
             return Ok(keep_newer_log(config, log, options)?);
         }
         Ok(newer) if newer.is_whole => Some(newer),
