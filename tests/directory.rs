@@ -151,3 +151,25 @@ fn etcd_refuses_a_members_directory_and_changes_nothing() {
         }
     });
 }
+
+#[test]
+fn etcd_leaves_the_log_of_a_member_without_a_store_alone() {
+    third_party::compare_with_etcds(LIMIT, async |etcd| {
+        let mut ours = Plan::new(Program::Jangada, 1).start().await;
+        ours.client(0).put_key("kept", "yes").await.expect("it serves");
+        ours.kill(0).await;
+        let data = ours.members[0].data.clone();
+        fs::remove_file(data.join("member/snap/db")).expect("it exists");
+        let before = checksums(&data.join("member/wal"));
+        let mut theirs = Plan::new(Program::Etcd(etcd.clone()), 1).folder(0, &data).prepare();
+        theirs.start(0);
+        assert!(!theirs.process(0).ended().await.success());
+        assert_eq!(checksums(&data.join("member/wal")), before);
+        ours.start(0);
+        ours.process(0).logged("to go on with the log, move that file away").await;
+        ours.process(0).ended().await;
+        fs::remove_file(data.join("member/snap/db")).expect("etcd has made it");
+        ours.start_all().await;
+        assert_eq!(value(&ours, 0, "kept").await.as_deref(), Some("yes"));
+    });
+}

@@ -190,6 +190,7 @@ pub fn run(mut config: Config) -> Result<(), RunError> {
     node.known_applied = clean_shutdown.recorded_index().unwrap_or_default();
     let opened = jangada_runtime::open(node, machine)?;
     forced.record(&config)?;
+    layout::guard_log(&config);
     tracing::info!(found = opened.recovered(), "opened the log");
     rollback::warn_if_behind(&clean_shutdown, opened.handle().status().last);
     let applied = opened.handle().status().applied_state.applied;
