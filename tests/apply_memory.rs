@@ -105,6 +105,11 @@ fn no_member_loads_a_whole_prefix_for_one_request() {
         let response = bounded(cluster, "comparison and list", client.txn(txn)).await;
         assert!(is_all(returned(response.unwrap())));
 
+        let mut twice = with_a_put(Request::RequestRange(prefix()));
+        twice.success.push(twice.success[1].clone());
+        let response = bounded(cluster, "more than the store holds", client.txn(twice)).await;
+        assert!(is_all(returned(response.unwrap())));
+
         let mut http = Http::connect(&cluster.members[0].client_url).await;
         let all = r#"{"request_range": {"key": "b2JqZWN0cy8=", "range_end": "b2JqZWN0czA="}}"#;
         let txn = format!(r#"{{"success": [{all}, {{"request_put": {{"key": "eA=="}}}}]}}"#);

@@ -39,6 +39,12 @@ const CALLS: &[(Method, &str)] = &[
     (Method::UserChangePassword, r#"{"name":"u","password":"q"}"#),
 ];
 
+/// The identifier of this HTTP/2 setting (RFC 9113 §6.5.2).
+const INITIAL_WINDOW_SIZE: u16 = 4;
+
+/// A frame type (RFC 9113 §6.9).
+const WINDOW_UPDATE: u8 = 8;
+
 #[derive(Default)]
 struct Response {
     frames: Vec<String>,
@@ -56,6 +62,11 @@ fn encode(method: Method, json: &str) -> Vec<u8> {
 
 async fn call(cluster: &Cluster, method: Method, encoding: &str, message: &[u8]) -> Response {
     let mut raw = Raw::open(cluster.members[0].client_url.trim_start_matches("http://")).await;
+    // Both windows, so that flow control holds no response back.
+    let window = (1_u32 << 30).to_be_bytes();
+    let setting = [&INITIAL_WINDOW_SIZE.to_be_bytes()[..], &window].concat();
+    raw.send(&raw::frame(raw::SETTINGS, 0, 0, &setting)).await;
+    raw.send(&raw::frame(WINDOW_UPDATE, 0, 0, &window)).await;
     let mut body = raw::message(message.len() as u32, message);
     if encoding == "gzip" {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
@@ -172,6 +183,12 @@ fn compressed_messages_count_with_their_decompressed_size() {
         flate2::read::GzDecoder::new(&compressed[5..]).read_to_end(&mut message).expect("gzip");
         let response = pb::RangeResponse::decode(&*message).expect("it is complete");
         assert!(response.kvs[0].value == vec![7; 1 << 20]);
+        // A compressed message could not be streamed, so a very long one is sent as it is.
+        let reads = vec![r#"{"request_range":{"key":"YQ=="}}"#; 33].join(",");
+        let txn = encode(Method::Txn, &format!(r#"{{"success":[{reads}]}}"#));
+        let plain = call(&cluster, Method::Txn, "gzip", &txn).await.data;
+        let response = pb::TxnResponse::decode(&plain[5..]).expect("it is complete");
+        assert_eq!((plain[0], response.responses.len()), (0, 33));
 
         assert!(status(Method::Put, put(3 << 20)).await.contains("after decompression larger"));
         users::enable(&mut users::users(&cluster, 0)).await;

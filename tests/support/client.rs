@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 /// Above the server's own limit of 7 s.
 const REQUEST_LIMIT: Duration = Duration::from_secs(15);
 
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+const ANSWER_BYTES_MAX: usize = 512 << 20;
 
 #[derive(Clone)]
 pub(crate) struct Client {

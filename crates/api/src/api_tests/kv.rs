@@ -473,13 +473,32 @@ async fn a_learner_serves_stale_reads_alone() {
 }
 
 #[tokio::test]
-async fn a_transaction_returns_no_more_than_its_limit() {
+async fn a_transaction_may_return_a_large_value_many_times() {
+    let server = Server::start().await;
+    let mut kv = server.kv().await.max_decoding_message_size(128 << 20);
+    kv.put(put("a", &"x".repeat(1 << 20))).await.expect("it is served");
+    let mut operations = vec![op(Request::RequestRange(get("a"))); 65];
+    operations.push(op(Request::RequestPut(put("b", ""))));
+    let answer = kv.txn(success(operations)).await.expect("it is served").into_inner();
+    assert_eq!(answer.responses.len(), 66);
+}
+
+#[tokio::test]
+async fn a_response_that_takes_too_much_memory_is_refused_and_a_write_says_that_it_happened() {
     let server = Server::start().await;
     let mut kv = server.kv().await;
-    kv.put(put("a", &"x".repeat(1 << 20))).await.expect("it is served");
-    let read = |times| success(vec![op(Request::RequestRange(get("a"))); times]);
-    let answer = kv.txn(read(3)).await.expect("it is served").into_inner();
-    assert_eq!(answer.responses.len(), 3);
-    let refused = kv.txn(read(65)).await.expect_err("this is more than 64 MiB");
+    for first in (0..2000).step_by(100) {
+        let puts = (first..first + 100).map(|at| put(&format!("a{at}"), &"x".repeat(400)));
+        kv.txn(success(puts.map(Request::RequestPut).map(op).collect())).await.unwrap();
+    }
+    let all = pb::RangeRequest { range_end: "b".into(), ..get("a") };
+    let mut operations = vec![op(Request::RequestRange(all)); 100];
+    let refused = kv.txn(success(operations.clone())).await.expect_err("it takes over 64 MiB");
     assert_eq!(refused.code(), Code::ResourceExhausted);
+    operations.push(op(Request::RequestPut(put("b", ""))));
+    let refused = kv.txn(success(operations)).await.expect_err("it takes over 64 MiB");
+    assert!(
+        refused.message().starts_with("the write has taken effect at revision 22"),
+        "{refused}"
+    );
 }

@@ -51,7 +51,10 @@ impl Unbuilt {
     pub(super) fn of_write(self, revision: i64) -> Status {
         match self {
             Unbuilt::Read(error) => lost_response(revision, error).into(),
-            Unbuilt::TooLarge(status) => status,
+            Unbuilt::TooLarge(_) => Status::resource_exhausted(format!(
+                "the write has taken effect at revision {revision}, but its response is too large \
+                 to send; do not repeat it, and read the keys at a revision instead"
+            )),
         }
     }
 }
@@ -95,13 +98,13 @@ pub(super) fn encode_complete(
 /// Puts one response together. It waits for the disk, so it must not run on the event thread.
 pub(super) struct ResponseBuilder<'a> {
     store: &'a ReadHandle,
-    /// The encoded keys so far.
+    /// The memory that the keys take so far. Large values stay where they are, and do not count.
     bytes: usize,
     bytes_max: usize,
 }
 
 impl ResponseBuilder<'_> {
-    /// The response is refused once its keys exceed `bytes_max`.
+    /// The response is refused once its keys take more than `bytes_max` of memory.
     pub(super) fn new(store: &ReadHandle, bytes_max: usize) -> ResponseBuilder<'_> {
         ResponseBuilder { store, bytes: 0, bytes_max }
     }
@@ -200,15 +203,15 @@ impl ResponseBuilder<'_> {
         slices: &mut RangeSlices,
     ) -> Result<(), Unbuilt> {
         while !slices.is_done() {
-            let before = message.bytes();
             if self.bytes < READ_AT_ONCE_BYTES {
+                let before = message.bytes();
                 message.key_values(field, slices.next(self.store).map_err(Unbuilt::Read)?);
+                self.bytes += message.bytes() - before;
             } else {
                 for part in slices.next_parts(self.store).map_err(Unbuilt::Read)? {
-                    message.part(field, part, self.store).map_err(Unbuilt::Read)?;
+                    self.bytes += message.part(field, part, self.store).map_err(Unbuilt::Read)?;
                 }
             }
-            self.bytes += message.bytes() - before;
             framing::check_length(self.bytes, self.bytes_max).map_err(Unbuilt::TooLarge)?;
         }
         Ok(())

@@ -276,20 +276,21 @@ impl MessageEncoder {
     }
 
     /// Appends keys as a repeated field. Large values are copied or read only when they are sent.
+    /// Returns the bytes of memory that the keys take until then.
     pub(crate) fn part(
         &mut self,
         field: u8,
         part: ListPart,
         store: &ReadHandle,
-    ) -> Result<(), KvError> {
-        let bytes = part.encoded_bytes();
+    ) -> Result<usize, KvError> {
+        let (bytes, added_bytes) = (part.encoded_bytes(), part.added_memory_bytes());
         // Small rows take much less memory when encoded.
         if part.needs_disk() || part.memory_bytes() < bytes + bytes / 8 {
             self.piece(Piece::Rows(field, part, None));
-        } else {
-            self.piece(Piece::Encoded(part.encode(field, store)?));
+            return Ok(added_bytes);
         }
-        Ok(())
+        self.piece(Piece::Encoded(part.encode(field, store)?));
+        Ok(bytes)
     }
 
     /// Appends a field that holds the message `inner`.

@@ -29,6 +29,10 @@ const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 const COMPRESSED: u8 = 1;
 
+/// A longer response is sent uncompressed, as gRPC allows for each message. Its compressed length
+/// must precede it, so it could not be streamed.
+const COMPRESSED_BYTES_MAX: usize = 32 << 20;
+
 const STEP_BYTES: usize = 256 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -162,13 +166,27 @@ pub(super) fn response<B: MemberApi>(
     }
     response.headers_mut().insert(ENCODING, HeaderValue::from_static("gzip"));
     response.map(|body| {
-        let frames = try_unfold((context.clone(), body), move |(context, mut body)| async move {
+        // `plain` counts what is left of a message that passes uncompressed.
+        let start = (context.clone(), body, 0);
+        let frames = try_unfold(start, move |(context, mut body, mut plain)| async move {
             let frame = match body.frame().await.transpose()?.map(Frame::into_data) {
                 None => return Ok::<_, BodyError>(None),
-                Some(Ok(first)) => Frame::data(compress(&context, method, first, &mut body).await?),
+                Some(Ok(piece)) => {
+                    if plain == 0 {
+                        let length =
+                            framing::message_bytes(&piece).filter(|it| *it > COMPRESSED_BYTES_MAX);
+                        plain = length.map_or(0, |length| PREFIX_BYTES + length);
+                    }
+                    if plain == 0 {
+                        Frame::data(compress(&context, method, piece, &mut body).await?)
+                    } else {
+                        plain -= piece.len();
+                        Frame::data(piece)
+                    }
+                }
                 Some(Err(trailers)) => trailers,
             };
-            Ok(Some((frame, (context, body))))
+            Ok(Some((frame, (context, body, plain))))
         });
         Body::Stream(StreamBody::new(frames).boxed_unsync())
     })

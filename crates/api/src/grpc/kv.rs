@@ -131,12 +131,14 @@ fn is_long(store: &ReadHandle, range: &RangeRequest) -> bool {
 /// Encoding this much inline takes some hundred microseconds.
 const INLINE_BYTES_MAX: usize = 1 << 20;
 
-/// Bounds a transaction's response, unless the store holds more. Overlapping ranges could otherwise
-/// ask for any amount.
+/// Bounds the memory for a transaction's response, unless the store holds more than half of it.
+/// Overlapping ranges could otherwise ask for any amount.
 const TXN_BYTES_MAX: u64 = 64 << 20;
 
 fn txn_bytes_max<B: MemberApi>(context: &Context<B>) -> usize {
-    usize::try_from(context.api.sizes().in_use.max(TXN_BYTES_MAX)).unwrap_or(usize::MAX)
+    // A transaction may read all keys, and then return them again as it deletes them.
+    let twice_the_store = context.api.sizes().in_use.saturating_mul(2);
+    usize::try_from(twice_the_store.max(TXN_BYTES_MAX)).unwrap_or(usize::MAX)
 }
 
 /// Encodes the response to a deletion or a transaction that was applied at `revision`. Its reads
@@ -171,7 +173,6 @@ async fn respond<B: MemberApi>(
         room_for(context, bytes).await;
         return encode();
     }
-    framing::check_length(bytes, txn_bytes_max(context))?;
     Box::pin(async {
         // Waits until the previous response counts.
         let _permit = context.backlog.permit(0).await;

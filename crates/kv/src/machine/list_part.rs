@@ -24,6 +24,8 @@ pub struct ListPart {
     rows: Vec<ListedRow>,
     encoded_bytes: usize,
     stored_bytes: usize,
+    /// The values that it shares with the value cache.
+    shared_bytes: usize,
     /// The cache generation, if the stored values should be cached.
     caches_in: Option<u64>,
 }
@@ -62,6 +64,9 @@ impl ListPart {
                 if kv.value.is_empty() || kv.key.as_ptr_range().end != kv.value.as_ptr() {
                     kv.key = Bytes::copy_from_slice(&kv.key);
                 }
+                if !kv.value.is_unique() {
+                    self.shared_bytes += kv.value.len();
+                }
                 view(kv).encoded_bytes()
             }
             ListedRow::Stored(stored) => {
@@ -83,6 +88,12 @@ impl ListPart {
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.encoded_bytes - self.stored_bytes + self.rows.capacity() * size_of::<ListedRow>()
+    }
+
+    /// Like [`ListPart::memory_bytes`], without the values that are in memory anyway.
+    #[must_use]
+    pub fn added_memory_bytes(&self) -> usize {
+        self.memory_bytes() - self.shared_bytes
     }
 
     /// Whether [`ListPart::encode`] may wait for the disk.
