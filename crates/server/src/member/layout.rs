@@ -1,13 +1,15 @@
 //! Keeps the data directory true to what scripts read from it: a member's files exist if it has
 //! data, and they are never mixed with etcd's. `config/directory.rs` describes the layout.
 
+use std::path::PathBuf;
+
 use jangada::wal::{FileDisk, Wal};
 use jangada_kv::VALUES_FOLDER;
 
 use super::RunError;
 use crate::config::{Config, ConfigError, default_wal_dir, real};
 use crate::etcd_file::file::is_database;
-use crate::etcd_file::log::{files, is_segment};
+use crate::etcd_file::log::files;
 
 /// An empty file in the log's directory. etcd deletes that directory unless it has a file with this
 /// ending, and it cannot start with this one.
@@ -27,6 +29,8 @@ pub(super) fn guard_log(config: &Config) {
 /// Rejects a data directory that holds etcd's own files, or that is itself a member's folder. A
 /// server would otherwise start empty next to the data.
 pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
+    let is_etcds =
+        |path: &PathBuf| path.extension() == Some("wal".as_ref()) && !path.ends_with(ETCD_GUARD);
     // Opening the directories reports why one cannot be read.
     let inner = files(&default_wal_dir(&config.data_dir)).unwrap_or_default();
     let stray = config.data_dir.join("wal");
@@ -37,7 +41,7 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
         "its log is this server's, but member/snap/db is a file of etcd's: an etcd was started here, \
          or a snapshot was copied here; to go on with the log, move that file away; to use a \
          snapshot, restore it into an empty directory ('jangada snapshot restore --help')"
-    } else if has_etcds_store || inner.iter().any(|path| is_segment(path)) {
+    } else if has_etcds_store || inner.iter().any(is_etcds) {
         "it holds the data of an etcd, which cannot be taken over in place; take a snapshot of it \
          and restore that ('jangada snapshot --help')"
     } else if has_stray_log && real(&stray) != real(&config.wal_dir) {
