@@ -178,7 +178,11 @@ const FOREIGN: [&str; 3] = ["member", "snap", "wal"];
 pub(crate) fn segment_numbers(names: &[String]) -> Result<BTreeSet<u64>, OpenError> {
     let mut numbers: BTreeSet<u64> = BTreeSet::new();
     numbers.extend(names.iter().filter_map(|name| segment_number(name)));
-    let is_foreign = |name: &&String| FOREIGN.contains(&name.as_str()) || name.ends_with(".wal");
+    // etcd names its segments by hexadecimal numbers.
+    let is_etcds = |name: &str| {
+        name.ends_with(".wal") && name.starts_with(|first: char| first.is_ascii_hexdigit())
+    };
+    let is_foreign = |name: &&String| FOREIGN.contains(&name.as_str()) || is_etcds(name);
     match names.iter().find(is_foreign) {
         Some(name) if numbers.is_empty() => Err(OpenError::Foreign { name: name.clone() }),
         _ => Ok(numbers),
