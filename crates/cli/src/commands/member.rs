@@ -139,7 +139,7 @@ fn print_list(format: Format, response: &MemberListResponse) -> Result<(), Failu
         Format::Simple => {
             let mut out = io::stdout().lock();
             for member in &response.members {
-                writeln!(out, "{}", row(member).join(", "))?;
+                writeln!(out, "{}", member_row(member).join(", "))?;
             }
         }
         Format::Table => {
@@ -219,7 +219,8 @@ fn table_row(member: &Member) -> Vec<String> {
     ]
 }
 
-fn row(member: &Member) -> Vec<String> {
+/// The cells of a member as etcdctl lists them: id, status, name, peer URLs, client URLs, learner.
+pub(crate) fn member_row(member: &Member) -> Vec<String> {
     vec![
         format!("{:x}", member.id),
         if member.name.is_empty() { "unstarted" } else { "started" }.to_owned(),

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use jangada_api::proto::etcdserverpb as pb;
 
 use super::{Report, Unprinted};
+use crate::commands::member::member_row;
 
 type Row = Vec<String>;
 
@@ -62,17 +63,6 @@ pub(super) fn cells(report: &Report<'_>) -> Option<(&'static [&'static str], Vec
         }
         _ => return None,
     })
-}
-
-fn member_row(member: &pb::Member) -> Row {
-    vec![
-        format!("{:x}", member.id),
-        if member.name.is_empty() { "unstarted" } else { "started" }.to_owned(),
-        member.name.clone(),
-        member.peer_ur_ls.join(","),
-        member.client_ur_ls.join(","),
-        member.is_learner.to_string(),
-    ]
 }
 
 fn status_row((endpoint, status): &(String, pb::StatusResponse)) -> Row {
