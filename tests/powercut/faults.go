@@ -342,6 +342,8 @@ func (c *cluster) diskRound(kind string) bool {
 	if len(members) > 1 && *follower {
 		m, role = members[1], "follower"
 	}
+	// The load only adds history, which would fill the disks within ten rounds.
+	defer c.compact(members[0], 50)
 	sleepBetween(1000, 2000)
 	fail := func(op uint32, n int, only func(int64, []byte) bool) {
 		m.disk.with(func() { m.disk.failing[op], m.disk.failOnly, m.disk.failed = n, only, 0 })
