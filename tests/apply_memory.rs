@@ -77,6 +77,7 @@ async fn bounded<T>(cluster: &mut Cluster, what: &str, request: impl Future<Outp
 fn no_member_loads_a_whole_prefix_for_one_request() {
     support::run(LIMIT, async {
         let plan = Plan::new(Program::Jangada, 2).flag("memory-budget", 64 << 20);
+        let plan = plan.flag("max-txn-ops", KEYS);
         let cluster = &mut plan.start().await;
         let client = &mut Client::with_limit(&cluster.members[0].client_url, LIMIT);
         for at in 0..KEYS {
@@ -117,6 +118,20 @@ fn no_member_loads_a_whole_prefix_for_one_request() {
         let kvs = json["responses"][0]["response_range"]["kvs"].as_array().unwrap();
         let base64_bytes = VALUE_BYTES.div_ceil(3) * 4;
         assert!(kvs.iter().map(|kv| kv["value"].as_str().unwrap().len()).eq([base64_bytes; KEYS]));
+
+        let keep = |at| {
+            let key = format!("objects/{at:03}").into();
+            let put = pb::PutRequest { key, ignore_value: true, ..Default::default() };
+            pb::RequestOp { request: Some(Request::RequestPut(put)) }
+        };
+        let txn = pb::TxnRequest { success: (0..KEYS).map(keep).collect(), ..Default::default() };
+        bounded(cluster, "puts with ignore_value", async {
+            client.txn(txn).await.unwrap();
+            // The next write waits while the storage engine commits those rows.
+            let put = pb::PutRequest { key: "other".into(), ..Default::default() };
+            support::until(async || client.put(put.clone()).await.ok()).await;
+        })
+        .await;
 
         let (key, range_end) = (prefix().key, prefix().range_end);
         let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };

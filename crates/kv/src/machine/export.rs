@@ -81,7 +81,7 @@ impl ReadHandle {
                 if is_trying || self.gauges().awaits_exports.load(Ordering::Relaxed) {
                     return Err(EngineError::Unavailable);
                 }
-                let snapshot = engine.snapshot()?;
+                let snapshot = store.history().snapshot()?;
                 drop(guard);
                 let mut meta = snapshot.meta()?.unwrap_or_default();
                 // A batch leaves the queue some time after its commit.
@@ -251,17 +251,17 @@ impl Export {
                 }
             }
         });
-        if let Err(error) = &read
-            && let Some(reader) = &self.reader
-        {
-            reader.fail(error.clone());
-        }
-        read?;
+        let report = |error: &EngineError| {
+            if let Some(reader) = &self.reader {
+                reader.fail(error.clone());
+            }
+        };
+        read.inspect_err(report)?;
         refused.map_or(Ok(()), Err)?;
-        let mut rows =
-            batches.iter().flat_map(|batch| (0..batch.len()).map(|at| batch.message(at)));
-        rows.try_for_each(|(version_id, message)| {
-            visit(RowKey::new(version_id.revision, version_id.tombstone).as_bytes(), message)
+        let mut rows = batches.iter().flat_map(|batch| (0..batch.len()).map(|at| batch.row(at)));
+        rows.try_for_each(|(row_key, row)| {
+            let sealed = row.read(Some(snapshot.as_ref())).inspect_err(report)?;
+            visit(row_key.as_bytes(), &sealed[..sealed.len() - ROW_CRC_BYTES])
         })
     }
 }

@@ -1,6 +1,5 @@
 //! Builds the store at a start: from a checkpoint and the rows after it, or else from all rows.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use redb::StorageBackend;
@@ -35,7 +34,7 @@ pub(super) fn recover(
     let open = |verify| {
         let engine: Arc<dyn Engine> =
             Arc::new(RedbEngine::open(Arc::clone(file), Arc::clone(log), verify)?);
-        let history = History::Engine { engine: Arc::clone(&engine), queue: VecDeque::new() };
+        let history = History::in_engine(Arc::clone(&engine));
         let cache = ValueCache::new(options.value_cache_bytes, options.evicted_value_bytes_min);
         Ok((engine, Rebuild::new(history).with_cache(cache)))
     };

@@ -11,7 +11,6 @@
 //!
 //! A later transaction, or the next open, drops leftover staged rows.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -125,7 +124,7 @@ impl EngineWriter {
                 }
                 let engine = Arc::clone(&self.engine);
                 let snapshot = engine.snapshot()?;
-                let rebuild = Rebuild::new(History::Engine { engine, queue: VecDeque::new() });
+                let rebuild = Rebuild::new(History::in_engine(engine));
                 let rebuild = rebuild.with_cache(self.reader.read().store().cache.remainder());
                 let (after, arrived) = (None, *arrived);
                 self.stage = Stage::ReadingBack(Box::new(ReadingBack {

@@ -6,6 +6,7 @@
 //! 3. A row is removed only by the transaction that records the compaction, or by a later one.
 //! 4. One transaction installs a snapshot, after it was staged durably and its table read back.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -22,7 +23,7 @@ use crate::engine::redb_engine::{FORMAT_VERSION, RedbEngine};
 use crate::engine::value_log::ValueLog;
 use crate::engine::{Engine, EngineError, Meta, Table, Transaction, Unavailable};
 use crate::store::Store;
-use crate::store::effects::{Batch, MetadataChange};
+use crate::store::effects::{Batch, MetadataChange, Row};
 use crate::store::hash::CompactionHash;
 use crate::store::history::History;
 use crate::store::sweep::Sweep;
@@ -407,11 +408,12 @@ impl EngineWriter {
         };
         match open.part {
             Part::Rows(start) => {
-                let end = batch.len().min(start + SLICE_ROWS);
+                let rows = read_slice(&self.reader, &batch, start)?;
+                let end = start + rows.len();
                 if start < end {
-                    let rows = &mut (start..end).map(|at| batch.row(at));
-                    open.live()?.append(Table::Rows, rows)?;
-                    for (row_key, sealed) in (start..end).map(|at| batch.row(at)) {
+                    let sealed = &mut rows.iter().map(|(row_key, sealed)| (*row_key, &**sealed));
+                    open.live()?.append(Table::Rows, sealed)?;
+                    for (row_key, sealed) in &rows {
                         self.next.stats.add(sealed);
                         let bytes = row_key.as_bytes().len() + sealed.len() - ROW_CRC_BYTES;
                         self.next.row_bytes += bytes as u64;
@@ -591,6 +593,29 @@ impl EngineWriter {
             self.engine.remove_unused_segments();
         }
     }
+}
+
+/// The sealed rows of the slice that begins at position `start`. The slice ends early once it has
+/// read [`SLICE_BYTES`] for copies.
+fn read_slice<'a>(
+    reader: &ReadHandle,
+    batch: &'a Batch,
+    start: usize,
+) -> Result<Vec<(RowKey, Cow<'a, [u8]>)>, EngineError> {
+    let snapshot = batch.has_copies().then(|| reader.read().store().history().snapshot());
+    let snapshot = snapshot.transpose()?;
+    let positions = start..batch.len().min(start + SLICE_ROWS);
+    let (mut rows, mut read_bytes) = (Vec::with_capacity(positions.len()), 0);
+    for (row_key, row) in positions.map(|at| batch.row(at)) {
+        if read_bytes >= SLICE_BYTES {
+            break;
+        }
+        if let Row::Copy(copy) = row {
+            read_bytes += copy.sealed_bytes;
+        }
+        rows.push((row_key, row.read(snapshot.as_deref())?));
+    }
+    Ok(rows)
 }
 
 impl Open {

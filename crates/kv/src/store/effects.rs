@@ -5,12 +5,19 @@
 //! 2. A batch names the last log index whose effects it holds, and holds all of them.
 //! 3. A batch holds whole revisions: all changes after `since`, up to its last revision.
 
+use std::borrow::Cow;
+use std::sync::Arc;
+
 use bytes::Bytes;
 
+use super::copies::CopiedRow;
 use crate::auth::AuthRow;
 use crate::data::command::{Alarm, MemberAttributes};
 use crate::data::lease::Lease;
-use crate::data::row::{ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowKey, RowView, decode_message};
+use crate::data::row::{
+    ROW_CRC_BYTES, ROW_KEY_BYTES, Revision, RowKey, RowView, checksum, decode_message,
+};
+use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::{Content, VersionId};
 
 /// Batches are joined up to this size. Small, because a batch reaches the engine only once its last
@@ -43,12 +50,65 @@ pub(crate) struct Batch {
     rows: Vec<u8>,
     /// By position. They take no bytes of `rows`.
     large_rows: Vec<(usize, Vec<u8>)>,
+    /// By revision. They take no bytes of `rows`, either.
+    copies: Vec<Arc<CopiedRow>>,
+    /// The length of the large rows and of the copies, as the engine will store them.
     large_bytes: usize,
     entries: Vec<Entry>,
     pub(crate) metadata_changes: Vec<MetadataChange>,
     /// Kept only while a watcher wants previous values.
     replaced: Vec<Replaced>,
     replaced_bytes: usize,
+}
+
+/// A row of a batch.
+#[derive(Clone, Copy)]
+pub(crate) enum Row<'a> {
+    /// The message and its checksum.
+    Sealed(&'a [u8]),
+    Copy(&'a CopiedRow),
+}
+
+impl<'a> Row<'a> {
+    pub(crate) fn key(self) -> &'a [u8] {
+        match self {
+            Row::Sealed(sealed) => decode_sealed(sealed).key,
+            Row::Copy(copy) => &copy.key,
+        }
+    }
+
+    pub(crate) fn checksum(self) -> u32 {
+        match self {
+            Row::Sealed(sealed) => checksum(sealed),
+            Row::Copy(copy) => copy.checksum,
+        }
+    }
+
+    pub(crate) fn sealed_bytes(self) -> usize {
+        match self {
+            Row::Sealed(sealed) => sealed.len(),
+            Row::Copy(copy) => copy.sealed_bytes,
+        }
+    }
+
+    /// The message and its checksum. A copy needs a `snapshot` of the store's history, and may
+    /// wait for the disk.
+    pub(crate) fn read(
+        self,
+        snapshot: Option<&dyn Snapshot>,
+    ) -> Result<Cow<'a, [u8]>, EngineError> {
+        match self {
+            Row::Sealed(sealed) => Ok(Cow::Borrowed(sealed)),
+            Row::Copy(copy) => copy
+                .read(snapshot.expect("effects: a copy is read with a snapshot"))
+                .map(Cow::Owned),
+        }
+    }
+}
+
+fn decode_sealed(sealed: &[u8]) -> RowView<'_> {
+    let message = &sealed[..sealed.len() - ROW_CRC_BYTES];
+    decode_message(message).expect("effects: a row is what it was encoded as")
 }
 
 #[derive(Clone, Debug)]
@@ -92,6 +152,35 @@ impl Batch {
         (crc, (row_key.as_bytes().len() + message) as u64)
     }
 
+    /// Replaces the last row with a copy of the row at `source`.
+    pub(crate) fn drop_last_value(&mut self, source: Revision) -> Arc<CopiedRow> {
+        let at = self.entries.len() - 1;
+        let (_, Row::Sealed(sealed)) = self.row(at) else {
+            unreachable!("effects: a row loses its value once");
+        };
+        let row = decode_sealed(sealed);
+        let copy = Arc::new(CopiedRow {
+            revision: self.entries[at].version_id.revision,
+            key: Bytes::copy_from_slice(row.key),
+            content: Content::of(&RowView { value: &[], ..row }),
+            source,
+            checksum: checksum(sealed),
+            sealed_bytes: sealed.len(),
+        });
+        if self.large_rows.pop_if(|(position, _)| *position == at).is_none() {
+            self.rows.truncate(self.rows.len() - copy.sealed_bytes);
+            self.entries[at].end = self.rows.len();
+            self.large_bytes += copy.sealed_bytes;
+        }
+        self.copies.push(Arc::clone(&copy));
+        copy
+    }
+
+    /// Whether reading its rows may need the disk.
+    pub(crate) fn has_copies(&self) -> bool {
+        !self.copies.is_empty()
+    }
+
     fn sealed_bytes(&self) -> usize {
         self.rows.len() + self.large_bytes
     }
@@ -123,23 +212,25 @@ impl Batch {
         self.entries.partition_point(|entry| entry.version_id.revision.main <= revision)
     }
 
-    pub(crate) fn message(&self, at: usize) -> (VersionId, &[u8]) {
-        let (_, sealed) = self.row(at);
-        (self.entries[at].version_id, &sealed[..sealed.len() - ROW_CRC_BYTES])
+    pub(crate) fn version_id(&self, at: usize) -> VersionId {
+        self.entries[at].version_id
     }
 
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    pub(crate) fn row(&self, at: usize) -> (RowKey, &[u8]) {
+    pub(crate) fn row(&self, at: usize) -> (RowKey, Row<'_>) {
         let start = if at == 0 { 0 } else { self.entries[at - 1].end };
-        let Entry { version_id, end } = self.entries[at];
-        let sealed = match start < end {
-            true => &self.rows[start..end],
-            false => &self.large_rows[self.large_rows.partition_point(|(it, _)| *it < at)].1,
+        let Entry { version_id: VersionId { revision, tombstone }, end } = self.entries[at];
+        let row = if start < end {
+            Row::Sealed(&self.rows[start..end])
+        } else if let Ok(copy) = self.copies.binary_search_by_key(&revision, |copy| copy.revision) {
+            Row::Copy(&self.copies[copy])
+        } else {
+            Row::Sealed(&self.large_rows[self.large_rows.partition_point(|(it, _)| *it < at)].1)
         };
-        (RowKey::new(version_id.revision, version_id.tombstone), sealed)
+        (RowKey::new(revision, tombstone), row)
     }
 
     pub(crate) fn end(&self) -> Revision {
@@ -147,13 +238,14 @@ impl Batch {
         self.entries.last().map_or(end, |entry| entry.version_id.revision)
     }
 
-    pub(crate) fn content(&self, revision: Revision) -> Option<Content> {
+    /// The row at `revision`, if the batch holds it with its value.
+    pub(crate) fn whole_row(&self, revision: Revision) -> Option<RowView<'_>> {
         let at =
             self.entries.binary_search_by_key(&revision, |entry| entry.version_id.revision).ok()?;
-        let (_, sealed) = self.row(at);
-        let message = &sealed[..sealed.len() - ROW_CRC_BYTES];
-        let row = decode_message(message).expect("effects: a row is what it was encoded as");
-        Some(Content::of(&row))
+        match self.row(at).1 {
+            Row::Sealed(sealed) => Some(decode_sealed(sealed)),
+            Row::Copy(_) => None,
+        }
     }
 
     pub(crate) fn has_room_for(&self, next: &Batch) -> bool {
@@ -169,6 +261,7 @@ impl Batch {
         self.replaced_bytes += std::mem::take(&mut next.replaced_bytes);
         self.rows.append(&mut next.rows);
         self.large_rows.extend(next.large_rows.drain(..).map(|(at, row)| (at + count, row)));
+        self.copies.append(&mut next.copies);
         self.large_bytes += std::mem::take(&mut next.large_bytes);
         self.entries
             .extend(next.entries.drain(..).map(|entry| Entry { end: entry.end + offset, ..entry }));
@@ -197,6 +290,7 @@ impl Batch {
     pub(crate) fn clear(&mut self) {
         self.rows.clear();
         self.large_rows.clear();
+        self.copies.clear();
         self.large_bytes = 0;
         self.entries.clear();
         self.metadata_changes.clear();

@@ -16,12 +16,13 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::Store;
+use super::effects::Row;
 use super::history::History;
 use super::lock::StoreLock;
 use super::range::ReadError;
 use super::sweep::VersionSet;
 use crate::data::api::KvError;
-use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, checksum, unseal};
+use crate::data::row::{ROW_CRC_BYTES, Revision, RowKey, unseal};
 use crate::engine::pointer::Stored;
 use crate::engine::{EngineError, Next, Snapshot, Table};
 use crate::index::key_index::VersionId;
@@ -251,18 +252,23 @@ impl Store {
         let (snapshot, rows) = match self.history() {
             History::Memory(contents) => {
                 let (rows, mut sealed) = (self.memory_rows(contents), Vec::new());
-                (None, rows.iter().map(|row| summary(row.seal(&mut sealed), &sealed)).collect())
+                (
+                    None,
+                    rows.iter()
+                        .map(|row| summary(row.seal(&mut sealed), Row::Sealed(&sealed)))
+                        .collect(),
+                )
             }
             History::Engine { queue, .. } => {
                 let mut rows = Vec::new();
                 let open = std::iter::once(self.open());
                 for batch in queue.iter().map(AsRef::as_ref).chain(open) {
                     for at in 0..batch.len() {
-                        let (row_key, sealed) = batch.row(at);
+                        let (row_key, row) = batch.row(at);
                         if answer.hash_revision < revision_of(&row_key).0.main {
                             break;
                         }
-                        rows.push(summary(row_key, sealed));
+                        rows.push(summary(row_key, row));
                     }
                 }
                 (Some(self.history().snapshot()?), rows)
@@ -346,8 +352,8 @@ impl HashPlan {
     }
 }
 
-fn summary(row_key: RowKey, sealed: &[u8]) -> (RowKey, u32, usize) {
-    (row_key, checksum(sealed), row_key.as_bytes().len() + sealed.len() - ROW_CRC_BYTES)
+fn summary(row_key: RowKey, row: Row<'_>) -> (RowKey, u32, usize) {
+    (row_key, row.checksum(), row_key.as_bytes().len() + row.sealed_bytes() - ROW_CRC_BYTES)
 }
 
 /// The CRC of two texts from the CRC of each, and the second one's length. For rows, a

@@ -2,14 +2,15 @@
 //!
 //! Invariants:
 //! 1. Each indexed version is in the open batch, a waiting batch or the engine, searched in this
-//!    order.
+//!    order. A [copy](super::copies) counts as being in the engine, whose snapshots find it.
 //! 2. A batch leaves the queue only after the engine has persisted it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use super::copies::Copies;
 use super::effects::Batch;
-use crate::data::row::Revision;
+use crate::data::row::{Revision, RowView};
 use crate::engine::{Engine, EngineError, Snapshot};
 use crate::index::key_index::Content;
 
@@ -19,6 +20,8 @@ pub(crate) enum History {
     Engine {
         engine: Arc<dyn Engine>,
         queue: VecDeque<Arc<Batch>>,
+        /// The copies of `queue` and of the open batch.
+        copies: Copies,
     },
 }
 
@@ -28,18 +31,31 @@ pub(crate) enum Lookup {
 }
 
 impl History {
+    pub(crate) fn in_engine(engine: Arc<dyn Engine>) -> History {
+        History::Engine { engine, queue: VecDeque::new(), copies: Copies::default() }
+    }
+
     pub(crate) fn lookup(&self, revision: Revision) -> Lookup {
         match self {
             History::Memory(contents) => {
                 let content = contents.get(&revision);
                 Lookup::Here(content.expect("history invariant 1").clone())
             }
-            History::Engine { queue, .. } => {
-                let at = queue.partition_point(|batch| batch.end() < revision);
-                let found = queue.get(at).and_then(|batch| batch.content(revision));
-                found.map_or(Lookup::Engine, Lookup::Here)
-            }
+            History::Engine { .. } => match self.waiting_row(revision) {
+                Some(row) => Lookup::Here(Content::of(&row)),
+                None => Lookup::Engine,
+            },
         }
+    }
+
+    /// The row at `revision`, if it waits for the engine with its value.
+    pub(crate) fn waiting_row(&self, revision: Revision) -> Option<RowView<'_>> {
+        let History::Engine { queue, .. } = self else { return None };
+        queue.get(queue.partition_point(|batch| batch.end() < revision))?.whole_row(revision)
+    }
+
+    pub(crate) fn has_copies(&self) -> bool {
+        matches!(self, History::Engine { copies, .. } if !copies.is_empty())
     }
 
     pub(crate) fn keep(&mut self, revision: Revision, content: &Content) {
@@ -67,7 +83,7 @@ impl History {
     pub(crate) fn snapshot(&self) -> Result<Box<dyn Snapshot>, EngineError> {
         match self {
             History::Memory(_) => unreachable!("history invariant 1: memory holds all of it"),
-            History::Engine { engine, .. } => engine.snapshot(),
+            History::Engine { engine, copies, .. } => Ok(copies.add_to(engine.snapshot()?)),
         }
     }
 }

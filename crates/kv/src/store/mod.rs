@@ -9,6 +9,7 @@
 
 pub(crate) mod apply;
 mod compare;
+mod copies;
 mod digest;
 pub(crate) mod effects;
 pub(crate) mod hash;
@@ -84,6 +85,9 @@ pub(crate) struct Interest {
 
 /// A watcher that lags by more batches reads the rows instead.
 const RECENT_BATCHES_MAX: usize = 1024;
+
+/// Once the open batch has this many bytes, a put with `ignore_value` adds no further value to it.
+const REPEATED_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct Changes {
     main: i64,
@@ -230,9 +234,9 @@ impl Store {
         if let Some(content) = self.prefetched.get(&revision) {
             return Lookup::Here(content.clone());
         }
-        match self.open.content(revision) {
-            Some(content) if matches!(self.history, History::Engine { .. }) => {
-                Lookup::Here(content)
+        match self.open.whole_row(revision) {
+            Some(row) if matches!(self.history, History::Engine { .. }) => {
+                Lookup::Here(Content::of(&row))
             }
             _ => self.history.lookup(revision),
         }
@@ -264,6 +268,28 @@ impl Store {
     }
 
     pub(crate) fn put(&mut self, changes: &mut Changes, write: Write<'_>) {
+        let source = write.value.is_none().then(|| self.source_of_copy(write.key)).flatten();
+        self.put_whole_row(changes, write);
+        if let Some(source) = source
+            && let History::Engine { copies, .. } = &mut self.history
+        {
+            copies.insert(self.open.drop_last_value(source));
+        }
+    }
+
+    /// The row from which the engine can copy the key's value. `None` if the new row keeps the
+    /// value, which saves the writer and the watchers a read: either an earlier row holds it in
+    /// memory anyway, or it is cached and the open batch is still small.
+    #[cold]
+    fn source_of_copy(&self, key: &[u8]) -> Option<Revision> {
+        let record = self.keys.get(key)?;
+        let source = record.newest().revision;
+        let is_waiting = self.open.whole_row(source).or(self.history.waiting_row(source)).is_some();
+        let is_cheap = !record.is_evicted() && self.open.bytes() < REPEATED_BYTES_MAX;
+        (!is_waiting && !is_cheap).then_some(source)
+    }
+
+    fn put_whole_row(&mut self, changes: &mut Changes, write: Write<'_>) {
         let version_id = VersionId { revision: changes.next(), tombstone: false };
         let main = version_id.revision.main;
         let Write { key, value, lease } = write;
@@ -445,7 +471,11 @@ impl Store {
         self.bytes -= removed_bytes;
         match &mut self.history {
             History::Memory(_) => Vec::new(),
-            History::Engine { queue, .. } => queue.drain(..batches).collect(),
+            History::Engine { queue, copies, .. } => {
+                let released: Vec<_> = queue.drain(..batches).collect();
+                copies.release(released.last().map_or(0, |batch| batch.revision));
+                released
+            }
         }
     }
 

@@ -15,8 +15,10 @@ use bytes::Bytes;
 use super::event_log::EngineAccess;
 use super::watchable::WatchableStore;
 use crate::data::api::KvError;
-use crate::data::row::{Revision, RowError, RowView, decode_message, put_varint, varint_bytes};
-use crate::engine::Snapshot;
+use crate::data::row::{
+    ROW_CRC_BYTES, Revision, RowError, RowView, decode_message, put_varint, varint_bytes,
+};
+use crate::engine::{EngineError, Snapshot};
 use crate::index::key_index::{Content, Found, VersionId};
 use crate::store::effects::{Batch, Replaced};
 use crate::store::history::Lookup;
@@ -83,16 +85,29 @@ impl Builder {
         self.entries.last().map(|entry| entry.revision)
     }
 
+    /// Adds the events after the revision `after`. The batch must have no copies.
     pub(super) fn batch(&mut self, batch: &Batch, after: i64) {
+        self.read_batch(batch, after, None).expect("events: only copies need the engine");
+    }
+
+    /// Like [`Builder::batch`], but reads the values of copies from `snapshot`.
+    pub(super) fn read_batch(
+        &mut self,
+        batch: &Batch,
+        after: i64,
+        snapshot: Option<&dyn Snapshot>,
+    ) -> Result<(), EngineError> {
         let (start, offset) = (batch.position_after(after), self.entries.len());
         for at in start..batch.len() {
-            let (version_id, message) = batch.message(at);
-            self.row(version_id, message).expect("effects: a row is what it was encoded as");
+            let sealed = batch.row(at).1.read(snapshot)?;
+            self.row(batch.version_id(at), &sealed[..sealed.len() - ROW_CRC_BYTES])
+                .expect("effects: a row is what it was encoded as");
         }
         for kept in batch.replaced().iter().filter(|kept| start <= kept.at) {
             self.replaced_bytes += kept.content.value.len() + size_of::<Replaced>();
             self.replaced.push(Replaced { at: kept.at - start + offset, ..kept.clone() });
         }
+        Ok(())
     }
 
     pub(super) fn row(&mut self, version_id: VersionId, message: &[u8]) -> Result<(), RowError> {

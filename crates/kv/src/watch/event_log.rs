@@ -15,6 +15,7 @@ use crate::data::row::{Revision, RowKey, unseal};
 use crate::engine::{EngineError, Next, Snapshot, Table};
 use crate::index::key_index::VersionId;
 use crate::store::Store;
+use crate::store::effects::Batch;
 use crate::store::history::History;
 
 /// The memory for recent events.
@@ -194,19 +195,25 @@ impl EventLog {
         if part.events.is_some() {
             return Ok(part);
         }
-        let (generation, snapshot, last) = {
+        let (generation, snapshot, last, with_copies) = {
             let store = watchable.lock.read();
             let generation = watchable.registry.generation();
             let last = in_engine(&store);
-            if last < from {
-                // A snapshot was installed, so the stream must look again.
+            let with_copies = batch_with(&store, from)
+                .filter(|batch| batch.has_copies() && from >= store.compact_revision())
+                .cloned();
+            if last < from && with_copies.is_none() {
+                // A snapshot was installed or the events were compacted, so the stream must look again.
                 return Ok(HistoryPart { from, generation, events: None });
             }
             // Invariant 2.
             let snapshot = store.history().snapshot();
-            (generation, snapshot.map_err(|error| watchable.lock.fail(error))?, last)
+            (generation, snapshot.map_err(|error| watchable.lock.fail(error))?, last, with_copies)
         };
-        let events = read_older(snapshot.as_ref(), from, last);
+        let events = match with_copies {
+            Some(batch) => read_with_copies(snapshot.as_ref(), from, &batch),
+            None => read_older(snapshot.as_ref(), from, last),
+        };
         let events = Arc::new(events.map_err(|error| watchable.lock.fail(error))?);
         let mut inner = self.inner();
         if inner.generation == generation {
@@ -254,7 +261,13 @@ impl Inner {
         if end == store.last_closed() {
             return;
         }
-        let start = batches.partition_point(|batch| batch.revision <= end);
+        let mut start = batches.partition_point(|batch| batch.revision <= end);
+        // The values of copies are on the disk, so the recent events begin anew after them.
+        if store.history().has_copies()
+            && let Some(last) = batches.iter().rposition(|batch| batch.has_copies())
+        {
+            start = start.max(last + 1);
+        }
         let Some(first) = batches.get(start) else { return };
         if self.recent.is_empty() {
             if end < first.since {
@@ -323,11 +336,27 @@ fn in_engine(store: &Store) -> i64 {
     store.closed_batches().front().map_or(store.last_closed(), |batch| batch.since)
 }
 
-fn older(store: &Store, from: i64) -> Option<Events> {
+/// The batch in memory that has the events of `revision`.
+fn batch_with(store: &Store, revision: i64) -> Option<&Arc<Batch>> {
     let batches = store.closed_batches();
-    if let Some(batch) = batches.get(batches.partition_point(|batch| batch.revision < from))
-        && batch.since < from
-    {
+    let batch = batches.get(batches.partition_point(|batch| batch.revision < revision));
+    batch.filter(|batch| batch.since < revision)
+}
+
+/// Reads nothing before `from`, because a compaction may have removed it.
+fn read_with_copies(
+    snapshot: &dyn Snapshot,
+    from: i64,
+    batch: &Batch,
+) -> Result<Events, EngineError> {
+    let mut builder = Builder::default();
+    builder.read_batch(batch, from - 1, Some(snapshot))?;
+    Ok(builder.finish(from, batch.revision))
+}
+
+/// Events from `from` on that are not recent. `None` if they need the disk.
+fn older(store: &Store, from: i64) -> Option<Events> {
+    if let Some(batch) = batch_with(store, from).filter(|batch| !batch.has_copies()) {
         let mut builder = Builder::default();
         builder.batch(batch, batch.since);
         return Some(builder.finish(batch.since + 1, batch.revision));

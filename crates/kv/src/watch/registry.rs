@@ -14,7 +14,6 @@ use std::task::Waker;
 use super::group::Watched;
 use super::wakeup::Wakeup;
 use super::watchable::WatchableStore;
-use crate::data::row::decode_message;
 use crate::store::lock::StoreLock;
 use crate::store::{Interest, Store};
 
@@ -194,8 +193,7 @@ impl Slots {
                 if *asleep == 0 {
                     return;
                 }
-                let row = decode_message(batch.message(at).1);
-                let key = row.expect("effects: a row is what it was encoded as").key;
+                let key = batch.row(at).1.key();
                 wakeup.find(*looks, key, &mut |slot| {
                     let slot = slots[slot].as_mut().expect("registry: a stream has its slot");
                     if let Some(waker) = slot.waker.take() {

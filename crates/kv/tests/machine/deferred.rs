@@ -3,12 +3,14 @@
 use bytes::{Bytes, BytesMut};
 use jangada_kv::{
     COMMAND_VERSION, Command, CommandResponse, CommittedCommand, Compare, CompareResult,
-    CompareTarget, DeleteRangeRequest, KvError, Options, PIN_MS_MAX, PrefetchPlan, PutRequest,
-    RangeRequest, RangeSlices, Reply, RequestOp, SortOrder, SortTarget, TxnRequest,
+    CompareTarget, DeleteRangeRequest, EngineError, KvError, Options, PIN_MS_MAX, PrefetchPlan,
+    PutRequest, RangeRequest, RangeSlices, Reply, RequestOp, SortOrder, SortTarget, StepResult,
+    TxnRequest, WatchRequest, WatchStream,
 };
 
 use crate::harness::disk::Disk;
 use crate::harness::{OPTIONS, Subject, record};
+use crate::watch::{events, sent};
 
 const KEYS: usize = 200;
 const VALUE_BYTES: usize = 100_000;
@@ -106,13 +108,81 @@ fn applying_holds_only_a_few_values_and_the_digest_does_not_depend_on_the_cache(
     }
 }
 
-#[test]
-fn puts_that_keep_their_values_hold_only_the_rows_that_they_write() {
-    let mut subject = filled(UNCACHED);
+/// A transaction that writes the first `keys` keys again with `ignore_value`.
+fn keep_values(keys: usize) -> Command {
     let keep = |at| PutRequest { key: key(at), ignore_value: true, ..PutRequest::default() };
-    let command = txn(Vec::new(), (0..KEYS).map(keep).map(RequestOp::Put).collect());
-    let peak = peak_bytes(|| _ = prefetch_and_apply(&mut subject, &command));
-    assert!(peak < (KEYS * VALUE_BYTES) as u64 + FEW_VALUES_BYTES, "{peak} bytes");
+    txn(Vec::new(), (0..keys).map(keep).map(RequestOp::Put).collect())
+}
+
+#[test]
+fn puts_with_ignore_value_hold_only_a_few_values_until_they_are_committed() {
+    for value_cache_bytes in [UNCACHED.value_cache_bytes, 1 << 30] {
+        let mut subject = filled(Options { value_cache_bytes, ..UNCACHED });
+        let peak = peak_bytes(|| {
+            for _ in 0..3 {
+                prefetch_and_apply(&mut subject, &keep_values(KEYS));
+            }
+        });
+        assert!(peak < 2 * FEW_VALUES_BYTES, "{peak} bytes");
+        subject.settle();
+        let kvs = subject.machine.reader().range(&all()).1.unwrap().kvs;
+        assert!(kvs.iter().all(|kv| kv.version == 4));
+        assert!(kvs.into_iter().map(|kv| kv.value).eq((0..KEYS).map(value)));
+    }
+}
+
+/// All that clients can read of a store: each revision's keys, the events, hashes and a backup.
+fn observe(subject: &Subject) -> impl PartialEq + use<> {
+    let (reader, content) = (subject.machine.reader(), subject.content());
+    let oldest = content.compacted.max(1);
+    let list = |revision| reader.range(&RangeRequest { revision, ..all() }).1.unwrap().kvs;
+    let lists: Vec<_> = (oldest..=content.revision).map(list).collect();
+    let mut stream = WatchStream::new(&reader);
+    let (key, range_end, start_revision) = (all().key, all().range_end, oldest);
+    let watch =
+        WatchRequest { key, range_end, start_revision, prev_kv: true, ..Default::default() };
+    stream.create(watch).unwrap();
+    let mut backup = Vec::new();
+    let mut add = |row_key: &[u8], message: &[u8]| {
+        backup.push((row_key.to_vec(), message.to_vec()));
+        Ok::<(), EngineError>(())
+    };
+    reader.export().unwrap().rows(&mut add).unwrap();
+    // Older rows depend on how far the compaction is.
+    backup.retain(|(row_key, _)| row_key[..8] >= oldest.to_be_bytes()[..]);
+    (lists, events(&sent(&mut stream)), backup, content)
+}
+
+#[test]
+fn puts_with_ignore_value_are_readable_at_every_step_of_the_writer() {
+    const FEW_KEYS: usize = 5;
+    let disk = Disk::default();
+    let mut subjects = [Subject::open(Some(&disk)), Subject::open(None)];
+    for subject in &mut subjects {
+        // Values in the value log, and in the engine's table.
+        let value = |at| vec![at as u8 + 1; if at % 2 == 0 { 2_000 } else { 40 }];
+        (0..FEW_KEYS).for_each(|at| subject.put(&format!("key {at:03}"), &value(at)));
+    }
+    subjects[0].settle();
+    // A start leaves the values of the value log on the disk.
+    subjects[0] = Subject::open(Some(&disk.crashed()));
+    for subject in &mut subjects {
+        subject.apply(&keep_values(FEW_KEYS));
+        subject.apply(&keep_values(FEW_KEYS));
+        // It removes the rows from which the next command's values come.
+        subject.compact(subject.revision());
+        subject.apply(&keep_values(FEW_KEYS));
+        subject.put("key 000", b"new");
+        subject.apply(&keep_values(FEW_KEYS));
+    }
+    let [mut on_disk, in_memory] = subjects;
+    let expected = observe(&in_memory);
+    for step in 0.. {
+        assert!(observe(&on_disk) == expected, "after {step} steps");
+        if on_disk.step() == StepResult::Idle {
+            break;
+        }
+    }
 }
 
 #[test]

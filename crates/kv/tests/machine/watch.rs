@@ -31,13 +31,13 @@ fn watchers_of_a_store_in_memory_see_what_was_done() {
 }
 
 #[derive(Debug, PartialEq)]
-enum Sent {
+pub(crate) enum Sent {
     Events(i64, Vec<Event>),
     Compacted(i64, i64),
     Progress(Option<i64>, i64),
 }
 
-fn sent(stream: &mut WatchStream) -> Vec<Sent> {
+pub(crate) fn sent(stream: &mut WatchStream) -> Vec<Sent> {
     let mut all = Vec::new();
     loop {
         match stream.step().expect("the store is well") {
@@ -61,12 +61,16 @@ fn sent(stream: &mut WatchStream) -> Vec<Sent> {
     }
 }
 
-fn revisions(sent: &[Sent]) -> Vec<i64> {
+pub(crate) fn events(sent: &[Sent]) -> Vec<Event> {
     let events = sent.iter().flat_map(|sent| match sent {
         Sent::Events(_, events) => events.clone(),
         Sent::Compacted(..) | Sent::Progress(..) => Vec::new(),
     });
-    events.map(|event| event.kv.revision).collect()
+    events.collect()
+}
+
+fn revisions(sent: &[Sent]) -> Vec<i64> {
+    events(sent).into_iter().map(|event| event.kv.revision).collect()
 }
 
 fn all(start_revision: i64) -> WatchRequest {
