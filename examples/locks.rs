@@ -57,13 +57,13 @@ impl Locks {
     fn execute(&mut self, command: Command, index: u64, now_ms: u64) -> Reply {
         match command {
             Command::Acquire { name, owner, lease_ms } => {
-                if LOCKS_MAX <= self.0.len() {
+                if self.0.len() >= LOCKS_MAX {
                     self.0.retain(|_, lock| now_ms < lock.expires_ms);
                 }
                 let token = match self.0.get(&name).filter(|lock| now_ms < lock.expires_ms) {
                     Some(lock) if lock.owner == owner => lock.token,
                     Some(lock) => return Reply::Held { by: lock.owner.clone() },
-                    None if LOCKS_MAX <= self.0.len() => {
+                    None if self.0.len() >= LOCKS_MAX => {
                         return Reply::Refused("too many locks; release some");
                     }
                     None => index,

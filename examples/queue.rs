@@ -75,12 +75,12 @@ impl Queue {
         let end = self.first + self.messages.len() as u64;
         match command {
             Command::Subscribe { group: text } | Command::Publish { body: text }
-                if TEXT_BYTES_MAX < text.len() =>
+                if text.len() > TEXT_BYTES_MAX =>
             {
                 Err("the text is too long; shorten it")
             }
             Command::Subscribe { group } => {
-                if GROUPS_MAX <= self.groups.len() && !self.groups.contains_key(&group) {
+                if self.groups.len() >= GROUPS_MAX && !self.groups.contains_key(&group) {
                     return Err("too many groups; unsubscribe one");
                 }
                 let new = Group { next: self.first, unacknowledged: BTreeMap::new() };
@@ -92,7 +92,7 @@ impl Queue {
                 self.drop_consumed();
                 Ok(Reply::Done)
             }
-            Command::Publish { .. } if MESSAGES_MAX <= self.messages.len() => {
+            Command::Publish { .. } if self.messages.len() >= MESSAGES_MAX => {
                 Err("the queue is full; retry when the slowest group has caught up")
             }
             Command::Publish { body } => {
@@ -105,7 +105,7 @@ impl Queue {
                 let offset = match overdue {
                     Some((offset, _)) => *offset,
                     None if group.next == end => return Ok(Reply::Empty),
-                    None if UNACKNOWLEDGED_MAX <= group.unacknowledged.len() => {
+                    None if group.unacknowledged.len() >= UNACKNOWLEDGED_MAX => {
                         return Err("too many messages in flight; acknowledge some");
                     }
                     None => group.next,

@@ -250,5 +250,5 @@ async fn compare(seed: u64, version: &str, theirs: &Cluster, ours: &Cluster) {
         }
     }
     println!("etcd {version}: {REQUESTS} requests, refusals: {refused:#?}, known: {known:#?}");
-    assert!(6 <= refused.len(), "requests that are refused must be among them: {refused:?}");
+    assert!(refused.len() >= 6, "requests that are refused must be among them: {refused:?}");
 }

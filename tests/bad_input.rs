@@ -306,6 +306,6 @@ fn every_flag_of_a_real_etcd_is_known() {
             let known = words.contains(name) || words.contains(&*format!("--{name}"));
             assert!(known, "--{name} of etcd {} is unknown", etcd.version);
         }
-        assert!(50 < count, "the help of etcd {} lists its flags:\n{theirs}", etcd.version);
+        assert!(count > 50, "the help of etcd {} lists its flags:\n{theirs}", etcd.version);
     }
 }

@@ -103,9 +103,9 @@ fn the_baseline_of_a_put_is_three_processes_that_are_gone_afterwards() {
     let report: Value = serde_json::from_slice(&output.stdout).expect("it is JSON");
     for what in ["put", "call"] {
         let count = &report["rounds"][0]["processes"][what]["count"];
-        assert!(count.as_u64().is_some_and(|count| 0 < count), "{what}: {report}");
+        assert!(count.as_u64().is_some_and(|count| count > 0), "{what}: {report}");
     }
-    assert!(report["rounds"][0]["calls"].as_f64().is_some_and(|rate| 0.0 < rate), "{report}");
+    assert!(report["rounds"][0]["calls"].as_f64().is_some_and(|rate| rate > 0.0), "{report}");
     assert_eq!(folder.path().read_dir().expect("it is there").count(), 0);
 }
 
@@ -173,7 +173,7 @@ fn leaders_are_killed_and_started_again() {
     assert_eq!(reports.len(), 2);
     for report in reports {
         let after = &report["acknowledged_after"];
-        assert!(after.as_u64().is_some_and(|count| 0 < count), "{report}");
+        assert!(after.as_u64().is_some_and(|count| count > 0), "{report}");
     }
     assert_ne!(reports[0]["pid"], reports[1]["pid"]);
     assert_eq!(folder.path().read_dir().expect("it is there").count(), 0);

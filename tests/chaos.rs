@@ -37,9 +37,9 @@ fn nothing_acknowledged_is_lost_when_leaders_are_killed_again_and_again() {
         workload.acknowledged(WRITES_BETWEEN).await;
         let approval = workload.judge(&cluster).await;
         let summary = approval.summary;
-        assert!(0 < summary.unknown_happened + summary.unknown_vanished, "kills must hit writes");
-        assert!(2 * LEADER_KILLS * WRITES_BETWEEN <= summary.changes);
-        assert!(0 < summary.linearizable_reads && 0 < summary.serializable_reads);
+        assert!(summary.unknown_happened + summary.unknown_vanished > 0, "kills must hit writes");
+        assert!(summary.changes >= 2 * LEADER_KILLS * WRITES_BETWEEN);
+        assert!(summary.linearizable_reads > 0 && summary.serializable_reads > 0);
     });
 }
 
@@ -161,7 +161,7 @@ async fn send_snapshot_and_defragment(cluster: &mut Cluster, ballast: &Ballast, 
     cluster.start(follower);
     cluster.ready(follower).await;
     let installed = "jangada_snapshots_installed_total";
-    until(async || cluster.metric(follower, installed).await.filter(|count| 0 < *count)).await;
+    until(async || cluster.metric(follower, installed).await.filter(|count| *count > 0)).await;
     let mut client = Client::with_limit(&cluster.members[leader].client_url, limit);
     client.defragment().await.expect("the disk has room");
     workload.acknowledged(WRITES_BETWEEN).await;

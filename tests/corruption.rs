@@ -207,7 +207,7 @@ fn a_corrupted_log_is_repaired_from_peers_or_rejected() {
             }
         }
         println!("of {} corruptions {served} were recovered, {refused} refused", CORRUPTIONS.len());
-        assert!(0 < served, "some corruption must be within recovery");
+        assert!(served > 0, "some corruption must be within recovery");
     });
 }
 

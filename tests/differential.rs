@@ -97,7 +97,7 @@ async fn compare(seed: u64, etcd: &Etcd, theirs: &mut Client, ours: &mut Client)
     for known in &table::DIFFERENCES {
         println!("{} times {}: {}", met.get(known.name).unwrap_or(&0), known.name, known.reason);
     }
-    assert!(10 <= refused.len(), "bad requests must be among them: {refused:?}");
+    assert!(refused.len() >= 10, "bad requests must be among them: {refused:?}");
 }
 
 async fn compare_past(generator: &Generator, theirs: &mut Client, ours: &mut Client) {
@@ -112,7 +112,7 @@ async fn compare_past(generator: &Generator, theirs: &mut Client, ours: &mut Cli
 
 fn shorten(value: &impl std::fmt::Debug) -> String {
     let mut text = format!("{value:#?}");
-    if 6000 < text.len() {
+    if text.len() > 6000 {
         text =
             format!("{} ... ({} bytes)", text.chars().take(6000).collect::<String>(), text.len());
     }

@@ -248,7 +248,7 @@ fn texts_use_the_terms_of_the_field_and_fit_100_columns() {
             let text = line.trim_start().trim_start_matches(['/', '!']).trim_start();
             let is_text = is_prose || line.trim_start().starts_with("//");
             let is_fixed = text.starts_with('|') || text.contains("://") || text.contains("](");
-            if is_text && !is_fixed && COLUMNS_MAX < line.chars().count() {
+            if is_text && !is_fixed && line.chars().count() > COLUMNS_MAX {
                 wrong.push(format!("{place}: longer than {COLUMNS_MAX} columns"));
             }
         }

@@ -215,7 +215,7 @@ fn see_status(program: &Etcd, cluster: &Cluster) {
         assert_eq!(number(status, "leader"), leader);
         assert_eq!(number(status, "raftTerm"), number(&status["header"], "raft_term"));
         assert!(number(status, "raftAppliedIndex") <= number(status, "raftIndex"));
-        assert!(0 < number(status, "raftAppliedIndex") && 0 < number(status, "dbSize"));
+        assert!(number(status, "raftAppliedIndex") > 0 && number(status, "dbSize") > 0);
         let version = status["version"].as_str().expect("a version");
         assert!(version.split('.').all(|part| part.parse::<u32>().is_ok()), "{version}");
         leading += usize::from(number(&status["header"], "member_id") == leader);

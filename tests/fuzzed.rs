@@ -139,7 +139,7 @@ fn assert_polite(status: u16, kind: &str, body: &[u8], what: &str) {
             let value: Value = serde_json::from_str(text.lines().next().unwrap_or_default())
                 .unwrap_or_else(|error| panic!("{error}: {text}: {what}"));
             let error = if value["error"].is_object() { &value["error"] } else { &value };
-            assert!(error["message"].as_str().is_some_and(|text| 5 < text.len()), "{text}: {what}");
+            assert!(error["message"].as_str().is_some_and(|text| text.len() > 5), "{text}: {what}");
         }
         404 | 405 => assert!(!text.is_empty(), "{what}"),
         other => panic!("{other} {text}: {what}"),
@@ -155,7 +155,7 @@ async fn ask_in_json(url: &str, rng: &mut Rng) {
         headers.push(("authorization", &*token));
     }
     let (oversized, method) =
-        (3 << 20 < body.len(), if rng.u32(0..20) == 0 { "PUT" } else { "POST" });
+        (body.len() > 3 << 20, if rng.u32(0..20) == 0 { "PUT" } else { "POST" });
     let mut http = Http::connect(url).await;
     let response = match http.begin(method, &path, &headers, body).await {
         Ok(response) => response,
@@ -251,7 +251,7 @@ async fn ask_in_grpc(url: &str, rng: &mut Rng) {
         let code: i32 = code.expect("it is text").parse().expect("it is a number");
         assert!((0..=16).contains(&code) && code != 2, "{code}: {what}");
         let text = trailers.get("grpc-message").map_or(0, http::HeaderValue::len);
-        assert!(code == 0 || 5 < text, "{code} without a sentence: {what}");
+        assert!(code == 0 || text > 5, "{code} without a sentence: {what}");
     }
     driver.abort();
 }

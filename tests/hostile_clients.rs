@@ -384,7 +384,7 @@ fn floods_of_the_unauthorised_are_refused() {
                 ended.expect("the refusals are the right ones");
             }
         }
-        assert!(0 < served);
+        assert!(served > 0);
         server.assert_small(before, GROWTH_BYTES_MAX, "floods of the unauthorised");
         until(async || auth.authenticate(login("secret")).await.ok()).await;
     });

@@ -79,14 +79,14 @@ fn a_lease_lives_while_it_is_kept_alive_through_the_death_of_its_leader() {
         while !left_is_gone || begin.elapsed() < Duration::from_secs(KEPT as u64 + 1) {
             let seconds = until(async || renew(&mut client, 1).await.ok()).await;
             assert_eq!(seconds, KEPT, "the lease that is kept alive is gone");
-            if !killed && Duration::from_secs(1) < renewed.elapsed() {
+            if !killed && renewed.elapsed() > Duration::from_secs(1) {
                 cluster.kill(leader).await;
                 killed = true;
             }
             if !left_is_gone && !exists(&cluster, other, "left").await {
                 left_is_gone = true;
                 let lived = renewed.elapsed();
-                assert!(Duration::from_secs(LEFT as u64) <= lived, "it went after {lived:?}");
+                assert!(lived >= Duration::from_secs(LEFT as u64), "it went after {lived:?}");
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -145,7 +145,7 @@ fn very_many_leases_end_together_while_others_write() {
         let follower = (leader + 1) % 3;
         let (mut reader, mut writer) = (cluster.client(follower), cluster.client(follower));
         let mut written = 0;
-        while 0 < reader.range(all.clone()).await.expect("a healthy cluster").count {
+        while reader.range(all.clone()).await.expect("a healthy cluster").count > 0 {
             writer.put_key("other", &written.to_string()).await.expect("a healthy cluster");
             written += 1;
         }

@@ -118,7 +118,7 @@ fn a_new_member_catches_up_by_a_snapshot_while_writes_go_on() {
         cluster.ready(member).await;
         until(async || {
             let installed = metric(&cluster, member, "jangada_snapshots_installed_total ").await?;
-            (0.0 < installed).then_some(())
+            (installed > 0.0).then_some(())
         })
         .await;
         cluster.process(member).logged("applied snapshot").await;

@@ -309,7 +309,7 @@ fn a_kill_before_any_request_of_finish_or_undo_leaves_at_most_one_writable_side(
             freezes += 1;
         }
         println!("killed at {calls} points, {freezes} of them in the pause");
-        assert!(0 < freezes);
+        assert!(freezes > 0);
         assert!(succeeds(migrate(&source, &target, FINISH)).await.contains("is finished"));
         assert_eq!(revision(&source).await, revision(&target).await);
         assert!(!accepts_writes(&source).await && accepts_writes(&target).await);

@@ -124,7 +124,7 @@ fn a_cluster_is_mirrored_and_its_mirror_goes_on() {
         let last: Value =
             serde_json::from_str(log.lines().last().expect("a count")).expect("a line is JSON");
         let reached = last["revision"].as_i64().expect("a revision");
-        assert!(7 < reached, "{log}");
+        assert!(reached > 7, "{log}");
 
         delete(&from, "a/001").await;
         let late: Vec<String> = (0..5).map(|key| format!("a/late{key}")).collect();

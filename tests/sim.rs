@@ -26,7 +26,7 @@ fn simulate(seed: &str, seeds: &str, threads: &str) -> Value {
 fn the_same_seeds_do_the_same_in_two_fresh_processes_on_any_number_of_threads() {
     let once = simulate("1", "20", "1");
     assert_eq!(once["seeds"], 20);
-    assert!(once["events"].as_u64().is_some_and(|events| 10_000 < events), "{once}");
+    assert!(once["events"].as_u64().is_some_and(|events| events > 10_000), "{once}");
     assert_eq!(simulate("1", "20", "3"), once);
     let few = simulate("1", "2", "1");
     assert_ne!(simulate("2", "2", "2")["trace_hash"], few["trace_hash"]);

@@ -101,7 +101,7 @@ async fn call(cluster: &Cluster, method: Method, encoding: &str, message: &[u8])
         } else {
             response.data.extend(&payload);
             let is_one =
-                5 <= payload.len() && payload[1..5] == (payload.len() as u32 - 5).to_be_bytes();
+                payload.len() >= 5 && payload[1..5] == (payload.len() as u32 - 5).to_be_bytes();
             format!("one message: {is_one}, compressed: {:?}", payload.first())
         });
         if flags & END_STREAM != 0 {

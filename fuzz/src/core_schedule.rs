@@ -35,7 +35,7 @@ pub fn check(data: &[u8]) {
         shape => return core(u64::from(shape) - 2, input.rest()),
     };
     let facts = run(Random::of_bytes(input.rest()), &configuration, STEPS);
-    assert!(0 < facts.elections, "the cluster recovers under a leader");
+    assert!(facts.elections > 0, "the cluster recovers under a leader");
 }
 
 fn core(members: u64, seed: &[u8]) {

@@ -20,7 +20,7 @@ pub(crate) fn check(data: &[u8]) {
 
 pub(crate) fn seal(bytes: &mut [u8]) {
     let mut rest = bytes;
-    while HEADER_BYTES <= rest.len() {
+    while rest.len() >= HEADER_BYTES {
         let length = u32::from_le_bytes([rest[0], rest[1], rest[2], rest[3]]) as usize;
         let end = if (HEADER_BYTES..=rest.len()).contains(&length) { length } else { rest.len() };
         let payload = crc32c::crc32c(&rest[HEADER_BYTES..end]);

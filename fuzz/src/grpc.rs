@@ -65,7 +65,7 @@ fn requests(data: &[u8]) {
             Ok(Request::Range(range)) => {
                 let (revision, response) = machine.reader().range(&range);
                 if let Ok(response) = response {
-                    let limited = 0 < range.limit;
+                    let limited = range.limit > 0;
                     assert!(!limited || response.kvs.len() as i64 <= range.limit, "{range:?}");
                     assert!(response.kvs.len() as i64 <= response.count, "{range:?}");
                     whole(&range_answer(revision, response));

@@ -22,7 +22,7 @@ fn seeds_and_changes(name: &str) {
     let target = TARGETS.iter().find(|target| target.name == name).expect("the target is listed");
     run(target, &[], "nothing");
     let seeds = (target.seeds)();
-    assert!(2 < seeds.len(), "{name} starts from something");
+    assert!(seeds.len() > 2, "{name} starts from something");
     for seed in &seeds {
         run(target, seed, "a seed");
     }
@@ -89,5 +89,5 @@ fn past_failures_hold() {
             seen += 1;
         }
     }
-    assert!(0 < seen, "the inputs that failed are kept");
+    assert!(seen > 0, "the inputs that failed are kept");
 }

@@ -126,5 +126,5 @@ pub(crate) async fn compare(seed: u64, version: &str, theirs: &mut Http, ours: &
         }
     }
     println!("etcd {version}: {REQUESTS} requests over the gateway, {refusals} refused, {met:?}");
-    assert!(REQUESTS / 50 < refusals, "bad requests must be among them: {refusals}");
+    assert!(refusals > REQUESTS / 50, "bad requests must be among them: {refusals}");
 }

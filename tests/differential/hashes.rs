@@ -18,7 +18,7 @@ fn hashed(answer: Result<HashKvResponse, Status>) -> Hashed {
 /// Skips recently compacted revisions, for which etcd's versions differ.
 pub(crate) async fn compare(compacted: i64, newest: i64, theirs: &mut Client, ours: &mut Client) {
     let mut revisions = vec![0, newest + 1000];
-    revisions.extend((1 < compacted).then_some(1));
+    revisions.extend((compacted > 1).then_some(1));
     revisions.extend([newest - 20].into_iter().filter(|at| compacted.max(1) < *at));
     for revision in revisions {
         let (expected, found) = tokio::join!(theirs.hash_kv(revision), ours.hash_kv(revision));

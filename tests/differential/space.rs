@@ -83,7 +83,7 @@ impl Side {
                 Lease::TimeToLive(id) => {
                     let request = pb::LeaseTimeToLiveRequest { id, keys: true };
                     let told = leases.lease_time_to_live(request).await?.into_inner();
-                    format!("{} {}", told.granted_ttl, 0 <= told.ttl)
+                    format!("{} {}", told.granted_ttl, told.ttl >= 0)
                 }
                 Lease::List => {
                     let listed = leases.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner();
@@ -106,7 +106,7 @@ fn refused(status: &Status) -> String {
 fn hides_a_put(request: &Request) -> bool {
     fn hides(txn: &pb::TxnRequest, depth: usize) -> bool {
         txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
-            Some(pb::request_op::Request::RequestPut(_)) => 0 < depth,
+            Some(pb::request_op::Request::RequestPut(_)) => depth > 0,
             Some(pb::request_op::Request::RequestTxn(txn)) => hides(txn, depth + 1),
             _ => false,
         })
@@ -218,7 +218,7 @@ pub(crate) async fn compare_under_alarm(
         "etcd {version}: under the alarm {} answers and {} refusals for want of space",
         both.answered, both.without_space
     );
-    assert!(50 <= both.without_space && 50 <= both.answered, "seed {seed} does too little");
+    assert!(both.without_space >= 50 && both.answered >= 50, "seed {seed} does too little");
     both.alarms(Deactivate).await;
     both.without_space = 0;
     both.requests(after, "after the alarm").await;
@@ -237,5 +237,5 @@ pub(crate) async fn compare_without_space(
         "etcd {version}: without space {} answers and {} refusals for want of it",
         both.answered, both.without_space
     );
-    assert!(30 <= both.without_space && 30 <= both.answered, "seed {seed} does too little");
+    assert!(both.without_space >= 30 && both.answered >= 30, "seed {seed} does too little");
 }

@@ -383,8 +383,8 @@ pub(crate) async fn compare(seed: u64, version: &str, theirs: &mut Side, ours: &
         "etcd {version}: {made} watchers, {events} events; {ended} times etcd wanted a watcher cancelled \
          that a compaction had ended; {ended_unseen} times it ended an unseen watcher"
     );
-    assert!(WRITES < events, "seed {seed} does too little");
-    assert!(0 < ended, "seed {seed} begins no watcher below a compaction");
+    assert!(events > WRITES, "seed {seed} does too little");
+    assert!(ended > 0, "seed {seed} begins no watcher below a compaction");
 }
 
 async fn create(generator: &mut Generator, theirs: &mut Side, ours: &mut Side) {

@@ -41,7 +41,7 @@ fn etcdutl_examines_and_restores_our_snapshots() {
         let status = etcdutl(&path, &["snapshot", "status", &file, "-w=json"]);
         let status: Value = serde_json::from_str(&status).expect("it is JSON");
         assert_eq!(status["revision"].as_i64(), Some(revision), "{status}");
-        assert!(status["totalKey"].as_i64().is_some_and(|count| 20 <= count), "{status}");
+        assert!(status["totalKey"].as_i64().is_some_and(|count| count >= 20), "{status}");
 
         let mut theirs = Plan::new(Program::Etcd(etcd.clone()), 1).prepare();
         let member = &theirs.members[0];

@@ -102,7 +102,7 @@ impl Clients {
                 let mut keys = told.keys;
                 // etcd returns them in any order.
                 keys.sort();
-                let is_there = 0 <= told.ttl;
+                let is_there = told.ttl >= 0;
                 format!("{} {is_there} {} {keys:?}", told.id, told.granted_ttl)
             }
             Request::List => {

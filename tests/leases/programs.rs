@@ -161,7 +161,7 @@ fn jangada_holds_locks_and_stands_for_election_one_after_the_other() {
         assert_eq!(waiting(&cluster, "name"), 0);
         let print = "echo $JANGADA_LOCK_KEY $JANGADA_LOCK_REV";
         let printed = ran(jangada(&cluster, &["lock", "name", "--", "sh", "-c", print]));
-        assert!(printed.starts_with("name/") && 0 < token(&printed), "{printed}");
+        assert!(printed.starts_with("name/") && token(&printed) > 0, "{printed}");
         let output = jangada(&cluster, &["lock", "name", "--", "false"]).output();
         assert_eq!(output.expect("it starts").status.code(), Some(1));
 

@@ -94,12 +94,12 @@ impl Operator {
             }
             Action::FreeDisk => self.is_full,
             Action::RollBack | Action::Clone | Action::Replace | Action::LoseDisk => {
-                self.is_whole() && 3 <= count
+                self.is_whole() && count >= 3
             }
             Action::Add => self.can_grow(),
             Action::AddLearner => self.can_grow() && !learns,
             Action::Promote => self.serves() && learns,
-            Action::Remove => self.serves() && 2 < count && 2 <= self.serving().len(),
+            Action::Remove => self.serves() && count > 2 && self.serving().len() >= 2,
             Action::ForceNewCluster | Action::Restore | Action::RenewTokens => self.serves(),
         }
     }

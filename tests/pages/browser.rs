@@ -98,7 +98,7 @@ impl Browser {
         let script = format!("return ({expression}) || null");
         until(async || {
             let value = self.run(&script).await;
-            if value.is_null() && WAIT_LIMIT < started.elapsed() {
+            if value.is_null() && started.elapsed() > WAIT_LIMIT {
                 let (text, log) = (self.text("body").await, self.log("browser").await);
                 panic!("never true: {expression}\nthe page shows:\n{text}\nits console: {log:#?}");
             }

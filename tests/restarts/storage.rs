@@ -45,7 +45,7 @@ async fn fragment(client: &mut Client) {
     let deleted = client.delete_range(delete).await.expect("it serves");
     let revision = deleted.header.expect("it has a header").revision;
     let before = client.status().await.expect("it serves");
-    assert!(24_000_000 < before.db_size_in_use, "{before:?}");
+    assert!(before.db_size_in_use > 24_000_000, "{before:?}");
     let compaction = pb::CompactionRequest { revision, physical: true };
     client.compact(compaction).await.expect("it serves");
 }
@@ -57,7 +57,7 @@ fn the_files_shrink_without_a_request() {
         let cluster = Plan::new(Program::Jangada, 1).start().await;
         let mut client = cluster.client(0);
         fragment(&mut client).await;
-        assert!(10_000_000 < file_bytes(&cluster), "nothing is left to defragment");
+        assert!(file_bytes(&cluster) > 10_000_000, "nothing is left to defragment");
         until(async || (file_bytes(&cluster) < 10_000_000).then_some(())).await;
         for at in [0, KEYS - 1] {
             assert!(client.get_key(&key(at)).await.expect("it serves") == Some(value(at)));
@@ -133,7 +133,7 @@ fn values_beyond_the_memory_budget_are_served_from_the_file() {
         fill(&mut cluster.client(0), KEYS).await;
         for _ in ["as written", "after a crash"] {
             let mut client = cluster.client(0);
-            assert!(25 < metric(&cluster, 0, "jangada_value_cache_evictions_total").await);
+            assert!(metric(&cluster, 0, "jangada_value_cache_evictions_total").await > 25);
             let all =
                 pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
             let kvs = client.range(all).await.expect("it serves").kvs;

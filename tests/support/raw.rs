@@ -50,7 +50,7 @@ fn header(block: &mut Vec<u8>, name: &str, value: &[u8]) {
         } else {
             block.push(127);
             let mut rest = text.len() - 127;
-            while 128 <= rest {
+            while rest >= 128 {
                 block.push((rest % 128) as u8 | 128);
                 rest /= 128;
             }

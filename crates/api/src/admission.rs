@@ -301,7 +301,7 @@ impl Client {
 impl Clients {
     fn add(&mut self, address: IpAddr, client: Client) -> Arc<Client> {
         if self.purge_at <= self.by_address.len() {
-            self.by_address.retain(|_, client| 1 < Arc::strong_count(client) || client.must_wait());
+            self.by_address.retain(|_, client| Arc::strong_count(client) > 1 || client.must_wait());
             self.purge_at = 2 * self.by_address.len() + 16;
         }
         let client = Arc::new(client);
@@ -323,7 +323,7 @@ impl Share {
     async fn wait_for_cpu(&self, pause: impl FnOnce(Duration) -> Pause) {
         let until = *self.client.cpu_spent_until.lock().expect("nothing panics under the lock");
         let in_advance = until.saturating_duration_since(Instant::now());
-        if CPU_BURST < in_advance {
+        if in_advance > CPU_BURST {
             pause(in_advance - CPU_BURST).await;
         }
     }

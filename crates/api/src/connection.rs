@@ -220,7 +220,7 @@ fn make_way(handshakes: &mut VecDeque<(Handshake, AbortHandle)>) {
         return;
     }
     handshakes.retain(|(handshake, _)| !handshake.0.load(Ordering::Relaxed));
-    if HANDSHAKES_MAX <= handshakes.len()
+    if handshakes.len() >= HANDSHAKES_MAX
         && let Some((_, oldest)) = handshakes.pop_front()
     {
         oldest.abort();
@@ -237,9 +237,9 @@ impl Rejections {
     fn report(&self, remote: Option<SocketAddr>, error: &dyn std::fmt::Display) {
         let mut state = self.0.lock().expect("nothing panics under the lock");
         let (since, count) = &mut *state;
-        if since.is_none_or(|since| Duration::from_secs(1) <= since.elapsed()) {
+        if since.is_none_or(|since| since.elapsed() >= Duration::from_secs(1)) {
             let unreported = count.saturating_sub(REJECTIONS_REPORTED_MAX);
-            if 0 < unreported {
+            if unreported > 0 {
                 tracing::warn!(unreported, "rejected more connections on client endpoint");
             }
             (*since, *count) = (Some(Instant::now()), 0);

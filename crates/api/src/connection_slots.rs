@@ -83,7 +83,7 @@ impl ConnectionSlots {
 
     fn try_take(self: &Arc<ConnectionSlots>, client: IpAddr) -> Result<ConnectionSlot, Full> {
         let mut state = self.lock();
-        if self.max <= state.open {
+        if state.open >= self.max {
             let kept = (self.max / KEPT_PART).max(KEPT_MIN);
             return Err(state.make_way(client, kept));
         }

@@ -73,7 +73,7 @@ const TXN_UNSEEN_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) fn check_encoded_txn(message: &[u8], max_ops: usize) -> Result<(), ApiError> {
     let left = &mut max_ops.saturating_mul(kv::TXN_OPS_FACTOR);
-    if TXN_UNSEEN_BYTES_MAX < message.len() && has_more_ops(message, max_ops, TXN_DEPTH_MAX, left) {
+    if message.len() > TXN_UNSEEN_BYTES_MAX && has_more_ops(message, max_ops, TXN_DEPTH_MAX, left) {
         return Err(ApiError::TooManyOps);
     }
     Ok(())
@@ -311,7 +311,7 @@ fn changes(response: &kv::TxnResponse) -> bool {
 fn is_change(response: &kv::ResponseOp) -> bool {
     match response {
         kv::ResponseOp::Put(_) => true,
-        kv::ResponseOp::DeleteRange(delete) => 0 < delete.deleted,
+        kv::ResponseOp::DeleteRange(delete) => delete.deleted > 0,
         kv::ResponseOp::Range(_) | kv::ResponseOp::Txn(_) => false,
     }
 }
@@ -343,7 +343,7 @@ mod tests {
             if has_too_many {
                 assert_eq!(txn_level(request, 3).err(), Some(ApiError::TooManyOps));
                 let refused = check_encoded_txn(&message, 3).is_err();
-                assert_eq!(refused, TXN_UNSEEN_BYTES_MAX < message.len());
+                assert_eq!(refused, message.len() > TXN_UNSEEN_BYTES_MAX);
             }
         }
         let put = pb::PutRequest { value: vec![0x12; 100_000].into(), ..Default::default() };

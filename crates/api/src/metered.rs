@@ -118,7 +118,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
             return Poll::Ready(Ok(()));
         }
         ready!(self.meter.poll(context))?;
-        if ITERATION_BYTES <= self.iteration_bytes {
+        if self.iteration_bytes >= ITERATION_BYTES {
             self.iteration_bytes = 0;
             // Wakes this task after the runtime has polled all others.
             let _ = pin!(tokio::task::yield_now()).poll(context);

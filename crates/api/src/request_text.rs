@@ -92,7 +92,7 @@ fn transaction(text: &mut String, transaction: &TxnRequest) {
     let branches = [("success", &transaction.success), ("failure", &transaction.failure)];
     for (branch, operations) in branches {
         for one in operations {
-            if TEXT_BYTES_MAX < text.len() {
+            if text.len() > TEXT_BYTES_MAX {
                 return;
             }
             let kind = match one {
@@ -122,7 +122,7 @@ fn push(text: &mut String, arguments: std::fmt::Arguments<'_>) {
 }
 
 fn shortened(mut text: String) -> String {
-    if TEXT_BYTES_MAX < text.len() {
+    if text.len() > TEXT_BYTES_MAX {
         let end = (0..=TEXT_BYTES_MAX).rev().find(|at| text.is_char_boundary(*at));
         text.truncate(end.unwrap_or_default());
         text.push_str("...");

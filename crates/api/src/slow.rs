@@ -48,11 +48,11 @@ impl SlowRequests {
     }
 
     pub(crate) fn is_slow_call(&self, took: Duration) -> bool {
-        self.call_limit < took
+        took > self.call_limit
     }
 
     pub(crate) fn is_slow_apply(&self, took: Duration) -> bool {
-        self.apply_limit < took
+        took > self.apply_limit
     }
 
     pub(crate) fn report_call(&self, call: &SlowCall<'_>) {
@@ -131,7 +131,7 @@ pub(crate) struct SlowSyncs {
 
 impl SlowSyncs {
     pub(crate) fn note(&self, took: Duration) {
-        if SLOW_SYNC <= took {
+        if took >= SLOW_SYNC {
             let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
             self.slowest_us.fetch_max(took_us, Ordering::Relaxed);
             self.count.fetch_add(1, Ordering::Relaxed);

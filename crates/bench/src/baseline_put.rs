@@ -137,7 +137,7 @@ impl Cluster {
                     let begin = Instant::now();
                     let answer = channel.call(path, ()).await;
                     answer.map_err(|status| unreachable(status.message().to_owned()))?;
-                    if 0 < warm_up {
+                    if warm_up > 0 {
                         warm_up -= 1;
                         end = Instant::now() + duration / 2;
                         continue;
@@ -300,7 +300,7 @@ impl Leader {
         let [one, other] = &mut followers[..] else {
             return Err(io::Error::other("a leader has two followers"));
         };
-        while owed.iter().all(|owed| 0 < *owed) {
+        while owed.iter().all(|owed| *owed > 0) {
             let (mut from_one, mut from_other) = ([0; 64], [0; 64]);
             tokio::select! {
                 read = one.read(&mut from_one) => owed[0] -= count(read?)?,

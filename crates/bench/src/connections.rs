@@ -130,7 +130,7 @@ async fn open(options: &Options) -> (Vec<Held>, usize) {
     let (mut held, mut refused) = (Vec::with_capacity(options.count), 0);
     let mut opening = JoinSet::new();
     for number in 0..options.count {
-        if OPENING_MAX <= opening.len() {
+        if opening.len() >= OPENING_MAX {
             keep(opening.join_next().await, &mut held, &mut refused);
         }
         let endpoint = options.endpoints[number % options.endpoints.len()].clone();

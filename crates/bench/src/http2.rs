@@ -222,12 +222,12 @@ impl Shared {
         if let Some(problem) = &self.closed {
             return Poll::Ready(Err(Status::unavailable(problem.clone())));
         }
-        if self.streams_max as usize <= self.calls.len() {
+        if self.calls.len() >= self.streams_max as usize {
             self.queue.push_back(context.waker().clone());
             return Poll::Pending;
         }
         let stream = self.next;
-        if frames::STREAM_MAX - 2 < stream {
+        if stream > frames::STREAM_MAX - 2 {
             let problem = "the connection has had all the streams that it can have";
             self.close(problem);
             return Poll::Ready(Err(Status::unavailable(problem)));
@@ -283,14 +283,14 @@ impl Shared {
         match header.kind {
             kind::DATA => {
                 self.received += header.length as u32;
-                if WINDOW_STEP <= self.received {
+                if self.received >= WINDOW_STEP {
                     let more = std::mem::take(&mut self.received);
                     frames::write(&mut self.out, kind::WINDOW_UPDATE, 0, 0, &more.to_be_bytes());
                 }
                 let content = header.content(payload).ok_or("a DATA frame has too much padding")?;
                 if let Some(call) = self.calls.get_mut(&header.stream) {
                     call.received_bytes += content.len();
-                    if ANSWER_BYTES_MAX < call.received_bytes {
+                    if call.received_bytes > ANSWER_BYTES_MAX {
                         return Err(format!("an answer has more than {ANSWER_BYTES_MAX} bytes"));
                     }
                     let kept = content.len().min(call.kept_bytes_max - call.body.len());
@@ -510,7 +510,7 @@ impl Driver {
     /// Returns the incomplete frame at the end.
     fn take_frames<'r>(&mut self, mut read: &'r [u8]) -> Result<&'r [u8], String> {
         while let Some(header) = FrameHeader::read(read) {
-            if PAYLOAD_MAX < header.length {
+            if header.length > PAYLOAD_MAX {
                 return Err("a frame is longer than is allowed".to_owned());
             }
             let Some(payload) = read.get(HEADER_BYTES..HEADER_BYTES + header.length) else { break };
@@ -533,7 +533,7 @@ impl Driver {
             None => return self.shared.borrow_mut().take(header, payload),
         };
         block.extend_from_slice(payload);
-        if ANSWER_BYTES_MAX < block.len() {
+        if block.len() > ANSWER_BYTES_MAX {
             return Err("header fields have no end".to_owned());
         }
         if header.has(flag::END_HEADERS) {

@@ -89,7 +89,7 @@ fn labelled(text: &str, label: &str) -> Option<u64> {
 ///
 /// The process does not exist, or belongs to another user.
 pub fn kill(pid: u32) -> Result<(), String> {
-    let raw = i32::try_from(pid).ok().filter(|raw| 1 < *raw);
+    let raw = i32::try_from(pid).ok().filter(|raw| *raw > 1);
     let pid = raw.and_then(Pid::from_raw).ok_or("that is no process id".to_owned())?;
     rustix::process::kill_process(pid, Signal::KILL).map_err(|error| error.to_string())
 }

@@ -310,7 +310,7 @@ async fn read(run: Rc<Run>, mut body: Incoming) {
             None => return broken(&run, "a response is malformed, or cancels a watch".to_owned()),
         };
         run.created.set(run.created.get() + created);
-        if 0 < events {
+        if events > 0 {
             run.events.set(run.events.get() + events);
             run.last_event.set(Instant::now());
         }
@@ -328,7 +328,7 @@ fn broken(run: &Run, problem: String) {
 /// is malformed or cancels a watch.
 pub(crate) fn count(gathered: &mut BytesMut) -> Option<(usize, u64)> {
     let (mut created, mut events) = (0, 0);
-    while HEAD_BYTES <= gathered.len() {
+    while gathered.len() >= HEAD_BYTES {
         let length = u32::from_be_bytes(gathered[1..HEAD_BYTES].try_into().expect("four bytes"));
         if gathered.len() < HEAD_BYTES + length as usize {
             break;

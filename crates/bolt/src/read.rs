@@ -235,7 +235,7 @@ struct Walk<'w, 's, S: ?Sized, E> {
 impl<S: Source + ?Sized, E> Walk<'_, '_, S, E> {
     fn tree(&mut self, id: u64, level: &mut Level, depth: usize) -> Result<(), WalkError<E>> {
         let bad = |what| WalkError::from(ReadError::Page { id, what });
-        if DEPTH_MAX < depth {
+        if depth > DEPTH_MAX {
             return Err(bad("its tree is too deep"));
         }
         let page = self.page(id)?;

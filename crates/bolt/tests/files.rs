@@ -85,7 +85,7 @@ fn no_branch_names_a_single_page() {
         while at < file.len() {
             let number = |from: usize| u16::from_le_bytes([file[at + from], file[at + from + 1]]);
             let (kind, elements, more) = (number(8), number(10), usize::from(number(12)));
-            assert!(kind != BRANCH || 2 <= elements, "{entries} entries, page {}", at / PAGE_BYTES);
+            assert!(kind != BRANCH || elements >= 2, "{entries} entries, page {}", at / PAGE_BYTES);
             at += (1 + more) * PAGE_BYTES;
         }
         assert!(read(&file) == Ok(buckets), "{entries} entries");

@@ -642,7 +642,7 @@ mod tests {
         fn wide_lines(path: &[&str], command: &clap::Command) -> Vec<String> {
             let words = path.iter().copied().chain(["--help"]);
             let help = Arguments::try_parse_from(words).expect_err("help is printed").to_string();
-            let wide = help.lines().filter(|line| 80 < line.chars().count());
+            let wide = help.lines().filter(|line| line.chars().count() > 80);
             let mut found: Vec<String> = wide.map(|line| format!("{path:?}: {line}")).collect();
             let names = command.get_subcommands().filter(|command| command.get_name() != "server");
             for subcommand in names {

@@ -69,7 +69,7 @@ impl Registration {
         let prefix = &self.prefix;
         let failed = |problem: &str| Failure::Failed(problem.to_owned());
         let size = read(client, format!("{prefix}/_config/size"), String::new()).await?;
-        let size = size.first().and_then(|size| text(size).parse().ok()).filter(|size| 0 < *size);
+        let size = size.first().and_then(|size| text(size).parse().ok()).filter(|size| *size > 0);
         let size: usize = size.ok_or_else(|| {
             failed("size key not found; put the number of members at /_etcd/registry/TOKEN/_config/size")
         })?;

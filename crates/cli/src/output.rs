@@ -60,7 +60,7 @@ fn kept_columns(
     };
     let mut kept: Vec<usize> = (0..heading.len()).collect();
     for name in optional {
-        if width_max <= kept.iter().map(width).sum() {
+        if kept.iter().map(width).sum() >= width_max {
             kept.retain(|at| heading[*at] != *name);
         }
     }
@@ -69,7 +69,7 @@ fn kept_columns(
 
 fn columns() -> u16 {
     let size = rustix::termios::tcgetwinsize(io::stdout());
-    size.map(|size| size.ws_col).ok().filter(|columns| 0 < *columns).unwrap_or(COLUMNS)
+    size.map(|size| size.ws_col).ok().filter(|columns| *columns > 0).unwrap_or(COLUMNS)
 }
 
 /// As in etcdctl, zeros are omitted.

@@ -136,7 +136,7 @@ pub fn decode_configuration(bytes: &[u8]) -> Result<Configuration, Configuration
     for count in &mut counts[..lists + usize::from(with_addresses)] {
         *count = rest.word()?;
     }
-    if let Some(count) = counts.iter().find(|c| CONFIGURATION_MEMBERS_MAX < usize::from(**c)) {
+    if let Some(count) = counts.iter().find(|c| usize::from(**c) > CONFIGURATION_MEMBERS_MAX) {
         return Err(ConfigurationError::Members(*count));
     }
     if counts[4] == 0 {
@@ -214,13 +214,13 @@ impl<'a> Rest<'a> {
 
     fn addresses(&mut self) -> Result<Vec<String>, ConfigurationError> {
         let count = self.word()?;
-        if MEMBER_ADDRESSES_MAX < usize::from(count) {
+        if usize::from(count) > MEMBER_ADDRESSES_MAX {
             return Err(ConfigurationError::Address);
         }
         let mut addresses = Vec::with_capacity(usize::from(count));
         for _ in 0..count {
             let length = usize::from(self.word()?);
-            if ADDRESS_BYTES_MAX < length {
+            if length > ADDRESS_BYTES_MAX {
                 return Err(ConfigurationError::Address);
             }
             let text = std::str::from_utf8(self.take(length)?);

@@ -180,7 +180,7 @@ impl Header {
             return Err(EntryError::HeaderChecksum);
         }
         let length = u32_at(bytes, 0);
-        if (length as usize) < HEADER_BYTES || ENTRY_BYTES_MAX < length as usize {
+        if (length as usize) < HEADER_BYTES || length as usize > ENTRY_BYTES_MAX {
             return Err(EntryError::Length(length));
         }
         let kind = EntryType::of(bytes[12])?;
@@ -247,7 +247,7 @@ impl EntryBuilder {
         group: u64,
         proposal_id: ProposalId,
     ) -> EntryBuilder {
-        assert!(HEADER_BYTES <= buffer.len(), "the buffer has room for the header");
+        assert!(buffer.len() >= HEADER_BYTES, "the buffer has room for the header");
         let payload_crc = crc32c::crc32c(&buffer[HEADER_BYTES..]);
         EntryBuilder { buffer, kind, version, group, proposal_id, payload_crc }
     }

@@ -260,7 +260,7 @@ impl Room {
             return;
         }
         let spare = (self.bytes().saturating_sub(bytes)) / STEP_BYTES;
-        if SPARE_STEPS_MAX < spare
+        if spare > SPARE_STEPS_MAX
             && let Some(taken) = &mut self.taken
         {
             taken.give_back(spare * STEP_BYTES);

@@ -181,7 +181,7 @@ impl Connection {
         ];
         frames::write_settings(&mut out, &settings);
         let more = limits.connection_window_bytes - WINDOW_DEFAULT as u32;
-        if 0 < more {
+        if more > 0 {
             frames::write(&mut out, kind::WINDOW_UPDATE, 0, 0, &more.to_be_bytes());
         }
         Connection {
@@ -249,7 +249,7 @@ impl Connection {
             &joined
         };
         while let Some(header) = FrameHeader::read(rest) {
-            if PAYLOAD_MAX < header.length {
+            if header.length > PAYLOAD_MAX {
                 return fault(ErrorCode::FrameSizeError, "a frame exceeds the maximum size");
             }
             let Some(payload) = rest.get(HEADER_BYTES..HEADER_BYTES + header.length) else { break };
@@ -314,7 +314,7 @@ impl Connection {
             if let Some(Stream { receiving: Receiving::Coming(flow), .. }) =
                 self.streams.get(&number)
                 && let missing = flow.missing()
-                && 0 < missing
+                && missing > 0
             {
                 return Some((number, missing));
             }
@@ -345,7 +345,7 @@ impl Connection {
     fn take(&mut self, mut header: FrameHeader, payload: &[u8]) -> Taken {
         let asks_for_work = match header.kind {
             kind::HEADERS => true,
-            kind::DATA => DATA_BYTES_MIN <= payload.len() || header.has(flag::END_STREAM),
+            kind::DATA => payload.len() >= DATA_BYTES_MIN || header.has(flag::END_STREAM),
             _ => false,
         };
         self.idle_frames += u32::from(!asks_for_work);
@@ -362,7 +362,7 @@ impl Connection {
             return fault(ErrorCode::ProtocolError, "another frame interrupts a header block");
         }
         block.extend_from_slice(payload);
-        if self.limits.head_bytes_max as usize + PAYLOAD_MAX < block.len() {
+        if block.len() > self.limits.head_bytes_max as usize + PAYLOAD_MAX {
             return fault(ErrorCode::EnhanceYourCalm, "a header block is too large");
         }
         if !header.has(flag::END_HEADERS) {
@@ -499,8 +499,8 @@ impl Connection {
         if self.ends_behind.is_some_and(|last| last < number) {
             return Ok(()); // the client knows from `GOAWAY` that it must retry elsewhere
         }
-        let is_crowded = WAITING_MAX <= self.begun.len();
-        if is_crowded || self.limits.streams_max as usize <= self.streams.len() {
+        let is_crowded = self.begun.len() >= WAITING_MAX;
+        if is_crowded || self.streams.len() >= self.limits.streams_max as usize {
             self.reset(number, ErrorCode::RefusedStream);
             return Ok(());
         }
@@ -519,7 +519,7 @@ impl Connection {
                 return Ok(());
             }
         };
-        if all && missing.is_some_and(|length| 0 < length) {
+        if all && missing.is_some_and(|length| length > 0) {
             self.reset(number, ErrorCode::ProtocolError);
             return Ok(());
         }
@@ -568,7 +568,7 @@ impl Connection {
         for (name, value) in frames::settings(payload) {
             match name {
                 setting::HEADER_TABLE_SIZE => self.encoder.resize(value.min(TABLE_BYTES as u32)),
-                setting::ENABLE_PUSH if 1 < value => {
+                setting::ENABLE_PUSH if value > 1 => {
                     return fault(ErrorCode::ProtocolError, "invalid SETTINGS_ENABLE_PUSH");
                 }
                 // The last value in a frame counts.
@@ -590,7 +590,7 @@ impl Connection {
     fn resize_windows(&mut self, value: u32) -> Taken {
         let change = i64::from(value) - self.window_of_stream;
         self.resizes += 1;
-        if RESIZES_MAX < self.resizes {
+        if self.resizes > RESIZES_MAX {
             return fault(
                 ErrorCode::EnhanceYourCalm,
                 "too many changes of the initial window size",
@@ -603,7 +603,7 @@ impl Connection {
             largest = largest.max(stream.window);
             stream.wake(&mut self.open);
         }
-        if i64::from(WINDOW_MAX) < largest {
+        if largest > i64::from(WINDOW_MAX) {
             return fault(ErrorCode::FlowControlError, "a flow-control window is too large");
         }
         Ok(())
@@ -619,7 +619,7 @@ impl Connection {
         let more = i64::from(more & WINDOW_MAX);
         if header.stream == 0 {
             self.window += more;
-            if more == 0 || i64::from(WINDOW_MAX) < self.window {
+            if more == 0 || self.window > i64::from(WINDOW_MAX) {
                 let code =
                     if more == 0 { ErrorCode::ProtocolError } else { ErrorCode::FlowControlError };
                 return fault(code, "invalid WINDOW_UPDATE for the connection");
@@ -633,7 +633,7 @@ impl Connection {
         stream.window += more;
         if more == 0 {
             self.reset(header.stream, ErrorCode::ProtocolError);
-        } else if i64::from(WINDOW_MAX) < stream.window {
+        } else if stream.window > i64::from(WINDOW_MAX) {
             self.reset(header.stream, ErrorCode::FlowControlError);
         } else {
             stream.wake(&mut self.open);
@@ -842,7 +842,7 @@ impl Stream {
     }
 
     fn open(&mut self, out: &mut Vec<u8>, number: u32, more: u32) {
-        if 0 < more {
+        if more > 0 {
             self.granted += i64::from(more);
             frames::write(out, kind::WINDOW_UPDATE, 0, number, &more.to_be_bytes());
         }
@@ -869,7 +869,7 @@ impl Stream {
 
 fn write_block(out: &mut Vec<u8>, number: u32, flags: u8, block: &[u8]) {
     let (mut kind, mut flags, mut rest) = (kind::HEADERS, flags, block);
-    while PAYLOAD_MAX < rest.len() {
+    while rest.len() > PAYLOAD_MAX {
         let (part, others) = rest.split_at(PAYLOAD_MAX);
         frames::write(out, kind, flags, number, part);
         (kind, flags, rest) = (kind::CONTINUATION, 0, others);

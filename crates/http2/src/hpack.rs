@@ -262,7 +262,7 @@ fn integer(prefix: u32, rest: &mut &[u8]) -> Result<usize, DecoderError> {
 
 /// Section 5.2.
 fn string(rest: &mut &[u8]) -> Result<Bytes, DecoderError> {
-    let coded = rest.first().is_some_and(|first| 128 <= *first);
+    let coded = rest.first().is_some_and(|first| *first >= 128);
     let length = integer(7, rest)?;
     let (string, others) = rest.split_at_checked(length).ok_or(DecoderError)?;
     *rest = others;
@@ -283,7 +283,7 @@ pub fn write_integer(bits: u8, prefix: u32, value: usize, out: &mut Vec<u8>) {
     }
     out.push(bits | most as u8);
     let mut rest = value - most;
-    while 128 <= rest {
+    while rest >= 128 {
         out.push(rest as u8 & 127 | 128);
         rest >>= 7;
     }

@@ -50,7 +50,7 @@ const fn tree() -> [[u16; 2]; NODES] {
             if LENGTHS[symbol] == length {
                 let mut node = 0;
                 let mut bit = length;
-                while 1 < bit {
+                while bit > 1 {
                     bit -= 1;
                     let side = (code >> bit & 1) as usize;
                     if tree[node][side] == 0 {
@@ -80,7 +80,7 @@ const fn steps(tree: &[[u16; 2]; NODES]) -> [[Step; 16]; NODES] {
             let mut step = nothing;
             let mut node = state;
             let mut bit = 4;
-            while 0 < bit {
+            while bit > 0 {
                 bit -= 1;
                 let child = tree[node][bits >> bit & 1] as usize;
                 if child < NODES {

@@ -194,7 +194,7 @@ impl Reader {
         (state.wanted, state.has_asked) = (0, false);
         if !state.abandoned && state.end.is_some() {
             state.kept += bytes;
-        } else if !state.abandoned && 0 < bytes {
+        } else if !state.abandoned && bytes > 0 {
             state.read += bytes as u32;
             let is_due = window_bytes / 2 <= state.read;
             let due = is_due.then(|| std::mem::take(&mut state.read));
@@ -215,7 +215,7 @@ impl Drop for Reader {
         let waiting = std::mem::take(&mut state.gathered).len() as u32;
         let read = std::mem::take(&mut state.read) + waiting;
         drop(state);
-        if 0 < read {
+        if read > 0 {
             self.0.ready.read(self.0.stream, Some(read), waiting);
         }
     }

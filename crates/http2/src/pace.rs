@@ -167,7 +167,7 @@ impl Pace {
         self.paid = self.paid.min(owed);
         if self.paid < owed {
             let (now, until) = (Instant::now(), self.fairness.delay(owed - self.paid));
-            if now + PAUSE_MIN <= until {
+            if until >= now + PAUSE_MIN {
                 self.pause = Some((now, Box::pin(tokio::time::sleep_until(until))));
             }
             (self.paid, self.read_bytes) = (owed, READ_BYTES_MIN);
@@ -200,7 +200,7 @@ pub async fn take_turns<T>(budget: &Budget, connection: impl Future<Output = T>)
         let polled = connection.as_mut().poll(context);
         used += pace.began.elapsed();
         // Whether the connection has more work is unknown, so it queues once per used-up slice.
-        let goes_on = polled.is_pending() && RUN_MAX <= used;
+        let goes_on = polled.is_pending() && used >= RUN_MAX;
         if goes_on {
             used = Duration::ZERO;
             // Wakes this task after all others have run.
@@ -310,7 +310,7 @@ mod tests {
             read(&fairness, IDLE_FRAMES_FREE + 1000),
             read(&other, IDLE_FRAMES_FREE + 1000),
         );
-        assert!(1000 * IDLE_FRAME_PAUSE <= first && 2 * first <= second + IDLE_FRAME_PAUSE * 40);
+        assert!(first >= 1000 * IDLE_FRAME_PAUSE && 2 * first <= second + IDLE_FRAME_PAUSE * 40);
         assert!(others < second);
     }
 

@@ -63,7 +63,7 @@ impl ReadyQueue {
 
     pub(crate) fn ask(&self, stream: u32, read: u32) {
         self.notice(|inner| {
-            inner.read.extend((0 < read).then_some((stream, read)));
+            inner.read.extend((read > 0).then_some((stream, read)));
             inner.asking.push(stream);
             true
         });

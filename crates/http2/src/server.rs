@@ -250,7 +250,7 @@ impl EnforcementPolicy {
             return false;
         }
         self.early += pings - u32::from(!is_early);
-        !self.interval_min.is_zero() && EARLY_PINGS_MAX < self.early
+        !self.interval_min.is_zero() && self.early > EARLY_PINGS_MAX
     }
 }
 
@@ -358,7 +358,7 @@ where
                 return Poll::Pending;
             }
             // Invariant 4.
-            if READ_BYTES_MAX <= read || self.pace.is_run_over() {
+            if read >= READ_BYTES_MAX || self.pace.is_run_over() {
                 break;
             }
         }
@@ -410,13 +410,13 @@ where
     fn receive(&mut self, bytes: &[u8]) {
         let mut received = self.connection.receive(bytes, |used| self.room.try_grow(used));
         let pings = std::mem::take(&mut self.connection.pings);
-        if 0 < pings && self.enforcement.is_lost(pings) {
+        if pings > 0 && self.enforcement.is_lost(pings) {
             received = Err(ConnectionError {
                 code: ErrorCode::EnhanceYourCalm,
                 problem: "too_many_pings",
             });
         }
-        if received.is_ok() && IDLE_FRAMES_MAX <= self.connection.idle_frames {
+        if received.is_ok() && self.connection.idle_frames >= IDLE_FRAMES_MAX {
             self.connection.idle_frames = 0;
             let since = std::mem::replace(&mut self.idle_since, Instant::now());
             if since.elapsed().saturating_sub(self.pace.take_paused()) < IDLE_FRAMES_INTERVAL {
@@ -444,7 +444,7 @@ where
     /// Yields, because there may be tens of thousands of calls to drop.
     async fn close(&mut self) {
         self.pace.end_run(false);
-        while CALLS_PER_TURN < self.slots.len().max(self.connection.streams_open()) {
+        while self.slots.len().max(self.connection.streams_open()) > CALLS_PER_TURN {
             self.slots.truncate(self.slots.len().saturating_sub(CALLS_PER_TURN));
             self.connection.close(CALLS_PER_TURN);
             tokio::task::yield_now().await;
@@ -456,19 +456,19 @@ where
     }
 
     fn is_full(&self) -> bool {
-        unsent_max(self.unsent_bytes_max, &self.send_buffer) <= self.unsent()
+        self.unsent() >= unsent_max(self.unsent_bytes_max, &self.send_buffer)
     }
 
     /// Returns whether requests are left for the next iteration.
     fn begin_calls(&mut self, context: &mut Context<'_>) -> bool {
         self.is_behind = false;
         for _ in 0..CALLS_PER_TURN {
-            if self.is_full() || HELD_BYTES_MAX <= self.held {
+            if self.is_full() || self.held >= HELD_BYTES_MAX {
                 return false;
             }
             let used = self.connection.used();
             let in_progress = self.slots.len() - self.free.len();
-            if OWN_CALLS <= in_progress
+            if in_progress >= OWN_CALLS
                 && !self.room.has(used)
                 && self.room.poll(context, used).is_pending()
             {
@@ -521,7 +521,7 @@ where
     }
 
     fn poll_spares(&mut self, context: &mut Context<'_>) {
-        let has_idle_slots = SPARES_MAX < self.slots.len() && !self.connection.is_busy();
+        let has_idle_slots = self.slots.len() > SPARES_MAX && !self.connection.is_busy();
         if !has_idle_slots && self.spares.len() <= SPARES_MAX {
             return;
         }
@@ -612,7 +612,7 @@ where
             };
             if !rest.is_empty() {
                 let unsent = self.connection.out.len() - self.written;
-                if OWN_UNSENT_BYTES < unsent + rest.len() && self.send_buffer.is_none() {
+                if unsent + rest.len() > OWN_UNSENT_BYTES && self.send_buffer.is_none() {
                     self.send_buffer = self.room.try_send_buffer();
                 }
                 let room =
@@ -677,7 +677,7 @@ where
             ServerResponse::Http(response) => {
                 let (mut head, body) = response.into_parts();
                 if let Some(length) = body.size_hint().exact()
-                    && 0 < length
+                    && length > 0
                 {
                     let length = HeaderValue::from(length);
                     head.headers.entry(header::CONTENT_LENGTH).or_insert(length);

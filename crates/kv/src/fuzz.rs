@@ -53,7 +53,7 @@ pub fn check_row_key(bytes: &[u8]) -> bool {
     let Ok((revision, tombstone)) = RowKey::decode(bytes) else { return false };
     let key = RowKey::new(revision, tombstone);
     assert_eq!(key.as_bytes(), bytes, "a row's key has one encoding");
-    assert!(0 <= revision.main, "revisions count up");
+    assert!(revision.main >= 0, "revisions count up");
     true
 }
 

@@ -153,7 +153,7 @@ fn compare(expected: &Expected, counted: &Expected, quiet: bool) -> Result<bool,
         let percent = (*count as f64 / *before as f64 - 1.0) * 100.0;
         let change = format!("{percent:+.1} %");
         table.add_row([name, &count.to_string(), &before.to_string(), &change]);
-        if RISE_PERCENT_MAX < percent {
+        if percent > RISE_PERCENT_MAX {
             risen.push(format!("{name} takes {change} instructions"));
         }
     }

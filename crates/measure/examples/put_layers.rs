@@ -84,7 +84,7 @@ const PARTS: [&str; 8] = [
 ];
 
 fn parts(leader: &Calls, follower: &Calls, request: &Call) -> Option<[f64; PARTS.len()]> {
-    let on_event_thread = |call: &Call| !call.in_log && 0 < call.result;
+    let on_event_thread = |call: &Call| !call.in_log && call.result > 0;
     let sent = leader.next(request.end, "writev", on_event_thread)?;
     let came = |length: i64| move |call: &Call| !call.in_log && call.result == length;
     let received = follower.next(sent.start, "recvfrom", came(sent.result))?;
@@ -94,7 +94,7 @@ fn parts(leader: &Calls, follower: &Calls, request: &Call) -> Option<[f64; PARTS
     let heard = leader.next(acknowledged.start, "recvfrom", came(acknowledged.result))?;
     let to_client = |call: &Call| !call.in_log && call.file == request.file;
     let answered = leader.next(heard.end, "sendto", to_client)?;
-    let next = leader.next(answered.end, "recvfrom", |call| to_client(call) && 0 < call.result)?;
+    let next = leader.next(answered.end, "recvfrom", |call| to_client(call) && call.result > 0)?;
     let marks = [
         request.end,
         sent.start,
@@ -110,7 +110,7 @@ fn parts(leader: &Calls, follower: &Calls, request: &Call) -> Option<[f64; PARTS
     for (part, marks) in parts.iter_mut().zip(marks.windows(2)) {
         *part = marks[1] - marks[0];
     }
-    parts.iter().all(|part| 0.0 <= *part).then_some(parts)
+    parts.iter().all(|part| *part >= 0.0).then_some(parts)
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -123,7 +123,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let answer = leader.0.iter().find(|call| call.name == "sendto" && !call.in_log);
     let client = answer.ok_or("the leader sent no response; trace while a client puts")?.file;
     let requests = leader.0.iter().filter(|call| {
-        call.name == "recvfrom" && !call.in_log && call.file == client && 0 < call.result
+        call.name == "recvfrom" && !call.in_log && call.file == client && call.result > 0
     });
     let puts: Vec<_> = requests.filter_map(|call| parts(&leader, &follower, call)).collect();
     if puts.is_empty() {

@@ -46,7 +46,7 @@ fn samples(turn: &AtomicU64) -> Vec<Duration> {
             wait_for(turn, number);
         }
         samples.push(sample.elapsed());
-        if TIME_MAX < begin.elapsed() {
+        if begin.elapsed() > TIME_MAX {
             return samples;
         }
     }

@@ -45,9 +45,9 @@ impl std::fmt::Display for Spread {
 pub fn short(number: f64) -> String {
     let size = number.abs();
     match size {
-        _ if 999_500_000.0 <= size => digits(number / 1e9, " G"),
-        _ if 999_500.0 <= size => digits(number / 1e6, " M"),
-        _ if 9_995.0 <= size => digits(number / 1e3, " k"),
+        _ if size >= 999_500_000.0 => digits(number / 1e9, " G"),
+        _ if size >= 999_500.0 => digits(number / 1e6, " M"),
+        _ if size >= 9_995.0 => digits(number / 1e3, " k"),
         _ => digits(number, ""),
     }
 }
@@ -55,8 +55,8 @@ pub fn short(number: f64) -> String {
 fn digits(number: f64, unit: &str) -> String {
     let size = number.abs();
     match size {
-        _ if 99.95 <= size || size == 0.0 => format!("{number:.0}{unit}"),
-        _ if 9.995 <= size => format!("{number:.1}{unit}"),
+        _ if size >= 99.95 || size == 0.0 => format!("{number:.0}{unit}"),
+        _ if size >= 9.995 => format!("{number:.1}{unit}"),
         _ => format!("{number:.2}{unit}"),
     }
 }

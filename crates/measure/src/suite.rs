@@ -162,7 +162,7 @@ fn measured(runs: &[Vec<Metric>], first: &[Vec<Metric>]) -> Vec<MeasuredMetric> 
         let ratios: Option<Vec<f64>> = values
             .iter()
             .zip(others)
-            .map(|(value, other)| other.filter(|other| 0.0 < *other).map(|other| value / other))
+            .map(|(value, other)| other.filter(|other| *other > 0.0).map(|other| value / other))
             .collect();
         MeasuredMetric {
             name: metric.name.to_owned(),

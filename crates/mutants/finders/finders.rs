@@ -73,7 +73,7 @@ fn log_crashes(states: &mut u64) -> Option<String> {
 
 fn failing_syncs(states: &mut u64) -> Option<String> {
     *states = 1;
-    seen(|| assert!(0 < crash_points::failed_syncs(), "a failed sync ends the log's work"))
+    seen(|| assert!(crash_points::failed_syncs() > 0, "a failed sync ends the log's work"))
 }
 
 fn corrupt_logs(states: &mut u64) -> Option<String> {

@@ -56,7 +56,7 @@ fn main() {
         Finder::Seeds(try_seed) => loop {
             let saw = try_seed(start + tried);
             tried += 1;
-            if saw.is_some() || limit <= worked() - begun {
+            if saw.is_some() || worked() - begun >= limit {
                 break ("seeds", saw);
             }
         },

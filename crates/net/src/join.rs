@@ -347,7 +347,7 @@ fn converse(stream: &mut dyn BlockingStream, own: &[String]) -> std::io::Result<
             return Ok(member_list);
         }
         let count = stream.read(&mut part)?;
-        if count == 0 || RESPONSE_BYTES_MAX < bytes.len() + count {
+        if count == 0 || bytes.len() + count > RESPONSE_BYTES_MAX {
             return Err(std::io::Error::other("it does not answer as a member does"));
         }
         bytes.extend_from_slice(&part[..count]);

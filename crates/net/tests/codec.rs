@@ -363,7 +363,7 @@ fn every_fault_has_its_name() {
     for (bytes, expected) in cases {
         assert_eq!(wire::decode(GROUP, bytes), Err(expected), "{expected}");
         let sentence = expected.to_string();
-        assert!(sentence.is_ascii() && 10 < sentence.len(), "{sentence}");
+        assert!(sentence.is_ascii() && sentence.len() > 10, "{sentence}");
     }
 }
 

@@ -238,7 +238,7 @@ fn the_addresses_in_a_hello_are_bounded() {
     assert!(bytes.len() <= RECORD_BYTES_MAX);
     let arrived = Hello::decode(&mut BytesMut::from(&bytes[..])).expect("sound").expect("whole");
     assert_eq!(arrived.addresses, hello.addresses[..arrived.addresses.len()]);
-    assert!(5 < arrived.addresses.len());
+    assert!(arrived.addresses.len() > 5);
     assert_eq!(arrived.replaces, 7);
     hello.addresses = vec!["a\nb".into()];
     let bytes = hello.encode();

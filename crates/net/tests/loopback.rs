@@ -466,7 +466,7 @@ fn a_full_queue_says_so_when_the_peer_does_not_read() {
         let stream = held.get_mut(&ConnectionClass::Entries).expect("both connections were opened");
         let mut missing = taken * jangada_net::wire::measure(&entries).expect("sound").total();
         let mut buffer = vec![0; 1 << 20];
-        while 0 < missing {
+        while missing > 0 {
             let count = stream.read(&mut buffer).await.expect("the connection is open");
             assert_ne!(count, 0, "the connection is open");
             missing = missing.checked_sub(count).expect("nothing else was sent");

@@ -255,8 +255,8 @@ fn an_announced_length_takes_no_memory() {
         buffer.put_bytes(0, room);
         let capacity = incoming.buffer().capacity();
         let arrived = incoming.buffer().len();
-        assert!(capacity <= 4 * arrived.max(READ_BYTES), "{capacity} for {arrived}");
-        if wire::MESSAGE_BYTES_MAX / 2 < arrived {
+        assert!(4 * arrived.max(READ_BYTES) >= capacity, "{capacity} for {arrived}");
+        if arrived > wire::MESSAGE_BYTES_MAX / 2 {
             return;
         }
     }

@@ -101,7 +101,7 @@ impl Membership {
         let (count, rest) = bytes.split_first_chunk::<2>().ok_or(length)?;
         let count = usize::from(u16::from_le_bytes(*count));
         let (ids, payload) = rest.split_at_checked(count * 8).ok_or(length)?;
-        if REMOVED_MAX < count {
+        if count > REMOVED_MAX {
             return Err(length);
         }
         let removed: Vec<NodeId> = (0..count).map(|at| NodeId(word(ids, at))).collect();
@@ -212,7 +212,7 @@ impl AppliedState {
     pub fn decode(bytes: &[u8]) -> Result<AppliedState, MetadataError> {
         let length = MetadataError::Length(bytes.len());
         let (version, body) = version_of(bytes)?;
-        if RECORD_VERSION < version || version == 0 {
+        if version > RECORD_VERSION || version == 0 {
             return Err(MetadataError::Version(version));
         }
         let (body, rest) = body.split_at_checked(RECORD_BYTES).ok_or(length)?;

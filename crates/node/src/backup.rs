@@ -240,7 +240,7 @@ impl<R: Read> Stream<R> {
         let corrupted = || invalid(format!("it is corrupted after byte {start}; use another copy"));
         let head = self.read(5)?;
         let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
-        if CHUNK_BYTES_MAX < length {
+        if length > CHUNK_BYTES_MAX {
             return Err(corrupted());
         }
         let content = self.read(length)?.into();

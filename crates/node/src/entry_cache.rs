@@ -87,7 +87,7 @@ impl EntryCache {
         let mut bytes = 0;
         let beyond = self.entries.range(skip..skip + count).position(|entry| {
             bytes += entry.bytes().len() as u64;
-            bytes_max < bytes
+            bytes > bytes_max
         });
         skip..skip + beyond.map_or(count, |beyond| beyond.max(1))
     }
@@ -95,7 +95,7 @@ impl EntryCache {
     /// Entries up to `releasable` must be durable here.
     pub(crate) fn shrink(&mut self, bytes_max: u64, releasable: Index) {
         // entry cache invariant 2
-        while bytes_max < self.bytes && self.before.index < releasable {
+        while self.bytes > bytes_max && self.before.index < releasable {
             let Some(front) = self.entries.pop_front() else { return };
             self.bytes -= front.bytes().len() as u64;
             self.before.index = self.before.index.next();

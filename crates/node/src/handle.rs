@@ -268,8 +268,8 @@ impl<M: StateMachine> Handle<M> {
         event: impl FnOnce(EntryBuilder) -> Event,
     ) -> Proposed<M> {
         // Outside the lock, so that the panic concerns only the caller.
-        assert!(HEADER_BYTES <= buffer.len(), "write the command into an `EntryBuilder::buffer`");
-        if ENTRY_BYTES_MAX < buffer.len() {
+        assert!(buffer.len() >= HEADER_BYTES, "write the command into an `EntryBuilder::buffer`");
+        if buffer.len() > ENTRY_BYTES_MAX {
             return Proposed::refused(self.shared.clone(), ProposeError::TooLarge);
         }
         let level = M::required_cluster_version(version); // outside the lock, since it is user code
@@ -285,7 +285,7 @@ impl<M: StateMachine> Handle<M> {
             return Proposed::refused(self.shared.clone(), ProposeError::UnsupportedVersion);
         }
         let queued_bytes = inner.queued_bytes + builder.entry_bytes();
-        if PROPOSALS_MAX <= inner.proposals.slots.len() || QUEUED_BYTES_MAX < queued_bytes {
+        if inner.proposals.slots.len() >= PROPOSALS_MAX || queued_bytes > QUEUED_BYTES_MAX {
             return Proposed::refused(self.shared.clone(), ProposeError::Busy);
         }
         inner.queued_bytes = queued_bytes;

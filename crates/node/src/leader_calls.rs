@@ -23,7 +23,7 @@ pub(crate) struct LeaderCallQueue {
 impl LeaderCallQueue {
     /// Returns the call if it is rejected.
     pub(crate) fn put(&mut self, call: LeaderCall) -> Result<Option<Waker>, LeaderCall> {
-        if !self.open || WAITING_CALLS_MAX <= self.waiting.len() {
+        if !self.open || self.waiting.len() >= WAITING_CALLS_MAX {
             return Err(call);
         }
         self.waiting.push_back(call);

@@ -206,7 +206,7 @@ impl<M: StateMachine> LocalMembers<M> {
                         return pause.as_mut().poll(context).map(|()| false);
                     }
                     Inbox::Filled => return Poll::Ready(false),
-                    Inbox::Empty => yields &= 1 < cluster.collected,
+                    Inbox::Empty => yields &= cluster.collected > 1,
                 }
                 if let Some(at) = cluster.arm() {
                     alarm.as_mut().reset(at.into());
@@ -468,10 +468,10 @@ impl<M: StateMachine> Cluster<M> {
             }
             most = most.max(node.driver.events());
         }
-        if 0 < most {
+        if most > 0 {
             self.collected = most;
         }
-        let found = if 0 < most { Inbox::Filled } else { Inbox::Empty };
+        let found = if most > 0 { Inbox::Filled } else { Inbox::Empty };
         // All members have stopped by themselves.
         if self.nodes.is_empty() { Inbox::Stopping } else { found }
     }
@@ -495,7 +495,7 @@ impl<M: StateMachine> Cluster<M> {
             let mut round = leader.map_or(Round::Idle, |at| self.step(at, now));
             if round != Round::Answered {
                 let due = |at: &usize| Some(*at) != leader && self.nodes[*at].is_due(now);
-                let full = |at: &usize| WAITING_MAX <= self.nodes[*at].driver.events();
+                let full = |at: &usize| self.nodes[*at].driver.events() >= WAITING_MAX;
                 let others = (0..self.nodes.len()).filter(due);
                 if let Some(at) = others.clone().find(full).or_else(|| others.clone().next()) {
                     round = round.max(self.step(at, now));
@@ -537,8 +537,8 @@ impl<M: StateMachine> Cluster<M> {
 
     fn tidy(&mut self) {
         self.nodes.retain(|node| node.driver.ended().is_none());
-        let is_heavy = |node: &LocalNode<M>| PURGE_BYTES <= node.log.bytes();
-        let is_long = |node: &LocalNode<M>| PURGE_ENTRIES <= node.log.entries() as u64;
+        let is_heavy = |node: &LocalNode<M>| node.log.bytes() >= PURGE_BYTES;
+        let is_long = |node: &LocalNode<M>| node.log.entries() as u64 >= PURGE_ENTRIES;
         if !self.nodes.iter().any(|node| is_long(node) || is_heavy(node)) {
             return;
         }
@@ -551,7 +551,7 @@ impl<M: StateMachine> Cluster<M> {
         let Some(needless) = known.chain(applied).min() else { return };
         for node in &mut self.nodes {
             let entries = needless.0.saturating_sub(node.log.begins().index.0);
-            if PURGE_ENTRIES <= entries || 0 < entries && is_heavy(node) {
+            if entries >= PURGE_ENTRIES || entries > 0 && is_heavy(node) {
                 let begins = node.log.purge_through(needless);
                 node.driver.push(Event::LogPurged(begins));
             }

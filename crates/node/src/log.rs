@@ -195,7 +195,7 @@ impl Log for MemoryLog {
         }
         for entry in self.entries.range(self.place(read.from)..=self.place(read.last)) {
             bytes += entry.bytes().len() as u64;
-            if read.bytes_max < bytes && !entries.is_empty() {
+            if bytes > read.bytes_max && !entries.is_empty() {
                 break;
             }
             entries.push(entry.clone());

@@ -320,7 +320,7 @@ impl Log for StoredLog {
         let mut bytes = 0;
         for index in read.from.0..=read.last.min(self.record.last).0 {
             bytes += self.entries[self.place(index)].1;
-            if read.bytes_max < bytes && !entries.is_empty() {
+            if bytes > read.bytes_max && !entries.is_empty() {
                 break;
             }
             entries.push(read_entry(&mut *self.store, index).map_err(WalError::Io)?);

@@ -185,7 +185,7 @@ impl<M: StateMachine> Handle<M> {
         let (mut read, responder) = Read::new(Some(permits.clone()));
         read.span = RequestSpan::read(level);
         // The member holds one reference itself.
-        if QUERIES_MAX + 1 < Arc::strong_count(permits) {
+        if Arc::strong_count(permits) > QUERIES_MAX + 1 {
             responder.respond(Err(ReadError::Busy));
             return read;
         }

@@ -128,6 +128,6 @@ fn a_stalled_peer_costs_bounded_memory_and_delays_no_commit() {
             harness.step([alive(TWO, 0), alive(THREE, 0)]);
         }
     }
-    assert!(100 < reads, "{reads} reads");
+    assert!(reads > 100, "{reads} reads");
     assert!(harness.member.entry_cache_bytes() <= options.entry_cache_bytes_max + (2 << 20));
 }

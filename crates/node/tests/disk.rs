@@ -57,7 +57,7 @@ fn a_leader_with_a_stalled_disk_transfers_leadership_then_steps_down() {
     pass(&mut harness, timeout_us - 1);
     assert_eq!(summons(&harness), 0, "a slow disk has not stalled yet");
     pass(&mut harness, 2);
-    assert!(0 < summons(&harness), "a voter with the whole log is asked to campaign");
+    assert!(summons(&harness) > 0, "a voter with the whole log is asked to campaign");
     assert_eq!(role(&harness), RoleKind::Leader);
     pass(&mut harness, timeout_us);
     assert_eq!(role(&harness), RoleKind::Follower, "no voter took over, so it steps down");
@@ -84,7 +84,7 @@ fn a_leader_waits_longer_for_its_disk_unless_other_voters_were_faster() {
     pass(&mut harness, 4 * timeout_us - 1);
     assert_eq!((summons(&harness), role(&harness)), (0, RoleKind::Leader));
     harness.step([matched(TWO, 1, 2), matched(THREE, 1, 2)]);
-    assert!(0 < summons(&harness), "it transfers leadership");
+    assert!(summons(&harness) > 0, "it transfers leadership");
     pass(&mut harness, timeout_us);
     assert_eq!(role(&harness), RoleKind::Follower, "and then steps down");
 }
@@ -248,7 +248,7 @@ fn a_leader_whose_disk_fills_up_transfers_leadership_once() {
     pass(&mut harness, timeout_us - 1);
     assert_eq!(summons(&harness), 0);
     pass(&mut harness, 2);
-    assert!(0 < summons(&harness));
+    assert!(summons(&harness) > 0);
     pass(&mut harness, 2 * timeout_us);
     harness.sent.clear();
     pass(&mut harness, 20 * timeout_us);
@@ -331,7 +331,7 @@ fn a_leader_transfers_leadership_after_a_write_delay_without_progress() {
         assert_eq!(summons(&harness), 0);
     }
     pass(&mut harness, options().election_timeout_us / 5);
-    assert!(0 < summons(&harness));
+    assert!(summons(&harness) > 0);
 }
 
 #[test]
@@ -385,7 +385,7 @@ fn a_batch_waits_for_its_own_prefetch_only_and_a_stuck_leader_transfers() {
     pass(&mut harness, options().leader_wait_us * 9 / 10);
     assert_eq!(summons(&harness), 0);
     pass(&mut harness, options().leader_wait_us / 5);
-    assert!(0 < summons(&harness));
+    assert!(summons(&harness) > 0);
 }
 
 #[test]

@@ -163,7 +163,7 @@ fn any_member_reaches_the_leaders_application() {
     }
     drop(cluster);
     let answered: u32 = serving.into_iter().map(|one| one.join().expect("it ends")).sum();
-    assert!(3 <= answered);
+    assert!(answered >= 3);
     assert_eq!(handles[0].call_leader(answer()).wait(), Err(LeaderCallError::Stopped));
 }
 

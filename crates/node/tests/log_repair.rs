@@ -108,7 +108,7 @@ fn entries_purged_by_reachable_peers_are_given_up() {
     (1..=3).for_each(|id| cluster.start(id).expect("its disk is sound"));
     cluster.propose(40);
     let is_purged =
-        |c: &Cluster<Whole>| (1..=3).all(|id| 30 < c.member(id).status().last_purged.index.0);
+        |c: &Cluster<Whole>| (1..=3).all(|id| c.member(id).status().last_purged.index.0 > 30);
     cluster.until("the log is purged", is_purged);
     cluster.start(4).expect("the log IDs of its entries are known");
     cluster.pass(10_000_000);

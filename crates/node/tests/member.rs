@@ -365,7 +365,7 @@ fn a_member_that_joined_recovers_though_its_log_begins_without_members() {
 #[test]
 fn a_durable_machine_without_snapshots_is_warned_of() {
     let warning = |begins: u64, machine: Journal| {
-        let range = LogIdRange::empty(at(begins, u64::from(0 < begins)));
+        let range = LogIdRange::empty(at(begins, u64::from(begins > 0)));
         Harness::start_with(PROCESS, MemoryLog::default(), range, machine).member.startup_warning()
     };
     assert_eq!(warning(0, Journal::default()), None, "its state is rebuilt from its log");

@@ -72,7 +72,7 @@ mutants:
   seen: etcd clients
   edits:
   - file: crates/node/src/member/proposals.rs
-    before: 0 < in_doubt
+    before: in_doubt > 0
     after: "false"
 
 - name: cluster_time_goes_back

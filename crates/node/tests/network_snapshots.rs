@@ -75,7 +75,7 @@ fn a_member_that_needs_purged_entries_gets_a_snapshot_and_all_restart_from_disk(
     propose(&nodes[0], b"three");
     nodes.remove(2).stop().expect("an orderly end");
     let is_purged = |nodes: &[Node<Sum>]| {
-        nodes.iter().all(|node| 3 < node.handle().status().last_purged.index.0)
+        nodes.iter().all(|node| node.handle().status().last_purged.index.0 > 3)
     };
     while !is_purged(&nodes) {
         propose(&nodes[0], &[1; 30_000]);

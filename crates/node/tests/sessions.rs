@@ -186,7 +186,7 @@ fn stored_session_replies_are_bounded() {
         assert!(applied.sessions.open_sessions() <= LIMITS.sessions_max);
         assert!(applied.sessions.table_bytes() <= LIMITS.table_bytes_max);
     }
-    assert!(1 < applied.sessions.open_sessions());
+    assert!(applied.sessions.open_sessions() > 1);
 }
 
 struct Echo(u64);
@@ -283,7 +283,7 @@ fn the_same_log_in_other_batches_leaves_the_same_outcomes_and_the_same_table() {
     }
     let applied =
         |result: &&ApplyResult<SessionReply<u64>>| matches!(result.reply, SessionReply::Applied(_));
-    assert!(50 < one_by_one.0.iter().filter(applied).count(), "the log is worth its name");
+    assert!(one_by_one.0.iter().filter(applied).count() > 50, "the log is worth its name");
 }
 
 /// Sessions invariant 2.

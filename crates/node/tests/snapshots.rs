@@ -30,12 +30,12 @@ fn a_crash_during_installation_is_safe_with_an_in_memory_state_machine() {
 fn a_new_leader_resumes_the_snapshot_transfer_after_the_last_chunk() {
     let mut cluster = without_purged_entries::<Streamed>();
     cluster.start(3).expect("its disk is sound");
-    cluster.until("a few chunks have come", |c| c.chunks.get(&3).is_some_and(|n| 20 <= *n));
+    cluster.until("a few chunks have come", |c| c.chunks.get(&3).is_some_and(|n| *n >= 20));
     let leader = cluster.leader().expect("it sends");
     cluster.kill(leader);
     cluster.until("the others have a leader", |cluster| cluster.leader().is_some());
     cluster
-        .until("the rest has come", |cluster| 0 < cluster.member(3).status().snapshots_installed);
+        .until("the rest has come", |cluster| cluster.member(3).status().snapshots_installed > 0);
     let came = cluster.chunks[&3];
     assert!(came < 63 + 15, "what was staged is not sent again: {came} chunks");
     cluster.start(leader).expect("its disk is sound");
@@ -47,7 +47,7 @@ fn a_new_leader_resumes_the_snapshot_transfer_after_the_last_chunk() {
 fn a_broken_snapshot_transfer_resumes_from_a_newer_view() {
     let mut cluster = without_purged_entries::<Streamed>();
     cluster.start(3).expect("its disk is sound");
-    cluster.until("a few chunks have come", |c| c.chunks.get(&3).is_some_and(|n| 20 <= *n));
+    cluster.until("a few chunks have come", |c| c.chunks.get(&3).is_some_and(|n| *n >= 20));
     let leader = cluster.leader().expect("it sends");
     cluster.no_snapshots.insert((leader, 3));
     cluster.propose(10);
@@ -82,7 +82,7 @@ fn a_rejected_snapshot_is_resent_with_backoff() {
         |cluster: &Cluster<Streamed>| MANY - cluster.disks[&3].machine.lock().turns_down;
     cluster.start(3).expect("its disk is sound");
     cluster.until("two were turned down", |cluster| turned_down(cluster) == 2);
-    assert!(2 * 63 <= cluster.chunks[&3], "the second began at the first chunk");
+    assert!(cluster.chunks[&3] >= 2 * 63, "the second began at the first chunk");
     cluster.pass(60_000_000);
     assert!((5..9).contains(&turned_down(&cluster)), "{} in a minute", turned_down(&cluster));
     cluster.disks[&3].machine.lock().turns_down = 0;
@@ -95,7 +95,7 @@ fn a_rejected_snapshot_is_resent_with_backoff() {
 fn two_snapshots_in_quick_succession() {
     let mut cluster = without_purged_entries::<Streamed>();
     cluster.start(3).expect("its disk is sound");
-    cluster.until("the first is there", |c| 0 < c.member(3).status().snapshots_installed);
+    cluster.until("the first is there", |c| c.member(3).status().snapshots_installed > 0);
     cluster.kill(3);
     cluster.propose(60);
     cluster.pass(12_000_000);
@@ -110,7 +110,7 @@ fn two_snapshots_in_quick_succession() {
 fn the_log_keeps_the_entries_after_a_snapshot_in_transfer() {
     let mut cluster = without_purged_entries::<Streamed>();
     cluster.start(3).expect("its disk is sound");
-    cluster.until("a few chunks have come", |c| c.chunks.get(&3).is_some_and(|n| 5 <= *n));
+    cluster.until("a few chunks have come", |c| c.chunks.get(&3).is_some_and(|n| *n >= 5));
     cluster.propose(80);
     cluster.pass(2_000_000);
     cluster.settle();

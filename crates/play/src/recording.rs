@@ -437,7 +437,7 @@ fn kind(payload: &Payload) -> &'static str {
 /// The module's own text lists each entry, and an append may have thousands.
 fn describe(message: &Payload) -> String {
     match message {
-        Payload::Raft(Message::AppendRequest(request)) if CARRIED_MAX < request.range.len() => {
+        Payload::Raft(Message::AppendRequest(request)) if request.range.len() > CARRIED_MAX => {
             let (term, prev, commit) = (request.term, request.range.prev, request.commit);
             let last = request.range.last_log_id();
             format!("AppendRequest term {term} {prev} + [... {last}] commit {commit}")

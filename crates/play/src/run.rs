@@ -99,7 +99,7 @@ impl Run {
     }
 
     fn advance(&mut self, end_us: u64) -> Result<bool, String> {
-        if DURATION_US_MAX < end_us {
+        if end_us > DURATION_US_MAX {
             return Err(limit(DURATION_US_MAX / 1_000_000, "s"));
         }
         let has_advanced = self.sandbox.advance(end_us);
@@ -109,10 +109,10 @@ impl Run {
 
     fn check_limits(&self) -> Result<(), String> {
         let mut members = (1..=MEMBERS_MAX).filter_map(|id| self.sandbox.raft(NodeId(id)));
-        if members.any(|raft| ENTRIES_MAX < raft.last_index().0) {
+        if members.any(|raft| raft.last_index().0 > ENTRIES_MAX) {
             return Err(limit(ENTRIES_MAX, "entries in a log"));
         }
-        if RUN_FRAMES_MAX < self.recording.frame_count() as u64 {
+        if self.recording.frame_count() as u64 > RUN_FRAMES_MAX {
             return Err(limit(RUN_FRAMES_MAX, "events"));
         }
         Ok(())

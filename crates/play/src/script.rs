@@ -58,7 +58,7 @@ impl FromStr for Script {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Script, String> {
-        if SCRIPT_BYTES_MAX < text.len() {
+        if text.len() > SCRIPT_BYTES_MAX {
             return Err(format!("the story is longer than {SCRIPT_BYTES_MAX} bytes; shorten it"));
         }
         let mut script = Script { title: String::new(), members: 5, seed: 1, lines: Vec::new() };

@@ -34,7 +34,7 @@ fn json(text: &str) -> Value {
 fn every_story_in_the_folder_passes() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("stories");
     let files: Vec<_> = std::fs::read_dir(folder).expect("the folder can be read").collect();
-    assert!(8 <= files.len());
+    assert!(files.len() >= 8);
     for file in files {
         let path = file.expect("the folder can be read").path();
         let text = std::fs::read_to_string(&path).expect("the story can be read");

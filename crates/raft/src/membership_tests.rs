@@ -70,7 +70,7 @@ fn the_newest_logged_configuration_applies_after_truncation_and_purge() {
     let plain = Plain { start: 3, base, entries: Vec::new() };
     let mut seen = 0;
     walk(&plain, &membership, 5, &mut seen);
-    assert!(5_000 < seen);
+    assert!(seen > 5_000);
 }
 
 #[test]

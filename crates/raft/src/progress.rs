@@ -256,7 +256,7 @@ impl Progress {
         }
         // An empty append uses no window space, even at the start of a purged log, which may lie
         // after all entries sent.
-        if self.next_index <= last && 0 < bytes {
+        if self.next_index <= last && bytes > 0 {
             self.window.push_back(Inflight { last, bytes });
             self.window_bytes += bytes;
         }

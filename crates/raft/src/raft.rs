@@ -58,7 +58,7 @@ impl Raft {
         } = start;
         assert!(log.is_well_formed(), "the log's range is well-formed");
         assert!(log.prev.index <= commit, "purged entries are committed");
-        assert!(0 < limits.inflight_messages_max && 0 < limits.inflight_bytes_max, "room to send");
+        assert!(limits.inflight_messages_max > 0 && limits.inflight_bytes_max > 0, "room to send");
         let begins_at_first = log.prev.index == Index(0);
         let log = Log::new(&log);
         let role = Role::Follower(Follower {

@@ -44,7 +44,7 @@ const CREDIT_CONFIGURATIONS_MAX: usize = 8;
 
 impl Raft {
     pub(crate) fn propose(&mut self, entries: u64, bytes: u64, out: &mut Vec<Output>) {
-        assert!(0 < entries, "a proposal holds a command");
+        assert!(entries > 0, "a proposal holds a command");
         let term = self.term();
         let bytes_max = self.limits.uncommitted_bytes_max;
         let believed = self.leader();

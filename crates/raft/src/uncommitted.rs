@@ -89,7 +89,7 @@ mod tests {
         assert!(uncommitted.is_well_formed());
         assert_eq!(uncommitted.bytes(), 1_000_000);
         uncommitted.commit(Index(50_000));
-        assert!(500_000 <= uncommitted.bytes());
+        assert!(uncommitted.bytes() >= 500_000);
         assert!(uncommitted.bytes() <= 500_000 + bytes_max / BATCHES);
         uncommitted.commit(Index(100_000));
         assert_eq!(uncommitted.bytes(), 0);

@@ -33,7 +33,7 @@ fn run_schedules(seeds: u64, demanded: &[&str], run: &dyn Fn(Random) -> Facts) {
         !is_whole || !cfg!(debug_assertions) || missing.is_empty(),
         "no schedule reaches {missing:?}"
     );
-    assert!(!is_whole || 0 < elections && 0 < committed && 0 < reads, "the schedules do something");
+    assert!(!is_whole || elections > 0 && committed > 0 && reads > 0, "the schedules do something");
 }
 
 fn range_of_seeds() -> Option<std::ops::Range<u64>> {

@@ -83,7 +83,7 @@ fn the_scripts_hold() {
         .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .collect();
     files.sort();
-    assert!(20 <= files.len(), "the scripts are found");
+    assert!(files.len() >= 20, "the scripts are found");
     let rewrite = std::env::var_os("REWRITE").is_some();
     let mut different = Vec::new();
     for path in files {

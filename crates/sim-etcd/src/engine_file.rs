@@ -49,7 +49,7 @@ impl StorageBackend for EngineFile {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         // A large value is a single write, so only the earlier ones count.
         let bytes = self.unsynced_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
-        if UNSYNCED_BYTES_MAX < bytes {
+        if bytes > UNSYNCED_BYTES_MAX {
             return Err(io::Error::other(format!("a sync of {bytes} bytes holds up the log")));
         }
         self.file.write_at(offset, &[data])

@@ -585,7 +585,7 @@ impl Clients<StoreApplication> for StoreClients {
     }
 
     fn have_enough(&self) -> bool {
-        self.load.puts_max <= self.puts
+        self.puts >= self.load.puts_max
     }
 
     fn requests(&self) -> u64 {

@@ -107,7 +107,7 @@ impl Scenario for OperatorScenario {
 
     fn run(&self, plan: &Plan) -> Result<Held, Box<Failure>> {
         let mut world = WorldOptions { rates: self.rates(plan), ..plan.world() };
-        if 0 < world.rates.of(Fault::BulkLoaded) {
+        if world.rates.of(Fault::BulkLoaded) > 0 {
             // A seed may draw a queue that is too short for the load.
             world.member.held_bytes_max = jangada::Options::default().held_bytes_max;
         }

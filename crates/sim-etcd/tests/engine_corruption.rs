@@ -163,5 +163,5 @@ fn a_corrupted_engine_opens_with_its_state_or_reports_the_corruption() {
     let Outcomes { same, older, reported, wrong } = &outcomes;
     println!("{same} the same, {older} older, {reported} told, {} wrong", wrong.len());
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(0 < *same && 0 < *reported);
+    assert!(*same > 0 && *reported > 0);
 }

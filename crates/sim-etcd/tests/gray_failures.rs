@@ -56,8 +56,8 @@ fn a_leader_leaves_its_place_and_a_process_gives_up_when_its_disk_stalls() {
     let patience_us = 3_000_000;
     let options = options(rates, |member| member.stall_abort_us = patience_us);
     let (deeds, faults) = tally(8, &options);
-    assert!(5 < faults.of(Fault::DiskStalled), "{faults}");
-    assert!(2 < deeds.stalled_leaders && 2 < deeds.aborted, "{deeds}");
+    assert!(faults.of(Fault::DiskStalled) > 5, "{faults}");
+    assert!(deeds.stalled_leaders > 2 && deeds.aborted > 2, "{deeds}");
 }
 
 #[test]
@@ -65,8 +65,8 @@ fn a_machine_that_errs_is_found_and_holds_in_the_end_what_the_others_hold() {
     let rates = FaultRates::none().with(Fault::MachineErred, 20_000).with(Fault::PowerLost, 4_000);
     let options = options(rates, |_| {});
     for (deeds, faults) in [tally(5, &options), store(4, &options)] {
-        assert!(3 < faults.of(Fault::MachineErred), "{faults}");
-        assert!(2 < deeds.quarantined && 2 < deeds.brought_back, "{deeds}");
+        assert!(faults.of(Fault::MachineErred) > 3, "{faults}");
+        assert!(deeds.quarantined > 2 && deeds.brought_back > 2, "{deeds}");
     }
 }
 
@@ -90,7 +90,7 @@ fn a_part_of_a_wrong_state_is_not_taken_for_the_beginning_of_a_right_one() {
         puts_max: 700,
         ..StoreLoad::default()
     };
-    let found = (0..600).find(|seed| 0 < store_under(&load, *seed, &options).deeds.found_out);
+    let found = (0..600).find(|seed| store_under(&load, *seed, &options).deeds.found_out > 0);
     assert!(found.is_some(), "no part of a wrong state was ever turned down");
 }
 
@@ -110,8 +110,8 @@ fn a_full_disk_rejects_no_write_at_other_members() {
         assert_eq!(clients.oracle().refused_for_one_disk, 0, "seed {seed}");
     }
     println!("{faults}; {raised} alarms were raised, {refused} requests refused");
-    assert!(20 < faults.of(Fault::DiskFull), "{faults}");
-    assert!(0 < raised && 0 < refused, "{raised} alarms were raised, {refused} requests refused");
+    assert!(faults.of(Fault::DiskFull) > 20, "{faults}");
+    assert!(raised > 0 && refused > 0, "{raised} alarms were raised, {refused} requests refused");
 }
 
 #[test]
@@ -124,6 +124,6 @@ fn disks_are_corrupted_during_membership_changes() {
         .with(Fault::MachineErred, 3_000)
         .with(Fault::ProcessKilled, 10_000);
     let (deeds, faults) = store(8, &options(rates, |_| {}));
-    assert!(4 < deeds.changes, "{deeds}");
-    assert!(5 < faults.of(Fault::SectorSpoiled), "{faults}");
+    assert!(deeds.changes > 4, "{deeds}");
+    assert!(faults.of(Fault::SectorSpoiled) > 5, "{faults}");
 }

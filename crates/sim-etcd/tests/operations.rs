@@ -28,8 +28,8 @@ fn simulate(seeds: u64, faults: &str) -> Progress {
 fn peers_recognise_clones_and_older_images() {
     let faults = "member-cloned=0.003,disk-rolled-back=0.003,member-restarted=0.01";
     let held = simulate(8, faults);
-    assert!(0 < held.faults.of(Fault::MemberCloned) && 0 < held.faults.of(Fault::DiskRolledBack));
-    assert!(0 < held.deeds.copies_ended, "{}", held.deeds);
+    assert!(held.faults.of(Fault::MemberCloned) > 0 && held.faults.of(Fault::DiskRolledBack) > 0);
+    assert!(held.deeds.copies_ended > 0, "{}", held.deeds);
 }
 
 /// The simulator fails a run in which such a member stops, or is still recovering at the end.
@@ -43,26 +43,26 @@ fn a_member_on_an_older_image_recovers() {
 #[test]
 fn a_forced_cluster_keeps_what_its_member_held() {
     let held = simulate(8, "cluster-forced=0.003,membership-requested=0.02");
-    assert!(1 < held.faults.of(Fault::ClusterForced), "{}", held.faults);
-    assert!(0 < held.deeds.removed, "no member that was given up came back: {}", held.deeds);
+    assert!(held.faults.of(Fault::ClusterForced) > 1, "{}", held.faults);
+    assert!(held.deeds.removed > 0, "no member that was given up came back: {}", held.deeds);
 }
 
 #[test]
 fn a_restored_cluster_keeps_what_the_backup_held() {
     let held = simulate(4, "backup-restored=0.005,process-killed=0.005");
-    assert!(0 < held.faults.of(Fault::BackupRestored), "{}", held.faults);
+    assert!(held.faults.of(Fault::BackupRestored) > 0, "{}", held.faults);
 }
 
 #[test]
 fn members_are_listed_where_they_have_moved() {
     let held = simulate(8, "address-changed=0.01,process-killed=0.005");
-    assert!(8 < held.faults.of(Fault::AddressChanged), "{}", held.faults);
+    assert!(held.faults.of(Fault::AddressChanged) > 8, "{}", held.faults);
 }
 
 #[test]
 fn a_frozen_cluster_serves_reads_and_a_bulk_load_waits() {
     let held = simulate(4, "alarm-raised=0.005,bulk-loaded=0.005,member-restarted=0.005");
-    assert!(0 < held.faults.of(Fault::AlarmRaised) && 0 < held.faults.of(Fault::BulkLoaded));
+    assert!(held.faults.of(Fault::AlarmRaised) > 0 && held.faults.of(Fault::BulkLoaded) > 0);
 }
 
 #[test]

@@ -56,11 +56,11 @@ fn histories_are_linearizable_with_random_faults() {
     if seeds < 80 {
         return;
     }
-    assert!(0 < puts && 0 < reads && 0 < compactions && 0 < evictions && 0 < defragmentations);
+    assert!(puts > 0 && reads > 0 && compactions > 0 && evictions > 0 && defragmentations > 0);
     for fault in FAULTS.into_iter().filter(|fault| !fault.needs_api() && !fault.needs_worker()) {
         // A fault that has not happened yet gets runs of its own.
         for seed in 0..40 {
-            if 0 < faults.of(fault) {
+            if faults.of(fault) > 0 {
                 break;
             }
             let rates = FaultRates::none().with(Fault::ProcessKilled, 20_000);
@@ -68,7 +68,7 @@ fn histories_are_linearizable_with_random_faults() {
             let (result, _) = simulate(Choices::of_seed(seed), rates, 10, StoreLoad::default());
             faults.add(&result.unwrap_or_else(|failure| panic!("seed {seed}: {failure}")).faults);
         }
-        assert!(0 < faults.of(fault), "{} never happened: {faults}", fault.name());
+        assert!(faults.of(fault) > 0, "{} never happened: {faults}", fault.name());
     }
 }
 
@@ -91,7 +91,7 @@ fn histories_are_linearizable_with_the_store_on_a_slow_worker() {
         snapshots += report.deeds.snapshots;
     }
     println!("{slow} slow calls, {snapshots} snapshots");
-    assert!(0 < slow && 0 < snapshots);
+    assert!(slow > 0 && snapshots > 0);
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn corruption_is_repaired_and_every_member_recovers() {
     for (what, count) in
         [("below", below), ("above", above), ("mended", repaired), ("recovered", recovered)]
     {
-        assert!(0 < count, "{what} never happened: {corruption}");
+        assert!(count > 0, "{what} never happened: {corruption}");
     }
     assert_eq!(
         refused, 0,
@@ -143,11 +143,11 @@ fn ten_thousand_puts_among_faults_do_the_same_twice() {
         };
         let (result, clients) = simulate(Choices::of_seed(2), rates, 600, load);
         let report = result.unwrap_or_else(|failure| panic!("{failure}"));
-        assert!(10_000 <= clients.puts());
+        assert!(clients.puts() >= 10_000);
         let wanted =
             [Fault::MessageLost, Fault::ProcessKilled, Fault::PowerLost, Fault::CrashInOperation];
         for fault in wanted {
-            assert!(0 < report.faults.of(fault), "{} never happened", fault.name());
+            assert!(report.faults.of(fault) > 0, "{} never happened", fault.name());
         }
         report
     };

@@ -111,13 +111,13 @@ fn every_request_is_answered_as_the_model_answers_it() {
         let answered = coverage.of_feature(feature, Outcome::Ok);
         let asked: u64 = Outcome::all().map(|o| coverage.of_feature(feature, o)).sum();
         let met = if feature.can_succeed() { answered } else { asked };
-        assert!(0 < met, "{} was never met", feature.name());
+        assert!(met > 0, "{} was never met", feature.name());
     }
     for outcome in OUTCOMES {
-        assert!(0 < coverage.of_outcome(outcome), "no request came to: {}", outcome.name());
+        assert!(coverage.of_outcome(outcome) > 0, "no request came to: {}", outcome.name());
     }
     for name in SEEN {
         assert!(coverage.seen().contains_key(name), "never seen: {name}");
     }
-    assert!(0 < unknown, "no write happened whose client did not learn of it");
+    assert!(unknown > 0, "no write happened whose client did not learn of it");
 }

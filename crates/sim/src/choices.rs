@@ -60,7 +60,7 @@ impl Choices {
     /// # Panics
     /// If `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        assert!(0 < bound, "there is nothing below 0");
+        assert!(bound > 0, "there is nothing below 0");
         if bound == 1 {
             return 0;
         }
@@ -88,7 +88,7 @@ impl Choices {
         if parts == 0 {
             return false;
         }
-        MILLION <= parts || self.below(u64::from(MILLION)) < u64::from(parts)
+        parts >= MILLION || self.below(u64::from(MILLION)) < u64::from(parts)
     }
 
     /// Picks one of the items.

@@ -421,7 +421,7 @@ impl FaultRates {
             }
         }
         for (fault, needed) in NEEDS {
-            if 0 < rates.of(fault) && rates.of(needed) == 0 && allowed.contains(&needed) {
+            if rates.of(fault) > 0 && rates.of(needed) == 0 && allowed.contains(&needed) {
                 rates.parts[needed as usize] = needed.rate_max() / 2;
             }
         }
@@ -513,7 +513,7 @@ mod tests {
         for seed in 0..100 {
             let rates = FaultRates::swarm(&mut Choices::of_seed(seed), &FAULTS);
             for fault in FAULTS {
-                if 0 < rates.of(fault) {
+                if rates.of(fault) > 0 {
                     reached.count(fault);
                 }
             }

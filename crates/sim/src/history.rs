@@ -225,7 +225,7 @@ impl Operation {
         let Action::Write { puts, .. } = &self.action else { return None };
         match self.outcome {
             Outcome::Written { revision, succeeded: true, deleted }
-                if !puts.is_empty() || 0 < deleted =>
+                if !puts.is_empty() || deleted > 0 =>
             {
                 Some(revision)
             }

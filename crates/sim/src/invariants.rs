@@ -397,7 +397,7 @@ impl Invariants {
         let found = Durable { hard_state, last: log.last_log_id() };
         let base = log.prev.index.0 as usize;
         let is_behind = known.names.term_at(log.prev.index) != Some(log.prev.term);
-        if 0 < base && is_behind && self.committed.get(base - 1) == Some(&log.prev.term) {
+        if base > 0 && is_behind && self.committed.get(base - 1) == Some(&log.prev.term) {
             return Ok(());
         }
         // The batch in flight may be durable, even if the log reported a lack of space.
@@ -471,7 +471,7 @@ impl Invariants {
         // Opening the log completed a reset that a crash had interrupted.
         let base = log.prev.index.0 as usize;
         let is_behind = known.names.term_at(log.prev.index) != Some(log.prev.term);
-        if 0 < base && is_behind && self.committed.get(base - 1) == Some(&log.prev.term) {
+        if base > 0 && is_behind && self.committed.get(base - 1) == Some(&log.prev.term) {
             known.names.splice(Index(0), &self.committed[..base]);
             known.durable.last = log.prev;
         }

@@ -262,7 +262,7 @@ impl Sandbox {
         self.options.limits.append_bytes_max = entries.max(1).saturating_mul(HEADER_BYTES as u64);
         let mut running = self.ids();
         running.retain(|id| self.raft(*id).is_some());
-        if 0 < self.now_us() {
+        if self.now_us() > 0 {
             let text = "The members restart with a new limit for append requests.".to_owned();
             self.observe(Observation::Note { member: None, text });
         }

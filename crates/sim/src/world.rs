@@ -169,7 +169,7 @@ impl<A: Application> World<A> {
         let mut world = World {
             application,
             trace: Trace::new(options.lines_max),
-            timeline: Timeline::new(0 < options.lines_max),
+            timeline: Timeline::new(options.lines_max > 0),
             injector: FaultInjector::new(
                 options.rates.clone(),
                 options.suppressed.clone(),

@@ -33,8 +33,8 @@ fn simulate(
 fn without_faults_requests_are_fast() {
     let (result, clients) = simulate(1, |_| FaultRates::none(), 5);
     let report = result.unwrap_or_else(|failure| panic!("{failure}"));
-    assert!(1_000 < clients.acknowledged(), "{} were acknowledged", clients.acknowledged());
-    assert!(100 < clients.reads());
+    assert!(clients.acknowledged() > 1_000, "{} were acknowledged", clients.acknowledged());
+    assert!(clients.reads() > 100);
     assert_eq!(report.faults.total(), 0);
 }
 
@@ -63,7 +63,7 @@ fn every_seed_holds_with_random_faults() {
         return;
     }
     for fault in FAULTS.into_iter().filter(|fault| !fault.needs_engine() && !fault.needs_api()) {
-        assert!(0 < faults.of(fault), "{} never happened: {faults}", fault.name());
+        assert!(faults.of(fault) > 0, "{} never happened: {faults}", fault.name());
     }
 }
 
@@ -77,7 +77,7 @@ fn leaders_despite(fault: Fault, seed: u64) -> (u64, u64) {
     while world.advance(30_000_000).unwrap_or_else(|violation| panic!("seed {seed}: {violation}")) {
         clients.turn(&mut world).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     }
-    assert!(0 < clients.acknowledged() && 0 < clients.reads());
+    assert!(clients.acknowledged() > 0 && clients.reads() > 0);
     let leaders = |member| world.status(member).expect("it runs").leader_changes;
     (world.counts().of(fault), world.members().into_iter().map(leaders).max().unwrap_or(0))
 }
@@ -86,9 +86,9 @@ fn leaders_despite(fault: Fault, seed: u64) -> (u64, u64) {
 fn a_state_machine_that_takes_seconds_deposes_no_leader_but_a_pause_does() {
     for seed in 0..5 {
         let (slow, leaders) = leaders_despite(Fault::MachineSlow, seed);
-        assert!(0 < slow && leaders == 1, "seed {seed}: {slow} slow calls, {leaders} leaders");
+        assert!(slow > 0 && leaders == 1, "seed {seed}: {slow} slow calls, {leaders} leaders");
     }
-    assert!(1 < leaders_despite(Fault::Paused, 0).1);
+    assert!(leaders_despite(Fault::Paused, 0).1 > 1);
 }
 
 #[test]

@@ -24,10 +24,10 @@ fn the_counter_is_exact_with_random_faults() {
     if seeds < 40 {
         return;
     }
-    assert!(1_000 < answered, "{answered} numbers were answered");
-    assert!(20 < expired, "{expired} sessions expired");
+    assert!(answered > 1_000, "{answered} numbers were answered");
+    assert!(expired > 20, "{expired} sessions expired");
     for fault in [Fault::ProcessKilled, Fault::PowerLost, Fault::MessageLost, Fault::Partition] {
-        assert!(0 < faults.of(fault), "{} never happened: {faults}", fault.name());
+        assert!(faults.of(fault) > 0, "{} never happened: {faults}", fault.name());
     }
 }
 
@@ -50,5 +50,5 @@ fn the_counter_is_exact_with_slow_snapshots() {
         snapshots += report.deeds.snapshots;
     }
     println!("{slow} slow calls, {snapshots} snapshots");
-    assert!(0 < slow && 0 < snapshots);
+    assert!(slow > 0 && snapshots > 0);
 }

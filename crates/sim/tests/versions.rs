@@ -33,6 +33,6 @@ fn members_are_upgraded_and_back_and_nothing_is_lost() {
     }
     let OperatorActions { upgrades, downgrades, too_old, .. } = deeds;
     println!("{upgrades} upgrades, {downgrades} back, {too_old} too old; {acknowledged} answers");
-    assert!(40 < upgrades && 40 < downgrades, "{deeds:?}");
-    assert!(0 < too_old, "the cluster's version rises in some runs: {deeds:?}");
+    assert!(upgrades > 40 && downgrades > 40, "{deeds:?}");
+    assert!(too_old > 0, "the cluster's version rises in some runs: {deeds:?}");
 }

@@ -202,7 +202,7 @@ fn ca_params(ca: &str) -> CertificateParams {
 }
 
 fn leaf_params(name: &str, hosts: &[String]) -> Result<CertificateParams, TlsError> {
-    if name.is_empty() || NAME_BYTES_MAX < name.len() || name.contains('/') {
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains('/') {
         return Err(TlsError::Setting(format!(
             "{name:?} cannot name a certificate; use 1 to {NAME_BYTES_MAX} bytes without '/'"
         )));

@@ -120,7 +120,7 @@ impl Handshakes {
         let mut in_progress = self.in_progress.lock().expect("nothing panics under the lock");
         let mut same = in_progress.iter().enumerate().filter(|(_, one)| one.address == address);
         let oldest = same.next().map(|(at, _)| at);
-        if self.per_address_max <= 1 + same.count()
+        if 1 + same.count() >= self.per_address_max
             && let Some(oldest) = oldest.and_then(|oldest| in_progress.remove(oldest))
         {
             oldest.task.abort();

@@ -95,7 +95,7 @@ impl Baseline {
     }
 
     fn write(&mut self, piece: &[u8]) -> Result<Duration, Box<dyn Error>> {
-        if BASELINE_FILE_BYTES < self.at + piece.len() as u64 {
+        if self.at + piece.len() as u64 > BASELINE_FILE_BYTES {
             self.at = 0;
         }
         let begun = Instant::now();

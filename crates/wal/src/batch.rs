@@ -168,8 +168,8 @@ impl BatchHeader {
             .saturating_add(metadata_bytes)
             .saturating_add(count.saturating_mul(SUMMARY_BYTES));
         if bytes.len() != expected
-            || METADATA_BYTES_MAX < metadata_bytes
-            || BATCH_ENTRIES_MAX < count
+            || metadata_bytes > METADATA_BYTES_MAX
+            || count > BATCH_ENTRIES_MAX
         {
             return None;
         }

@@ -100,7 +100,7 @@ impl FileDisk {
     fn keep(&self, number: u64, open: &FileDiskFile) {
         let mut kept = self.kept();
         kept.extend(open.file.try_clone().map(|file| (number, file)));
-        if KEPT_MAX < kept.len() {
+        if kept.len() > KEPT_MAX {
             kept.pop_first();
         }
     }

@@ -126,5 +126,5 @@ fn first_sector(bytes: &[u8]) -> Option<[u8; SECTOR]> {
     let mut sector = [0; SECTOR];
     let there = bytes.len().min(SECTOR);
     sector[..there].copy_from_slice(&bytes[..there]);
-    (0 < there && u32_at(&sector, 0) != 0).then_some(sector)
+    (there > 0 && u32_at(&sector, 0) != 0).then_some(sector)
 }

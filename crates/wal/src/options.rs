@@ -50,7 +50,7 @@ impl Options {
             ("segment_bytes_min", self.segment_bytes_min),
             ("segment_bytes_max", self.segment_bytes_max),
         ];
-        match sizes.iter().find(|(_, bytes)| SEGMENT_BYTES_MAX < *bytes) {
+        match sizes.iter().find(|(_, bytes)| *bytes > SEGMENT_BYTES_MAX) {
             Some((name, bytes)) => {
                 Err(format!("{name} is {bytes}; make it at most {SEGMENT_BYTES_MAX}"))
             }

@@ -174,7 +174,7 @@ impl<'a> Reader<'a> {
             stated: check.stated || next.is_some() || certain,
             configuration: check.entries.configuration_bad,
             dispensable: check.list.as_ref().is_some_and(|(list, _)| {
-                limit.map_or(list.last().index, |limit| limit.min(list.last().index)) <= applied
+                applied >= limit.map_or(list.last().index, |limit| limit.min(list.last().index))
             }),
             restated: self.restating(next).is_some(),
             superseded: self.superseding(next).is_some(),
@@ -325,7 +325,7 @@ impl<'a> Reader<'a> {
                 }
                 (Decision::Keep, Some((list, list_at))) => {
                     self.faulty_bytes += bytes_of(&list, &step.check.entries.bad);
-                    if FAULTY_BYTES_MAX < self.faulty_bytes {
+                    if self.faulty_bytes > FAULTY_BYTES_MAX {
                         return Ok((offset, self.pass(Decision::Lose, None, lsn)));
                     }
                     offset += list.batch_bytes();

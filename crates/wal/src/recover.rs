@@ -64,7 +64,7 @@ impl Report {
     /// Whether entries were corrupt, which no crash explains.
     #[must_use]
     pub fn has_corrupt_entries(&self) -> bool {
-        self.purged.is_some() || self.lost.is_some() || 0 < self.faulty
+        self.purged.is_some() || self.lost.is_some() || self.faulty > 0
     }
 }
 
@@ -114,7 +114,7 @@ impl std::fmt::Display for Report {
             )?;
             join = "; ";
         }
-        if 0 < self.faulty {
+        if self.faulty > 0 {
             write!(
                 f,
                 "{join}{} entries are corrupt and must be replaced by other members' copies; check \
@@ -131,7 +131,7 @@ impl std::fmt::Display for Report {
             )?;
             join = "; ";
         }
-        if 0 < self.repaired {
+        if self.repaired > 0 {
             write!(f, "{join}{} batches have one corrupt copy of their header", self.repaired)?;
         }
         Ok(())

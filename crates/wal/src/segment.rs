@@ -127,7 +127,7 @@ impl SegmentHeader {
         }
         let configuration_bytes = u32_at(bytes, 124) as usize;
         let metadata_bytes = u32_at(bytes, 128) as usize;
-        if METADATA_BYTES_MAX < metadata_bytes
+        if metadata_bytes > METADATA_BYTES_MAX
             || FIXED_BYTES.saturating_add(configuration_bytes).saturating_add(metadata_bytes)
                 != bytes.len()
         {

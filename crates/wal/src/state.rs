@@ -179,7 +179,7 @@ impl LogState {
         while self.batches.front().is_some_and(|batch| batch.last <= base.index) {
             self.batches.pop_front();
         }
-        while 1 < self.term_starts.len() && self.term_starts[1].first <= base.index.next() {
+        while self.term_starts.len() > 1 && self.term_starts[1].first <= base.index.next() {
             self.term_starts.pop_front();
         }
         if self.last == base.index {

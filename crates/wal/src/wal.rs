@@ -345,11 +345,11 @@ impl<D: Disk> Wal<D> {
         self.check_metadata(batch.metadata.as_ref())?;
         let mut header = self.batch_header(batch);
         let bytes = header.batch_bytes();
-        if BATCH_BYTES_MAX < bytes || BATCH_ENTRIES_MAX < batch.entries.len() {
+        if bytes > BATCH_BYTES_MAX || batch.entries.len() > BATCH_ENTRIES_MAX {
             return Err(WalError::BatchTooLarge { bytes, entries: batch.entries.len() });
         }
         let end = header.lsn.offset;
-        if batch.after < self.state.last || self.capacity < end + bytes {
+        if batch.after < self.state.last || end + bytes > self.capacity {
             return self.roll(batch, weight);
         }
         header.restate(&self.state.metadata);
@@ -480,7 +480,7 @@ impl<D: Disk> Wal<D> {
 
     fn check_metadata(&self, metadata: Option<&Bytes>) -> Result<(), WalError> {
         match metadata.map_or(0, Bytes::len) {
-            bytes if METADATA_BYTES_MAX < bytes => Err(WalError::MetadataTooLarge { bytes }),
+            bytes if bytes > METADATA_BYTES_MAX => Err(WalError::MetadataTooLarge { bytes }),
             _ => Ok(()),
         }
     }

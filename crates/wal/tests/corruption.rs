@@ -16,7 +16,7 @@ use jangada_wal::{Batch, Disk, File, LastApplied, MemoryDisk, OpenError, Options
 #[ignore = "long"]
 fn each_flipped_bit_is_repaired_purged_or_rejected() {
     let seen = each_flipped_bit(&mut 0);
-    assert!(seen.iter().all(|count| 500 < *count), "{seen:?}");
+    assert!(seen.iter().all(|count| *count > 500), "{seen:?}");
 }
 
 #[test]
@@ -29,14 +29,14 @@ fn each_lost_sector_is_repaired_purged_or_rejected() {
 fn the_log_recovers_from_each_corruption() {
     let seen = each_way_back(&mut 0);
     assert_eq!(seen.len(), 4, "{seen:?}");
-    assert!(seen.values().all(|count| 5 < *count), "{seen:?}");
+    assert!(seen.values().all(|count| *count > 5), "{seen:?}");
 }
 
 #[test]
 fn a_vote_that_may_be_lost_is_withheld_in_the_highest_term_that_is_seen() {
     let mut tried = 0;
     lost_votes(&mut tried);
-    assert!(1 < tried, "{tried}");
+    assert!(tried > 1, "{tried}");
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn a_truncated_segment_is_rejected_or_purged() {
             }
         }
     }
-    assert!(50 < refused, "{refused}");
+    assert!(refused > 50, "{refused}");
 }
 
 #[test]

@@ -18,16 +18,16 @@ fn every_crash_point_of_every_history_of_up_to_three_operations() {
     let mut tally = Tally::default();
     short_histories(&mut tally);
     for seen in [tally.before, tally.after, tally.corrupted, tally.torn, tally.reopened] {
-        assert!(100 < seen, "{tally:?}");
+        assert!(seen > 100, "{tally:?}");
     }
-    assert!(0 < tally.no_log, "{tally:?}");
+    assert!(tally.no_log > 0, "{tally:?}");
 }
 
 #[test]
 fn every_crash_point_of_chosen_histories_of_six_operations() {
     let mut tally = Tally::default();
     chosen_histories(&mut tally);
-    assert!(1000 < tally.states, "{tally:?}");
+    assert!(tally.states > 1000, "{tally:?}");
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn every_crash_point_of_recovery_from_corruption() {
     let mut tally = Tally::default();
     corrupted_histories(&mut tally);
     for seen in [tally.before, tally.after, tally.corrupted] {
-        assert!(100 < seen, "{tally:?}");
+        assert!(seen > 100, "{tally:?}");
     }
 }
 
@@ -44,7 +44,7 @@ fn every_crash_point_of_recovery_from_corruption() {
 fn a_file_that_was_released_is_not_overwritten_before_its_release_is_durable() {
     let mut tally = Tally::default();
     released_segments(&mut tally);
-    assert!(100 < tally.states && 10 < tally.reopened, "{tally:?}");
+    assert!(tally.states > 100 && tally.reopened > 10, "{tally:?}");
 }
 
 #[test]
@@ -56,13 +56,13 @@ fn crash_points_of_histories_of_six_operations_drawn_at_random() {
             (0..6).map(|_| ALL[dice.roll(ALL.len() as u64) as usize]).collect();
         crash(&history, Effort::Few, &mut tally, &mut dice);
     }
-    assert!(1000 < tally.states, "{tally:?}");
+    assert!(tally.states > 1000, "{tally:?}");
 }
 
 #[test]
 fn after_a_failed_sync_nothing_more_is_done_and_nothing_durable_is_lost() {
     let failures = failed_syncs();
-    assert!(50 < failures, "{failures}");
+    assert!(failures > 50, "{failures}");
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn a_full_disk_leaves_the_log_as_it_was() {
             }
         }
     }
-    assert!(30 < full, "{full}");
+    assert!(full > 30, "{full}");
 }
 
 fn fill_disk(history: &[Operation], later: &[Operation], fault: Fault) -> bool {
@@ -138,7 +138,7 @@ fn a_spare_that_found_no_space_is_not_tried_again_at_once() {
         batches += 1;
         assert!(batches < 1000, "it is tried again some time");
     }
-    assert!(100 < batches, "{batches}");
+    assert!(batches > 100, "{batches}");
 }
 
 #[test]

@@ -79,7 +79,7 @@ mutants:
   seen: FAST 2018
   edits:
   - file: crates/wal/src/reader.rs
-    before: limit.map_or(list.last().index, |limit| limit.min(list.last().index)) <= applied
+    before: applied >= limit.map_or(list.last().index, |limit| limit.min(list.last().index))
     after: "true"
 
 - name: torn_write_counts_as_corruption

@@ -12,7 +12,7 @@ use proptest::prelude::*;
 fn bytes_after_the_end_of_the_log_are_never_accepted() {
     let mut tried = 0;
     behind_the_end(&mut tried);
-    assert!(50 < tried, "{tried}");
+    assert!(tried > 50, "{tried}");
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn no_space_is_known_before_the_active_segment_is_full_and_the_reserve_is_kept()
         }
     };
     assert!(matches!(refused, WalError::Full) && wal.spares_ready() == 0);
-    assert!(1 < written, "{written}");
+    assert!(written > 1, "{written}");
     drop(wal);
     disk.break_with(Fault::Full(u64::MAX));
     let (wal, recovered) = Wal::open(disk, options(2), Index(0)).expect("a sound log opens");

@@ -87,7 +87,7 @@ impl<const RELEASE: u16> Api<RELEASE> {
     fn respond(&self, request: &mut Request) -> Result<ResponseBox, Failure> {
         let mut body = String::new();
         request.as_reader().take(SQL_BYTES_MAX + 1).read_to_string(&mut body).map_err(invalid)?;
-        if SQL_BYTES_MAX < body.len() as u64 {
+        if body.len() as u64 > SQL_BYTES_MAX {
             return Err(Failure(413, format!("send at most {SQL_BYTES_MAX} bytes")));
         }
         let (path, parameters) = request.url().split_once('?').unwrap_or((request.url(), ""));

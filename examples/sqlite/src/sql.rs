@@ -123,7 +123,7 @@ pub fn query(connection: &Connection, sql: &str) -> Result<String, Box<dyn std::
     let (mut rows, mut text) = (statement.query([])?, String::new());
     while let Some(row) = rows.next()? {
         write_row(row, &mut text)?;
-        if RESULT_BYTES_MAX < text.len() {
+        if text.len() > RESULT_BYTES_MAX {
             return Err(format!("the result exceeds {RESULT_BYTES_MAX} bytes; add a LIMIT").into());
         }
     }

@@ -215,7 +215,7 @@ async fn see_the_cluster(client: &mut Client) -> Result<(), Error> {
         let mut one = Client::connect([endpoint], None).await?;
         let status = one.status().await?;
         assert!(members.members().iter().any(|member| member.id() == status.leader()));
-        assert!(!status.version().is_empty() && 0 < status.raft_index());
+        assert!(!status.version().is_empty() && status.raft_index() > 0);
         assert!(status.errors().is_empty(), "{:?}", status.errors());
         one.get("health", None).await?;
         assert!(

@@ -27,7 +27,7 @@ async fn grant(server: &Server, id: i64) {
 async fn lock(server: &Server, name: &str, lease: i64) -> Result<String, Status> {
     let request = LockRequest { name: bytes(name), lease };
     let answer = LockClient::new(server.channel().await).lock(request).await?.into_inner();
-    assert!(0 < answer.header.expect("there is a header").revision);
+    assert!(answer.header.expect("there is a header").revision > 0);
     Ok(String::from_utf8(answer.key.to_vec()).expect("it is a name and a number"))
 }
 

@@ -63,7 +63,7 @@ async fn names_and_types_are_etcds() {
     assert!(!text.contains("_total_total"), "no ending is doubled");
     for name in ["process_resident_memory_bytes", "process_cpu_seconds_total", "os_fd_used"] {
         let value: f64 = sample(text, name).expect(name).parse().expect("it is a number");
-        assert!(0.0 < value, "{name} is {value}");
+        assert!(value > 0.0, "{name} is {value}");
     }
 }
 
@@ -171,6 +171,6 @@ async fn the_process_is_shown_as_expvar_shows_it() {
     let answer = server.get("/debug/vars").await;
     assert_eq!(answer.status, 200);
     let variables: serde_json::Value = serde_json::from_str(&answer.body).expect("it is JSON");
-    assert!(variables["memstats"]["Sys"].as_u64().is_some_and(|bytes| 0 < bytes), "{variables}");
+    assert!(variables["memstats"]["Sys"].as_u64().is_some_and(|bytes| bytes > 0), "{variables}");
     assert_eq!(variables["cmdline"][0], "jangada");
 }

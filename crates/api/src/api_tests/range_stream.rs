@@ -56,7 +56,7 @@ async fn the_parts_of_a_stream_are_the_answer_of_a_range() {
         joined.kvs = keys.collect();
         assert_eq!(joined, whole.into_inner(), "{request:?}");
     }
-    assert!(1 < stream(&server, all).await.expect("it is answered").len());
+    assert!(stream(&server, all).await.expect("it is answered").len() > 1);
 }
 
 /// Kubernetes 1.37 fails a list on a message without keys, and stops reading when its page is full.

@@ -278,7 +278,7 @@ async fn a_watch_stream_that_does_not_read_delays_no_other() {
     }
     let metrics = server.fake.store().watch_metrics();
     assert_eq!((metrics.streams, metrics.slow_watchers), (2, 1), "{metrics:?}");
-    assert!(0 < metrics.pending);
+    assert!(metrics.pending > 0);
     let mut revisions = Vec::new();
     while revisions.len() < 400 {
         let events = stalled.next().await.events;

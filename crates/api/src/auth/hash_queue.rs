@@ -80,15 +80,15 @@ impl HashQueue {
     ) -> Result<HashPermit, Full> {
         let granted = {
             let mut state = self.lock();
-            if 0 < state.free {
+            if state.free > 0 {
                 state.free -= 1;
                 return Ok(HashPermit(Some(Arc::clone(self))));
             }
             let path = self.path(&state, remote, user);
-            if WAITING_MAX <= state.waiting.len {
+            if state.waiting.len >= WAITING_MAX {
                 state.waiting.drop_closed();
             }
-            if WAITING_MAX <= state.waiting.len && !state.waiting.make_room(&path) {
+            if state.waiting.len >= WAITING_MAX && !state.waiting.make_room(&path) {
                 return Err(Full);
             }
             let (waiter, granted) = oneshot::channel();
@@ -159,7 +159,7 @@ impl Group {
         let popped = self.waiters.pop_front().or_else(|| {
             let (key, mut group) = self.groups.pop_front()?;
             let popped = group.pop();
-            if 0 < group.len {
+            if group.len > 0 {
                 self.groups.push_back((key, group));
             }
             popped
@@ -202,7 +202,7 @@ impl Group {
     fn drop_closed(&mut self) {
         self.waiters.retain(|waiter| !waiter.is_closed());
         self.groups.iter_mut().for_each(|(_, group)| group.drop_closed());
-        self.groups.retain(|(_, group)| 0 < group.len);
+        self.groups.retain(|(_, group)| group.len > 0);
         self.len =
             self.waiters.len() + self.groups.iter().map(|(_, group)| group.len).sum::<usize>();
     }

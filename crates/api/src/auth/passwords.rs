@@ -44,7 +44,7 @@ impl Passwords {
         requester: Requester<'_>,
         password: String,
     ) -> Result<PasswordHash, Status> {
-        if PASSWORD_BYTES_MAX < password.len() {
+        if password.len() > PASSWORD_BYTES_MAX {
             return Err(Status::unknown(TOO_LONG));
         }
         let (cost, mut salt) = (self.cost, Salt::default());

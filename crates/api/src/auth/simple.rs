@@ -83,9 +83,9 @@ impl SimpleTokens {
         if !fresh(made_ms) && !uses.get(&tag).copied().is_some_and(fresh) {
             return false;
         }
-        if USES_MAX <= uses.len() && !uses.contains_key(&tag) {
+        if uses.len() >= USES_MAX && !uses.contains_key(&tag) {
             uses.retain(|_, at_ms| fresh(*at_ms));
-            if USES_MAX <= uses.len() {
+            if uses.len() >= USES_MAX {
                 return true;
             }
         }
@@ -96,7 +96,7 @@ impl SimpleTokens {
 
 /// Returns the tag, creation time and user.
 fn verified(auth: &Auth, token: &[u8]) -> Option<(Tag, u64, String)> {
-    if TOKEN_CHARACTERS_MAX < token.len() {
+    if token.len() > TOKEN_CHARACTERS_MAX {
         return None;
     }
     let bytes = BASE64.decode(token).ok()?;

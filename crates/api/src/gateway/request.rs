@@ -222,7 +222,7 @@ impl JsonMessages {
                 return Poll::Ready(Err(not_in_time()));
             }
         }
-        if UNCHECKED_BYTES_MAX < self.gathered.len() && self.taken.is_none() {
+        if self.gathered.len() > UNCHECKED_BYTES_MAX && self.taken.is_none() {
             let (budget, limit) = (&self.budget, self.limit);
             let reservation = self.reservation.get_or_insert_with(|| {
                 let budget = budget.clone();
@@ -242,7 +242,7 @@ impl JsonMessages {
         if let Ok(data) = response.map_err(broke)?.into_data() {
             self.gathered.extend_from_slice(&data);
         }
-        if self.limit < self.gathered.len() {
+        if self.gathered.len() > self.limit {
             return Err(crate::errors::ApiError::RequestTooLarge.into());
         }
         Ok(())

@@ -42,7 +42,7 @@ pub(super) async fn within<T>(
 ) -> Result<T, Status> {
     let Some(deadline) = deadline else { return work.await };
     // Timers have a resolution of a millisecond, so a shorter timeout needs this check.
-    if deadline.deadline() <= Instant::now() {
+    if Instant::now() >= deadline.deadline() {
         return Err(too_late());
     }
     tokio::select! {

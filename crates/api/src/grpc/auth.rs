@@ -185,7 +185,7 @@ async fn authenticate<B: MemberApi>(
     credentials: Credentials<'_>,
     message: Bytes,
 ) -> Result<Bytes, Status> {
-    if LOGIN_BYTES_MAX < message.len() {
+    if message.len() > LOGIN_BYTES_MAX {
         return Err(ApiError::AuthFailed.into());
     }
     let pb::AuthenticateRequest { name, password } = decode(context, message).await?.message;

@@ -224,7 +224,7 @@ fn push_number(frame: &mut Vec<u8>, field: u8, mut number: u64) {
         return;
     }
     frame.push(field << 3);
-    while 0x80 <= number {
+    while number >= 0x80 {
         frame.push(number as u8 | 0x80);
         number >>= 7;
     }

@@ -58,7 +58,7 @@ pub(crate) fn check_prefix(flag: u8, length: usize, limit: usize) -> Result<(), 
     if flag != 0 {
         return Err(Status::internal("grpc: compressed flag set with identity or empty encoding"));
     }
-    if limit < length {
+    if length > limit {
         return Err(Status::resource_exhausted(format!(
             "grpc: received message larger than max ({length} vs. {limit})"
         )));

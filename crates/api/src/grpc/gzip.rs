@@ -107,7 +107,7 @@ async fn check_sender<B: MemberApi>(
     credentials: Credentials<'_>,
     bytes: usize,
 ) -> Result<(), Status> {
-    if UNCHECKED_BYTES_MAX < bytes {
+    if bytes > UNCHECKED_BYTES_MAX {
         context.guard.check_sender(&context.api, method, credentials, false).await?;
     }
     Ok(())
@@ -133,7 +133,7 @@ async fn decompress<B: MemberApi>(
     // ISIZE, the last field (RFC 1952 §2.3.1).
     let length = compressed.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
     let limit = message_bytes_max(context);
-    if limit < length {
+    if length > limit {
         return Err(Status::resource_exhausted(format!(
             "grpc: received message after decompression larger than max {limit}"
         )));
@@ -204,7 +204,7 @@ async fn compress<B: MemberApi>(
     let _copy = if method == Method::Watch { context.backlog.reserve(left).await } else { None };
     // Created lazily, so that a waiting response holds no tables.
     let mut encoder = None;
-    while 0 < left {
+    while left > 0 {
         if piece.is_empty() {
             let frame = body.frame().await.transpose()?;
             piece = frame.and_then(|frame| frame.into_data().ok()).ok_or("incomplete message")?;

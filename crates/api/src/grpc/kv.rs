@@ -117,7 +117,7 @@ const KEY_TIME: Duration = Duration::from_nanos(500);
 
 /// A long scan blocks the state machine, so the client must wait its turn.
 pub(crate) async fn wait_to_scan<B: MemberApi>(context: &Context<B>, keys: u64) {
-    if LONG_KEYS < keys {
+    if keys > LONG_KEYS {
         let takes = KEY_TIME.saturating_mul(u32::try_from(keys).unwrap_or(u32::MAX));
         let pause = |time| context.api.pause(time);
         Box::pin(context.share.may_block(takes, pause)).await;
@@ -125,7 +125,7 @@ pub(crate) async fn wait_to_scan<B: MemberApi>(context: &Context<B>, keys: u64) 
 }
 
 fn is_long(store: &ReadHandle, range: &RangeRequest) -> bool {
-    LONG_KEYS < store.read().keys_examined_by(range)
+    store.read().keys_examined_by(range) > LONG_KEYS
 }
 
 /// Encoding this much inline takes some hundred microseconds.
@@ -194,7 +194,7 @@ async fn offload<B: MemberApi, R: Send + 'static>(
 }
 
 pub(super) async fn room_for<B: MemberApi>(context: &Context<B>, bytes: usize) {
-    if COUNTED_BYTES <= bytes {
+    if bytes >= COUNTED_BYTES {
         context.backlog.room().await;
     }
 }
@@ -447,7 +447,7 @@ pub(crate) async fn txn<B: MemberApi>(
         }
     }
     let reach = prepare(context, &txn).await?;
-    if LONG_KEYS < reach {
+    if reach > LONG_KEYS {
         wait_to_scan(context, reach).await;
         // The store may have grown meanwhile.
         prepare(context, &txn).await?;
@@ -631,7 +631,7 @@ fn check_size<B: MemberApi>(context: &Context<B>, bytes: usize) -> Result<(), Ap
 }
 
 fn exceeds_quota<B: MemberApi>(Context { api, .. }: &Context<B>, cost: u64) -> bool {
-    let Some(quota) = api.quota().filter(|_| 0 < cost) else { return false };
+    let Some(quota) = api.quota().filter(|_| cost > 0) else { return false };
     // The alarm stops the whole cluster, so the count must be accurate. A member with a full disk
     // still counts compacted rows.
     let in_use = api.store().read().size_in_use();

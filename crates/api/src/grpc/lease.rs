@@ -48,7 +48,7 @@ pub(super) async fn granted<B: MemberApi>(
     id: i64,
     ttl: i64,
 ) -> Result<(i64, Lease), ApiError> {
-    if LEASE_TTL_MAX < ttl {
+    if ttl > LEASE_TTL_MAX {
         return Err(ApiError::LeaseTtlTooLarge);
     }
     let ttl = ttl.max(context.api.lease_ttl_min());

@@ -282,7 +282,7 @@ async fn answer_unary<B: MemberApi>(
         // Each inline branch enlarges every call's future.
         Method::Txn => {
             // Checking thousands of nested operations takes milliseconds.
-            if INLINE_BYTES_MAX < message.len() && context.api.store().is_auth_enabled() {
+            if message.len() > INLINE_BYTES_MAX && context.api.store().is_auth_enabled() {
                 Box::pin(context.guard.writer(&context.api, credentials)).await?;
             }
             let operations_max = context.settings.max_txn_ops;
@@ -447,7 +447,7 @@ async fn wait_for_message<B: MemberApi>(
 ) -> Result<Bytes, Status> {
     let receiving = async {
         let length = framing::read_length(&mut body, message_bytes_max(context)).await?;
-        if UNCHECKED_BYTES_MAX < length {
+        if length > UNCHECKED_BYTES_MAX {
             let guard = &context.guard;
             guard.check_sender(&context.api, method, credentials, false).await?;
             context.note_credentials(credentials);

@@ -168,7 +168,7 @@ impl Jwt {
         validation.required_spec_claims.clear();
         let claims = (self.inner.codec.decode)(token, &self.inner.verifying, &validation)?;
         let mut verified = self.verified();
-        if VERIFIED_MAX <= verified.len() {
+        if verified.len() >= VERIFIED_MAX {
             verified.clear();
         }
         verified.insert(token.to_vec(), claims.clone());

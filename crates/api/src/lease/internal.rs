@@ -46,7 +46,7 @@ impl LeaseInternalRequest {
     pub(crate) fn decode(bytes: &[u8]) -> Result<LeaseInternalRequest, Malformed> {
         let (tag, rest) = bytes.split_first().ok_or(Malformed)?;
         let ids = numbers(rest)?;
-        if LEASES_ASKED_MAX < ids.len() {
+        if ids.len() > LEASES_ASKED_MAX {
             return Err(Malformed);
         }
         match *tag {

@@ -28,7 +28,7 @@ impl<'a> Timing<'a> {
     }
 
     pub(super) fn next(&mut self) {
-        if 0 < self.begun {
+        if self.begun > 0 {
             self.end();
         }
         self.begun += 1;
@@ -43,7 +43,7 @@ impl<'a> Timing<'a> {
     }
 
     pub(super) fn report(mut self, commands: &[Entry], outcomes: &[ApplyResult]) {
-        if 0 < self.begun {
+        if self.begun > 0 {
             self.end();
         }
         for (place, took) in self.found {

@@ -43,7 +43,7 @@ pub(super) async fn run(
     loop {
         tokio::time::sleep(INTERVAL).await;
         reports.look(begin.elapsed(), &api, &metrics);
-        if store.is_auth_enabled() && TIME_INTERVAL <= time_asked.elapsed() {
+        if store.is_auth_enabled() && time_asked.elapsed() >= TIME_INTERVAL {
             time_asked = Instant::now();
             let api = api.clone();
             spawn_detached(async move { api.learn_time().await });

@@ -312,7 +312,7 @@ impl<T: Timer> LessorDriver<T> {
             let is_silent = |peer: &&NodeId| status.heard_us.get(peer) < Some(&asked_us);
             let silent = status.connected.keys().filter(is_silent);
             let mut absent: Vec<u64> = silent.map(|peer| peer.0).collect();
-            if absent.is_empty() || deadline <= self.timer.now() {
+            if absent.is_empty() || self.timer.now() >= deadline {
                 // Members with a full disk cannot acknowledge writes.
                 absent.extend(lock(&self.disks).full());
                 return Some(Connectivity::of(self.member_id, &status).without(&absent));

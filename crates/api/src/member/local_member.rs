@@ -454,7 +454,7 @@ impl<T: Timer> LocalMember<T> {
             match taken {
                 Ok(configuration) => reached = configuration,
                 // Another change has built on the first step, which makes the second redundant.
-                Err(ChangeError::Conflict) if 0 < place => break,
+                Err(ChangeError::Conflict) if place > 0 => break,
                 Err(error) => return Err(Step::of(error)),
             }
         }
@@ -756,7 +756,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
     }
 
     fn quota(&self) -> Option<u64> {
-        Some(self.inner.member.quota_bytes).filter(|quota| 0 < *quota)
+        Some(self.inner.member.quota_bytes).filter(|quota| *quota > 0)
     }
 
     async fn renew_leases(&self, ids: Vec<i64>) -> Result<Vec<Option<i64>>, RequestError> {
@@ -830,7 +830,7 @@ impl<T: Timer> MemberApi for LocalMember<T> {
 impl<T: Timer> LocalMember<T> {
     /// Whether a restart would replace a corrupt store with a peer's state.
     pub(super) fn can_be_repaired(&self) -> bool {
-        !self.are_files_missing() && 1 < self.handle().membership().configuration().voters.len()
+        !self.are_files_missing() && self.handle().membership().configuration().voters.len() > 1
     }
 
     pub(super) fn snapshots_installed(&self) -> u64 {

@@ -147,7 +147,7 @@ impl Reading {
             write_p99_ms: quantile_ms(&earlier.write_latency, &self.write_latency, 0.99),
             read_p50_ms: quantile_ms(&earlier.read_latency, &self.read_latency, 0.5),
             read_p99_ms: quantile_ms(&earlier.read_latency, &self.read_latency, 0.99),
-            sync_mean_ms: (0 < syncs).then(|| sync_ms / syncs as f32),
+            sync_mean_ms: (syncs > 0).then(|| sync_ms / syncs as f32),
             ..Load::default()
         }
     }
@@ -158,7 +158,7 @@ fn quantile_ms(earlier: &Buckets, later: &Buckets, quantile: f64) -> Option<f32>
     let buckets = later.iter().zip(earlier);
     let buckets =
         buckets.map(|((bound, now), (_, then))| (*bound, now.saturating_sub(*then) as f64));
-    let rank = quantile * buckets.clone().next_back().filter(|(_, count)| 0.0 < *count)?.1;
+    let rank = quantile * buckets.clone().next_back().filter(|(_, count)| *count > 0.0)?.1;
     let (mut lower, mut below) = (0.0, 0.0);
     for (bound, count) in buckets {
         if rank <= count {

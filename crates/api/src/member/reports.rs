@@ -130,10 +130,10 @@ impl Reports {
                  store and the newest log, or else a forced new cluster or a backup"
             );
         }
-        let is_log_slow = self.silence_max < Duration::from_micros(status.log_stalled_us);
+        let is_log_slow = Duration::from_micros(status.log_stalled_us) > self.silence_max;
         let is_held_up = is_log_slow || status.log_full || store.is_short_of_space();
         let (lag_bytes, durable_index) = (store.engine_lag_bytes(), store.durable_index());
-        if self.store.is_due(now, (0 < lag_bytes && !is_held_up).then_some(durable_index)) {
+        if self.store.is_due(now, (lag_bytes > 0 && !is_held_up).then_some(durable_index)) {
             tracing::warn!(
                 lag_bytes,
                 durable_index,
@@ -142,10 +142,10 @@ impl Reports {
         }
         // The member applies entries for as long as its buffer has room.
         let applied = status.applied_state.applied.index;
-        let is_stuck = 0 < self.store.lines && applied < status.commit;
+        let is_stuck = self.store.lines > 0 && applied < status.commit;
         self.applying.is_due(now, is_stuck.then_some(applied.0));
-        api.set_store_hung(0 < self.applying.lines);
-        if 1 < self.applying.lines {
+        api.set_store_hung(self.applying.lines > 0);
+        if self.applying.lines > 1 {
             super::broken(&"the disk of the store has hung for a minute; check it, and restart")
         }
     }

@@ -45,7 +45,7 @@ async fn warm_up(api: &LocalMember) {
     let mut slices = RangeSlices::new(all);
     loop {
         let cache = api.store().read().value_cache();
-        let is_full = cache.bytes_max < cache.bytes + STEP_BYTES as u64;
+        let is_full = cache.bytes + STEP_BYTES as u64 > cache.bytes_max;
         if is_full || cache.evictions == 0 || slices.is_done() {
             return;
         }

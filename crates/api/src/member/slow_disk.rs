@@ -64,12 +64,12 @@ impl DiskReports {
             self.led = leads;
         }
         let is_due = |at: Option<Duration>| at.is_none_or(|at| at + INTERVAL <= now);
-        if 0 < self.slow && is_due(self.ended_at) {
+        if self.slow > 0 && is_due(self.ended_at) {
             let line = SlowDisk { took: self.slowest, syncs: self.slow, leadership };
             *self = DiskReports { led: leads, ended_at: Some(now), ..DiskReports::default() };
             return Some(line);
         }
-        if STALLED <= observed.writing && is_due(self.lasting_at) {
+        if observed.writing >= STALLED && is_due(self.lasting_at) {
             self.lasting_at = Some(now);
             return Some(SlowDisk { took: observed.writing, syncs: 0, leadership });
         }

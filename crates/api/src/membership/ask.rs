@@ -81,7 +81,7 @@ pub(crate) fn steps(
                 NewRole::Voter | NewRole::VoterAtOnce => wanted.voters.insert(id),
             };
             // A second voter would have to commit its own addition, without which it cannot join.
-            let skip = *role == NewRole::VoterAtOnce && 1 < wanted.present.len();
+            let skip = *role == NewRole::VoterAtOnce && wanted.present.len() > 1;
             Ok(vec![wanted.change(if skip { CatchUp::Skip } else { CatchUp::First })])
         }
         Change::Remove { id } => {

@@ -98,7 +98,7 @@ fn check_new(
     }
     check_unused(peer_urls, members.iter())?;
     let learners = members.iter().filter(|member| member.is_learner).count();
-    if role == NewRole::Learner && rules.learners_max <= learners {
+    if role == NewRole::Learner && learners >= rules.learners_max {
         return Err(ApiError::TooManyLearners);
     }
     Ok(())

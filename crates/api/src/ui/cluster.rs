@@ -25,7 +25,7 @@ async fn authorize<B: MemberApi>(
     // A new member may not know yet that authentication is enabled. Before it hears from a leader,
     // it knows only its flags.
     let status = context.api.status();
-    if status.startup == Startup::Joining && (0 < status.applied_index || status.leader.is_some()) {
+    if status.startup == Startup::Joining && (status.applied_index > 0 || status.leader.is_some()) {
         grpc::barrier(context).await?;
     }
     context.backlog.room().await;

@@ -50,7 +50,7 @@ pub(super) async fn leases<B: MemberApi>(
         };
         let keys = || store.lease_keys(id).into_iter().flatten();
         let key_count = store.lease_keys(id).map_or(0, |keys| keys.len());
-        let is_visible = (sees_all || 0 < key_count) && may(store, &user, Access::LeaseRead(id))?;
+        let is_visible = (sees_all || key_count > 0) && may(store, &user, Access::LeaseRead(id))?;
         let is_named = filter.needle().is_empty() || contains(lease_id_text(id).as_bytes(), filter);
         let mut found = keys().filter(|key| is_named || contains(key, filter)).peekable();
         if !is_visible || !is_named && found.peek().is_none() {
@@ -99,7 +99,7 @@ pub(super) async fn locks<B: MemberApi>(
                 names.insert(key.slice(..name.len()));
             }
             // One more shows that the list is incomplete.
-            if LISTED_MAX + 1 < names.len() {
+            if names.len() > LISTED_MAX + 1 {
                 names.pop_last();
             }
         }
@@ -113,7 +113,7 @@ pub(super) async fn locks<B: MemberApi>(
     let mut examined = 0;
     for (name, range) in queues {
         examined += store.read().keys_examined_by(&range);
-        if grpc::LONG_KEYS < examined {
+        if examined > grpc::LONG_KEYS {
             grpc::wait_to_scan(context, std::mem::take(&mut examined)).await;
         }
         let access = Access::Read(&range.key, &range.range_end);
@@ -126,7 +126,7 @@ pub(super) async fn locks<B: MemberApi>(
     let mut leases = BTreeSet::<i64>::new();
     leases.extend(found.iter().flat_map(|(.., waiters)| waiters).map(|(lease, _)| *lease));
     let remaining = remaining(context, leases.into_iter().collect()).await;
-    let locks = found.into_iter().filter(|(_, count, _)| 0 < *count).map(|(name, count, queue)| {
+    let locks = found.into_iter().filter(|(_, count, _)| *count > 0).map(|(name, count, queue)| {
         let queue = queue.into_iter().map(|(lease, mut waiter)| {
             waiter["remaining_s"] = json!(remaining.get(&lease));
             waiter
@@ -203,7 +203,7 @@ async fn scan<B: MemberApi>(
     };
     grpc::wait_to_scan(context, attached as u64).await;
     let mut leases = leases.into_iter();
-    while 0 < leases.len() {
+    while leases.len() > 0 {
         tokio::task::yield_now().await;
         let (store, mut examined) = (store.read(), 0);
         while examined < SLICE_ITEMS

@@ -407,7 +407,7 @@ impl<'a> Held<'a> {
             tokio::time::sleep(wait).await;
             let sent_at = Instant::now();
             match tokio::time::timeout_at(ends, renew(self.options, self.id)).await {
-                Ok(Ok(renewed)) if 0 < renewed.ttl => {
+                Ok(Ok(renewed)) if renewed.ttl > 0 => {
                     (ends, wait) = (sent_at + ttl, pause(self.ttl));
                 }
                 Ok(Ok(_)) => {

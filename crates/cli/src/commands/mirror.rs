@@ -70,7 +70,7 @@ pub(crate) fn run(options: &arguments::Client, mirror: &MakeMirror) -> Result<()
         };
         progress.print(options)?;
         let next = progress.next.get();
-        if done.is_ok() && 0 < next && options.output != Some(Format::Json) {
+        if done.is_ok() && next > 0 && options.output != Some(Format::Json) {
             tell!("everything before revision {next} is mirrored; continue with --rev={next}");
         }
         done.map_err(|failure| progress.explain(failure))
@@ -235,7 +235,7 @@ impl Mirror<'_> {
             for kv in page.kvs {
                 let size = kv.key.len() + kv.value.len();
                 let is_full = operations.len() == self.operations_max
-                    || COPY_BYTES_MAX < bytes + size && !operations.is_empty();
+                    || bytes + size > COPY_BYTES_MAX && !operations.is_empty();
                 if is_full {
                     self.write(std::mem::take(&mut operations)).await?;
                     bytes = 0;
@@ -293,7 +293,7 @@ impl Mirror<'_> {
                 Ok(Err(failure)) => of("source", failure),
                 Err(_) => Failure::Failed("the source: no answer".to_owned()),
             };
-            if deadline <= Instant::now() {
+            if Instant::now() >= deadline {
                 return Err(failure);
             }
             tokio::time::sleep(PAUSE).await;
@@ -412,7 +412,7 @@ impl Destination<'_> {
                     }
                 }
             };
-            if deadline <= Instant::now() {
+            if Instant::now() >= deadline {
                 return Err(failure);
             }
             tokio::time::sleep(PAUSE).await;

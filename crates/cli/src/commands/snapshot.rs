@@ -202,7 +202,7 @@ async fn receive(
             let message = message.map_err(|_| silent())?.map_err(|it| failed(it.message()))?;
             let Some(message) = message else { break };
             file.write_all(&message.blob).map_err(|error| unwritable(path, &error))?;
-            if SYNC_BYTES <= bytes % SYNC_BYTES + message.blob.len() as u64 {
+            if bytes % SYNC_BYTES + message.blob.len() as u64 >= SYNC_BYTES {
                 _ = written.try_send(());
             }
             bytes += message.blob.len() as u64;
@@ -308,7 +308,7 @@ pub(crate) fn restore_directory(what: &SnapshotRestore) -> Result<(Restored, Str
             standby: what.standby,
         },
     )?;
-    if 0 < restored.leases_recreated {
+    if restored.leases_recreated > 0 {
         tell!(
             "{} leases are missing in the snapshot; their keys received new ones with the longest \
              TTL",

@@ -105,7 +105,7 @@ async fn check_leaders(client: &Client, rows: &[Answer]) -> Result<(), Failure> 
         Some((status.leader, endpoint))
     });
     let leaders: BTreeMap<u64, &String> = leaders.collect();
-    for endpoint in leaders.values().filter(|_| 1 < leaders.len()) {
+    for endpoint in leaders.values().filter(|_| leaders.len() > 1) {
         let list = async |channel| {
             let request = MemberListRequest { linearizable: false };
             Ok(ClusterClient::new(channel).member_list(request).await?.into_inner().members)

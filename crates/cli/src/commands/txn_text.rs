@@ -318,7 +318,7 @@ mod tests {
                 }
             }
         }
-        assert!(100 < taken && 100 < refused, "{taken} taken, {refused} refused");
+        assert!(taken > 100 && refused > 100, "{taken} taken, {refused} refused");
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub(crate) fn run(options: &arguments::Client, watch: &Watch) -> Result<(), Fail
             let stream =
                 match client.read(async |channel| open(channel, request.clone()).await).await {
                     // All members may be restarting.
-                    Err(Failure::Unanswered(problem)) if 0 < losses => {
+                    Err(Failure::Unanswered(problem)) if losses > 0 => {
                         if std::mem::replace(&mut reported, losses) != losses {
                             tell!("{problem}; retrying");
                         }

@@ -120,7 +120,7 @@ impl Cluster {
             if waiting.is_empty() {
                 return Ok(Wake::Child);
             }
-            if SLOW <= reported_at.elapsed() {
+            if reported_at.elapsed() >= SLOW {
                 reported_at = Instant::now();
                 reasons.iter().for_each(|reason| tell!("{reason}"));
             }
@@ -200,7 +200,7 @@ impl Cluster {
         writeln!(out, "  {program} put greeting hello")?;
         writeln!(out, "  {program} get greeting --endpoints {last}")?;
         writeln!(out, "  {program} status")?;
-        if let Some(pid) = leader_pid.filter(|_| 2 < self.children.len()) {
+        if let Some(pid) = leader_pid.filter(|_| self.children.len() > 2) {
             let folder = self.folder.path().display();
             writeln!(out, "  kill -9 {pid}    # the leader; the others continue")?;
             if cfg!(feature = "lab") {

@@ -149,7 +149,7 @@ async fn connection_errors_close_the_connection() {
         client.say(&said.concat()).await;
         let (_, end) = client.until(kind::GOAWAY).await;
         assert_eq!(end[4..8], number(code), "{what}");
-        assert!(8 < end.len(), "{what}: the frame has a text, too");
+        assert!(end.len() > 8, "{what}: the frame has a text, too");
         assert!(client.hear().await.is_none(), "{what}: the connection ends");
         assert!(client.server.task.await.expect("it does not panic").is_ok());
     }
@@ -233,7 +233,7 @@ async fn requests_that_are_given_up_at_once_cost_only_their_frames() {
     }
     client.say(&frame(kind::PING, 0, 0, b"all left")).await;
     client.until(kind::PING).await;
-    assert!(50 * 50 <= begun.load(Ordering::SeqCst));
+    assert!(begun.load(Ordering::SeqCst) >= 50 * 50);
 }
 
 #[tokio::test]

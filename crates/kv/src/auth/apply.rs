@@ -59,7 +59,7 @@ impl Auth {
         if users.contains_key(&name) {
             return Err(KvError::UserAlreadyExists);
         }
-        if AUTH_NAMES_MAX <= users.len() {
+        if users.len() >= AUTH_NAMES_MAX {
             return Err(KvError::NoSpace);
         }
         let password = if no_password { PasswordHash::default() } else { password };
@@ -116,7 +116,7 @@ impl Auth {
         if roles.contains_key(&role) {
             return Err(KvError::RoleAlreadyExists);
         }
-        if AUTH_NAMES_MAX <= roles.len() {
+        if roles.len() >= AUTH_NAMES_MAX {
             return Err(KvError::NoSpace);
         }
         self.with_next_revision(AuthRow::Role(role, Role::default()))
@@ -151,7 +151,7 @@ impl Auth {
         let same = |other: &&mut Permission| other.key == *key && other.range_end == *range_end;
         if let Some(present) = permissions.iter_mut().find(same) {
             present.kind = permission.kind;
-        } else if ROLE_PERMISSIONS_MAX <= permissions.len() {
+        } else if permissions.len() >= ROLE_PERMISSIONS_MAX {
             return Err(KvError::NoSpace);
         } else {
             let at = permissions.partition_point(|other| other.key <= *key);

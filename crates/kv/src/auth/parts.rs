@@ -27,10 +27,10 @@ impl Auth {
     /// Root is missing, or a limit is exceeded.
     pub fn of_parts(parts: AuthParts) -> Result<Auth, &'static str> {
         let AuthParts { enabled, revision, key, users, roles } = parts;
-        if AUTH_NAMES_MAX < users.len().max(roles.len()) {
+        if users.len().max(roles.len()) > AUTH_NAMES_MAX {
             return Err("there are too many users or roles");
         }
-        if roles.values().any(|role| ROLE_PERMISSIONS_MAX < role.permissions.len()) {
+        if roles.values().any(|role| role.permissions.len() > ROLE_PERMISSIONS_MAX) {
             return Err("a role has too many permissions");
         }
         let has_root = users.get(ROOT_USER).is_some_and(User::is_root);

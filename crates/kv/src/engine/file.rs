@@ -326,7 +326,7 @@ impl<B: StorageBackend> StorageBackend for InPieces<B> {
         let latency = Duration::from_micros(self.latency_us.load(Ordering::Relaxed));
         if bytes <= SMALL_SYNC_BYTES {
             self.latency_us.store(((7 * latency + took) / 8).as_micros() as u64, Ordering::Relaxed);
-        } else if PIECE_BYTES_MIN <= bytes {
+        } else if bytes >= PIECE_BYTES_MIN {
             let piece_bytes = self.piece_bytes.load(Ordering::Relaxed);
             let next = next_piece_bytes(piece_bytes, bytes, transfer_time(took, latency));
             self.piece_bytes.store(next.min(self.piece_bytes_max), Ordering::Relaxed);
@@ -418,7 +418,7 @@ mod tests {
         assert_eq!(piece, 4 * PIECE_BYTES_MIN);
         assert_eq!(next_piece_bytes(piece, piece, Duration::ZERO), PIECE_BYTES_MAX);
         let slow = |piece, _| next_piece_bytes(piece, piece, 10 * PIECE_TIME);
-        assert!(3 * PIECE_BYTES_MIN < slow(piece, 0), "one slow sync changes little");
+        assert!(slow(piece, 0) > 3 * PIECE_BYTES_MIN, "one slow sync changes little");
         assert_eq!((0..50).fold(piece, slow), PIECE_BYTES_MIN);
     }
 
@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(transfer_time(8 * PIECE_TIME, 20 * PIECE_TIME), 2 * PIECE_TIME);
         let file = InPieces::new(Syncs::default(), PIECE_BYTES_MAX);
         file.sync_data().expect("it is synced");
-        assert!(0 < file.latency_us.load(Ordering::Relaxed), "a small sync measures it");
+        assert!(file.latency_us.load(Ordering::Relaxed) > 0, "a small sync measures it");
     }
 
     #[test]

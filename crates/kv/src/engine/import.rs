@@ -178,7 +178,7 @@ impl Import {
         seal(row_key, message, &mut self.sealed);
         self.stats.add(&self.sealed[start..]);
         self.gathered.push((RowKey::new(revision, tombstone), self.sealed.len()));
-        if SLICE_BYTES <= self.sealed.len() { self.bring_in() } else { Ok(()) }
+        if self.sealed.len() >= SLICE_BYTES { self.bring_in() } else { Ok(()) }
     }
 
     /// The newest revision so far.
@@ -202,7 +202,7 @@ impl Import {
     /// # Panics
     /// If `rest` has no applied index.
     pub fn finish(mut self, rest: ImportMetadata) -> Result<Imported, ImportError> {
-        assert!(0 < rest.applied, "a state is as of an entry");
+        assert!(rest.applied > 0, "a state is as of an entry");
         self.bring_in()?;
         let mut leases: BTreeMap<i64, Lease> = BTreeMap::new();
         let mut add = |id: i64, ttl: i64, remaining: i64| {
@@ -269,7 +269,7 @@ impl Import {
         self.committing_bytes += self.sealed.len();
         self.gathered.clear();
         self.sealed.clear();
-        if COMMIT_BYTES <= self.committing_bytes {
+        if self.committing_bytes >= COMMIT_BYTES {
             self.committing_bytes = 0;
             transaction.commit()?;
         } else {

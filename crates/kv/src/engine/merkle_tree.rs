@@ -81,7 +81,7 @@ impl MerkleTree {
 
     /// Returns whether it verified the page.
     pub(super) fn read(&mut self, offset: u64, page: &[u8]) -> io::Result<bool> {
-        if offset == 0 && HEADER_BYTES <= page.len() && !self.has_read_header {
+        if offset == 0 && page.len() >= HEADER_BYTES && !self.has_read_header {
             self.has_read_header = true;
             self.expect_roots(page);
         }
@@ -255,7 +255,7 @@ mod tests {
             assert_eq!(tree.read(offset, &flipped).is_err(), is_first, "at byte {offset}");
             assert_eq!(tree.read(offset, &page)?, is_first, "at byte {offset}");
         }
-        assert!(1_000 < seen.len() && tree.expected.is_empty());
+        assert!(seen.len() > 1_000 && tree.expected.is_empty());
         Ok(())
     }
 }

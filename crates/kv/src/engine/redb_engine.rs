@@ -389,7 +389,7 @@ impl Engine for RedbEngine {
     }
 
     fn has_snapshots(&self) -> bool {
-        1 < Arc::strong_count(&self.snapshots)
+        Arc::strong_count(&self.snapshots) > 1
     }
 
     fn discard(&self) {
@@ -759,7 +759,7 @@ fn separate<'a>(
     };
     // A malformed row is reported when it is read.
     let row = decode_message(&sealed[..sealed.len().saturating_sub(ROW_CRC_BYTES)]).ok();
-    let Some(row) = row.filter(|row| value_bytes_min <= row.value.len()) else { return Ok(None) };
+    let Some(row) = row.filter(|row| row.value.len() >= value_bytes_min) else { return Ok(None) };
     Ok(Some(Pointer::to(row, checksum(sealed), appender.append(sealed)?)))
 }
 

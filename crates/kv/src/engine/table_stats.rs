@@ -82,6 +82,6 @@ mod tests {
             missed += u32::from(sum == sum_of_wrong);
             assert_ne!(right, wrong, "pair {pair}");
         }
-        assert!(0 < missed, "the sum of the checksums themselves misses none");
+        assert!(missed > 0, "the sum of the checksums themselves misses none");
     }
 }

@@ -59,7 +59,7 @@ impl Usage {
 
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<Usage> {
         let mut usage = Usage::default();
-        while SEGMENT_BYTES <= bytes.len() {
+        while bytes.len() >= SEGMENT_BYTES {
             let [segment, row_bytes, pointer_bytes, end] = [(); 4].map(|()| bytes.get_u64_le());
             usage.0.insert(segment, SegmentUsage { row_bytes, pointer_bytes, end });
         }

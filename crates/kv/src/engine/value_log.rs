@@ -358,7 +358,7 @@ impl ValueLog {
     }
 
     pub(crate) fn close_retired(&self) {
-        self.retired().retain(|segment| 1 < Arc::strong_count(segment));
+        self.retired().retain(|segment| Arc::strong_count(segment) > 1);
     }
 
     pub(crate) fn has_retired(&self) -> bool {
@@ -434,7 +434,7 @@ impl Appender {
         let bytes = u32::try_from(sealed.len()).expect("a row is shorter than 4 GiB");
         self.buffer.extend_from_slice(sealed);
         self.is_dirty = true;
-        if WRITE_BYTES <= self.buffer.len() {
+        if self.buffer.len() >= WRITE_BYTES {
             // Whole blocks, so that a sync in between does not write the last one twice.
             self.write(self.buffer.len() - (self.end() % BLOCK_BYTES) as usize)?;
         }

@@ -65,7 +65,7 @@ impl Block {
             summary.live += u64::from(!newest.tombstone);
             summary.leased += u64::from(fields.lease() != 0);
             summary.changed = summary.changed.max(newest.revision.main);
-            if BLOCK_BYTES <= body.len() {
+            if body.len() >= BLOCK_BYTES {
                 break;
             }
         }

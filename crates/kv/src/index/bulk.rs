@@ -43,7 +43,7 @@ impl Bulk {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        GATHERED_BYTES_MIN.max(self.merged_bytes / GATHERED_PART) <= self.bytes
+        self.bytes >= GATHERED_BYTES_MIN.max(self.merged_bytes / GATHERED_PART)
     }
 
     /// The collected rows must be newer than all versions in the index.
@@ -95,7 +95,7 @@ fn order(rows: &[KeyIndex]) -> Vec<usize> {
             // A short key can tie with a key that continues with zeros.
             if tied.iter().any(|&(_, at)| key(at).len() < skip + size_of::<u64>()) {
                 tied.sort_unstable_by(by_key);
-            } else if 1 < length {
+            } else if length > 1 {
                 let from = run.start + from;
                 runs.push((from..from + length, skip + size_of::<u64>()));
             }

@@ -28,7 +28,7 @@ pub(crate) fn word(key: &[u8], skip: usize) -> u64 {
 /// Unlike in a binary search, the loads of each pass are independent, so their cache misses
 /// overlap.
 fn count_below(words: &[u64], word: u64) -> usize {
-    if STRIDE * STRIDE < words.len() {
+    if words.len() > STRIDE * STRIDE {
         return words.partition_point(|other| *other < word);
     }
     let strides = words.chunks_exact(STRIDE).filter(|stride| stride[STRIDE - 1] < word).count();

@@ -436,7 +436,7 @@ impl Chunk {
         let (Summary { live, leased, changed, .. }, keys) =
             (block.summary, LazyKeys::encoded(block));
         // Invariant 6.
-        if 0 < leased {
+        if leased > 0 {
             keys.force();
         }
         Chunk { keys, live, changed, evicted_at: Some(changed) }

@@ -225,7 +225,7 @@ impl Defragmenter {
     }
 
     pub(crate) fn note_removed(&mut self, rows: &[RowKey], bytes: u64) {
-        let deletions = rows.iter().filter(|it| ROW_KEY_BYTES < it.as_bytes().len()).count();
+        let deletions = rows.iter().filter(|it| it.as_bytes().len() > ROW_KEY_BYTES).count();
         self.removed.deletions += deletions as u64;
         self.removed.values += (rows.len() - deletions) as u64;
         self.removed.bytes += bytes;
@@ -267,7 +267,7 @@ impl EngineWriter {
             return Ok(false);
         }
         match &self.defragmenter.copy {
-            Some(copy) if 0 < copy.owed_bytes => self.defragment_slice(),
+            Some(copy) if copy.owed_bytes > 0 => self.defragment_slice(),
             None if self.is_defragmentation_due(now_ms) => self.begin_copy().map(|()| true),
             Some(_) | None => Ok(false),
         }
@@ -348,7 +348,7 @@ impl EngineWriter {
     }
 
     fn follows_deletions(&self) -> bool {
-        self.options.defragment_bytes_min < self.defragmenter.removed.deleted_bytes()
+        self.defragmenter.removed.deleted_bytes() > self.options.defragment_bytes_min
     }
 
     fn estimate(&self, sparse_percent: u64) -> Estimate {

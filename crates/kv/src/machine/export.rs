@@ -92,7 +92,7 @@ impl ReadHandle {
                 Ok(Export { meta, rows, reader: Some(self.clone()) })
             }
             History::Memory(contents) => {
-                let compacted = Some(store.compact_revision()).filter(|revision| 0 < *revision);
+                let compacted = Some(store.compact_revision()).filter(|revision| *revision > 0);
                 let meta = Meta {
                     revision: store.revision(),
                     compact_scheduled: compacted,

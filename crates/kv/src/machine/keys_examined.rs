@@ -76,7 +76,7 @@ impl ReadGuard<'_> {
         let keys = self.keys_in(&range.key, &range.range_end);
         let answered = match u64::try_from(range.limit) {
             _ if range.count_only => 0,
-            Ok(limit) if 0 < limit && !has_filter(range) && !needs_sort(range) => keys.min(limit),
+            Ok(limit) if limit > 0 && !has_filter(range) && !needs_sort(range) => keys.min(limit),
             _ => keys,
         };
         let is_by_value = range.sort_target == SortTarget::Value;

@@ -99,7 +99,7 @@ impl ListPart {
     /// Whether [`ListPart::encode`] may wait for the disk.
     #[must_use]
     pub fn needs_disk(&self) -> bool {
-        0 < self.stored_bytes
+        self.stored_bytes > 0
     }
 
     /// Encodes the keys as the repeated protobuf field number `field`, such as `kvs` of etcd's

@@ -206,7 +206,7 @@ impl WriteHandle {
         let mut writer = EngineWriter::new(reader.clone(), engine, file, log, options);
         writer.begin_from(&meta, checkpointer);
         writer.remove_unused_checkpoints();
-        let meta = (0 < meta.applied).then_some(meta);
+        let meta = (meta.applied > 0).then_some(meta);
         let handle = WriteHandle::new(reader, options, meta, Some(writer));
         Ok(WriteHandle { rows_read, lost_checkpoint, ..handle })
     }
@@ -251,7 +251,7 @@ impl WriteHandle {
     /// Whether a leader should hold new commands back, so that applying need not pause.
     #[must_use]
     pub fn is_write_delayed(&self) -> bool {
-        self.options.engine_lag_bytes_max < self.reader.engine_lag_bytes()
+        self.reader.engine_lag_bytes() > self.options.engine_lag_bytes_max
     }
 
     /// Whether applying should pause until the engine catches up.

@@ -38,7 +38,7 @@ pub(super) fn recover(
         let cache = ValueCache::new(options.value_cache_bytes, options.evicted_value_bytes_min);
         Ok((engine, Rebuild::new(history).with_cache(cache)))
     };
-    if 0 < log.checkpoints.bytes() && !log.is_suspect() {
+    if log.checkpoints.bytes() > 0 && !log.is_suspect() {
         let (engine, rebuild) = open(Verify::OnFirstRead)?;
         match guarded(|| from_checkpoint(rebuild, engine.as_ref(), log)) {
             Ok(Some(recovered)) => return Ok((engine, recovered)),

@@ -50,7 +50,7 @@ impl WriteHandle {
         if self.applied == 0 {
             return Ok(None);
         }
-        let compacted = Some(store.compact_revision()).filter(|revision| 0 <= *revision);
+        let compacted = Some(store.compact_revision()).filter(|revision| *revision >= 0);
         let meta = Meta {
             commits: 0,
             applied: self.applied,

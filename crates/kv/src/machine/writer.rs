@@ -169,7 +169,7 @@ impl EngineWriter {
         let waited_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
         let open_bytes = self.transaction.as_ref().map_or(0, |open| open.bytes);
         let full = self.options.commit_bytes <= open_bytes;
-        if !full && 0 < self.sweep_slices_owed {
+        if !full && self.sweep_slices_owed > 0 {
             self.sweep_slices_owed -= 1;
             if self.sweep_slice()? {
                 return Ok(StepResult::More);
@@ -187,7 +187,7 @@ impl EngineWriter {
             || self.defragment_awaits_commit(now_ms);
         if let Some(batch) = first
             && !full
-            && (due || has_compaction || SLICE_BYTES <= ready_bytes)
+            && (due || has_compaction || ready_bytes >= SLICE_BYTES)
         {
             self.take(batch)?;
             return Ok(StepResult::More);
@@ -277,7 +277,7 @@ impl EngineWriter {
         let reader = self.reader.clone();
         let mut store = reader.write();
         // export invariant 3
-        let is_exported = 1 < Arc::strong_count(&reader.gauges().read_only_exports);
+        let is_exported = Arc::strong_count(&reader.gauges().read_only_exports) > 1;
         reader.gauges().awaits_exports.store(is_exported, Ordering::Relaxed);
         if is_exported {
             return Err(EngineError::NoSpace("a backup still reads the file".to_owned()));

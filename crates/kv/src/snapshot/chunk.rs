@@ -379,7 +379,7 @@ impl State {
         };
         let (scheduled, finished) = (revision()?, revision()?);
         let stats = TableStats { rows: bytes.get_u64_le(), sum: bytes.get_u64_le() };
-        let sound = 0 < applied && finished <= scheduled;
+        let sound = applied > 0 && finished <= scheduled;
         sound.then_some(State { applied, scheduled, finished, stats })
     }
 }

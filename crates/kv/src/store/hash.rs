@@ -67,7 +67,7 @@ impl CompactionHashes {
             return;
         }
         self.unhashed.push_back(compaction);
-        if REMEMBERED_MAX < self.unhashed.len() {
+        if self.unhashed.len() > REMEMBERED_MAX {
             self.unhashed.pop_front();
         }
     }
@@ -87,7 +87,7 @@ impl CompactionHashes {
     pub(crate) fn remember(&mut self, hash: HashKv) {
         self.unhashed.retain(|compaction| hash.hash_revision < compaction.revision);
         self.known.push_back(hash);
-        if REMEMBERED_MAX < self.known.len() {
+        if self.known.len() > REMEMBERED_MAX {
             self.known.pop_front();
         }
     }
@@ -161,7 +161,7 @@ pub(crate) fn hash_of_compaction(store: &Store) -> Option<HashKv> {
 impl HashWalk {
     fn new(answer: HashKv) -> HashWalk {
         // Before any compaction every row counts.
-        let next = (0 < answer.compact_revision).then_some(Bound::Unbounded);
+        let next = (answer.compact_revision > 0).then_some(Bound::Unbounded);
         let (kept, kept_last) = Default::default();
         HashWalk { answer, is_known: false, compaction: None, next, any: false, kept, kept_last }
     }

@@ -52,7 +52,7 @@ impl Store {
         if lease.uid.id == 0 {
             return Err(KvError::LeaseNotFound);
         }
-        if lease.ttl <= 0 || LEASE_TTL_MAX < lease.ttl {
+        if lease.ttl <= 0 || lease.ttl > LEASE_TTL_MAX {
             return Err(KvError::LeaseTtlTooLarge);
         }
         if !self.leases_mut().add(lease) {

@@ -461,7 +461,7 @@ impl Store {
             return;
         }
         self.recent.push_back(Arc::new(std::mem::take(&mut self.open)));
-        if RECENT_BATCHES_MAX < self.recent.len() {
+        if self.recent.len() > RECENT_BATCHES_MAX {
             self.recent.pop_front();
         }
     }

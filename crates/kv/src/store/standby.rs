@@ -113,7 +113,7 @@ impl Store {
         if id == 0 {
             return;
         }
-        if 0 < ttl {
+        if ttl > 0 {
             let ttl = ttl.min(LEASE_TTL_MAX);
             let lease = Lease { uid: LeaseUid { id, granted: index }, ttl, remaining: ttl };
             self.leases_mut().set(lease);

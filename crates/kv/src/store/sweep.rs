@@ -108,7 +108,7 @@ impl Sweep {
         let next = store.forget(self.revision, start, SLICE_KEYS, SLICE_NAMES, &mut forgotten);
         self.walk = next.map_or(Walk::Done, Walk::From);
         forgotten.into_iter().for_each(|version_id| self.forgotten.insert(version_id));
-        if matches!(self.walk, Walk::Done) || WORDS_MAX <= self.forgotten.0.len() {
+        if matches!(self.walk, Walk::Done) || self.forgotten.0.len() >= WORDS_MAX {
             self.refill();
         }
     }

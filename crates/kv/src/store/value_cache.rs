@@ -190,7 +190,7 @@ impl Store {
         let mut hand = cache.hand;
         keys.evict(&mut hand, |record| {
             let weight = record.value().map_or(0, |value| cache.weight(value.len()));
-            if 0 < weight {
+            if weight > 0 {
                 record.evict();
                 cache.bytes -= weight;
                 cache.evictions += 1;

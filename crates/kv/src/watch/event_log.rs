@@ -118,7 +118,7 @@ impl HistoryRead {
             let Some(before) = last else { break };
             bytes += before.weight();
             // More would evict the parts that the stream needs next.
-            if OLDER_BYTES_MAX / 2 < bytes {
+            if bytes > OLDER_BYTES_MAX / 2 {
                 break;
             }
             last = self.load(before.last() + 1).map_err(WatchError::Store)?.events;
@@ -232,8 +232,8 @@ impl EventLog {
             inner.bytes += weight - std::mem::replace(counted, weight);
             inner.evict();
         }
-        while OLDER_BYTES_MAX < inner.older.iter().map(|part| part.weight()).sum()
-            && 1 < inner.older.len()
+        while inner.older.iter().map(|part| part.weight()).sum() > OLDER_BYTES_MAX
+            && inner.older.len() > 1
         {
             inner.older.pop_front();
         }
@@ -283,7 +283,7 @@ impl Inner {
         let mut builder = Builder::default();
         for batch in batches.iter().skip(start) {
             builder.batch(batch, after);
-            if JOIN_BYTES <= builder.bytes() && begin <= batch.revision {
+            if builder.bytes() >= JOIN_BYTES && begin <= batch.revision {
                 let full = std::mem::take(&mut builder);
                 self.push(full.finish(begin, batch.revision));
                 begin = batch.revision + 1;
@@ -304,7 +304,7 @@ impl Inner {
     }
 
     fn keep(&mut self, events: &Arc<Events>) {
-        if OLDER_MAX <= self.older.len() {
+        if self.older.len() >= OLDER_MAX {
             self.older.pop_front();
         }
         self.older.push_back(Arc::clone(events));
@@ -320,7 +320,7 @@ impl Inner {
     }
 
     fn evict(&mut self) {
-        while EVENT_LOG_BYTES_MAX < self.bytes && 1 < self.recent.len() {
+        while self.bytes > EVENT_LOG_BYTES_MAX && self.recent.len() > 1 {
             let gone = self.recent.pop_front();
             self.bytes -= gone.map_or(0, |(_, weight)| weight);
         }
@@ -389,7 +389,7 @@ fn read_older(snapshot: &dyn Snapshot, from: i64, last: i64) -> Result<Events, E
         }
         if let Some(so_far) = builder.last()
             && so_far < revision.main
-            && (OLDER_BYTES <= builder.bytes() || OLDER_ROWS <= rows)
+            && (builder.bytes() >= OLDER_BYTES || rows >= OLDER_ROWS)
         {
             end = so_far;
             return Ok(Next::Stop);

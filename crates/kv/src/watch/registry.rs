@@ -149,8 +149,8 @@ impl StreamRegistry {
 
     pub(crate) fn interest(&self) -> Interest {
         Interest {
-            events: 0 < self.streams.load(Ordering::SeqCst),
-            prev_kv: 0 < self.wanting_prev_kv.load(Ordering::SeqCst),
+            events: self.streams.load(Ordering::SeqCst) > 0,
+            prev_kv: self.wanting_prev_kv.load(Ordering::SeqCst) > 0,
         }
     }
 

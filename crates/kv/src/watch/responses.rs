@@ -81,7 +81,7 @@ impl WatchResponses {
             while end < positions.end {
                 let length = self.length(end);
                 let cut = if self.fragments {
-                    0 < response.events && fragment_bytes < response.bytes + length
+                    response.events > 0 && fragment_bytes < response.bytes + length
                 } else {
                     // Invariant 1.
                     bytes_enough <= response.bytes && revision != self.events.revision(end)

@@ -274,7 +274,7 @@ impl WatchStream {
         // Changes that did not concern the other watchers may concern this one.
         self.awake();
         let named_bytes = self.named_bytes + watched.bytes();
-        if WATCHERS_MAX <= self.ids.len() + self.ending.len() || NAMED_BYTES_MAX < named_bytes {
+        if self.ids.len() + self.ending.len() >= WATCHERS_MAX || named_bytes > NAMED_BYTES_MAX {
             return Err(WatchRefusal::TooMany);
         }
         let id = self.choose_id(request.id)?;
@@ -558,11 +558,11 @@ impl WatchStream {
         group.prepare();
         let (mut hits, mut fans_out) = (0, false);
         for at in start..end {
-            if HITS_MAX <= hits && events.revision(at - 1) < events.revision(at) {
+            if hits >= HITS_MAX && events.revision(at - 1) < events.revision(at) {
                 *through = events.revision(at) - 1;
                 break;
             }
-            if REVISION_HITS_MAX <= hits {
+            if hits >= REVISION_HITS_MAX {
                 (*through, fans_out) = (events.revision(at), true);
                 break;
             }

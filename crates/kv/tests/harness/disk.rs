@@ -263,7 +263,7 @@ impl StorageBackend for Disk {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut file = lock(&self.file);
-        if file.bytes_max.is_some_and(|bytes_max| bytes_max < len) {
+        if file.bytes_max.is_some_and(|bytes_max| len > bytes_max) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         file.bytes.resize(usize::try_from(len).map_err(io::Error::other)?, 0);

@@ -290,7 +290,7 @@ impl Run {
                 }
             }
         }
-        if 0 < steps {
+        if steps > 0 {
             self.asleep = None;
         }
     }

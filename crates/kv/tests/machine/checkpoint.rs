@@ -97,7 +97,7 @@ fn a_crash_at_any_step_of_a_checkpoint_or_a_compaction_changes_nothing() {
         }
         crashed.extend((files() != before).then(|| directory.file().crashed()));
     }
-    assert!(3 < crashed.len());
+    assert!(crashed.len() > 3);
     for disk in crashed {
         let mut restarted = restarted(&subject, &disk);
         assert!(restarted.machine.rows_read_at_start() < KEYS / 3);
@@ -127,7 +127,7 @@ fn crashes_between_frequent_compactions_lose_no_key_and_no_lease() {
         assert_eq!(list(&subject, false), list(&expected, false));
         disk = disk.crashed();
     }
-    assert!(20 < from_checkpoints, "{from_checkpoints} starts from a checkpoint");
+    assert!(from_checkpoints > 20, "{from_checkpoints} starts from a checkpoint");
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn an_older_page_is_found_when_it_is_first_read_and_again_by_the_next_start() {
             }
         }
     }
-    assert!(20 < found, "{found} older pages were in use");
+    assert!(found > 20, "{found} older pages were in use");
 }
 
 #[test]

@@ -132,7 +132,7 @@ fn a_compaction_removes_its_rows_although_batches_always_wait() {
         subject.step();
         reader.read().size_in_use() < before
     });
-    assert!(has_shrunk && 0 < reader.engine_lag_bytes());
+    assert!(has_shrunk && reader.engine_lag_bytes() > 0);
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn the_replaced_file_stays_open_for_its_last_reader() {
     let requested = request(&subject);
     (0..1_000).for_each(|_| _ = subject.step());
     assert_eq!(requested.result(), Some(Ok(())));
-    assert!(1 < old.handles());
+    assert!(old.handles() > 1);
     assert_eq!(rows_of(&export), rows_of(&reader.export().expect("the disk is well")));
     drop(export);
     subject.settle();
@@ -200,7 +200,7 @@ fn a_snapshot_interrupts_the_copy_which_then_starts_again() {
     source.work(400);
     source.settle();
     let chunks = source.chunks(&[]);
-    assert!(CHUNK < chunks.iter().map(|chunk| chunk.len()).sum());
+    assert!(chunks.iter().map(|chunk| chunk.len()).sum() > CHUNK);
     let (directory, mut subject) = with_history();
     let requested = start(&mut subject);
     subject.step();

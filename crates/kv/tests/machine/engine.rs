@@ -184,7 +184,7 @@ fn a_commit_does_not_wait_when_much_waits() {
             (0..half).for_each(|at| subject.put(&format!("key {at}"), &vec![7; value_bytes]));
             subject.machine.log_durable(subject.index);
             while subject.machine.engine_step(0).expect("the disk is well") == StepResult::More {}
-            assert_eq!(0 < subject.machine.durable_index(), is_due, "{value_bytes}");
+            assert_eq!(subject.machine.durable_index() > 0, is_due, "{value_bytes}");
         }
     }
 }
@@ -495,7 +495,7 @@ fn the_thread_brings_everything_in() {
     }
     thread.stop().expect("the disk is well");
     assert_eq!(subject.machine.durable_index(), 2_000);
-    assert!(0 < heard.iter().count(), "each commit is reported");
+    assert!(heard.iter().count() > 0, "each commit is reported");
     let restarted = Subject::open(Some(&disk.crashed()));
     let (found, expected) = (restarted.machine.reader(), subject.machine.reader());
     assert_eq!(found.hash_kv(0), expected.hash_kv(0));

@@ -208,7 +208,7 @@ fn many_leases_come_with_a_copy_in_several_chunks() {
     source.put("a", b"b");
     source.settle();
     let chunks = source.chunks(&[]);
-    assert!(4 < chunks.len(), "{} chunks", chunks.len());
+    assert!(chunks.len() > 4, "{} chunks", chunks.len());
     let mut target = Subject::open(Some(&to));
     let mut restoration = target.machine.restore();
     restoration.push(&chunks[0]).expect("the rows come first");

@@ -121,7 +121,7 @@ fn a_stream_that_broke_goes_on_in_a_newer_state() {
         let again = Subject::open(Some(&to.crashed()));
         assert_eq!(again.content(), source.content(), "seed {seed}, restarted");
     }
-    assert!(0 < resumed && 0 < restarted, "{resumed} times resumed, {restarted} restarted");
+    assert!(resumed > 0 && restarted > 0, "{resumed} times resumed, {restarted} restarted");
 }
 
 #[test]
@@ -344,7 +344,7 @@ fn a_restoration_that_finds_no_space_fails_and_the_member_goes_on() {
         let again = Subject::open(Some(&disk.crashed()));
         assert_eq!(again.content(), target.content(), "room {room}");
     }
-    assert!(0 < outcomes[0] && 0 < outcomes[1], "{outcomes:?}");
+    assert!(outcomes[0] > 0 && outcomes[1] > 0, "{outcomes:?}");
 }
 
 #[test]
@@ -499,7 +499,7 @@ fn leases_and_metadata_of_a_snapshot_come_from_one_sender() {
         let mut target = Subject::open(to.as_ref());
         let mut restoration = target.machine.restore();
         let chunks = erring.chunks(&[]);
-        assert!(3 < chunks.len(), "some leases are given");
+        assert!(chunks.len() > 3, "some leases are given");
         target.push(&mut restoration, &chunks[..chunks.len() - 1]);
         let rest = sound.chunks(&restoration.resume_token());
         target.push(&mut restoration, &rest);

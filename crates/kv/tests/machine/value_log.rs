@@ -256,7 +256,7 @@ fn the_start_after_a_failed_read_finds_the_corruption() {
     let again = repaired.crashed();
     drop(Subject::open_with(Some(&again), LARGE));
     let [first, second] = [repaired, again].map(|disk| disk.values.lock().read_bytes);
-    assert!(100 * VALUE_BYTES < first && second == 0, "{first} and {second} bytes");
+    assert!(first > 100 * VALUE_BYTES && second == 0, "{first} and {second} bytes");
 }
 
 /// The other row is intact, and has the same revision, key and length.
@@ -367,11 +367,11 @@ fn a_crash_at_any_step_of_the_conversion_leaves_one_complete_format() {
         assert_recovers(&subject, &directory.file().crashed());
         steps += 1;
     }
-    assert!(10 < steps && requested.result() == Some(Ok(())), "{steps} steps");
+    assert!(steps > 10 && requested.result() == Some(Ok(())), "{steps} steps");
     let at_rename = directory.names().at_rename.clone();
     assert_eq!(at_rename.iter().map(format_of).collect::<Vec<_>>(), [2, 3]);
     at_rename.iter().for_each(|disk| assert_recovers(&subject, disk));
-    assert!(!subject.machine.has_old_format() && 0 < directory.file().values.bytes());
+    assert!(!subject.machine.has_old_format() && directory.file().values.bytes() > 0);
 }
 
 #[test]
@@ -420,7 +420,7 @@ fn all_rows_stay_readable_while_one_defragmentation_follows_another() {
             (0..subject.roll(6)).for_each(|_| _ = subject.step());
             subject.machine.reader().hash_kv(0).expect("it reads every row");
         }
-        assert!(1 < subject.machine.reader().defragment_status().ended, "seed {seed}");
+        assert!(subject.machine.reader().defragment_status().ended > 1, "seed {seed}");
         assert_recovers(&subject, &directory.file().crashed());
     }
 }
@@ -467,7 +467,7 @@ fn a_watch_that_follows_the_writes_needs_fewer_reads_than_a_replay() {
     (0..3).for_each(|_| fill(&mut subject));
     replaying.create(watch_all(next)).expect("the range is valid");
     let [replayed, followed] = [&mut replaying, &mut following].map(|it| history_reads(it).len());
-    assert!(0 < followed && 4 * followed < replayed, "{followed} and {replayed} reads");
+    assert!(followed > 0 && 4 * followed < replayed, "{followed} and {replayed} reads");
 }
 
 #[test]
@@ -539,7 +539,7 @@ fn previous_values_from_the_disk_count_towards_the_limit_of_recent_events() {
     }
     assert_eq!(disk.values.lock().reads, 24);
     history_reads(&mut late);
-    assert!(24 + 8 <= disk.values.lock().reads, "the oldest values have left memory");
+    assert!(disk.values.lock().reads >= 24 + 8, "the oldest values have left memory");
 }
 
 #[test]
@@ -637,7 +637,7 @@ fn a_stalled_member_copies_as_little_as_it_can() {
     delete_and_compact(&mut subject, (0..100).filter(|at| at % 5 == 0));
     drop(start(&mut subject));
     let puts = stall_during_copy(&mut subject);
-    assert!(16 * 80 < puts, "{puts} puts while 80 rows were moved");
+    assert!(puts > 16 * 80, "{puts} puts while 80 rows were moved");
 }
 
 #[test]

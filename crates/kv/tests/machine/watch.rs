@@ -255,7 +255,7 @@ fn another_thread_reads_the_engine_and_each_stream_gets_its_part() {
         let response = events.next_response(usize::MAX, usize::MAX).expect("it has an event");
         let events = watching::decode(&response.slices.concat());
         assert_eq!(events[0].kv.revision, revision);
-        assert_eq!(events[0].previous.is_some(), 2 < revision);
+        assert_eq!(events[0].previous.is_some(), revision > 2);
     }
 }
 

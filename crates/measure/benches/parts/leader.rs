@@ -97,9 +97,9 @@ impl Leader {
                 let last = credit.range.last;
                 let entries = credit.range.len();
                 std::hint::black_box(credit.request(last));
-                let bytes = if 0 < entries { bytes } else { 0 };
+                let bytes = if entries > 0 { bytes } else { 0 };
                 self.step(Input::Sent { peer: credit.peer, last, bytes });
-                sent_entries |= 0 < entries;
+                sent_entries |= entries > 0;
             }
             self.credits = credits;
             if !sent_entries {

@@ -143,7 +143,7 @@ impl Envelope {
         if cluster != own.cluster || to != own.member || from == own.member {
             return Err(DeliverError::Misdirected { cluster, member: to });
         }
-        if wire::NUMBER_MAX < number {
+        if number > wire::NUMBER_MAX {
             return Err(DecodeError::Number(number).into());
         }
         bytes.advance(HEADER_BYTES);
@@ -167,7 +167,7 @@ fn addresses(mut rest: &[u8]) -> Result<Vec<String>, DecodeError> {
     let mut addresses = Vec::new();
     while !rest.is_empty() {
         let length = usize::from(rest.try_get_u16_le().map_err(|_| DecodeError::Short)?);
-        if ADDRESS_BYTES_MAX < length || addresses.len() == MEMBER_ADDRESSES_MAX {
+        if length > ADDRESS_BYTES_MAX || addresses.len() == MEMBER_ADDRESSES_MAX {
             return Err(DecodeError::Long);
         }
         let address = rest.split_off(..length).ok_or(DecodeError::Short)?;

@@ -166,7 +166,7 @@ impl Links {
 
     pub(super) fn tick(&mut self) {
         self.links.retain(|id, link| {
-            if self.unanswered_max <= link.unanswered {
+            if link.unanswered >= self.unanswered_max {
                 link.down(DownReason::Silent, &mut self.events);
                 if link.is_guest {
                     self.transport.disconnect(*id);
@@ -219,7 +219,7 @@ impl Links {
                 }
                 received.gaps += u64::from(received.last + 1 < route.number);
                 received.last = route.number;
-                if self.term_max < message.term() {
+                if message.term() > self.term_max {
                     link.stats.receive_failures += 1;
                     return;
                 }
@@ -268,7 +268,7 @@ impl Links {
 
     fn answer(&mut self, peer: Peer, ping: Route) {
         let guests = self.links.values().filter(|link| link.is_guest).count();
-        if !self.links.contains_key(&peer.id) && GUESTS_MAX <= guests {
+        if !self.links.contains_key(&peer.id) && guests >= GUESTS_MAX {
             return;
         }
         let link = self.links.entry(peer.id).or_insert_with(|| Link::new(peer, true));

@@ -225,7 +225,7 @@ impl Hello {
 pub(crate) fn put_addresses(addresses: &[String]) -> BytesMut {
     let mut out = BytesMut::new();
     for address in addresses {
-        if HELLO_ADDRESSES_BYTES_MAX < out.len() + 2 + address.len() {
+        if out.len() + 2 + address.len() > HELLO_ADDRESSES_BYTES_MAX {
             break;
         }
         out.put_u16_le(u16::try_from(address.len()).expect("bounded"));
@@ -236,7 +236,7 @@ pub(crate) fn put_addresses(addresses: &[String]) -> BytesMut {
 
 /// Addresses appear in logs, so control characters are invalid.
 pub(crate) fn addresses_in(mut bytes: &[u8]) -> Option<Vec<String>> {
-    if HELLO_ADDRESSES_BYTES_MAX < bytes.len() {
+    if bytes.len() > HELLO_ADDRESSES_BYTES_MAX {
         return None;
     }
     let mut addresses = Vec::new();
@@ -353,7 +353,7 @@ pub(crate) fn split_record_of(
         return Ok(None);
     }
     let length = u16::from_le_bytes([bytes[8], bytes[9]]);
-    if usize::from(length) < bytes_min || RECORD_BYTES_MAX < usize::from(length) {
+    if usize::from(length) < bytes_min || usize::from(length) > RECORD_BYTES_MAX {
         return Err(RecordError::Length(length));
     }
     if bytes.len() < usize::from(length) {

@@ -59,7 +59,7 @@ impl SendQueue {
         message: &PeerMessage,
     ) -> Result<(), PushError> {
         let size = wire::measure(message).map_err(PushError::Message)?;
-        if 0 < self.bytes && self.bytes_max < self.bytes + size.total() {
+        if self.bytes > 0 && self.bytes + size.total() > self.bytes_max {
             return Err(PushError::Full);
         }
         let start = self.tail.len();
@@ -99,7 +99,7 @@ impl SendQueue {
         assert!(count <= self.bytes, "no more is sent than waits");
         self.bytes -= count;
         let mut left = count;
-        while 0 < left {
+        while left > 0 {
             let Some(first) = self.slices.front_mut() else {
                 break;
             };
@@ -120,7 +120,7 @@ impl SendQueue {
     fn push_payload(&mut self, payload: &Bytes) {
         if payload.len() <= COPY_BYTES_MAX {
             self.tail.extend_from_slice(payload);
-            if TAIL_BYTES_MAX <= self.tail.len() - self.tail_start {
+            if self.tail.len() - self.tail_start >= TAIL_BYTES_MAX {
                 self.close_tail();
             }
             return;

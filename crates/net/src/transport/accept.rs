@@ -188,7 +188,7 @@ async fn read(
         let (mut messages, mut bytes) = (0, 0);
         let outcome = loop {
             match session.next_message() {
-                Ok(Some((message, _))) if shared.term_max.get() < message.term() => {
+                Ok(Some((message, _))) if message.term() > shared.term_max.get() => {
                     break Err(DecodeError::Term(message.term()));
                 }
                 Ok(Some((message, length))) => {

@@ -104,7 +104,7 @@ impl Link {
     pub(super) async fn ready(&self, interest: Interest) -> io::Result<Ready> {
         if interest.is_readable()
             && let Some(secured) = &self.secured
-            && 0 < secured.borrow_mut().readable()
+            && secured.borrow_mut().readable() > 0
         {
             return Ok(Ready::READABLE);
         }

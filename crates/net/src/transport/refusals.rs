@@ -42,7 +42,7 @@ impl Refusals {
         {
             return false;
         }
-        if REMEMBERED_MAX <= self.reported.len() {
+        if self.reported.len() >= REMEMBERED_MAX {
             self.reported.clear();
         }
         self.reported.insert(occasion, now);

@@ -99,7 +99,7 @@ fn put_answer(response: &AdminResponse, out: &mut BytesMut) -> Result<(), Encode
             put_choice(choice::CHANGED, 0, out);
             out.put_u64_le(index.0);
             let bytes = encode_configuration(configuration);
-            if super::FIXED_BYTES_MAX - QUESTION_BYTES - 8 < bytes.len() {
+            if bytes.len() > super::FIXED_BYTES_MAX - QUESTION_BYTES - 8 {
                 return Err(EncodeError::Membership);
             }
             out.put_slice(&bytes);

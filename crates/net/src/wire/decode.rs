@@ -41,7 +41,7 @@ impl Header {
         };
         let mut fields = Fields(bytes);
         let length = fields.u32()?;
-        if (length as usize) < HEADER_BYTES || MESSAGE_BYTES_MAX < length as usize {
+        if (length as usize) < HEADER_BYTES || length as usize > MESSAGE_BYTES_MAX {
             return Err(DecodeError::Length(length));
         }
         let kind = fields.u8()?;
@@ -49,7 +49,7 @@ impl Header {
         let group = fields.u64()?;
         let fixed = fields.u32()?;
         let crc = fields.u32()?;
-        if FIXED_BYTES_MAX < fixed as usize || (length as usize) < HEADER_BYTES + fixed as usize {
+        if fixed as usize > FIXED_BYTES_MAX || (length as usize) < HEADER_BYTES + fixed as usize {
             return Err(DecodeError::FixedLength(fixed));
         }
         Ok(Header { length, kind, group, fixed, crc })
@@ -205,7 +205,7 @@ fn range(fields: &mut Fields<'_>) -> Result<LogIdRange, DecodeError> {
     let runs = fields.u32()?;
     fields.zero(4)?;
     let count = last.0.checked_sub(prev.index.0).ok_or(DecodeError::Range)?;
-    if (ENTRIES_MAX as u64) < count {
+    if count > (ENTRIES_MAX as u64) {
         return Err(DecodeError::Count(count));
     }
     // The claimed count is untrusted.
@@ -300,7 +300,7 @@ fn frames_response(
 ) -> Result<PeerMessage, DecodeError> {
     let (first, begins, count) = (fields.log_id()?, fields.index()?, fields.u32()?);
     fields.zero(4)?;
-    if ENTRIES_MAX < count as usize {
+    if count as usize > ENTRIES_MAX {
         return Err(DecodeError::Count(u64::from(count)));
     }
     let room = (count as usize).min(payloads.len() / jangada_entry::HEADER_BYTES);
@@ -362,7 +362,7 @@ impl Fields<'_> {
 
     pub(super) fn number(&mut self) -> Result<u64, DecodeError> {
         let number = self.u64()?;
-        if NUMBER_MAX < number {
+        if number > NUMBER_MAX {
             return Err(DecodeError::Number(number));
         }
         Ok(number)
@@ -378,7 +378,7 @@ impl Fields<'_> {
 
     pub(super) fn bytes(&mut self, max: usize) -> Result<Bytes, DecodeError> {
         let length = self.u32()? as usize;
-        if max < length {
+        if length > max {
             return Err(DecodeError::Count(length as u64));
         }
         let (taken, rest) = self.0.split_at_checked(length).ok_or(DecodeError::Short)?;
@@ -409,7 +409,7 @@ impl Fields<'_> {
 
     fn count(&mut self) -> Result<usize, DecodeError> {
         let count = self.u32()?;
-        if PROPOSALS_MAX < count as usize {
+        if count as usize > PROPOSALS_MAX {
             return Err(DecodeError::Count(u64::from(count)));
         }
         Ok(count as usize)

@@ -88,7 +88,7 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         }
     };
     let payload = payloads(message).map(Bytes::len).sum();
-    if PAYLOAD_BYTES_MAX < payload {
+    if payload > PAYLOAD_BYTES_MAX {
         return Err(EncodeError::Payload(payload));
     }
     Ok(Size { fixed, payload })
@@ -294,14 +294,14 @@ fn put_flag(flag: bool, out: &mut BytesMut) {
 }
 
 fn check_count(count: usize) -> Result<(), EncodeError> {
-    if PROPOSALS_MAX < count {
+    if count > PROPOSALS_MAX {
         return Err(EncodeError::Proposals(count));
     }
     Ok(())
 }
 
 fn check_entries(range: &LogIdRange, entries: &[Entry]) -> Result<(), EncodeError> {
-    if ENTRIES_MAX < entries.len() {
+    if entries.len() > ENTRIES_MAX {
         return Err(EncodeError::Entries(entries.len()));
     }
     if !range.is_well_formed() || range.len() != entries.len() as u64 {
@@ -315,7 +315,7 @@ fn check_entries(range: &LogIdRange, entries: &[Entry]) -> Result<(), EncodeErro
 }
 
 fn check_follow(first: LogId, entries: &[Entry]) -> Result<(), EncodeError> {
-    if ENTRIES_MAX < entries.len() {
+    if entries.len() > ENTRIES_MAX {
         return Err(EncodeError::Entries(entries.len()));
     }
     let starts = entries.first().is_none_or(|entry| entry.log_id() == first);

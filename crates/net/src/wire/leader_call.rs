@@ -20,7 +20,7 @@ pub(super) fn fixed_bytes(message: &PeerMessage) -> Result<usize, EncodeError> {
         }
         _ => unreachable!("only leader calls and their responses are encoded here"),
     };
-    if LEADER_CALL_BYTES_MAX < bytes { Err(EncodeError::Payload(bytes)) } else { Ok(head + bytes) }
+    if bytes > LEADER_CALL_BYTES_MAX { Err(EncodeError::Payload(bytes)) } else { Ok(head + bytes) }
 }
 
 pub(super) fn put(message: &PeerMessage, out: &mut BytesMut) {
@@ -48,7 +48,7 @@ pub(super) fn put(message: &PeerMessage, out: &mut BytesMut) {
 
 fn rest(fields: &mut Fields<'_>) -> Result<Bytes, DecodeError> {
     let rest = fields.rest();
-    if LEADER_CALL_BYTES_MAX < rest.len() {
+    if rest.len() > LEADER_CALL_BYTES_MAX {
         return Err(DecodeError::Long);
     }
     Ok(Bytes::copy_from_slice(rest))

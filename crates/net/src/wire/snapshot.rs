@@ -54,7 +54,7 @@ pub(super) fn fixed_bytes(message: &SnapshotMessage) -> Result<usize, EncodeErro
 }
 
 fn check(bytes: &[u8], max: usize) -> Result<(), EncodeError> {
-    if max < bytes.len() { Err(EncodeError::Payload(bytes.len())) } else { Ok(()) }
+    if bytes.len() > max { Err(EncodeError::Payload(bytes.len())) } else { Ok(()) }
 }
 
 fn put_bytes(bytes: &[u8], out: &mut BytesMut) {

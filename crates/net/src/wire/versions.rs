@@ -44,7 +44,7 @@ pub(crate) fn put_in_version(version: u16, head: &mut [u8]) {
     if version == NEXT_VERSION {
         next::turn(head);
     }
-    assert!(HEADER_BYTES <= head.len() && 0 < version, "a head of some version");
+    assert!(head.len() >= HEADER_BYTES && version > 0, "a head of some version");
 }
 
 pub(crate) fn take_from_version(version: u16, message: &mut [u8]) -> Result<(), DecodeError> {
@@ -52,7 +52,7 @@ pub(crate) fn take_from_version(version: u16, message: &mut [u8]) -> Result<(), 
     if version == NEXT_VERSION {
         return next::take(message);
     }
-    assert!(0 < version && HEADER_BYTES <= message.len(), "a message of some version");
+    assert!(version > 0 && message.len() >= HEADER_BYTES, "a message of some version");
     Ok(())
 }
 

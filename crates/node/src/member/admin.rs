@@ -198,7 +198,7 @@ impl<M: StateMachine> Member<M> {
     }
 
     pub(super) fn admin_request_arrived(&mut self, caller: AdminCaller, request: AdminRequest) {
-        if ADMIN_REQUESTS_MAX <= self.admin_requests.len() + self.transfers.len() {
+        if self.admin_requests.len() + self.transfers.len() >= ADMIN_REQUESTS_MAX {
             self.tell(caller, &request, AdminResponse::Refused(AdminError::Busy));
             return;
         }

@@ -232,7 +232,7 @@ impl<M: StateMachine> Member<M> {
 
     pub(super) fn has_backlog(&self) -> bool {
         let unapplied = || self.raft.commit_index().0.saturating_sub(self.applier.applied().0);
-        self.applier.has_worker() && self.options.unapplied_entries_max <= unapplied()
+        self.applier.has_worker() && unapplied() >= self.options.unapplied_entries_max
     }
 }
 

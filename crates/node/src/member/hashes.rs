@@ -96,7 +96,7 @@ fn compare(answers: &BTreeMap<NodeId, u64>, voters: &[NodeId], members: &[NodeId
         return if all { Verdict::Equal } else { Verdict::Open };
     }
     let silent = voters.iter().filter(|voter| !answers.contains_key(voter)).count();
-    match 1 < counts.len() && count + silent < majority {
+    match counts.len() > 1 && count + silent < majority {
         true => Verdict::Split,
         false => Verdict::Open,
     }

@@ -88,10 +88,10 @@ pub(super) type LeaderCalls = LeaderRequests<(RequestId, Bytes), Sent<()>>;
 
 impl<M: StateMachine> Member<M> {
     pub(super) fn call_leader(&mut self, request_id: RequestId, bytes: Bytes) {
-        if LEADER_CALL_BYTES_MAX < bytes.len() {
+        if bytes.len() > LEADER_CALL_BYTES_MAX {
             return self.leader_responded(request_id, Err(LeaderCallError::TooLarge));
         }
-        if LEADER_CALLS_MAX <= self.leader_calls.len() {
+        if self.leader_calls.len() >= LEADER_CALLS_MAX {
             return self.leader_responded(request_id, Err(LeaderCallError::Busy));
         }
         let expires_us = self.now.monotonic_us + self.options.leader_wait_us;
@@ -126,7 +126,7 @@ impl<M: StateMachine> Member<M> {
         outcome: Result<Bytes, LeaderCallRejection>,
     ) {
         let outcome = match outcome {
-            Ok(bytes) if LEADER_CALL_BYTES_MAX < bytes.len() => {
+            Ok(bytes) if bytes.len() > LEADER_CALL_BYTES_MAX => {
                 Err(LeaderCallRejection::Unanswered)
             }
             outcome => outcome,

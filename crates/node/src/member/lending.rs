@@ -213,7 +213,7 @@ impl<M: StateMachine> Member<M> {
         let slot = &mut self.applier;
         let Location::Here(applier) = &mut slot.location else { return None };
         let has_work = !slot.tasks.is_empty() || applier.log_safe() < slot.log_safe;
-        if !slot.has_worker || !(has_work || admits_queries && 0 < queries) {
+        if !slot.has_worker || !(has_work || admits_queries && queries > 0) {
             return None;
         }
         let summary = Location::Lent(Summary {

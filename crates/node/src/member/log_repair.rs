@@ -124,7 +124,7 @@ impl<M: StateMachine> Member<M> {
         peers.extend(listed.chain(&repair.leaders).copied().filter(|peer| *peer != self.id));
         let anonymous = peers.iter().all(|peer| repair.without.contains(peer));
         let late = repair.progress_us + GIVE_UP_US <= now_us && !repair.without.is_empty();
-        let is_purged = repair.purged && PURGED_REQUESTS_MAX * peers.len() <= repair.asks;
+        let is_purged = repair.purged && repair.asks >= PURGED_REQUESTS_MAX * peers.len();
         if anonymous || late || (is_purged && repair.ask_us <= now_us) {
             repair.working = true;
             self.effects.push(Effect::Repair(RepairCommand::GiveUp));

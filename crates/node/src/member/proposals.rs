@@ -56,7 +56,7 @@ impl Proposals {
         for groups in [&mut self.in_doubt, &mut self.requests.sent] {
             groups.expire(now_us, |sequence_max| in_doubt = in_doubt.max(sequence_max));
         }
-        (0 < in_doubt).then_some(in_doubt)
+        (in_doubt > 0).then_some(in_doubt)
     }
 
     pub(super) fn holds_any(&self) -> bool {
@@ -144,7 +144,7 @@ impl<M: StateMachine> Member<M> {
         if self.raft.role() == RoleKind::Leader {
             return self.submit_what_fits();
         }
-        let leads_no_more = 0 < self.proposals.held_forwarded;
+        let leads_no_more = self.proposals.held_forwarded > 0;
         let leader =
             self.leader().filter(|leader| self.proposals.connection_awaited != Some(*leader));
         if !self.proposals.holds_any() || leader.is_none() && !leads_no_more {
@@ -167,7 +167,7 @@ impl<M: StateMachine> Member<M> {
         // The first command passes at any size if there is room at all.
         let mut fits = |submission: &Submission, is_first: bool| {
             let fits = submission.bytes() <= room || is_first && self.raft.uncommitted_bytes() == 0;
-            let fits = fits && 0 < room;
+            let fits = fits && room > 0;
             room = room.saturating_sub(submission.bytes());
             fits
         };
@@ -195,7 +195,7 @@ impl<M: StateMachine> Member<M> {
     /// Other members may commit entries while the leader's own disk or state machine lags.
     fn room_bytes(&self) -> u64 {
         let unsettled_bytes_max = self.options.entry_cache_bytes_max + UNSETTLED_BYTES_MAX;
-        if unsettled_bytes_max < self.log.entry_cache.bytes() || self.applier.is_write_delayed() {
+        if self.log.entry_cache.bytes() > unsettled_bytes_max || self.applier.is_write_delayed() {
             return 0;
         }
         // While space is short, the state machine decides which commands may enter the log.
@@ -210,7 +210,7 @@ impl<M: StateMachine> Member<M> {
         self.proposals.holds_any()
             && self.leads()
             && self.raft.transfer_target().is_none()
-            && 0 < self.room_bytes()
+            && self.room_bytes() > 0
     }
 
     pub(super) fn tick_proposals(&mut self) {
@@ -380,7 +380,7 @@ impl<M: StateMachine> Member<M> {
         let mut bytes = 0;
         for proposal in proposals {
             let more = proposal.payload.len() as u64;
-            let full = FORWARD_PROPOSALS_MAX <= part.len() || FORWARD_BYTES_MAX < bytes + more;
+            let full = part.len() >= FORWARD_PROPOSALS_MAX || bytes + more > FORWARD_BYTES_MAX;
             if full && !part.is_empty() {
                 self.send(leader, PeerMessage::Forward(std::mem::take(&mut part)));
                 bytes = 0;
@@ -396,7 +396,7 @@ impl<M: StateMachine> Member<M> {
     /// Returns the command if the queue is full.
     fn hold(&mut self, submission: Submission) -> Option<Submission> {
         let bytes = submission.bytes();
-        if self.options.held_bytes_max < self.proposals.held_bytes + bytes {
+        if self.proposals.held_bytes + bytes > self.options.held_bytes_max {
             return Some(submission);
         }
         self.proposals.held_bytes += bytes;

@@ -49,7 +49,7 @@ impl<M: StateMachine> Member<M> {
                     });
                 }
             }
-            None if PEER_INCARNATIONS_MAX <= self.identities.known.iter().count()
+            None if self.identities.known.iter().count() >= PEER_INCARNATIONS_MAX
                 && !members_of(self.raft.configuration()).any(|member| member == peer) => {}
             None => {
                 self.identities.known.insert(peer, incarnation);

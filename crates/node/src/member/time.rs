@@ -71,7 +71,7 @@ mod tests {
     fn cluster_time_advances_at_the_monotonic_rate() {
         let (mut time, mut now) = (ClusterTime::new(0), Now::default());
         pass(&mut time, &mut now, 0);
-        assert!(999 * HOUR_MS < time.latest_ms, "the first entry's time may be any");
+        assert!(time.latest_ms > 999 * HOUR_MS, "the first entry's time may be any");
         assert!((995..=1_005).contains(&pass(&mut time, &mut now, 0)));
         for off_ms in [HOUR_MS as i64, i64::MAX] {
             assert!((1_100..=1_260).contains(&pass(&mut time, &mut now, off_ms)), "ahead");

@@ -67,7 +67,7 @@ impl Timers {
 
     pub(super) fn due(&mut self, now: Now) -> Option<Timer> {
         let at = (0..ALL.len())
-            .filter(|at| self.deadlines[*at].is_some_and(|deadline| deadline <= now.monotonic_us))
+            .filter(|at| self.deadlines[*at].is_some_and(|deadline| now.monotonic_us >= deadline))
             .min_by_key(|at| self.deadlines[*at])?;
         self.deadlines[at] = None;
         Some(ALL[at])

@@ -181,7 +181,7 @@ impl Config {
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
-        if CONFIGURATION_MEMBERS_MAX < self.members.len() {
+        if self.members.len() > CONFIGURATION_MEMBERS_MAX {
             return Err(format!(
                 "there are {} members; list at most {CONFIGURATION_MEMBERS_MAX}",
                 self.members.len()
@@ -189,13 +189,13 @@ impl Config {
         }
         let advertised = MemberAddress { id: self.id, addresses: self.advertised_addresses() };
         for MemberAddress { id, addresses } in self.members.iter().chain([&advertised]) {
-            if MEMBER_ADDRESSES_MAX < addresses.len() {
+            if addresses.len() > MEMBER_ADDRESSES_MAX {
                 return Err(format!(
                     "member {id} has {} addresses; give it at most {MEMBER_ADDRESSES_MAX}",
                     addresses.len()
                 ));
             }
-            if let Some(long) = addresses.iter().find(|address| ADDRESS_BYTES_MAX < address.len()) {
+            if let Some(long) = addresses.iter().find(|address| address.len() > ADDRESS_BYTES_MAX) {
                 return Err(format!(
                     "an address of member {id} has {} bytes; use at most {ADDRESS_BYTES_MAX}",
                     long.len()

@@ -130,7 +130,7 @@ async fn run_loop<M: StateMachine>(
         io.transport.set_accepted_term_max(driver.member().raft().accepted_term_max());
         // Most iterations postpone the deadline, so the alarm is only moved earlier.
         let deadline = clock.instant(driver.member().next_step_us());
-        if deadline < armed {
+        if armed > deadline {
             armed = deadline;
             alarm.as_mut().reset(armed.into());
         }

@@ -52,7 +52,7 @@ impl SessionLimits {
         let replies =
             self.replies_max as u128 * REPLY_BYTES as u128 + self.session_bytes_max as u128;
         let largest = (TABLE_BYTES + SESSION_BYTES) as u128 + replies;
-        0 < self.sessions_max && 0 < self.replies_max && largest <= self.table_bytes_max as u128
+        self.sessions_max > 0 && self.replies_max > 0 && largest <= self.table_bytes_max as u128
     }
 
     pub(super) fn fingerprint(&self) -> u64 {
@@ -222,7 +222,7 @@ impl Table {
             return Verdict::Again(stored.clone());
         }
         // The serial number decides, so that the oldest unacknowledged command always passes.
-        if open.answered_up_to.saturating_add(self.limits.replies_max as u64) < serial {
+        if serial > open.answered_up_to.saturating_add(self.limits.replies_max as u64) {
             return Verdict::TooMany;
         }
         Verdict::Apply
@@ -241,7 +241,7 @@ impl Table {
     }
 
     fn fit(&mut self, mut digest: u64) -> u64 {
-        while self.limits.table_bytes_max < self.bytes {
+        while self.bytes > self.limits.table_bytes_max {
             digest = mix(digest, self.close_oldest());
         }
         digest

@@ -16,7 +16,7 @@ fn a_state_that_differs_outside_the_digests_is_replaced() {
     for _ in 0..8 {
         session.propose(b"1").wait().expect("the session lasts");
     }
-    until("a snapshot", || (0 < wrong.handle().status().snapshots_installed).then_some(()));
+    until("a snapshot", || (wrong.handle().status().snapshots_installed > 0).then_some(()));
     assert_eq!(sum(&wrong), 9);
 }
 

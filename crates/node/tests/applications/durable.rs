@@ -39,7 +39,7 @@ fn a_member_that_lags_or_has_lost_its_state_receives_a_checkpoint() {
         }
         nodes.push(cluster.start(3));
         assert_eq!(sum(&nodes[2]), sum(&nodes[0]));
-        assert!(0 < nodes[2].handle().status().snapshots_installed);
+        assert!(nodes[2].handle().status().snapshots_installed > 0);
     }
     let expected = session(&nodes[2]).propose(b"after the snapshot").wait();
     drop(nodes);
@@ -69,7 +69,7 @@ fn a_committed_entry_is_not_applied_before_the_own_log_holds_it() {
     let plain = || SessionCommand::Plain(b"1").encode();
     until("two commands", || {
         let _ = others[0].handle().propose_buffer(plain(), 1).wait();
-        (2 <= sum(&others[0])).then_some(())
+        (sum(&others[0]) >= 2).then_some(())
     });
     let committed = others[0].handle().status().applied_state.applied.index;
     let status = slow.handle().status();

@@ -186,7 +186,7 @@ impl SnapshotStage for Stage {
         }
         let mut durable = self.kept.lock();
         durable.staged.extend(self.chunk.take().filter(|chunk| !chunk.is_empty()));
-        if self.finish.is_some() && 0 < durable.turns_down {
+        if self.finish.is_some() && durable.turns_down > 0 {
             durable.turns_down -= 1;
             return Err(SnapshotError::Invalid("the test wants it so".to_owned()));
         }

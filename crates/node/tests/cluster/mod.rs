@@ -333,7 +333,7 @@ impl<M: Remembers> Cluster<M> {
         if *who != id {
             return false;
         }
-        if 0 < *left {
+        if *left > 0 {
             *left -= 1;
             return false;
         }

@@ -90,7 +90,7 @@ pub(crate) fn entries_read_for_one_place_are_not_sent_for_another() {
         assert!(names.eq(named), "an append has the entries of its range");
         appends += entries.len();
     }
-    assert!(8 <= appends, "the peer gets what it lacks");
+    assert!(appends >= 8, "the peer gets what it lacks");
 }
 
 /// Entry 2 is replaced, and committed before it is durable here. Persisting its effects by then

@@ -91,7 +91,7 @@ impl Wires {
 
     fn hold(&mut self, address: &str, message: Bytes) {
         self.held.push_back((address.to_owned(), message));
-        if HELD_MAX < self.held.len() {
+        if self.held.len() > HELD_MAX {
             let (address, message) = self.held.pop_front().expect("there are some");
             self.deliver(&address, message);
         }

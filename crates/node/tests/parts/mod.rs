@@ -149,7 +149,7 @@ fn no_command_is_lost_or_applied_twice_over_a_transport_that_loses_repeats_and_r
     let (cluster, mut load) = (Cluster::of(3), Load::default());
     cluster.network.set_faulty(true);
     let mut nodes = cluster.start_all();
-    load.until("three members commit", &nodes, |load| 200 <= load.acknowledged.len());
+    load.until("three members commit", &nodes, |load| load.acknowledged.len() >= 200);
 
     nodes.pop().expect("member 3").stop().expect("an orderly end");
     let missed = nodes[0].metrics().last_index.max(nodes[1].metrics().last_index).0 + 24;
@@ -157,14 +157,14 @@ fn no_command_is_lost_or_applied_twice_over_a_transport_that_loses_repeats_and_r
     load.until("two members purge their logs", &nodes, |_| nodes.iter().all(is_purged));
     assert!(!cluster.stores[0].lock().entries.contains_key(&missed));
     nodes.push(cluster.start(3));
-    load.until("a snapshot arrives", &nodes[..2], |_| 0 < nodes[2].metrics().snapshots_installed);
+    load.until("a snapshot arrives", &nodes[..2], |_| nodes[2].metrics().snapshots_installed > 0);
     load.check(&nodes);
 
     drop(nodes);
     let (nodes, before) = (cluster.start_all(), load.acknowledged.len());
     load.until("restarted members commit", &nodes, |load| before < load.acknowledged.len());
     load.check(&nodes);
-    assert!(cluster.network.faults().iter().all(|count| 0 < *count), "each fault has happened");
+    assert!(cluster.network.faults().iter().all(|count| *count > 0), "each fault has happened");
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn nothing_is_acknowledged_while_the_store_is_full() {
 fn a_store_that_breaks_its_contract_or_is_not_this_members_is_refused() {
     let cluster = Cluster::of(1);
     let node = cluster.start(1);
-    let is_saved = |_: &Load| 0 < node.metrics().persisted_index.0;
+    let is_saved = |_: &Load| node.metrics().persisted_index.0 > 0;
     Load::default().until("a state is saved", std::slice::from_ref(&node), is_saved);
     propose(&node, &[0; 8]);
     drop(node);
@@ -260,7 +260,7 @@ fn metrics_follow_the_member_and_have_the_prometheus_text_format() {
         let mut all = nodes.iter().map(Node::metrics);
         all.find(|metrics| metrics.role == RoleKind::Leader && !metrics.peers.is_empty())
     });
-    assert!(1000 < metrics.log_writes.bytes && 1 < metrics.applied_index.0, "{metrics:?}");
+    assert!(metrics.log_writes.bytes > 1000 && metrics.applied_index.0 > 1, "{metrics:?}");
     let text = metrics.to_prometheus();
     let peer = &metrics.peers[0];
     for line in [
@@ -281,7 +281,7 @@ fn metrics_follow_the_member_and_have_the_prometheus_text_format() {
             None => assert!(name.starts_with(family) && value.parse::<f64>().is_ok(), "{line}"),
         }
     }
-    assert!(metrics.log_writes.buckets.is_sorted() && 0 < metrics.log_writes.buckets[7]);
+    assert!(metrics.log_writes.buckets.is_sorted() && metrics.log_writes.buckets[7] > 0);
 }
 
 #[test]

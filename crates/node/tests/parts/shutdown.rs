@@ -67,5 +67,5 @@ fn a_stop_makes_all_applied_entries_durable() {
 
 #[test]
 fn a_stop_does_not_wait_for_a_full_disk() {
-    assert!(2 <= stop_ahead_of_the_log(true));
+    assert!(stop_ahead_of_the_log(true) >= 2);
 }

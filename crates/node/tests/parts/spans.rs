@@ -49,10 +49,10 @@ fn proposals_reads_and_snapshots_have_spans() {
     tracing::subscriber::set_global_default(subscriber).expect("no other test sets one");
     let cluster = Cluster::of(3);
     let mut nodes = vec![cluster.start(1), cluster.start(2)];
-    let is_purged = |_: &Load| nodes.iter().all(|node| 0 < node.metrics().purged_index.0);
+    let is_purged = |_: &Load| nodes.iter().all(|node| node.metrics().purged_index.0 > 0);
     Load::default().until("two members purge their logs", &nodes, is_purged);
     nodes.push(cluster.start(3));
-    eventually("a snapshot", || (0 < nodes[2].metrics().snapshots_installed).then_some(()));
+    eventually("a snapshot", || (nodes[2].metrics().snapshots_installed > 0).then_some(()));
 
     let _client = tracing::info_span!("client").entered();
     let handle = nodes[0].handle().clone();

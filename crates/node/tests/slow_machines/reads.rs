@@ -53,7 +53,7 @@ fn a_read_at_an_index_waits_for_it_or_expires() {
     let never = two.read_at(AtLeast(Index(u64::MAX)), |_, _| ());
     (0..10).for_each(|_| drop(one.propose(b"a")));
     let (seen, context) = waiting.wait().expect("the entries come");
-    assert!(8 <= seen && index <= context.applied, "{seen} at {context:?}");
+    assert!(seen >= 8 && index <= context.applied, "{seen} at {context:?}");
     assert_eq!(never.wait(), Err(ReadError::Lagging));
 }
 

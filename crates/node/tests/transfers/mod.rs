@@ -42,7 +42,7 @@ pub(crate) fn crash_points<M: Remembers>() {
         cluster.until("it dies or is there", |cluster| {
             let Some(process) = cluster.running.get(&3) else { return true };
             let status = process.member.status();
-            0 < status.snapshots_installed && status.applied_state.applied.index == status.commit
+            status.snapshots_installed > 0 && status.applied_state.applied.index == status.commit
         });
         let survived = cluster.running.contains_key(&3);
         cluster.dies = None;
@@ -56,5 +56,5 @@ pub(crate) fn crash_points<M: Remembers>() {
             break;
         }
     }
-    assert!(5 < points, "{points} crash points were tried");
+    assert!(points > 5, "{points} crash points were tried");
 }

@@ -209,7 +209,7 @@ pub(crate) fn run_with_joiners(
 ) -> Facts {
     let mut faults = Faults::draw(&mut random);
     let mut cluster = Cluster::with_configuration(configuration.clone());
-    if 0 < joiners {
+    if joiners > 0 {
         faults.changes = 20 + random.below(80);
         let members = cluster.members.len() as u64;
         let ids = (1..=joiners).map(|joiner| NodeId(members + joiner));

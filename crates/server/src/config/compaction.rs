@@ -45,7 +45,7 @@ impl AutoCompaction {
 /// The outer `None` means invalid text.
 fn revisions(text: &str) -> Option<Option<AutoCompaction>> {
     let kept = if text.is_empty() { 0 } else { text.parse::<i64>().ok()? };
-    (0 <= kept).then(|| (0 < kept).then_some(AutoCompaction::Revision(kept)))
+    (kept >= 0).then(|| (kept > 0).then_some(AutoCompaction::Revision(kept)))
 }
 
 /// A bare number means hours.

@@ -16,7 +16,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub(super) fn read(path: &Path) -> Result<BTreeMap<&'static str, Value>, ConfigError> {
     let unreadable = |error| ConfigError::FileUnreadable { path: path.to_owned(), error };
     let length = std::fs::metadata(path).map_err(unreadable)?.len();
-    if FILE_BYTES_MAX < length {
+    if length > FILE_BYTES_MAX {
         return Err(malformed(path, format!("it has {length} bytes, more than {FILE_BYTES_MAX}")));
     }
     parse(path, &std::fs::read_to_string(path).map_err(unreadable)?)

@@ -70,7 +70,7 @@ fn append_names(text: &mut String, title: &str, wanted: impl Fn(State) -> bool) 
     let mut line = String::from(" ");
     append(text, format_args!("\n{title}:\n"));
     for name in names {
-        if WIDTH < line.len() + name.len() + 1 {
+        if line.len() + name.len() + 1 > WIDTH {
             append(text, format_args!("{line}\n"));
             line = String::from(" ");
         }

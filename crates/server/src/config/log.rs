@@ -129,7 +129,7 @@ impl Output {
 
     fn log(&mut self, format: LogFormat, line: &str) {
         let mut text = String::from(if self.is_within_line { "\n" } else { "" });
-        if 0 < self.dropped {
+        if self.dropped > 0 {
             let message = "dropped log lines that the output did not take".to_owned();
             let fields = Fields { message, rest: format!(",\"lines\":{}", self.dropped) };
             format_line(format, "warn", "config/log.rs", &fields, &mut text);

@@ -348,7 +348,7 @@ fn timers(settings: &Settings) -> Result<(Duration, Duration), ConfigError> {
     if election_ms < heartbeat_ms * HEARTBEATS_PER_ELECTION {
         return Err(ConfigError::ElectionTooShort { election_ms, heartbeat_ms });
     }
-    if ELECTION_MS_MAX < election_ms {
+    if election_ms > ELECTION_MS_MAX {
         return Err(ConfigError::ElectionTooLong { election_ms, limit_ms: ELECTION_MS_MAX });
     }
     Ok((Duration::from_millis(heartbeat_ms), Duration::from_millis(election_ms)))
@@ -486,7 +486,7 @@ fn memory_budget(settings: &Settings) -> Result<Option<u64>, ConfigError> {
     let name = "memory-budget";
     match settings.integer(name).unsigned_abs() {
         0 => Ok(None),
-        bytes if jangada_kv::MEMORY_BUDGET_MIN <= bytes => Ok(Some(bytes)),
+        bytes if bytes >= jangada_kv::MEMORY_BUDGET_MIN => Ok(Some(bytes)),
         bytes => Err(ConfigError::InvalidValue {
             name,
             source: settings.source(name),
@@ -502,11 +502,11 @@ fn limits(settings: &Settings, warnings: &mut Vec<Warning>) -> Limits {
         0 => Some(QUOTA_BYTES_DEFAULT),
         bytes => u64::try_from(bytes).ok(),
     };
-    if let Some(bytes) = quota_backend_bytes.filter(|bytes| QUOTA_BYTES_SUGGESTED < *bytes) {
+    if let Some(bytes) = quota_backend_bytes.filter(|bytes| *bytes > QUOTA_BYTES_SUGGESTED) {
         warnings.push(Warning::LargeQuota { bytes, suggested: QUOTA_BYTES_SUGGESTED });
     }
     let request_bytes_max = count("max-request-bytes");
-    if REQUEST_BYTES_SUGGESTED < request_bytes_max {
+    if request_bytes_max > REQUEST_BYTES_SUGGESTED {
         let suggested = REQUEST_BYTES_SUGGESTED;
         warnings.push(Warning::LargeRequests { bytes: request_bytes_max, suggested });
     }

@@ -7,7 +7,7 @@ pub(super) fn nearest(
     written: &str,
     candidates: impl Iterator<Item = &'static str>,
 ) -> Option<&'static str> {
-    if WRITTEN_BYTES_MAX < written.len() {
+    if written.len() > WRITTEN_BYTES_MAX {
         return None;
     }
     let limit = (written.len() / 3).max(1);
@@ -26,7 +26,7 @@ fn distance(left: &[u8], right: &[u8]) -> usize {
         for j in 0..right.len() {
             let change = row[j] + usize::from(left[i] != right[j]);
             let mut least = change.min(next[j] + 1).min(row[j + 1] + 1);
-            let swapped = 0 < i && 0 < j && left[i] == right[j - 1] && left[i - 1] == right[j];
+            let swapped = i > 0 && j > 0 && left[i] == right[j - 1] && left[i - 1] == right[j];
             if swapped {
                 least = least.min(above[j - 1] + 1);
             }

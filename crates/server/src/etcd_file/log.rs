@@ -138,7 +138,7 @@ fn next_record(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
     let mut record = Vec::new();
     file.by_ref().take(length).read_to_end(&mut record)?;
     file.read_exact(&mut word[..padding])?;
-    Ok((0 < length).then_some(record))
+    Ok((length > 0).then_some(record))
 }
 
 fn is_write(mut request: &[u8]) -> Result<bool, prost::DecodeError> {

@@ -99,7 +99,7 @@ impl Compactor {
         };
         self.due = now + interval;
         // compaction invariants 1 and 2
-        to.filter(|to| leads && 0 < *to && *to != self.last)
+        to.filter(|to| leads && *to > 0 && *to != self.last)
     }
 
     pub(super) fn compacted(&mut self, now: Duration, revision: i64) {
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn a_new_leader_knows_earlier_revisions() {
         let settings = AutoCompaction::Periodic(Duration::from_secs(HOUR));
-        let compacted = run(settings, 100 * MINUTE, |second| 90 * MINUTE <= second);
+        let compacted = run(settings, 100 * MINUTE, |second| second >= 90 * MINUTE);
         assert_eq!(compacted, [(90 * MINUTE, 1 + (24 * MINUTE) as i64)]);
     }
 

@@ -27,7 +27,7 @@ pub(super) fn save(directory: &Path, member_list: MemberList, own: u64) {
 }
 
 pub(super) fn restore(directory: &Path, start: &mut Start) {
-    if start.initial_cluster_state != InitialClusterState::Join || 1 < start.members.len() {
+    if start.initial_cluster_state != InitialClusterState::Join || start.members.len() > 1 {
         return;
     }
     let own = NodeId(start.member);

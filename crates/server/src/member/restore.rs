@@ -268,12 +268,12 @@ fn read(file: &SnapshotFile, import: &mut Import) -> Result<StoreMetadata, Snaps
             Item::Entry { key, value } => match bucket.as_slice() {
                 KEY => import.row(key, value)?,
                 META if key == SCHEDULED || key == FINISHED => {
-                    let revision = revision_of(value).filter(|revision| 0 <= *revision);
+                    let revision = revision_of(value).filter(|revision| *revision >= 0);
                     let revision = revision.ok_or_else(|| SnapshotFileError::Entry {
                         bucket: "meta",
                         problem: "malformed compact revision".to_owned(),
                     })?;
-                    metadata.compacted = metadata.compacted.max(Some(revision).filter(|r| 0 < *r));
+                    metadata.compacted = metadata.compacted.max(Some(revision).filter(|r| *r > 0));
                 }
                 META if key == CONSISTENT_INDEX => {
                     metadata.consistent_index = value.try_into().map_or(0, u64::from_be_bytes);

@@ -64,7 +64,7 @@ pub(super) fn check_owner(config: &Config, id: u64, store: &ReadHandle) -> Resul
     let [owner] = &*published else { return Ok(()) };
     let is_listed = |name: &str| config.initial.members.iter().any(|member| member.name == name);
     if config.cluster_state == ClusterState::Existing
-        && 1 < config.initial.members.len()
+        && config.initial.members.len() > 1
         && !config.force_new_cluster
     {
         tracing::warn!(
@@ -111,7 +111,7 @@ pub(super) fn check_restore(
         _ if is_alone
             && !config.force_new_cluster
             && config.cluster_state == ClusterState::New
-            && 1 < config.initial.members.len() =>
+            && config.initial.members.len() > 1 =>
         {
             "it was restored as a cluster of one, but --initial-cluster names several members; \
              restore it with --name, --initial-cluster and --initial-advertise-peer-urls"

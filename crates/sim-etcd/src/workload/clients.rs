@@ -340,7 +340,7 @@ impl Workload {
         if demands_leader {
             features.add(Feature::DemandsLeader);
         }
-        if 1 < attempts {
+        if attempts > 1 {
             features.add(Feature::Retried);
         }
         let now_us = world.now_us();
@@ -678,7 +678,7 @@ impl Clients<StoreApplication> for Workload {
     }
 
     fn have_enough(&self) -> bool {
-        self.options.requests_max <= self.answered
+        self.answered >= self.options.requests_max
     }
 
     fn finish(&mut self) {

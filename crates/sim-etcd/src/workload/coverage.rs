@@ -295,9 +295,9 @@ impl Features {
             end if end <= range.key.as_ref() => Feature::RangeNothing,
             _ => Feature::RangeInterval,
         });
-        self.add_if(0 < range.limit, Feature::RangeLimit);
+        self.add_if(range.limit > 0, Feature::RangeLimit);
         self.add_if(range.limit < 0, Feature::RangeNegativeLimit);
-        self.add_if(0 < range.revision, Feature::RangeRevision);
+        self.add_if(range.revision > 0, Feature::RangeRevision);
         self.add_if(range.revision < 0, Feature::RangeNegativeRevision);
         self.add_if(range.keys_only, Feature::RangeKeysOnly);
         self.add_if(range.count_only, Feature::RangeCountOnly);
@@ -334,7 +334,7 @@ impl Features {
             return self.add(Feature::PutValueProvided);
         }
         self.add_if(!put.value.is_empty(), Feature::PutValue);
-        self.add_if(50 << 10 < put.value.len(), Feature::PutLargeValue);
+        self.add_if(put.value.len() > 50 << 10, Feature::PutLargeValue);
         self.add_if(put.value.is_empty() && !put.ignore_value, Feature::PutEmptyValue);
         self.add_if(put.prev_kv, Feature::PutPrevious);
         self.add_if(put.ignore_value, Feature::PutIgnoreValue);
@@ -353,16 +353,16 @@ impl Features {
 
     fn txn(&mut self, txn: &pb::TxnRequest, depth: u64) {
         self.add_if(depth == 1, Feature::TxnNested);
-        self.add_if(1 < depth, Feature::TxnNestedTwice);
+        self.add_if(depth > 1, Feature::TxnNestedTwice);
         self.add_if(txn.compare.is_empty(), Feature::CompareNone);
-        self.add_if(1 < txn.compare.len(), Feature::CompareSeveral);
+        self.add_if(txn.compare.len() > 1, Feature::CompareSeveral);
         txn.compare.iter().for_each(|compare| self.compare(compare));
         let (mut reads, mut writes) = (false, false);
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
                 Some(Op::RequestRange(range)) => {
                     self.add(Feature::TxnRange);
-                    self.add_if(0 < range.revision, Feature::TxnRangeRevision);
+                    self.add_if(range.revision > 0, Feature::TxnRangeRevision);
                     self.range(range);
                     reads = true;
                 }
@@ -382,7 +382,7 @@ impl Features {
         }
         let count = txn.success.len() + txn.failure.len();
         self.add_if(count == 0, Feature::TxnEmpty);
-        self.add_if(100 < count, Feature::TxnCrowded);
+        self.add_if(count > 100, Feature::TxnCrowded);
         self.add_if(reads && writes, Feature::TxnMixed);
     }
 
@@ -523,7 +523,7 @@ impl Coverage {
         let mut counts: Counts =
             self.seen.iter().map(|(name, count)| (["seen", name, ""], *count)).collect();
         self.clone().each(|name, count| {
-            if 0 < *count {
+            if *count > 0 {
                 counts.insert(name, *count);
             }
         });
@@ -565,7 +565,7 @@ impl Coverage {
     pub fn by_name(&self) -> impl Iterator<Item = (&'static str, Vec<(&'static str, u64)>)> + '_ {
         let happened = |counts: &[u64; OUTCOMES]| -> Vec<(&'static str, u64)> {
             let all = Outcome::all().map(|outcome| (outcome.name(), counts[outcome.place()]));
-            all.filter(|(_, count)| 0 < *count).collect()
+            all.filter(|(_, count)| *count > 0).collect()
         };
         let kinds = KINDS.iter().map(|kind| (kind.name(), &self.kinds[*kind as usize]));
         let features =
@@ -589,7 +589,7 @@ impl Coverage {
         }
         let happened: BTreeSet<Fault> = FAULTS
             .into_iter()
-            .filter(|fault| self.places.iter().flatten_place(*fault).any(|count| 0 < count))
+            .filter(|fault| self.places.iter().flatten_place(*fault).any(|count| count > 0))
             .collect();
         for kind in KINDS {
             for fault in &happened {
@@ -636,7 +636,7 @@ fn outcomes(f: &mut fmt::Formatter<'_>, name: &str, counts: &[u64; OUTCOMES]) ->
     let mut gap = "  ";
     for outcome in Outcome::all().filter(|outcome| *outcome != Outcome::Ok) {
         let count = counts[outcome.place()];
-        if 0 < count {
+        if count > 0 {
             write!(f, "{gap}{} {count}", outcome.name())?;
             gap = ", ";
         }

@@ -231,7 +231,7 @@ impl LeaseChecker {
     #[must_use]
     pub fn are_gone(&self, ttl_max: i64) -> bool {
         let mut last = self.lives.values().filter_map(|lives| lives.last());
-        last.all(|life| life.ended.is_some() || ttl_max < life.ttl)
+        last.all(|life| life.ended.is_some() || life.ttl > ttl_max)
     }
 }
 

@@ -112,7 +112,7 @@ impl SentRequest {
             }
             revisions.insert(model.users_at(moment).revision);
         }
-        judged == Err(ApiError::AuthOldRevision) && 1 < revisions.len()
+        judged == Err(ApiError::AuthOldRevision) && revisions.len() > 1
     }
 }
 
@@ -162,7 +162,7 @@ impl LeaseClients {
     }
 
     fn count(&mut self, name: &'static str, number: u64) {
-        if 0 < number {
+        if number > 0 {
             *self.counts.entry(name).or_default() += number;
         }
     }
@@ -440,7 +440,7 @@ impl LeaseClients {
             ));
         }
         let (_, last) = answered.applied;
-        if 0 <= ttl
+        if ttl >= 0
             && let Some(moments) = oracle.model().moments(asked.acknowledged, last)
         {
             let is_shown = |keys: Option<Vec<bytes::Bytes>>| match (keys, asked.keys) {

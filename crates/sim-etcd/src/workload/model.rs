@@ -203,7 +203,7 @@ impl Model {
     pub fn index_of(&self, revision: i64) -> Option<Index> {
         let at = self.moments.partition_point(|moment| moment.revision < revision);
         let moment = self.moments.get(at)?;
-        (moment.revision == revision || 0 < at).then_some(moment.index)
+        (moment.revision == revision || at > 0).then_some(moment.index)
     }
 
     /// The moments visible at applied indexes `first..=last`, if still stored.
@@ -396,7 +396,7 @@ impl Model {
             Request::Put(put) => self.apply_put(&mut after, put),
             Request::DeleteRange(delete) => {
                 let response = self.delete(before, delete);
-                after.revision += i64::from(0 < response.deleted);
+                after.revision += i64::from(response.deleted > 0);
                 let header = header(after.revision);
                 Ok(ApiResponse::DeleteRange(pb::DeleteRangeResponse { header, ..response }))
             }
@@ -597,7 +597,7 @@ impl Model {
                 }
                 Some(Op::RequestDeleteRange(delete)) => {
                     let response = self.delete(before, delete);
-                    *changed |= 0 < response.deleted;
+                    *changed |= response.deleted > 0;
                     let header = header(before.revision + i64::from(*changed));
                     OpResponse::ResponseDeleteRange(pb::DeleteRangeResponse { header, ..response })
                 }

@@ -221,7 +221,7 @@ impl Operations {
             return;
         }
         let rests_us = self.tokens.quiet_until_us.saturating_sub(world.now_us());
-        if 0 < rests_us {
+        if rests_us > 0 {
             return world.set_timer(rests_us, place);
         }
         let members = world.members();

@@ -452,7 +452,7 @@ impl Oracle {
     ) -> Result<(), Violation> {
         let kind = open.request.kind();
         let is_large_txn = matches!(*open.request, Request::Txn(_))
-            && ANONYMOUS_TXN_BYTES_MAX < open.request.encoded_bytes();
+            && open.request.encoded_bytes() > ANONYMOUS_TXN_BYTES_MAX;
         match error {
             // Rejected early, according to the users that the member knew.
             ApiError::UserEmpty | ApiError::UserNotFound | ApiError::PermissionDenied

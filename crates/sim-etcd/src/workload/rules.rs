@@ -32,7 +32,7 @@ pub fn check(request: &Request) -> Result<(), ApiError> {
             }
             if is_read_only(txn) { Ok(()) } else { check_size(request) }
         }
-        Request::LeaseGrant(grant) if LEASE_TTL_MAX < grant.ttl => Err(ApiError::LeaseTtlTooLarge),
+        Request::LeaseGrant(grant) if grant.ttl > LEASE_TTL_MAX => Err(ApiError::LeaseTtlTooLarge),
         Request::LeaseGrant(_)
         | Request::LeaseRevoke(_)
         | Request::LeaseLeases
@@ -74,13 +74,13 @@ fn check_size(request: &Request) -> Result<(), ApiError> {
     let bytes = request.encoded_bytes();
     let length_bytes = (1..).find(|count| bytes >> (7 * count) == 0).unwrap_or(10);
     let logged = 13 + 1 + length_bytes + bytes;
-    if REQUEST_BYTES_MAX < logged { Err(ApiError::RequestTooLarge) } else { Ok(()) }
+    if logged > REQUEST_BYTES_MAX { Err(ApiError::RequestTooLarge) } else { Ok(()) }
 }
 
 /// Nested levels share what remains of `budget`.
 fn check_operations(txn: &pb::TxnRequest, budget: usize) -> Result<(), ApiError> {
     let count = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
-    if budget < count {
+    if count > budget {
         return Err(ApiError::TooManyOps);
     }
     txn.compare.iter().try_for_each(|compare| check_key(&compare.key))?;

@@ -153,7 +153,7 @@ impl Process {
     fn has_persisted_all(&self) -> bool {
         let store = self.api.store();
         let has_served_more = self.api.status().startup == Startup::Crashed;
-        !has_served_more && store.engine_lag_bytes() == 0 && 0 < store.durable_index()
+        !has_served_more && store.engine_lag_bytes() == 0 && store.durable_index() > 0
     }
 }
 

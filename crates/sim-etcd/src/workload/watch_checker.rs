@@ -266,7 +266,7 @@ impl Stream {
             format!("{wanted:?} is made for {:?}, judged {judged:?}", self.credential)
         })?;
         let is_right = if wanted.watch_id == 0 {
-            !self.watchers.contains_key(&id) && 0 <= id
+            !self.watchers.contains_key(&id) && id >= 0
         } else {
             id == wanted.watch_id
         };

@@ -55,7 +55,7 @@ pub(crate) fn acts(bounds: &Bounds, member: &Member) -> Vec<(Act, Spent)> {
     } else {
         timers.push((Timer::MinElectionTimeout, Cost::Quiet));
         acts.push((Act::ForgetLeader, Cost::GiveUp.spent()));
-        if raft.term() < Term(bounds.terms_max) || 0 < bounds.lies_max {
+        if raft.term() < Term(bounds.terms_max) || bounds.lies_max > 0 {
             timers.push((Timer::Election, Cost::Election));
             timers.push((Timer::FastElectionTimeout, Cost::ElectionSoon));
         }

@@ -231,7 +231,7 @@ impl Bounds {
     /// The member that lies about its term.
     #[must_use]
     pub fn liar(&self) -> Option<NodeId> {
-        self.members().pop().filter(|_| 0 < self.lies_max)
+        self.members().pop().filter(|_| self.lies_max > 0)
     }
 
     /// The two members between which no message passes.
@@ -337,7 +337,7 @@ impl Bounds {
 
     pub(crate) fn is_in_range(&self) -> bool {
         (1..=MEMBERS_MAX).contains(&self.members().len())
-            && 0 < self.window_max
+            && self.window_max > 0
             && self.counts().iter().all(|(_, count)| *count <= COUNT_MAX)
     }
 

@@ -212,7 +212,7 @@ impl<'t> Expander<'t> {
             return;
         }
         let in_flight = state.packets.len() - gone.len() + step.sent.len();
-        if self.memory.tables.bounds.in_flight_max < in_flight && !step.sent.is_empty() {
+        if in_flight > self.memory.tables.bounds.in_flight_max && !step.sent.is_empty() {
             into.pruned += 1;
             return;
         }

@@ -107,7 +107,7 @@ impl Calm {
         self.settle()?;
         self.turn(leader, Act::Timer(Timer::Heartbeat))?;
         self.settle()?;
-        match self.is_done() && 0 < self.reads_served {
+        match self.is_done() && self.reads_served > 0 {
             true => Ok(()),
             false => Err(self.unfinished("a new command is committed and a new read served")),
         }

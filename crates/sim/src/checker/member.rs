@@ -496,7 +496,7 @@ impl Member {
                 turn.violation.get_or_insert(Violation::new(&name, format!("{raft:?}")));
             }
         }
-        if NUMBER_MAX <= raft.term().0 {
+        if raft.term().0 >= NUMBER_MAX {
             let detail = format!("{} is in term {}", self.id, raft.term());
             turn.violation.get_or_insert(Violation::new("terms are left for elections", detail));
         }
@@ -642,7 +642,7 @@ impl Member {
         self.pending.iter_mut().for_each(|write| lower(&mut write.number));
         self.held.iter_mut().for_each(|(after, ..)| lower(after));
         assert!(self.durable == WriteNumber(0), "the driver and the module number alike");
-        if turn.refinement == Refinement::Checked && 0 < shift {
+        if turn.refinement == Refinement::Checked && shift > 0 {
             turn.facts.push(Fact::RenumbersWrites(shift));
         }
     }

@@ -274,7 +274,7 @@ impl<'t> Worker<'t> {
             if let Err(violation) = self.judge(shared, &successor.state, successor.print) {
                 shared.find(number, successor.choice, violation);
             }
-            if shared.reach.states_max <= found || NUMBERED_MAX - 2 <= self.trace.len() {
+            if found >= shared.reach.states_max || self.trace.len() >= NUMBERED_MAX - 2 {
                 shared.stop.store(true, Ordering::Relaxed);
             }
             let own = (self.index << WORKER_SHIFT) | self.trace.len() as u32;
@@ -316,7 +316,7 @@ impl<'t> Worker<'t> {
 }
 
 fn write(chunks: &mut Vec<Vec<u32>>, state: &State, number: u32) {
-    if chunks.last().is_none_or(|chunk| CHUNK_WORDS <= chunk.len()) {
+    if chunks.last().is_none_or(|chunk| chunk.len() >= CHUNK_WORDS) {
         chunks.push(Vec::with_capacity(CHUNK_WORDS + 64));
     }
     let chunk = chunks.last_mut().expect("there is a chunk");

@@ -92,7 +92,7 @@ fn plain(bounds: &Bounds) -> Vec<(Stage, Spent)> {
             let turn = next.perform(&transition, &ground);
             assert_eq!(turn.violation, None);
             let sends = turn.said.iter().any(|said| matches!(said, member::Said::Sent(..)));
-            let is_pruned = sends && bounds.in_flight_max < in_flight(&next);
+            let is_pruned = sends && in_flight(&next) > bounds.in_flight_max;
             if is_pruned || (key(&next, Spent::default()) == before && !sends) {
                 continue;
             }
@@ -182,7 +182,7 @@ fn several_threads_find_the_same_number_of_states() {
     let one = searched(&bounds, Symmetry::Reduced, 1);
     let two = searched(&bounds, Symmetry::Reduced, 2);
     assert_eq!((one.states, one.depth), (two.states, two.depth));
-    assert!(1_000 < one.states, "there is something to share: {one:?}");
+    assert!(one.states > 1_000, "there is something to share: {one:?}");
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn a_learner_is_searched_too() {
         in_flight_max: 4,
         ..Bounds::of_voters(1)
     };
-    assert!(100 < searched(&bounds, Symmetry::Reduced, 1).states);
+    assert!(searched(&bounds, Symmetry::Reduced, 1).states > 100);
 }
 
 #[test]
@@ -332,8 +332,8 @@ fn everything_holds_within_the_small_bounds() {
         let options = Options { threads: 2, liveness_one_in: 7, ..Options::new(bounds) };
         let report = check(&options, |_| Next::Go).unwrap_or_else(|bad| panic!("{name}: {bad}"));
         assert_eq!(report.coverage, Coverage::Exhausted, "{name}");
-        assert!(0 < report.progress.liveness_checks, "{name} is checked for liveness");
+        assert!(report.progress.liveness_checks > 0, "{name} is checked for liveness");
         states += report.progress.states;
     }
-    assert!(100_000 < states, "{states} states are few");
+    assert!(states > 100_000, "{states} states are few");
 }

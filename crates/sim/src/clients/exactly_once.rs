@@ -152,7 +152,7 @@ impl ExactlyOnceClients {
             }
             (Wants::Number { number, .. }, SessionReply::Refused(SessionRefusal::Unknown)) => {
                 self.expired += 1;
-                if self.clients[client].in_doubt || 0 < self.clients[client].in_flight {
+                if self.clients[client].in_doubt || self.clients[client].in_flight > 0 {
                     self.lost.insert(number);
                 }
                 self.wants(world, client, Wants::Session);

@@ -235,7 +235,7 @@ mod tests {
                 Err(error) => panic!("seed {seed}: {error}"),
             }
         }
-        assert!(outcomes.iter().all(|count| 5 < *count), "{outcomes:?}");
+        assert!(outcomes.iter().all(|count| *count > 5), "{outcomes:?}");
     }
 
     #[test]

@@ -316,7 +316,7 @@ impl Ledger {
         let of = |part: Part| corruptions.iter().any(|corruption| corruption.part == part);
         let excused = match upset {
             ExitReason::Open(OpenError::Corruption { .. } | OpenError::Io(_)) => {
-                of(Part::Log) && (1 < corruptions.len() || corruptions[0].is_needed())
+                of(Part::Log) && (corruptions.len() > 1 || corruptions[0].is_needed())
             }
             // An engine that lost its newest commits may need purged entries.
             ExitReason::Open(OpenError::Missing { .. }) => of(Part::Log) || of(Part::Engine),

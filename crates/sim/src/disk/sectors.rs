@@ -363,7 +363,7 @@ mod tests {
             assert_eq!(read(&contents)[..100], [1; 100]);
             lengths.insert(contents.length());
         }
-        assert!(lengths.contains(&100) && lengths.contains(&1100) && 3 < lengths.len());
+        assert!(lengths.contains(&100) && lengths.contains(&1100) && lengths.len() > 3);
     }
 
     #[test]

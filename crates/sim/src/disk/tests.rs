@@ -101,7 +101,7 @@ fn a_process_dies_in_the_chosen_operation() {
         assert!(length / block.len() == number as usize - 1 || length.is_multiple_of(block.len()));
         lengths.insert(length % block.len());
     }
-    assert!(1 < lengths.len(), "some writes were done in part: {lengths:?}");
+    assert!(lengths.len() > 1, "some writes were done in part: {lengths:?}");
 }
 
 #[test]

@@ -54,11 +54,11 @@ fn good_histories_pass_while_they_come_into_being() {
         let GeneratedHistory { history, log, .. } = generate(seed, 30, Bug::None);
         let summary = judge_online(&history, &log);
         let summary = summary.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
-        assert!(summary.open_max <= 5 + history.operations.len() / 10, "seed {seed}: {summary:?}");
+        assert!(5 + history.operations.len() / 10 >= summary.open_max, "seed {seed}: {summary:?}");
         assert_eq!(summary.too_old, 0);
         happened += summary.unknown_happened;
     }
-    assert!(0 < happened, "the histories must have hard parts");
+    assert!(happened > 0, "the histories must have hard parts");
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn the_three_judgements_do_not_contradict_each_other() {
         searched += usize::from(denied);
     }
     println!("online: approved {approved}, refused {refused}; denied by the search {searched}");
-    assert!(20 < approved && 20 < refused && 20 < searched);
+    assert!(approved > 20 && refused > 20 && searched > 20);
 }
 
 fn some_order_fits(history: &History, taken: &mut Vec<usize>, state: &[Option<String>]) -> bool {
@@ -194,7 +194,7 @@ fn the_search_says_what_trying_everything_says() {
         no += usize::from(!tried);
     }
     println!("{yes} have an order, {no} have none");
-    assert!(100 < yes && 100 < no);
+    assert!(yes > 100 && no > 100);
 }
 
 #[test]

@@ -407,7 +407,7 @@ fn execute(store: &mut Store, operation: &mut Operation, happens: bool, bug: Bug
             let linearizable = *consistency == Linearizable;
             let stale = bug == Bug::StaleRead
                 && linearizable
-                && 1 < store.past.len()
+                && store.past.len() > 1
                 && store.read(keys, 0) != store.read(keys, 1)
                 && keys
                     .iter()
@@ -451,7 +451,7 @@ fn execute(store: &mut Store, operation: &mut Operation, happens: bool, bug: Bug
             succeeded = true;
             store.write(puts, deletes);
         }
-        Bug::TornWrite if held && 1 < puts.len() => {
+        Bug::TornWrite if held && puts.len() > 1 => {
             struck = true;
             store.write(&puts[..1], deletes);
         }
@@ -485,7 +485,7 @@ fn good_histories_pass_both_methods() {
         vanished += approval.summary.unknown_vanished;
         idle += approval.summary.idle_writes;
     }
-    assert!(0 < happened && 0 < vanished && 0 < idle, "the histories must have hard parts");
+    assert!(happened > 0 && vanished > 0 && idle > 0, "the histories must have hard parts");
 }
 
 #[test]
@@ -505,7 +505,7 @@ fn every_bug_is_caught_whenever_it_strikes() {
             searched += usize::from(refused);
         }
         println!("{bug:?}: struck {strikes}, caught {caught}, by search {searched}");
-        assert!(50 < strikes, "{bug:?} must have its occasion: {strikes}");
+        assert!(strikes > 50, "{bug:?} must have its occasion: {strikes}");
         // Some bugs are invisible, such as a lost put whose key is deleted before the next read.
         let overlooked = match bug {
             Bug::StaleRead => strikes / 2,
@@ -538,7 +538,7 @@ fn the_two_methods_do_not_contradict_each_other() {
         refused += usize::from(by_revision.is_err());
     }
     println!("approved {approved}, refused {refused}");
-    assert!(20 < approved && 20 < refused, "both answers must occur: {approved}, {refused}");
+    assert!(approved > 20 && refused > 20, "both answers must occur: {approved}, {refused}");
 }
 
 pub(super) fn break_somewhere(history: &mut History, rng: &mut Rng) {

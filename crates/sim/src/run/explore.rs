@@ -116,7 +116,7 @@ impl FailureReport {
             true => failure.lines.clone(),
         };
         let hidden = lines.len().saturating_sub(TIMELINE_LINES_MAX);
-        if 0 < hidden {
+        if hidden > 0 {
             writeln!(text, "  ... {hidden} lines before").expect("text grows");
         }
         for line in &lines[hidden..] {

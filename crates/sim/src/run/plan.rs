@@ -140,7 +140,7 @@ impl FaultPlan {
     #[must_use]
     pub fn of_rates(rates: &FaultRates) -> FaultPlan {
         let given = FAULTS.into_iter().map(|fault| (fault, rates.of(fault)));
-        FaultPlan { drawn: Vec::new(), given: given.filter(|(_, parts)| 0 < *parts).collect() }
+        FaultPlan { drawn: Vec::new(), given: given.filter(|(_, parts)| *parts > 0).collect() }
     }
 }
 
@@ -218,7 +218,7 @@ mod tests {
     fn rates_that_are_given_replace_those_that_are_drawn_and_move_nothing() {
         let drawn = Plan { seed: Seed::Number(7), ..Plan::default() };
         let rates = drawn.rates();
-        assert!(FAULTS.iter().any(|fault| 0 < rates.of(*fault)));
+        assert!(FAULTS.iter().any(|fault| rates.of(*fault) > 0));
         let given = Plan { faults: FaultPlan::of_rates(&rates), ..drawn };
         assert_eq!(given.rates(), rates);
     }

@@ -73,7 +73,7 @@ impl FromStr for Regression {
         let value = |name: &str| values.get(name).map(String::as_str);
         let needed = |name: &str| value(name).ok_or_else(|| format!("{name} is missing"));
         let count = |name: &str, text: &str| match text.parse::<u64>() {
-            Ok(count) if 0 < count => Ok(count),
+            Ok(count) if count > 0 => Ok(count),
             _ => Err(format!("{name}: {text:?} is not a number from 1")),
         };
         let plan = Plan {

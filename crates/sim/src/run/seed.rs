@@ -69,7 +69,7 @@ impl FromStr for Seed {
             })?;
             return Ok(Seed::Number(number));
         };
-        if 2 * SEED_BYTES_MAX < digits.len() {
+        if digits.len() > 2 * SEED_BYTES_MAX {
             return Err(format!("a seed has at most {SEED_BYTES_MAX} bytes"));
         }
         if !digits.len().is_multiple_of(2) || !digits.is_ascii() {

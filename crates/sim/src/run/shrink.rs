@@ -83,7 +83,7 @@ impl Shrinker<'_> {
             self.failure = failure;
         }
         let wants_more = (self.progress)(&self.attempts) == Next::Seed;
-        self.has_enough = !wants_more || self.runs_max <= self.attempts.runs;
+        self.has_enough = !wants_more || self.attempts.runs >= self.runs_max;
         taken
     }
 
@@ -110,7 +110,7 @@ impl Shrinker<'_> {
             self.takes(Plan { duration_us, ..self.plan().clone() });
         }
         let mut step_us = self.plan().duration_us / 2;
-        while DURATION_MIN_US / 2 <= step_us && !self.has_enough {
+        while step_us >= DURATION_MIN_US / 2 && !self.has_enough {
             let duration_us = self.plan().duration_us.saturating_sub(step_us);
             let plan = Plan { duration_us, ..self.plan().clone() };
             if duration_us < DURATION_MIN_US || !self.takes(plan) {
@@ -138,7 +138,7 @@ impl Shrinker<'_> {
 
     fn drop_faults(&mut self) {
         let mut size = self.plan().faults.given.len();
-        while 0 < size && !self.has_enough {
+        while size > 0 && !self.has_enough {
             let mut place = 0;
             while place < self.plan().faults.given.len() {
                 let mut plan = self.plan().clone();
@@ -160,7 +160,7 @@ impl Shrinker<'_> {
             let left = |number: &u64| !self.plan().suppressed.contains(&(fault, *number));
             let mut numbers: Vec<u64> = (1..=struck).filter(left).collect();
             let mut size = numbers.len();
-            while 0 < size && !self.has_enough {
+            while size > 0 && !self.has_enough {
                 let mut place = 0;
                 while place < numbers.len() {
                     let end = (place + size).min(numbers.len());
@@ -181,10 +181,10 @@ impl Shrinker<'_> {
         for change in [remove as fn(&mut Vec<u8>, usize, usize), clear] {
             let Seed::Bytes(bytes) = &self.plan().seed else { return };
             let mut size = bytes.len().div_ceil(2);
-            while 0 < size && !self.has_enough {
+            while size > 0 && !self.has_enough {
                 let Seed::Bytes(bytes) = &self.plan().seed else { return };
                 let mut end = bytes.len();
-                while 0 < end && !self.has_enough {
+                while end > 0 && !self.has_enough {
                     let begin = end.saturating_sub(size);
                     let Seed::Bytes(bytes) = &self.plan().seed else { return };
                     let mut changed = bytes.clone();

@@ -194,7 +194,7 @@ pub fn sweep(
 }
 
 fn plan_of(options: &SweepOptions<'_>, place: u64) -> Option<Plan> {
-    if options.seeds_max <= place {
+    if place >= options.seeds_max {
         return None;
     }
     // Formatting the trace costs more than the simulation.

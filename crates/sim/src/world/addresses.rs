@@ -150,8 +150,8 @@ impl<A: Application> World<A> {
         let changed = [Fault::MembersChanged, Fault::MembershipRequested, Fault::MemberCloned];
         // A member with a full disk cannot save its former addresses (`docs/adr/006`).
         let forgets =
-            1 < self.counts.of(Fault::AddressChanged) && 0 < self.counts.of(Fault::DiskFilled);
-        if forgets || changed.into_iter().any(|fault| 0 < self.counts.of(fault)) {
+            self.counts.of(Fault::AddressChanged) > 1 && self.counts.of(Fault::DiskFilled) > 0;
+        if forgets || changed.into_iter().any(|fault| self.counts.of(fault) > 0) {
             return true;
         }
         let Some(listed) = self.invariants.configuration() else { return true };

@@ -95,12 +95,12 @@ impl<A: Application> World<A> {
         } else if self.should_inject(Fault::PairCut) {
             let (one, other) = self.some_way(&members);
             Some((Fault::PairCut, Topology::Pair(one, other)))
-        } else if 3 <= members.len() && self.should_inject(Fault::PartitionBridge) {
+        } else if members.len() >= 3 && self.should_inject(Fault::PartitionBridge) {
             let place = self.choices.below(members.len() as u64) as usize;
             let bridge = members.remove(place);
             let side = self.some_of(&members);
             Some((Fault::PartitionBridge, Topology::Bridge { bridge, side }))
-        } else if 3 <= members.len() && self.should_inject(Fault::PartitionChain) {
+        } else if members.len() >= 3 && self.should_inject(Fault::PartitionChain) {
             for last in (1..members.len()).rev() {
                 members.swap(last, self.choices.below(last as u64 + 1) as usize);
             }

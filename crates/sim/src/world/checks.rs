@@ -81,7 +81,7 @@ impl<A: Application> World<A> {
             let configuration = raft.configuration().clone();
             let log_id = LogId { index, term };
             let is_new = self.invariants.configures(log_id, &configuration);
-            if is_new && 0 < self.counts.of(Fault::MembershipRequested) {
+            if is_new && self.counts.of(Fault::MembershipRequested) > 0 {
                 // Pending voters come into force without another request.
                 for voters in [&configuration.voters, &configuration.pending_voters] {
                     if !voters.is_empty() {

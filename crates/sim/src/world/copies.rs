@@ -142,7 +142,7 @@ impl<A: Application> World<A> {
 
     fn clone_machine(&mut self, member: NodeId) {
         let node = &self.nodes[&member];
-        let is_cloned = 1 < self.machines_of(member).count();
+        let is_cloned = self.machines_of(member).count() > 1;
         // The ledger cannot track corruption that a clone copies.
         let is_corrupted = self.ledger.is_marked(member);
         if node.running.is_none() || is_cloned || is_corrupted || !self.may_strike(member) {

@@ -59,7 +59,7 @@ impl FaultInjector {
     /// Whether a fault can happen in this run.
     #[must_use]
     pub fn is_possible(&self, fault: Fault) -> bool {
-        0 < self.rates.of(fault)
+        self.rates.of(fault) > 0
     }
 
     /// Disables all faults.
@@ -96,7 +96,7 @@ mod tests {
         let rates =
             FaultRates::none().with(Fault::PowerLost, 100_000).with(Fault::MessageLost, 500_000);
         let all = periods(&rates, Suppressed::new(), Fault::PowerLost);
-        assert!(2 < all.len(), "{all:?}");
+        assert!(all.len() > 2, "{all:?}");
         let without_loss = rates.clone().with(Fault::MessageLost, 0);
         assert_eq!(periods(&without_loss, Suppressed::new(), Fault::PowerLost), all);
         let second = Suppressed::from([(Fault::PowerLost, 2)]);

@@ -139,7 +139,7 @@ impl<A: Application> World<A> {
         let minority = (members.len() as u64 - 1) / 2;
         // Pending membership changes determine what a minority is.
         let changes = [Fault::MembersChanged, Fault::MembershipRequested];
-        let changing = changes.iter().any(|change| 0 < self.counts.of(*change));
+        let changing = changes.iter().any(|change| self.counts.of(*change) > 0);
         if corrupted || changing || minority == 0 || self.choices.below(2) == 0 {
             return;
         }

@@ -401,7 +401,7 @@ impl<M: Clone + Debug> SimNetwork<M> {
         }
         // A silent peer counts as down only after the second attempt.
         let refused = !self.cut.contains(&(from, to)) && !self.cut.contains(&(to, from));
-        let certain = refused || 1 < connection.attempts;
+        let certain = refused || connection.attempts > 1;
         if class == ConnectionClass::Control && certain && connection.told_up == Some(true) {
             connection.told_up = Some(false);
             notices.push(Notice::PeerDown);

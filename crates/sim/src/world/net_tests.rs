@@ -107,7 +107,7 @@ fn a_loss_is_reported_before_later_messages_arrive() {
             ends.run_until(ends.queue.now_us() + 300);
         }
         ends.run_until(ends.queue.now_us() + 10_000_000);
-        assert!(0 < ends.counts.of(Fault::MessageLost));
+        assert!(ends.counts.of(Fault::MessageLost) > 0);
         let mut before: Option<(u64, u32)> = None;
         for (at, number) in &ends.arrived {
             let (since, last) = before.unwrap_or((0, u32::MAX));
@@ -187,7 +187,7 @@ fn only_what_may_be_repeated_is_repeated_or_overtaken() {
         ends.with(|network, weather| network.send(weather, way, number, Repeat::Allowed));
     }
     ends.run_until(200_000_000);
-    assert!(600 < ends.arrived.len());
-    assert!(0 < ends.counts.of(Fault::MessageReordered));
+    assert!(ends.arrived.len() > 600);
+    assert!(ends.counts.of(Fault::MessageReordered) > 0);
     assert!(!ends.numbers().is_sorted());
 }

@@ -173,7 +173,7 @@ impl<A: Application> World<A> {
                 voters.insert(self.new_server());
             }
             6 if !learners.is_empty() => self.lets_go(&mut learners),
-            _ if 1 < voters.len() => self.lets_go(&mut voters),
+            _ if voters.len() > 1 => self.lets_go(&mut voters),
             _ => return,
         }
         let decides: Vec<NodeId> = voters.iter().copied().collect();

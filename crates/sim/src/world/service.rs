@@ -58,7 +58,7 @@ impl<A: Application> World<A> {
         let stands_still = now_us < node.paused_until_us.max(slow_until_us);
         let disk_fails = node.disk.is_limited() || node.disk.failure().is_some();
         let corrupted = self.ledger.is_struck(member) || node.refused;
-        let cloned = 1 < self.machines_of(member).count();
+        let cloned = self.machines_of(member).count() > 1;
         let healthy =
             !stalls && !stands_still && !disk_fails && !corrupted && !cloned && !node.stops;
         healthy.then_some(running.boot_id)
@@ -132,7 +132,7 @@ impl<A: Application> World<A> {
         configuration: &Configuration,
     ) -> Result<(), Violation> {
         // These requests bypass the API's checks.
-        let unchecked = 0 < self.counts.of(Fault::MembersChanged);
+        let unchecked = self.counts.of(Fault::MembersChanged) > 0;
         if unchecked || self.run_a_quorum(Some(configuration)) {
             return Ok(());
         }

@@ -113,7 +113,7 @@ impl<A: Application> World<A> {
         let astray = self.has_diverged(member);
         for command in sight.commands {
             self.invariants.applies(member, command, astray)?;
-            if self.applied_max < command.log_id.index {
+            if command.log_id.index > self.applied_max {
                 self.applied_max = command.log_id.index;
                 self.new_commands.iter_mut().for_each(|commands| commands.push_back(command));
             }

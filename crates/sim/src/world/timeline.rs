@@ -102,7 +102,7 @@ impl Timeline {
         if matches!(who, Who::Clients(_)) {
             return self.push(at_us, who, what.to_string());
         }
-        if 0 < self.small.total() {
+        if self.small.total() > 0 {
             let small = std::mem::take(&mut self.small);
             self.push(at_us, Who::World, format!("until here: {small}"));
         }

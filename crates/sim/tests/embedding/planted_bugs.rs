@@ -48,11 +48,11 @@ impl Desks {
         let time = match self.bug {
             Bug::WallClock => SystemTime::UNIX_EPOCH.elapsed().expect("after 1970").as_secs(),
             Bug::Random => fastrand::u64(..),
-            Bug::LateRandom if 210 <= self.issued => fastrand::u64(..),
+            Bug::LateRandom if self.issued >= 210 => fastrand::u64(..),
             _ => command.header().time_ms / 1000,
         };
         self.tickets.insert(desk, (self.issued, time));
-        if 64 < self.tickets.len() {
+        if self.tickets.len() > 64 {
             let closed = match self.bug {
                 Bug::HashOrder => self.tickets.iter().collect::<HashMap<_, _>>().into_keys().next(),
                 _ => self.tickets.keys().next(),
@@ -257,6 +257,6 @@ fn without_a_bug_all_seeds_hold() {
             "{} seeds, {} requests, {} snapshots",
             held.seeds, held.requests, held.deeds.snapshots
         );
-        assert!(0 < held.deeds.snapshots, "no member has needed a snapshot");
+        assert!(held.deeds.snapshots > 0, "no member has needed a snapshot");
     }
 }

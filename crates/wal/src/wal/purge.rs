@@ -67,6 +67,6 @@ impl<D: Disk> Wal<D> {
     /// start before its predecessor.
     fn purge_point(&self, up_to: Index) -> Option<(usize, LogId)> {
         let keep = self.segments.iter().rposition(|segment| segment.start.index <= up_to)?;
-        (0 < keep).then(|| (keep, self.segments[keep].start))
+        (keep > 0).then(|| (keep, self.segments[keep].start))
     }
 }

@@ -36,7 +36,7 @@ impl<D: Disk> Wal<D> {
         let mut bytes = 0;
         for place in self.state.batches_from(from) {
             let first = from.max(place.first);
-            if last < first || (bytes_max <= bytes && !entries.is_empty()) {
+            if last < first || (bytes >= bytes_max && !entries.is_empty()) {
                 break;
             }
             let until = last.min(place.last);
@@ -133,7 +133,7 @@ fn read_span<F: File>(
     let mut count = 0;
     for length in lengths(span.first, span.last.next()) {
         let free = count == 0 && span.one_at_least;
-        if span.bytes_max < bytes + length && !free {
+        if bytes + length > span.bytes_max && !free {
             break;
         }
         bytes += length;

@@ -194,7 +194,7 @@ impl<D: Disk> Wal<D> {
                 bytes += entry.bytes().len() as u64;
                 index = index.next();
                 entries.push(entry);
-                if COPY_BYTES <= bytes || entries.len() == COPY_ENTRIES {
+                if bytes >= COPY_BYTES || entries.len() == COPY_ENTRIES {
                     copy.batch(&entries, state)?;
                     entries.clear();
                     bytes = 0;

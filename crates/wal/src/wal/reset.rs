@@ -95,7 +95,7 @@ impl<D: Disk> Wal<D> {
         let state = LogState::new(applied, configuration, hard_state, self.state.metadata.clone());
         let batch = Batch { hard_state, metadata: None, after: applied.index, entries: &entries };
         let bytes = self.batch_header(&batch).batch_bytes();
-        if BATCH_BYTES_MAX < bytes || BATCH_ENTRIES_MAX < entries.len() {
+        if bytes > BATCH_BYTES_MAX || entries.len() > BATCH_ENTRIES_MAX {
             return Err(WalError::BatchTooLarge { bytes, entries: entries.len() });
         }
         let mut entropy = replace(&mut self.entropy, Entropy::new(None));

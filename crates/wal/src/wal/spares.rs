@@ -60,7 +60,7 @@ impl<D: Disk> Wal<D> {
 
     /// The next background job, if any. Returns no other until [`Wal::prepared`] has its result.
     pub fn preallocation(&mut self) -> Option<Preallocation> {
-        if self.preparing || self.poisoned || 0 < self.batches_until_retry {
+        if self.preparing || self.poisoned || self.batches_until_retry > 0 {
             return None;
         }
         let make = (self.spares.len() < self.options.spares).then(|| self.next_make());
@@ -90,7 +90,7 @@ impl<D: Disk> Wal<D> {
                 Ok(())
             }
             Err(WalError::Io(error)) => Err(self.poison(error)),
-            Err(_) if bytes_min < self.segment_bytes => {
+            Err(_) if self.segment_bytes > bytes_min => {
                 self.segment_bytes = sectors(self.segment_bytes / 4).max(bytes_min);
                 Ok(())
             }

@@ -211,7 +211,7 @@ impl Truth {
         let (base, last) = (recovered.range.prev.index.0, recovered.range.last.0);
         assert!(base <= applied && applied <= last, "{what}: from {base} to {last}");
         assert_eq!(recovered.hard_state, self.hard_state, "{what}");
-        if 2 <= last {
+        if last >= 2 {
             assert_eq!(recovered.configuration, self.configuration, "{what}");
         }
         let kept = recovered.metadata == self.metadata || recovered.recovering;
@@ -278,7 +278,7 @@ pub(crate) fn lost_votes(tried: &mut u64) {
     })
     .expect("a sound log can be looked at");
     for (at, truncated) in
-        batches.iter().enumerate().filter(|(_, truncated)| 2 <= truncated.after.index.0)
+        batches.iter().enumerate().filter(|(_, truncated)| truncated.after.index.0 >= 2)
     {
         *tried += 1;
         let mut corrupted = disk.state();

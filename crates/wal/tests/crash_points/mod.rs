@@ -339,7 +339,7 @@ pub(crate) fn check(
         Wal::open_with_progress(disk.clone(), options(tally.states), &after.last_applied());
     let (wal, recovered) = opened.unwrap_or_else(|error| panic!("{}: {error}", what()));
     let report = &recovered.report;
-    let corrupted = report.purged.is_some() || report.lost.is_some() || 0 < report.faulty;
+    let corrupted = report.purged.is_some() || report.lost.is_some() || report.faulty > 0;
     if corrupted && !whole {
         let marked = recovered.recovering || !recovered.faulty.is_empty();
         assert!(

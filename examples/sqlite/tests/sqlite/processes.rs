@@ -307,10 +307,10 @@ fn reject_invalid_sql(cluster: &Cluster) {
 
 fn replace_members(cluster: &mut Cluster, load: &Load) {
     for id in cluster.members() {
-        until("a purge", || (0 < cluster.number(id, "purged")).then_some(()));
+        until("a purge", || (cluster.number(id, "purged") > 0).then_some(()));
     }
     cluster.add(4);
-    assert!(0 < cluster.number(4, "snapshots"), "it needs purged entries");
+    assert!(cluster.number(4, "snapshots") > 0, "it needs purged entries");
     cluster.remove(cluster.leader().min(3));
     load.wait_for(100);
     println!("added and removed a member: {} writes", load.acknowledged().len());
@@ -320,7 +320,7 @@ fn replace_members(cluster: &mut Cluster, load: &Load) {
     cluster.kill(id);
     fs::remove_dir_all(cluster.directory(id).join("database")).expect("a sound disk");
     cluster.start(id);
-    until("a snapshot", || (0 < cluster.number(id, "snapshots")).then_some(()));
+    until("a snapshot", || (cluster.number(id, "snapshots") > 0).then_some(()));
 
     // Without it, it must return as a new member.
     cluster.remove(id);

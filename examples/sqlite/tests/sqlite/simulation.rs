@@ -39,7 +39,7 @@ fn members_stay_equal_whatever_sql_their_clients_send() {
         Simulation::durable("sqlite", |disk, _| open_durable(disk, Database::<1>::open), command);
     let held = explore(&options(&simulation)).unwrap_or_else(|found| panic!("{found}"));
     println!("{} commands, {} snapshots", held.requests, held.deeds.snapshots);
-    assert!(0 < held.deeds.snapshots);
+    assert!(held.deeds.snapshots > 0);
 }
 
 struct Unguarded(Connection);

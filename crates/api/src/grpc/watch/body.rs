@@ -173,7 +173,7 @@ impl<B: MemberApi, R: Requests> WatchBody<B, R> {
 
     fn pump(&mut self) -> Result<bool, Status> {
         for _ in 0..STEPS_MAX {
-            if CHUNK_BYTES <= self.outgoing.bytes() {
+            if self.outgoing.bytes() >= CHUNK_BYTES {
                 return Ok(true);
             }
             match self.stream.step().map_err(status_of)? {
@@ -300,7 +300,7 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
         if body.done {
             return Poll::Ready(None);
         }
-        let turn_over = STEPS_MAX <= body.pieces;
+        let turn_over = body.pieces >= STEPS_MAX;
         if body.outgoing.bytes() == 0 && body.ended.is_none() && !turn_over {
             match body.go_on(task) {
                 Ok(false) if body.outgoing.bytes() == 0 => {
@@ -322,7 +322,7 @@ impl<B: MemberApi, R: Requests> Body for WatchBody<B, R> {
             return Poll::Pending;
         }
         if let Some(piece) = body.outgoing.take() {
-            if body.outgoing.bytes() == 0 || SHARED_BYTES <= piece.len() {
+            if body.outgoing.bytes() == 0 || piece.len() >= SHARED_BYTES {
                 body.pieces += 1;
                 body.stream.report();
             }

@@ -27,7 +27,7 @@ impl LeaderWatch {
         while self.ticks.poll_tick(api, context).is_ready() {
             let missing = api.status().leader.is_none();
             self.missed = if missing { self.missed + 1 } else { 0 };
-            if TIMEOUTS_MAX <= self.missed {
+            if self.missed >= TIMEOUTS_MAX {
                 return Poll::Ready(());
             }
         }

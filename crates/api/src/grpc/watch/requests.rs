@@ -72,7 +72,7 @@ fn make<B: MemberApi>(
     let (no_put, no_delete) = (filters(FilterType::Noput), filters(FilterType::Nodelete));
     let key = if request.key.is_empty() { b"\0".as_slice().into() } else { request.key };
     // As in etcd, a negative start revision is rejected first.
-    if 0 <= request.start_revision {
+    if request.start_revision >= 0 {
         let access = Access::Read(&key, &request.range_end);
         user.permit_new(&context.guard, &context.api, access).map_err(status_text)?;
     }

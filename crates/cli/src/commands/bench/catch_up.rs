@@ -177,7 +177,7 @@ pub(super) fn fill(cluster: &Contestant, keys: u64, value_bytes: usize) -> Resul
         },
         &|_| {},
     )?;
-    if 0 < report.busy {
+    if report.busy > 0 {
         tell!("{} times a write was refused as busy, and asked again", report.busy);
     }
     match report.error_count() {

@@ -307,7 +307,7 @@ fn during<T>(
 }
 
 fn checked(report: Report) -> Result<Report, Failure> {
-    if 0 < report.error_count() {
+    if report.error_count() > 0 {
         tell!("requests failed: {}", report.errors_text());
     }
     if report.servers.is_none() {
@@ -433,5 +433,5 @@ fn cells(row: &Row) -> Vec<String> {
 }
 
 fn number(value: f64) -> String {
-    if value == 0.0 || 100.0 <= value { format!("{value:.0}") } else { format!("{value:.2}") }
+    if value == 0.0 || value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") }
 }

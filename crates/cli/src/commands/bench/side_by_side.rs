@@ -70,7 +70,7 @@ pub(super) fn print(scenarios: &[Scenario], baseline: Option<&Baseline>) -> io::
     }
     let mut out = io::stdout().lock();
     let runs = scenarios.first().map_or(0, |Scenario(servers)| servers[0].reports.len());
-    if 1 < runs {
+    if runs > 1 {
         writeln!(out, "medians of {runs} runs; after each ratio, the lowest and the highest run")?;
     }
     writeln!(

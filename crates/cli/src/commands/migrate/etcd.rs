@@ -259,7 +259,7 @@ fn transaction(number: i64, changes: &[Change]) -> pb::TxnRequest {
         group.push(operation(change.clone()));
     }
     success.push(nested(group));
-    while OPERATIONS_MAX < success.len() {
+    while success.len() > OPERATIONS_MAX {
         success = success.chunks(OPERATIONS_MAX).map(|group| nested(group.to_vec())).collect();
     }
     // A timed-out attempt may still arrive, and must not apply twice.

@@ -244,7 +244,7 @@ impl Migration<'_> {
                 return Ok(());
             }
             // The source writes faster than the target.
-            if before.max(lag_max) < lag {
+            if lag > before.max(lag_max) {
                 break;
             }
         }

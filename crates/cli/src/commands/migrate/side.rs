@@ -120,7 +120,7 @@ impl Side {
                 },
             };
             self.connection.lock().await.channel = None;
-            if OUTAGE_MAX <= failing_since.get_or_insert_with(Instant::now).elapsed() {
+            if failing_since.get_or_insert_with(Instant::now).elapsed() >= OUTAGE_MAX {
                 return Err(Failure::Unanswered(self.role.describe(&problem)));
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -206,7 +206,7 @@ impl Side {
             match asked.await?.into_inner().granted_ttl {
                 // An older etcd's leader responds before it has applied the grant.
                 0 if self.lease_ids().await?.contains(&id) => tokio::time::sleep(RETRY_PAUSE).await,
-                ttl => return Ok((0 < ttl).then_some(ttl)),
+                ttl => return Ok((ttl > 0).then_some(ttl)),
             }
         }
     }

@@ -41,7 +41,7 @@ impl Target<'_> {
         mut revisions: Vec<Revision>,
     ) -> Result<(), Failure> {
         if let [revision] = &mut revisions[..]
-            && BATCH_BYTES_MAX < bytes_of(revision)
+            && bytes_of(revision) > BATCH_BYTES_MAX
         {
             let shortened = shorten(self, first - 1, revision).await;
             // Another command may have written the revision while this one read the keys before it.

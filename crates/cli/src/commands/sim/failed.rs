@@ -120,7 +120,7 @@ impl Report<'_> {
         let mut line = |line: String| writeln!(text, "{line}").expect("text grows");
         line(String::new());
         line(format!("{} seeds held before it.", self.seeds));
-        if 0 < self.runs {
+        if self.runs > 0 {
             line(format!(
                 "Made smaller in {} runs: from {before} faults in {first} s to {after} in {small} s.",
                 self.runs

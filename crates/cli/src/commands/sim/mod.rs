@@ -51,7 +51,7 @@ fn run_seeds(client: &Client, wish: &Sweep) -> Result<(), Failure> {
         let part = part_done(wish, &options, progress, elapsed);
         bar.set_position((part.min(1.0) * BAR_STEPS) as u64);
         bar.set_message(progress_text(progress, elapsed));
-        if 1.0 <= part || interrupt.is_pressed() { Next::Stop } else { Next::Seed }
+        if part >= 1.0 || interrupt.is_pressed() { Next::Stop } else { Next::Seed }
     });
     bar.finish_and_clear();
     let elapsed = begin.elapsed();
@@ -162,7 +162,7 @@ mod tests {
             let wish = wish(line);
             let options = sweep_options(&wish);
             let part = part_done(&wish, &options, &progress, Duration::from_secs(seconds));
-            assert_eq!(1.0 <= part, done, "{line}: {part}");
+            assert_eq!(part >= 1.0, done, "{line}: {part}");
         };
         let held = |seeds, hours: u64| Progress {
             seeds,

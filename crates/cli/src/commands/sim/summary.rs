@@ -91,7 +91,7 @@ impl Summary<'_> {
             ("requests /s".to_owned(), format!("{:.0}", rate(progress.requests, elapsed))),
             ("faults".to_owned(), progress.faults.total().to_string()),
         ];
-        let happened = FAULTS.iter().filter(|fault| 0 < progress.faults.of(**fault));
+        let happened = FAULTS.iter().filter(|fault| progress.faults.of(**fault) > 0);
         rows.extend(
             happened.map(|fault| {
                 (format!("  {}", fault.name()), progress.faults.of(*fault).to_string())

@@ -148,7 +148,7 @@ fn log_tail(path: &Path) -> io::Result<Value> {
         false => Box::new(BufReader::new(File::open(path)?)),
     };
     let (mut tail, mut line) = (VecDeque::new(), Vec::new());
-    while 0 < log.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? {
+    while log.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? > 0 {
         if tail.len() == LOG_LINES_MAX {
             tail.pop_front();
         }

@@ -263,7 +263,7 @@ impl<M: StateMachine> Member<M> {
         receiver.heard_us = now_us;
         let in_order = chunk.number == receiver.arrived + 1;
         let has_head = chunk.meta.is_some() == (chunk.number == 1);
-        if !in_order || !has_head || QUEUED_CHUNKS_MAX <= receiver.queue.len() {
+        if !in_order || !has_head || receiver.queue.len() >= QUEUED_CHUNKS_MAX {
             return self.refuse_snapshot(SnapshotRefusal::Invalid);
         }
         receiver.arrived = chunk.number;
@@ -375,7 +375,7 @@ impl<M: StateMachine> Member<M> {
                 self.effects.push(Effect::SnapshotWork(SnapshotWork { peer, transfer, task }));
             }
             Stage::Whole(mut state) => {
-                if WHOLE_BYTES_MAX < state.len() + bytes.len() {
+                if state.len() + bytes.len() > WHOLE_BYTES_MAX {
                     tracing::error!(
                         "cannot receive a snapshot: the leader's state exceeds {WHOLE_BYTES_MAX} \
                          bytes; let the state machine offer snapshots in chunks \
@@ -567,7 +567,7 @@ impl<M: StateMachine> Member<M> {
     /// The snapshot may cover commands of this member's clients, whose replies will never be known
     /// here.
     fn mark_all_in_doubt(&mut self) {
-        if 0 < self.proposals.sequence_last {
+        if self.proposals.sequence_last > 0 {
             self.effects.push(Effect::InDoubt { sequence_max: self.proposals.sequence_last });
         }
     }

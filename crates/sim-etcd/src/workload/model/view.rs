@@ -55,7 +55,7 @@ impl<'a> View<'a> {
         if range.count_only {
             return Ok(pb::RangeResponse { header, count, ..pb::RangeResponse::default() });
         }
-        let limit = usize::try_from(range.limit).ok().filter(|limit| 0 < *limit);
+        let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0);
         let bounds = [
             (range.min_mod_revision, range.max_mod_revision),
             (range.min_create_revision, range.max_create_revision),
@@ -75,7 +75,7 @@ impl<'a> View<'a> {
             kvs.retain(|kv| (min == 0 || min <= number(kv)) && (max == 0 || number(kv) <= max));
         }
         sort(range, &mut kvs);
-        let more = limit.is_some_and(|limit| limit < kvs.len());
+        let more = limit.is_some_and(|limit| kvs.len() > limit);
         kvs.truncate(limit.unwrap_or(usize::MAX));
         let mut kvs: Vec<KeyValue> = kvs.into_iter().cloned().collect();
         if range.keys_only {

@@ -97,7 +97,7 @@ impl Operations {
         waited_us: u64,
         text: &str,
     ) -> Result<(), Violation> {
-        if text != ApiError::TooManyRequests.text() || LOAD_WAITS_US <= waited_us {
+        if text != ApiError::TooManyRequests.text() || waited_us >= LOAD_WAITS_US {
             return Ok(());
         }
         Err(Violation {

@@ -112,7 +112,7 @@ impl Operations {
         text: &str,
     ) -> Result<(), Violation> {
         // The cluster time jumps when a new leader's clock is ahead.
-        let leaps = 0 < world.counts().of(Fault::ClockJumped);
+        let leaps = world.counts().of(Fault::ClockJumped) > 0;
         let fresh = !leaps && world.now_us() < given_us + TTL_MS * 1_000 / 2;
         let invalid = text == ApiError::InvalidAuthToken.text();
         if !fresh || !invalid || world.ledger().is_marked(member) {
