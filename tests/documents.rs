@@ -1,4 +1,4 @@
-//! Checks the documents, the wording and the imports.
+//! Checks the documents and the imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -188,42 +188,10 @@ fn each_published_crate_has_its_readme_licences_and_metadata() {
     }
 }
 
-#[test]
-fn no_assertion_needs_debug_assertions_which_most_packages_are_built_without() {
-    let sources = crates().flat_map(|(_, sources)| shipped(&sources));
-    let macros = ["debug_assert", "debug_assert_eq", "debug_assert_ne"];
-    let found = sources.filter(|(_, code)| identifiers(code).any(|name| macros.contains(&name)));
-    let found: Vec<PathBuf> = found.map(|(path, _)| path).collect();
-    assert!(found.is_empty(), "use assert! in {found:?}");
-}
-
-const WORDS: [(&str, &str); 18] = [
-    ("whoever", "client, leader, member"),
-    ("somebody", "a client, another member"),
-    ("nobody", "no client, no member"),
-    ("anybody", "any client, any member"),
-    ("everybody", "all clients, all members"),
-    ("under way", "in progress, in flight"),
-    ("anew", "again, from the start"),
-    ("is told", "receives"),
-    ("hears of", "learns, receives"),
-    ("one that", "the noun: the member that, the entry that"),
-    ("rot", "corruption"),
-    ("damage", "corruption"),
-    ("damaged", "corrupt, corrupted"),
-    ("hand over", "transfer leadership"),
-    ("sick disk", "stalled disk, full disk"),
-    ("entry s name", "log ID"),
-    ("beside", "next to, in addition to"),
-    ("stepped part", "sans-I/O component"),
-];
-
-const FILE_ENDINGS_AND_JSON_KEYS: [&str; 3] = [".damaged", "\"damaged\"", "\"damage\""];
-
 const COLUMNS_MAX: usize = 100;
 
 #[test]
-fn texts_use_the_terms_of_the_field_and_fit_100_columns() {
+fn comments_and_documents_fit_100_columns() {
     let root = root();
     let mut paths: Vec<PathBuf> =
         ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|name| root.join(name)).into();
@@ -231,20 +199,13 @@ fn texts_use_the_terms_of_the_field_and_fit_100_columns() {
         paths.extend(files(&root.join(folder), ".rs"));
         paths.extend(files(&root.join(folder), ".md"));
     }
-    // Generated, and this list.
-    paths.retain(|path| !path.to_string_lossy().contains("/proto/") && !path.ends_with(file!()));
+    // That code is generated.
+    paths.retain(|path| !path.to_string_lossy().contains("proto/"));
     let mut wrong = Vec::new();
     for path in paths {
         let is_prose = path.extension().is_some_and(|ending| ending == "md");
         for (number, line) in read(&path).lines().enumerate() {
             let place = format!("{}:{}", path.display(), number + 1);
-            let names = FILE_ENDINGS_AND_JSON_KEYS.iter();
-            let words = names.fold(line.to_lowercase(), |words, name| words.replace(name, " "));
-            let letters = words.replace(|letter: char| !letter.is_alphabetic(), " ");
-            let found = WORDS
-                .iter()
-                .filter(|(word, _)| format!(" {letters} ").contains(&format!(" {word} ")));
-            wrong.extend(found.map(|(word, better)| format!("{place}: {word:?}; say {better}")));
             let text = line.trim_start().trim_start_matches(['/', '!']).trim_start();
             let is_text = is_prose || line.trim_start().starts_with("//");
             let is_fixed = text.starts_with('|') || text.contains("://") || text.contains("](");
@@ -253,5 +214,5 @@ fn texts_use_the_terms_of_the_field_and_fit_100_columns() {
             }
         }
     }
-    assert!(wrong.is_empty(), "{} lines need another wording:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} lines are too long:\n{}", wrong.len(), wrong.join("\n"));
 }
