@@ -1,4 +1,5 @@
-//! Writes the seeds to `corpus/<target>/`: `cargo run -p jangada-fuzz --example seeds`.
+//! Writes the initial inputs of the corpora to `corpus/<target>/` in this package: `cargo run -p
+//! jangada-fuzz --example seeds`.
 
 use std::path::Path;
 

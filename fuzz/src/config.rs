@@ -1,4 +1,4 @@
-//! The server's configuration.
+//! The server's configuration: flags, environment, file, URLs and the list of initial members.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use jangada_server::config::{Config, Invocation, Scheme, Url};
 
 use crate::sentence;
 
-/// The first byte selects flags, variables, a file or a URL.
+/// Parses the input as flags, as variables, as a file, or as a URL. Its first byte decides which.
 ///
 /// # Panics
 /// If a check fails.
@@ -45,6 +45,7 @@ fn parse(words: &[String], variables: &[(String, String)]) -> Option<Invocation>
     }
 }
 
+/// Whether the text contains a host name, because resolving it would use the network.
 fn asks_the_network(text: &str) -> bool {
     text.split("://").skip(1).any(|rest| {
         let rest = rest.split([',', '\n', ' ', '"', '\'']).next().unwrap_or_default();
@@ -54,9 +55,11 @@ fn asks_the_network(text: &str) -> bool {
     })
 }
 
+/// Parses flags and variables. An accepted configuration must be valid, and must survive printing.
 fn configuration(words: &[String], variables: &[(String, String)]) {
     let mut told = words.join("\n");
     variables.iter().for_each(|(_, value)| told.push_str(value));
+    // A configuration file that is named would be opened on this machine.
     if asks_the_network(&told) || told.contains("config-file") {
         return;
     }
@@ -74,6 +77,7 @@ fn configuration(words: &[String], variables: &[(String, String)]) {
     }
 }
 
+/// Asserts the invariants of an accepted configuration.
 fn sound(config: &Config) {
     let ids: Vec<_> = config.initial.members.iter().map(|member| member.id).collect();
     assert!(ids.is_sorted_by(|one, other| one < other), "configuration invariant 1");
@@ -89,8 +93,10 @@ fn sound(config: &Config) {
     config.warnings.iter().for_each(|warning| sentence(warning));
 }
 
-/// Empty texts cannot be compared, because in a file they mean the default.
+/// A printed configuration must parse to the same settings. Empty texts cannot be compared, because
+/// in a file they mean the default.
 fn reads_back(config: &Config, text: &str) {
+    // Secrets are not printed.
     if config.discovery_service.is_some()
         || text.lines().any(|line| line.contains(": \"\"  # ") && !line.ends_with("# default"))
     {
@@ -100,6 +106,7 @@ fn reads_back(config: &Config, text: &str) {
     let Some(Invocation::Serve(again)) = again else {
         panic!("a configuration that was printed is a file: {text}")
     };
+    // A file that names a default sets it.
     let plain = |config: &Config| Config {
         warnings: Vec::new(),
         advertise_peer_urls_set: true,
@@ -108,6 +115,7 @@ fn reads_back(config: &Config, text: &str) {
     assert_eq!(format!("{:?}", plain(config)), format!("{:?}", plain(&again)), "{text}");
 }
 
+/// A file of this process, so that several can run at the same time.
 fn path() -> PathBuf {
     let thread = std::thread::current().id();
     std::env::temp_dir().join(format!("jangada-fuzz-{}-{thread:?}.yml", std::process::id()))

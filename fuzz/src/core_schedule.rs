@@ -1,4 +1,6 @@
-//! Schedules of the consensus module, in its test harness or the simulator's core world.
+//! Schedules of the consensus module alone. Half of the inputs drive the module's own
+//! `schedule.rs`, in which anything may come in any order. The others are seeds of the simulator's
+//! core world.
 
 use jangada_raft::{Configuration, NodeId};
 use jangada_sim::core_world::{self, CORE_FAULTS, CoreOptions};
@@ -11,14 +13,16 @@ mod harness;
 
 use harness::schedule::{Random, run};
 
+/// Enough for a few elections, and few enough for thousands of runs a minute.
 const STEPS: u64 = 400;
 
+/// How long a core world has faults.
 const DURATION_US: u64 = 3_000_000;
 
-/// Runs one schedule.
+/// Runs one schedule in a cluster of one of four shapes, or in a core world of one to four sizes.
 ///
 /// # Panics
-/// If a check fails.
+/// If an invariant does not hold, or the cluster does not recover.
 pub fn check(data: &[u8]) {
     let mut input = Input::new(data);
     let voters = |count: u64| Configuration::of_voters((1..=count).map(NodeId));

@@ -1,4 +1,4 @@
-//! The entry codec.
+//! The codec of entries (`jangada_entry`): entries, their headers, and configurations.
 
 use bytes::{Bytes, BytesMut};
 use jangada_entry::{
@@ -9,6 +9,7 @@ use jangada_raft::{Configuration, Index, LogId, NodeId, Term};
 
 use crate::{Input, sentence};
 
+/// Decodes the input, also with corrected checksums, and encodes an entry made from it.
 pub(crate) fn check(data: &[u8]) {
     frames(data);
     let mut sealed = data.to_vec();
@@ -18,6 +19,8 @@ pub(crate) fn check(data: &[u8]) {
     made(data);
 }
 
+/// Corrects the checksums of the consecutive entries in `bytes`, as far as their lengths are
+/// plausible.
 pub(crate) fn seal(bytes: &mut [u8]) {
     let mut rest = bytes;
     while rest.len() >= HEADER_BYTES {
@@ -31,6 +34,7 @@ pub(crate) fn seal(bytes: &mut [u8]) {
     }
 }
 
+/// Whatever decodes consists of the bytes from which it came, and shares their memory.
 fn frames(data: &[u8]) {
     let whole = Bytes::copy_from_slice(data);
     let mut bytes = whole.clone();
@@ -58,6 +62,7 @@ fn frames(data: &[u8]) {
     }
 }
 
+/// Whatever decodes as a configuration encodes to the same bytes.
 fn configuration(data: &[u8]) {
     match decode_configuration(data) {
         Ok(configuration) => assert_eq!(encode_configuration(&configuration), data),
@@ -65,6 +70,7 @@ fn configuration(data: &[u8]) {
     }
 }
 
+/// Whatever is encoded decodes to the same value.
 fn made(data: &[u8]) {
     let mut input = Input::new(data);
     let kind = EntryType::of(input.byte() % 3).expect("there are three kinds");

@@ -1,4 +1,5 @@
-//! gRPC requests. Every accepted command must be applicable.
+//! gRPC requests of clients. Every member must be able to apply an accepted command and respond to
+//! it.
 
 use std::collections::VecDeque;
 
@@ -10,14 +11,17 @@ use prost::Message;
 
 use crate::Input;
 
+/// The largest message in bytes; small, so that a fuzzer's inputs can exceed it.
 const LIMIT: usize = 4096;
 
+/// The most operations in a transaction; small for the same reason.
 const TXN_OPS_MAX: usize = 8;
 
 const METHODS: [Method; 5] =
     [Method::Range, Method::Put, Method::DeleteRange, Method::Txn, Method::Compact];
 
-/// Reads the input as one framed message or a sequence of requests.
+/// Reads the input as one framed message, in pieces of any size, or as a client's consecutive
+/// requests, each of which begins with its method and its length.
 ///
 /// # Panics
 /// If a check fails.
@@ -29,6 +33,7 @@ pub fn check(data: &[u8]) {
     }
 }
 
+/// Reading a message must give the same result however its bytes are divided.
 fn framed(data: &[u8]) {
     let Some((cut, bytes)) = data.split_first() else { return };
     let whole = read_message(VecDeque::from([Bytes::copy_from_slice(bytes)]), LIMIT);
@@ -53,6 +58,7 @@ fn told(status: &tonic::Status) {
     assert!(status.message().contains(' '), "an error is a sentence: {status:?}");
 }
 
+/// Runs a sequence of requests against a store in memory. Every accepted one must be applicable.
 fn requests(data: &[u8]) {
     let mut input = Input::new(data);
     let mut machine = WriteHandle::open(None, Options::default()).expect("memory opens");
@@ -99,12 +105,13 @@ fn requests(data: &[u8]) {
     }
 }
 
+/// A response is one message with its prefix.
 fn whole(answer: &Bytes) {
     let message = read_message(VecDeque::from([answer.clone()]), answer.len());
     assert_eq!(message.map(|message| message.len() + 5).ok(), Some(answer.len()));
 }
 
-/// One request of each kind.
+/// One framed request of each kind, and all of them as a client's sequence.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};

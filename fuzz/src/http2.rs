@@ -1,4 +1,5 @@
-//! One HTTP/2 connection with an arbitrary client.
+//! One HTTP/2 connection: whatever a client sends, in any pieces, it gets a response or an error
+//! that can be decoded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::Input;
 
+/// Small, so that short inputs reach them.
 const LIMITS: Limits = Limits {
     streams_max: 4,
     stream_window_bytes: 300,
@@ -28,7 +30,7 @@ const LIMITS: Limits = Limits {
     client_ping_interval_min: Duration::ZERO,
 };
 
-/// Serves the input as a client's frames.
+/// Reads the input as frames from a client, most of them valid, and serves them.
 ///
 /// # Panics
 /// If a check fails.
@@ -44,6 +46,7 @@ pub fn check(data: &[u8]) {
     judge(&heard, &windows);
 }
 
+/// The largest windows that the client has allowed, in bytes.
 #[derive(Default)]
 struct Windows {
     largest_initial: u32,
@@ -69,6 +72,7 @@ impl Windows {
         windows
     }
 
+    /// The window of a stream or, with 0, of the connection.
     fn on(&self, stream: u32) -> u64 {
         let default = frames::WINDOW_DEFAULT as u64;
         let first = if stream == 0 { default } else { default.max(self.largest_initial.into()) };
@@ -76,6 +80,7 @@ impl Windows {
     }
 }
 
+/// Appends one frame that the input describes, or raw bytes, to what the client sends.
 fn say(input: &mut Input<'_>, said: &mut Vec<u8>) {
     let stream = u32::from(input.byte() % 16);
     let mut add = |kind, flags, stream, payload: &[u8]| {
@@ -101,6 +106,7 @@ fn say(input: &mut Input<'_>, said: &mut Vec<u8>) {
     }
 }
 
+/// The header fields of a request. Its path contains the length of the response.
 fn request(length: u8) -> Vec<u8> {
     let mut block = vec![0x83, 0x86, 0x04];
     write_string(format!("/{length}").as_bytes(), &mut block);
@@ -116,6 +122,7 @@ async fn serve(head: Arc<Parts>, body: Incoming) -> ServerResponse<Full<Bytes>> 
     ServerResponse::Http(http::Response::new(Full::new(body.repeat(length).into())))
 }
 
+/// Sends all of it, and returns what the server has sent.
 fn converse(said: Vec<u8>, read_bytes: usize, write_bytes: usize) -> Vec<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.expect("a runtime needs no more than memory");
@@ -127,6 +134,7 @@ fn converse(said: Vec<u8>, read_bytes: usize, write_bytes: usize) -> Vec<u8> {
     let budget = Budget::new(1 << 20, 1 << 20);
     {
         let mut served = pin!(jangada_http2::serve(&mut socket, &[], LIMITS, budget, stop, serve));
+        // Each poll that does not complete it moves at least one byte, or waits for a timer.
         while served.as_mut().poll(&mut context).is_pending() {
             runtime.block_on(tokio::task::yield_now());
         }
@@ -134,12 +142,14 @@ fn converse(said: Vec<u8>, read_bytes: usize, write_bytes: usize) -> Vec<u8> {
     socket.heard
 }
 
+/// Everything that the client receives can be decoded, and stays within its windows.
 fn judge(heard: &[u8], windows: &Windows) {
     let (mut rest, mut decoder) = (heard, Decoder::default());
     let mut sent: BTreeMap<u32, u64> = BTreeMap::new();
     let mut ended = BTreeSet::new();
     while let Some(header) = FrameHeader::read(rest) {
         assert!(header.length <= PAYLOAD_MAX, "a frame is no longer than every client takes");
+        // The client may have closed the connection in the middle of it.
         let Some(payload) = rest[HEADER_BYTES..].get(..header.length) else { return };
         rest = &rest[HEADER_BYTES + header.length..];
         match header.kind {
@@ -166,12 +176,14 @@ fn judge(heard: &[u8], windows: &Windows) {
     }
 }
 
+/// A socket whose peer sends in pieces, reads in pieces, and then closes the connection.
 struct Socket {
     said: Vec<u8>,
     at: usize,
     heard: Vec<u8>,
     read_bytes: usize,
     write_bytes: usize,
+    /// Whether it accepts nothing this time.
     rests: bool,
 }
 
@@ -213,7 +225,7 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Valid and forbidden frames.
+/// Requests with and without bodies, responses that wait for windows, and forbidden frames.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let get = |stream: u8, length: u8| vec![stream, 0, flag::END_STREAM, length];

@@ -1,6 +1,7 @@
-//! Reads decisions from an input.
+//! Reads decisions from the beginning of an input.
 
-/// The rest of an input. Once it is empty, every number is zero.
+/// The rest of an input. Once it is used up, every number is zero. So a short input is a short run,
+/// and not an error.
 #[derive(Clone, Copy, Debug)]
 pub struct Input<'a> {
     rest: &'a [u8],
@@ -32,17 +33,17 @@ impl<'a> Input<'a> {
         *first
     }
 
-    /// The next two bytes.
+    /// The next two bytes as a number.
     pub fn word(&mut self) -> u16 {
         u16::from_le_bytes([self.byte(), self.byte()])
     }
 
-    /// The next eight bytes.
+    /// The next eight bytes as a number.
     pub fn number(&mut self) -> u64 {
         (0..8).fold(0, |number, at| number | u64::from(self.byte()) << (8 * at))
     }
 
-    /// Mostly small, but up to 2^63 - 1.
+    /// A number: mostly small, sometimes any up to 2^63 - 1.
     pub fn small(&mut self) -> u64 {
         match self.byte() {
             0xff => self.number() >> 1,
@@ -57,7 +58,7 @@ impl<'a> Input<'a> {
         taken
     }
 
-    /// Up to 255 length-prefixed bytes.
+    /// Some bytes, at most 255, which follow their number.
     pub fn piece(&mut self) -> &'a [u8] {
         let count = usize::from(self.byte());
         self.bytes(count)

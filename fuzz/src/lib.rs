@@ -1,8 +1,10 @@
-//! The fuzz targets.
+//! The fuzz targets. Each has a function `check`, which accepts any bytes and panics if a check
+//! fails.
 //!
-//! Codecs must round-trip, errors must be sentences, and memory must not depend on claimed lengths.
+//! Codecs must round-trip in both directions. Errors must be sentences. Memory must depend on the
+//! bytes in the input, never on a number that they claim.
 //!
-//! Inputs are also tried with corrected checksums, to reach the code that these guard.
+//! Checksums would keep a fuzzer out of most code, so inputs are also tried with corrected ones.
 
 pub mod config;
 pub mod core_schedule;
@@ -23,14 +25,14 @@ mod wal_header;
 
 pub use input::Input;
 
-/// A fuzz target.
+/// A target: its name, its check, and the inputs that a corpus starts with.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// The name for `cargo fuzz`.
+    /// The name, as `cargo fuzz` knows it.
     pub name: &'static str,
-    /// Panics if a check fails.
+    /// Accepts any bytes, and panics if a check fails.
     pub check: fn(&[u8]),
-    /// Valid inputs.
+    /// Valid inputs, made by the code under test.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
@@ -49,9 +51,10 @@ pub const TARGETS: [Target; 11] = [
     Target { name: "world_schedule", check: world_schedule::check, seeds: world_schedule::seeds },
 ];
 
+/// A few times the size of a libFuzzer input, because an error may quote it.
 const SENTENCE_BYTES_MAX: usize = 16 << 10;
 
-/// Checks that an error reads as a sentence.
+/// Checks that an error reads as a sentence, whatever the input was.
 ///
 /// # Panics
 /// If it does not.

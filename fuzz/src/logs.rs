@@ -1,4 +1,5 @@
-//! Real logs, their histories, and their corruption.
+//! Logs that the shipped code has made, with everything that they ever contained, and their
+//! corruption.
 
 use std::sync::OnceLock;
 
@@ -12,23 +13,30 @@ use crate::entry::{GROUP, entry};
 
 pub(crate) const SECTOR: usize = 512;
 
+/// Small segments, so that short histories fill them.
 pub(crate) fn options(seed: u64) -> Options {
     Options { segment_bytes_min: 4096, segment_bytes_max: 8192, spares: 1, seed: Some(seed) }
 }
 
+/// The contents of a log at one point of its history, and a copy of its files.
 #[derive(Clone, Debug)]
 pub(crate) struct Moment {
     pub(crate) hard_state: HardState,
     pub(crate) note: Bytes,
     pub(crate) configuration: Configuration,
+    /// All entries, from index 1 on.
     pub(crate) entries: Vec<Entry>,
     pub(crate) disk: MemoryDisk,
 }
 
+/// Every state that a log has had. A corrupted log that opens must match one of them.
 #[derive(Debug)]
 pub(crate) struct History {
+    /// After each batch.
     pub(crate) moments: Vec<Moment>,
-    /// The state after a crash between each segment header and its batch.
+    /// For each batch, the log as its segment's header describes it: truncated and with the
+    /// metadata, but without the batch's entries. A crash in the middle of the batch leaves this
+    /// state.
     pub(crate) beginnings: Vec<Moment>,
 }
 
@@ -46,14 +54,17 @@ impl History {
     }
 }
 
+/// Two histories. One only grows; in the other, a new leader overwrites what an old one has left.
 pub(crate) fn histories() -> &'static [History; 2] {
     static HISTORIES: OnceLock<[History; 2]> = OnceLock::new();
     HISTORIES.get_or_init(|| [history(&GROWS), history(&OVERWRITTEN)])
 }
 
-/// Previous index, last index, term and payload size of a batch.
+/// A batch: the index that it follows, its last index, its term, and the bytes of each payload. A
+/// batch without entries changes the vote.
 type Plan = (u64, u64, u64, usize);
 
+/// A history in which no entry is ever dropped.
 const GROWS: [Plan; 8] = [
     (0, 2, 1, 100),
     (2, 4, 1, 500),
@@ -65,6 +76,7 @@ const GROWS: [Plan; 8] = [
     (14, 17, 2, 500),
 ];
 
+/// A history in which later leaders overwrite entries.
 const OVERWRITTEN: [Plan; 7] = [
     (0, 3, 1, 200),
     (3, 9, 2, 300),
@@ -75,6 +87,7 @@ const OVERWRITTEN: [Plan; 7] = [
     (9, 12, 5, 700),
 ];
 
+/// Writes the planned batches to a log in memory, and records its state around each.
 fn history(plans: &[Plan]) -> History {
     let disk = MemoryDisk::new();
     let identity = Identity { cluster: 0xc, member: 1, incarnation: 9, group: GROUP };
@@ -104,6 +117,7 @@ fn history(plans: &[Plan]) -> History {
         let mut entries = Vec::new();
         for index in after + 1..=last {
             entries.push(if at == 0 && index == 2 {
+                // The second of all entries changes the membership.
                 configuration = Configuration::of_voters([1, 2, 3, 4].map(NodeId));
                 entry(EntryType::Configuration, index, term, &encode_configuration(&configuration))
             } else {
@@ -131,6 +145,7 @@ fn history(plans: &[Plan]) -> History {
     History { moments, beginnings }
 }
 
+/// A payload that no other entry has, without a zero in it.
 fn payload(index: u64, term: u64, bytes: usize) -> Vec<u8> {
     let mut state = index.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ term << 32;
     (0..bytes)
@@ -141,6 +156,8 @@ fn payload(index: u64, term: u64, bytes: usize) -> Vec<u8> {
         .collect()
 }
 
+/// How much was corrupted: nothing, exactly one bit, or anything. Less damage permits stricter
+/// checks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Corruption {
     None,
@@ -148,6 +165,7 @@ pub(crate) enum Corruption {
     Any,
 }
 
+/// Stale contents come from `history`.
 pub(crate) fn corrupt(disk: &MemoryDisk, history: &History, input: &mut Input<'_>) -> Corruption {
     let mut done = Corruption::None;
     while !input.is_empty() {
@@ -176,6 +194,7 @@ pub(crate) fn corrupt(disk: &MemoryDisk, history: &History, input: &mut Input<'_
             }
             4 => contents.truncate(place),
             5 => {
+                // A write that went to the wrong place.
                 let from = usize::from(value) * SECTOR % contents.len().max(1);
                 let end = (from + SECTOR).min(contents.len());
                 let moved = contents[from..end].to_vec();
@@ -190,12 +209,15 @@ pub(crate) fn corrupt(disk: &MemoryDisk, history: &History, input: &mut Input<'_
                 continue;
             }
             8 => {
+                // Another name: that of a segment or a spare, which may exist or not.
                 let number = u64::from(value & 0x0f);
                 let prefix = if value & 0x80 == 0 { "segment" } else { "spare" };
                 disk.rename(&name, &format!("{prefix}-{number:016x}")).expect("the file is there");
                 continue;
             }
             _ => {
+                // Writes that never reached the disk: the file, or a sector of it, as it was
+                // earlier.
                 let moment = &history.moments[usize::from(value) % history.moments.len()];
                 if moment.disk.open(&name).is_err() {
                     continue;

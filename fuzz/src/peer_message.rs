@@ -1,4 +1,4 @@
-//! The peer message codec.
+//! The codec of messages between members (`jangada_net::wire`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{EntryType, ProposalId};
@@ -13,7 +13,8 @@ use jangada_raft::{
 use crate::entry::{GROUP, entry};
 use crate::{Input, sentence};
 
-/// Decodes the input, and round-trips messages made from it.
+/// Decodes the input as a message, as it is and with correct checksums. Also encodes messages whose
+/// fields come from the input, which must decode to the same.
 ///
 /// # Panics
 /// If a check fails.
@@ -37,6 +38,7 @@ pub(crate) fn whole(message: &PeerMessage) -> Bytes {
     out.freeze()
 }
 
+/// Whatever decodes encodes to the same bytes.
 fn decode(bytes: Bytes) {
     match wire::decode(GROUP, bytes.clone()) {
         Ok(message) => {
@@ -53,6 +55,7 @@ fn decode(bytes: Bytes) {
     }
 }
 
+/// Numbers that could overflow by adding one are rejected.
 fn bounded(message: &PeerMessage) {
     let fine = match message {
         PeerMessage::Append { request, entries } => {
@@ -100,6 +103,7 @@ fn bounded(message: &PeerMessage) {
     assert!(fine, "{message:?}");
 }
 
+/// Whatever is encoded decodes to the same value.
 fn come_back(message: &PeerMessage) {
     let bytes = whole(message);
     let decoded = wire::decode(GROUP, bytes.clone()).expect("what was encoded decodes");
@@ -108,6 +112,7 @@ fn come_back(message: &PeerMessage) {
     assert_eq!(wire::decode(GROUP, cut), Err(DecodeError::Short), "a message is whole or refused");
 }
 
+/// Corrects lengths, group and checksums, also those of the entries and proposals in it.
 pub(crate) fn seal(bytes: &mut [u8]) {
     if bytes.len() < HEADER_BYTES {
         return;
@@ -141,6 +146,7 @@ fn seal_proposals(fixed: &mut [u8], payloads: &[u8]) {
     }
 }
 
+/// A valid message whose type and fields come from the input.
 pub(crate) fn message(input: &mut Input<'_>) -> PeerMessage {
     let raft = |message| PeerMessage::Raft(message);
     match input.byte() % 18 {
@@ -220,8 +226,10 @@ fn proposal(input: &mut Input<'_>) -> Proposal {
     }
 }
 
+/// Entries after some log ID, whose terms rise now and then.
 fn append(input: &mut Input<'_>) -> PeerMessage {
     let prev = log_id(input);
+    // This leaves room for later entries, as in every log.
     let prev = LogId {
         index: Index(prev.index.0.min(NUMBER_MAX - 16)),
         term: Term(prev.term.0.min(NUMBER_MAX - 64)),
@@ -246,7 +254,7 @@ fn append(input: &mut Input<'_>) -> PeerMessage {
     PeerMessage::Append { request, entries }
 }
 
-/// A message of each kind.
+/// A message of each kind, encoded, and an input that describes all of them.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut tale = BytesMut::new();

@@ -1,4 +1,5 @@
-//! Peer handshakes and sessions.
+//! Connections between members: the records of the handshake, and both ends of a session that
+//! receive foreign bytes in any pieces.
 
 use std::io::IoSlice;
 use std::sync::{Arc, LazyLock};
@@ -16,9 +17,11 @@ use crate::entry::GROUP;
 use crate::peer_message::{message, seal};
 use crate::{Input, sentence};
 
+/// The limit of a send queue; small, so that short inputs fill it.
 const QUEUE_BYTES_MAX: usize = 4 << 10;
 
-/// Reads the input as handshake records or messages.
+/// Reads the input as records, as what an acceptor and a dialer receive in pieces, or as messages
+/// that one end sends to the other.
 ///
 /// # Panics
 /// If a check fails.
@@ -67,6 +70,7 @@ fn seal_record_as(magic: [u8; 8], bytes: &mut [u8]) {
     bytes[length - 4..length].copy_from_slice(&crc.to_le_bytes());
 }
 
+/// A decoded record encodes to the same bytes. An incomplete one consumes nothing.
 fn records(data: &[u8]) {
     let mut bytes = BytesMut::from(data);
     match Hello::decode(&mut bytes) {
@@ -82,7 +86,7 @@ fn records(data: &[u8]) {
     match Reply::decode(&mut bytes) {
         Ok(Some(reply)) => {
             assert!(!reply.sentence.contains(|c: char| c.is_control()), "a line stays a line");
-            // An invalid byte becomes a three-byte replacement character.
+            // One invalid byte can become a replacement character of three bytes.
             assert!(reply.sentence.len() <= 3 * SENTENCE_BYTES_MAX);
             let cut = Reply { sentence: String::new(), ..reply.clone() };
             let mut again = BytesMut::from(&reply.encode()[..]);
@@ -95,6 +99,7 @@ fn records(data: &[u8]) {
     }
 }
 
+/// What a stranger sends to an acceptor, first as it is, then as a complete hello.
 fn accept(us: &Identity, data: &[u8]) {
     let mut sealed = data.to_vec();
     sealed.resize(sealed.len().max(jangada_net::handshake::HELLO_BYTES), 0);
@@ -149,6 +154,8 @@ fn accept(us: &Identity, data: &[u8]) {
     }
 }
 
+/// What a stranger sends instead of a proof, as it is and as a complete record. Neither side ever
+/// accepts it.
 fn proofs(data: &[u8]) {
     static KEYS: LazyLock<[Arc<PeerKey>; 2]> =
         LazyLock::new(|| [(); 2].map(|()| Arc::new(PeerKey::generate())));
@@ -167,6 +174,7 @@ fn proofs(data: &[u8]) {
         .proving(Arc::clone(&one), Some(two.public()))
     };
     let (mut challenge, mut proof) = (data.to_vec(), data.to_vec());
+    // The sizes of the two records.
     challenge.resize(142, 0);
     proof.resize(78, 0);
     seal_record_as(*b"jangada+", &mut challenge);
@@ -195,6 +203,7 @@ fn proofs(data: &[u8]) {
     }
 }
 
+/// What a stranger sends to a dialer. Only a welcome from the expected member may be accepted.
 fn dialled(data: &[u8]) {
     let mut sealed = data.to_vec();
     sealed.resize(sealed.len().max(jangada_net::handshake::REPLY_BYTES), 0);
@@ -219,6 +228,7 @@ fn dialled(data: &[u8]) {
                     assert!(peer_identity.as_ref().is_none_or(fits), "handshake invariant 3");
                 }
                 Err(refusal) => {
+                    // The sentence may come from the stranger.
                     let line = !refusal.sentence.contains(|c: char| c.is_control());
                     assert!(line && !refusal.sentence.is_empty(), "a line stays a line");
                     break;
@@ -231,6 +241,7 @@ fn dialled(data: &[u8]) {
     }
 }
 
+/// Both ends of a connection after a successful handshake.
 fn connection(class: ConnectionClass) -> (Outgoing, Incoming) {
     let mut outgoing = Outgoing::dial(
         identity(1),
@@ -263,6 +274,8 @@ fn take(outgoing: &mut Outgoing, count: usize) -> Vec<u8> {
     taken
 }
 
+/// Any bytes in place of messages: each is a valid message, or ends the connection. The memory that
+/// is held depends on the bytes that have arrived.
 fn messages_from_stranger(data: &[u8]) {
     let (class, cut, data) = match data {
         [lane, cut, data @ ..] => {
@@ -312,6 +325,8 @@ fn next_messages(
     Ok(())
 }
 
+/// Messages that one end sends reach the other complete and in order, however the bytes are
+/// divided. Those that do not fit leave nothing behind.
 fn conversation(data: &[u8]) {
     let mut input = Input::new(data);
     let class = ConnectionClass::ALL[usize::from(input.byte() & 1)];
@@ -341,7 +356,7 @@ fn conversation(data: &[u8]) {
     assert!(sent.is_empty(), "session invariant 1");
 }
 
-/// Each kind of record, and a few messages.
+/// Each kind of record and a few messages, for each way of reading.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let hello = identity(1).hello(NodeId(2), Some(1002), ConnectionClass::Entries).encode();

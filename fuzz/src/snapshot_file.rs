@@ -1,4 +1,4 @@
-//! Untrusted snapshot files.
+//! A snapshot file of unknown origin: its pages, and the rows in them.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -7,9 +7,11 @@ use jangada_bolt::{Content, Item, Reader, WalkError, plan, write};
 
 use crate::{Input, sentence};
 
+/// The content of a file: the keys and values of each bucket, by its name.
 type Buckets = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// Reads the input as a file, or as patches to a valid one.
+/// Reads the input as a file, or as changes of a valid one, because checksums would reject most
+/// inputs.
 ///
 /// # Panics
 /// If a check fails.
@@ -30,11 +32,13 @@ pub fn check(data: &[u8]) {
     read_and_write(&file);
 }
 
+/// What can be read can be written, and reads the same again.
 fn read_and_write(file: &[u8]) {
     let buckets = match read(file) {
         Ok(buckets) => buckets,
         Err(error) => return sentence(&error),
     };
+    // No page is visited twice, so there cannot be more data than in the file.
     let entries = buckets.values().flatten();
     let bytes: usize = entries.map(|(key, value)| key.len() + value.len()).sum();
     assert!(bytes <= file.len(), "a walk is no longer than the file");
@@ -83,6 +87,7 @@ fn file_of(buckets: &Buckets) -> Vec<u8> {
     file
 }
 
+/// A file with pages of every kind.
 fn sound() -> Buckets {
     let entries = |count: u64, bytes: usize| {
         (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![n as u8; bytes])).collect()
@@ -93,7 +98,7 @@ fn sound() -> Buckets {
     buckets.map(|(name, entries)| (name.as_bytes().to_vec(), entries)).into()
 }
 
-/// Valid files, and patches to page references.
+/// A valid file, one without buckets, and changes of the places that refer to others.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let file = |buckets: &Buckets| [&[0][..], &file_of(buckets)].concat();

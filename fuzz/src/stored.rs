@@ -1,4 +1,5 @@
-//! Stored formats. No command may make a member stop or diverge.
+//! Entries, commands, rows and metadata. Commands are also applied: they come from peers, and none
+//! may make a member stop or diverge.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada::{AppliedState, Index, MemberMetadata, PeerIncarnations, Quarantine};
@@ -11,7 +12,7 @@ use jangada_kv::{
 
 use crate::{Input, sentence};
 
-/// The first byte selects the format.
+/// Reads the input as one of these. Its first byte decides which.
 ///
 /// # Panics
 /// If a check fails.
@@ -38,6 +39,7 @@ fn command(data: &[u8]) {
     sentence(&error.expect_err("an unknown version is rejected"));
 }
 
+/// Applying commands one by one and together must give the same results and state.
 fn commands(data: &[u8]) {
     let mut input = Input::new(data);
     let open = || WriteHandle::open(None, Options::default()).expect("memory opens");
@@ -93,6 +95,7 @@ fn rows(data: &[u8]) {
     }
 }
 
+/// Decodes the input as an applied state and as a member's metadata. Both must round-trip.
 fn notes(data: &[u8]) {
     match AppliedState::decode(data) {
         Ok(applied_state) if data.starts_with(&[1, 0]) => {
@@ -169,7 +172,7 @@ fn examples() -> Vec<Command> {
     ]
 }
 
-/// Examples of each format.
+/// Commands alone and in sequence, rows, members, metadata, entries.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();

@@ -1,4 +1,4 @@
-//! Segment and batch headers.
+//! The headers of the log's segments and batches.
 
 use bytes::Bytes;
 use jangada_entry::EntryType;
@@ -6,10 +6,12 @@ use jangada_wal::fuzz::{check_batch_header, check_segment_header, header_bytes, 
 
 use crate::entry::{configurations, entry};
 
+/// Reads the input as either header, also with a corrected length and checksum.
 pub(crate) fn check(data: &[u8]) {
     let _ = check_segment_header(data);
     let _ = check_batch_header(data);
     if data.len() < 512 {
+        // A file consists of whole sectors, so missing bytes are zeros.
         let mut sector = data.to_vec();
         sector.resize(512, 0);
         either(&mut sector);
@@ -31,6 +33,7 @@ fn either(bytes: &mut [u8]) {
     assert!(!(segment && batch), "no bytes are both");
 }
 
+/// Sets the length in a header, which can begin with either magic number, to that of the input.
 fn fit(bytes: &mut [u8]) -> bool {
     let Ok(length) = u32::try_from(bytes.len()) else { return false };
     let at = match bytes {

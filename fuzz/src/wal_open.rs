@@ -1,4 +1,5 @@
-//! A corrupt log that opens must match some earlier state.
+//! Opens and dumps corrupt logs: whatever opens is what the log contained at some moment, never an
+//! invented entry.
 
 use jangada_entry::{Entry, EntryType};
 use jangada_raft::{HardState, Index, LogId};
@@ -9,7 +10,7 @@ use crate::entry::entry;
 use crate::logs::{Corruption, History, corrupt, folder, histories, options};
 use crate::{Input, sentence};
 
-/// The input selects the history, the applied index and the corruption.
+/// The input: which history, what the state machine has applied, and then the corruption.
 ///
 /// # Panics
 /// If a check fails.
@@ -54,6 +55,8 @@ pub fn check(data: &[u8]) {
     goes_on(disk, wal, &recovered, applied);
 }
 
+/// Opens the log with its state machine. Nothing is invented, corrupt entries are known by their
+/// log IDs, and the mark of a loss stays until it is cleared.
 fn progress(disk: MemoryDisk, history: &History, applied: Index, corruption: Corruption) {
     let newest = history.newest();
     let held = applied.0.checked_sub(1).map(|at| newest.entries.get(at as usize));
@@ -78,12 +81,14 @@ fn progress(disk: MemoryDisk, history: &History, applied: Index, corruption: Cor
         }
     };
     let range = &recovered.range;
+    // An empty state machine next to a purged log has lost its state, and receives a snapshot.
     let is_lost = applied == Index(0);
     assert!(is_lost || range.prev.index <= applied, "the machine is followed");
     assert!(applied <= range.last, "the machine is followed");
     assert!(range.last_log_id().term <= recovered.hard_state.term, "no entry is ahead of its term");
     if recovered.recovering && corruption != Corruption::Any {
-        // Without entry 2, a configuration, the other members are unknown.
+        // The second of all entries changes the membership. Without it, the other members are
+        // unknown.
         let from_the_machine = range.last < Index(2) || recovered.report.reset.is_some();
         assert!(corruption == Corruption::Bit && from_the_machine, "a bit takes no other name");
     } else if corruption != Corruption::Any {
@@ -111,6 +116,7 @@ fn progress(disk: MemoryDisk, history: &History, applied: Index, corruption: Cor
     assert!(!wal.is_recovering());
 }
 
+/// Inspects the log. The totals must match the findings, and no entry may be invented.
 fn dump(disk: &MemoryDisk, history: &History) {
     let mut seen = Totals::default();
     let totals = inspect(disk, &mut |finding| {
@@ -147,6 +153,7 @@ fn dump(disk: &MemoryDisk, history: &History) {
     }
 }
 
+/// The log is what it was at one moment, from its first entry on.
 fn held_once(history: &History, recovered: &Recovered, wal: &Wal<MemoryDisk>) {
     let (base, last) = (recovered.range.prev, recovered.range.last);
     let read = if base.index < last {
@@ -172,6 +179,7 @@ fn held_once(history: &History, recovered: &Recovered, wal: &Wal<MemoryDisk>) {
     assert!(fits, "the log is what it was at some moment: {recovered:?}");
 }
 
+/// A log that opens opens again with the same content, and accepts another entry.
 fn goes_on(disk: MemoryDisk, wal: Wal<MemoryDisk>, recovered: &Recovered, applied: Index) {
     drop(wal);
     let again = Wal::open(disk.clone(), options(3), applied);
@@ -201,7 +209,7 @@ fn goes_on(disk: MemoryDisk, wal: Wal<MemoryDisk>, recovered: &Recovered, applie
     assert_eq!(read, [added]);
 }
 
-/// Each kind of corruption.
+/// No corruption, and corruption of each kind.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![vec![0, 0], vec![1, 200]];

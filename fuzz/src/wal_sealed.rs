@@ -1,4 +1,5 @@
-//! Changed headers with correct checksums.
+//! Changed headers with correct checksums, as in a file of unknown origin. Opening and dumping
+//! never panic. A rejected log is unchanged, and an accepted log opens again with the same content.
 
 use jangada_raft::Index;
 use jangada_wal::inspect::inspect;
@@ -7,7 +8,8 @@ use jangada_wal::{MemoryDisk, Wal};
 use crate::logs::{corrupt, folder, histories, options, replace};
 use crate::{Input, sentence};
 
-/// Reads the input as changes to a log, a segment, or a header.
+/// The input: which history, what the state machine has applied, and then the changes; or the
+/// content of a segment; or a single header.
 ///
 /// # Panics
 /// If a check fails.
@@ -59,7 +61,7 @@ pub fn check(data: &[u8]) {
     }
 }
 
-/// Inputs for each mode.
+/// Changes to fields of headers, a single segment, and headers.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();

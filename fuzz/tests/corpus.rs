@@ -1,9 +1,11 @@
-//! Runs every target on its seeds, mutations and past failures.
+//! Keeps the targets working without a fuzzer: runs every check on its seeds, on short and changed
+//! inputs, and on each input that ever failed.
 
 use std::path::Path;
 
 use jangada_fuzz::{TARGETS, Target};
 
+/// As many changed inputs as take a second or two.
 fn changes(target: &Target) -> usize {
     match target.name {
         "world_schedule" => 0,

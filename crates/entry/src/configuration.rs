@@ -1,4 +1,5 @@
-//! The encoding of a cluster configuration (`docs/log-format.md`).
+//! The encoding of a cluster configuration, in entries of type [`crate::EntryType::Configuration`]
+//! and in the WAL's segment headers. `docs/log-format.md` describes the layout.
 //!
 //! Invariants: (1) Decoded bytes encode to themselves. (2) Each list is sorted and without
 //! duplicates. (3) No list is longer than [`CONFIGURATION_MEMBERS_MAX`].
@@ -7,45 +8,47 @@ use std::collections::BTreeMap;
 
 use jangada_raft::{Configuration, NodeId};
 
-/// The most members in one list. Bounds the memory for a corrupt count, and the size of a segment
-/// header.
+/// The most members in one list, far more than any useful cluster has. The limit bounds the memory
+/// that a corrupt count can claim, and the size of a segment header.
 pub const CONFIGURATION_MEMBERS_MAX: usize = 256;
 
 /// The newest encoding version. A configuration uses version 3 if forced, else 2 if it has pending
 /// voters or addresses, else 1.
 pub const CONFIGURATION_VERSION: u16 = 3;
 
+/// The version of a configuration with target or addresses that was not forced.
 const NOT_FORCED: u16 = 2;
 
-/// The most addresses per member.
+/// The most addresses per member. With [`ADDRESS_BYTES_MAX`], it bounds a configuration's size.
 pub const MEMBER_ADDRESSES_MAX: usize = 16;
 
-/// The longest address.
+/// The longest address in bytes. A host name has up to 253, plus scheme and port.
 pub const ADDRESS_BYTES_MAX: usize = 512;
 
-/// The size of the version and counts: in version 1, and in later ones.
+/// The size of the version and of the list lengths: three in version 1, otherwise also for target
+/// and addresses.
 const FIXED_BYTES: [usize; 2] = [8, 12];
 
 /// Why bytes are not a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum ConfigurationError {
-    /// An unsupported version.
+    /// Written by a version of Jangada that this one does not support.
     Version(u16),
     /// A list is longer than [`CONFIGURATION_MEMBERS_MAX`].
     Members(u16),
-    /// The length does not match the counts.
+    /// There are fewer or more bytes than the counts require.
     Length {
-        /// The bytes required.
+        /// The required number of bytes.
         expected: usize,
-        /// The bytes found.
+        /// The actual number of bytes.
         actual: usize,
     },
-    /// A list is unsorted or has duplicates.
+    /// A list is not sorted, or lists a member twice.
     Order,
-    /// Version 2 where version 1 would do.
+    /// Uses version 2, though version 1 would be enough.
     Needless,
-    /// An address is invalid, or there are too many.
+    /// An address is not UTF-8 or too long, or a member has too many.
     Address,
 }
 
@@ -84,7 +87,8 @@ impl std::error::Error for ConfigurationError {}
 /// Encodes a configuration.
 ///
 /// # Panics
-/// If a list is too long, unsorted or has duplicates, or addresses exceed their limits.
+/// If a list is longer than [`CONFIGURATION_MEMBERS_MAX`], not sorted or has duplicates, or an
+/// address exceeds its limits. Callers check this before they change the membership.
 #[must_use]
 pub fn encode_configuration(configuration: &Configuration) -> Vec<u8> {
     let Configuration { voters, outgoing, learners, pending_voters, addresses, forced } =
@@ -120,10 +124,10 @@ pub fn encode_configuration(configuration: &Configuration) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a configuration from all of `bytes`.
+/// Decodes a configuration, which must use all of `bytes`.
 ///
 /// # Errors
-/// The bytes are invalid.
+/// What is wrong with the bytes.
 pub fn decode_configuration(bytes: &[u8]) -> Result<Configuration, ConfigurationError> {
     let mut rest = Rest { bytes, length: bytes.len() };
     let version = rest.word()?;
@@ -139,6 +143,7 @@ pub fn decode_configuration(bytes: &[u8]) -> Result<Configuration, Configuration
     if let Some(count) = counts.iter().find(|c| usize::from(**c) > CONFIGURATION_MEMBERS_MAX) {
         return Err(ConfigurationError::Members(*count));
     }
+    // Without addresses, the counts determine the length.
     if counts[4] == 0 {
         let members = counts.iter().map(|c| usize::from(*c)).sum::<usize>();
         let expected = FIXED_BYTES[usize::from(with_addresses)] + 8 * members;
@@ -187,6 +192,7 @@ fn put_count(bytes: &mut Vec<u8>, count: usize, count_max: usize) {
     bytes.extend_from_slice(&count.to_le_bytes());
 }
 
+/// A cursor over the bytes that are not decoded yet. `length` is the total, for error messages.
 struct Rest<'a> {
     bytes: &'a [u8],
     length: usize,

@@ -1,7 +1,7 @@
-//! The codec of log entries (`docs/log-format.md`).
+//! The codec of log entries. `docs/log-format.md` describes the layout.
 //!
-//! An entry is encoded once, and memory, disk and network use the same bytes. [`Entry::decode`]
-//! verifies those from a disk or a peer.
+//! Memory, disk, network and state machine all use the same bytes, which are encoded once, when the
+//! command is proposed. [`Entry::decode`] checks them whenever they come from a disk or a peer.
 
 mod configuration;
 
@@ -13,14 +13,14 @@ pub use configuration::{
 use bytes::{Bytes, BytesMut};
 use jangada_raft::{Index, LogId, Term};
 
-/// The size of a header.
+/// The size of an entry's header in bytes.
 pub const HEADER_BYTES: usize = 64;
 
-/// The largest entry, including its header.
+/// The largest entry, including its header. A greater length means corruption.
 pub const ENTRY_BYTES_MAX: usize = 64 << 20;
 
-/// An entry's type. An unknown one stops the process, because skipping an entry would make state
-/// machines diverge.
+/// The type of an entry. An unknown type stops the process, because skipping an entry would make
+/// state machines diverge.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
 pub enum EntryType {
@@ -34,8 +34,9 @@ pub enum EntryType {
     Version = 3,
 }
 
-/// Identifies a proposal, so that its member can notify the client. Both fields are zero if no
-/// client waits.
+/// Identifies a proposal in the cluster: by the boot ID of the member that received it, and a
+/// sequence number. The member uses it to notify the waiting client. Both are zero if no client
+/// waits for the entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct ProposalId {
     /// Identifies one run of a member's process.
@@ -48,17 +49,17 @@ pub struct ProposalId {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum EntryError {
-    /// The entry is truncated.
+    /// Fewer bytes than a header, or than the header requires.
     Short,
     /// The length field is impossible.
     Length(u32),
-    /// The header is corrupt.
+    /// The header's checksum does not match.
     HeaderChecksum,
-    /// The payload is corrupt.
+    /// The payload's checksum does not match.
     PayloadChecksum,
-    /// An unknown type.
+    /// A type that this version does not know.
     Kind(u8),
-    /// A later version has set a reserved byte.
+    /// A reserved byte is not zero, so a later version wrote the entry.
     Reserved,
 }
 
@@ -84,25 +85,25 @@ impl std::error::Error for EntryError {}
 /// A decoded entry header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// In bytes, including the header.
+    /// The entry's length in bytes, including the header.
     pub length: u32,
     /// CRC-32C of the payload.
     pub payload_crc: u32,
     /// The entry's type.
     pub kind: EntryType,
-    /// The command's encoding version.
+    /// The version of the command's encoding.
     pub version: u16,
-    /// The Raft group.
+    /// The group whose log the entry belongs to.
     pub group: u64,
     /// Its index and term.
     pub log_id: LogId,
-    /// The leader's Unix time. Never decreases along a log.
+    /// Milliseconds since the Unix epoch, set by the leader. Never decreases along a log.
     pub time_ms: u64,
-    /// The originating proposal.
+    /// The proposal that created the entry.
     pub proposal_id: ProposalId,
 }
 
-/// An entry that has no log ID yet.
+/// An entry without a log ID: the payload, with room for the header in front.
 #[derive(Debug)]
 pub struct EntryBuilder {
     buffer: BytesMut,
@@ -113,7 +114,7 @@ pub struct EntryBuilder {
     payload_crc: u32,
 }
 
-/// Header and payload in one shared, immutable buffer.
+/// An entry: header and payload in one shared, immutable buffer.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Entry {
     bytes: Bytes,
@@ -142,7 +143,7 @@ impl EntryType {
     /// The type with this number.
     ///
     /// # Errors
-    /// The number is unknown.
+    /// A number that this version does not know.
     #[inline]
     pub fn of(number: u8) -> Result<EntryType, EntryError> {
         match number {
@@ -155,23 +156,23 @@ impl EntryType {
     }
 }
 
-/// Encodes the payload of [`EntryType::Version`].
+/// The payload of an entry of type [`EntryType::Version`]: the cluster version from there on.
 #[must_use]
 pub fn encode_version(version: u16) -> [u8; 2] {
     version.to_le_bytes()
 }
 
-/// Decodes the payload of [`EntryType::Version`], if valid.
+/// Decodes the payload of an entry of type [`EntryType::Version`]; `None` if it is invalid.
 #[must_use]
 pub fn decode_version(payload: &[u8]) -> Option<u16> {
     payload.try_into().ok().map(u16::from_le_bytes)
 }
 
 impl Header {
-    /// Decodes and verifies a header.
+    /// Decodes and verifies a header, but not the payload.
     ///
     /// # Errors
-    /// The bytes are invalid.
+    /// What is wrong with the bytes.
     pub fn decode(bytes: &[u8]) -> Result<Header, EntryError> {
         if bytes.len() < HEADER_BYTES {
             return Err(EntryError::Short);
@@ -190,6 +191,7 @@ impl Header {
         Ok(Header::read(bytes, kind))
     }
 
+    /// Reads the fields of a header that has already been verified.
     #[inline]
     fn read(bytes: &[u8], kind: EntryType) -> Header {
         let bytes = &bytes[..HEADER_BYTES];
@@ -226,7 +228,8 @@ impl Header {
 }
 
 impl EntryBuilder {
-    /// A buffer with room for the header. Append the payload and pass it to [`EntryBuilder::new`].
+    /// A buffer for a payload of about `capacity` bytes, with room for the header in front. Append
+    /// the payload to it and pass it to [`EntryBuilder::new`].
     #[must_use]
     #[inline]
     pub fn buffer(capacity: usize) -> BytesMut {
@@ -235,7 +238,7 @@ impl EntryBuilder {
         buffer
     }
 
-    /// `buffer` must come from [`EntryBuilder::buffer`].
+    /// A builder for the payload in `buffer`, which must come from [`EntryBuilder::buffer`].
     ///
     /// # Panics
     /// If the buffer is shorter than a header.
@@ -252,14 +255,14 @@ impl EntryBuilder {
         EntryBuilder { buffer, kind, version, group, proposal_id, payload_crc }
     }
 
-    /// Replaces the proposal ID.
+    /// The same entry for another proposal, without computing the payload's checksum again.
     #[must_use]
     #[inline]
     pub fn with_proposal_id(self, proposal_id: ProposalId) -> EntryBuilder {
         EntryBuilder { proposal_id, ..self }
     }
 
-    /// The finished entry's size.
+    /// The size of the future entry in bytes.
     #[must_use]
     #[inline]
     pub fn entry_bytes(&self) -> usize {
@@ -272,7 +275,7 @@ impl EntryBuilder {
         &self.buffer[HEADER_BYTES..]
     }
 
-    /// The originating proposal.
+    /// The proposal that creates the entry.
     #[must_use]
     #[inline]
     pub fn proposal_id(&self) -> ProposalId {
@@ -285,7 +288,7 @@ impl EntryBuilder {
         self.kind
     }
 
-    /// The command's encoding version.
+    /// The version of the command's encoding.
     #[must_use]
     pub fn version(&self) -> u16 {
         self.version
@@ -297,7 +300,7 @@ impl EntryBuilder {
         self.buffer.freeze().slice(HEADER_BYTES..)
     }
 
-    /// Completes the entry, without copying the payload.
+    /// Completes the entry with the log ID and time from the leader, without copying the payload.
     #[must_use]
     pub fn stamp(mut self, log_id: LogId, time_ms: u64) -> Entry {
         let length = u32::try_from(self.buffer.len()).expect("the size of a proposal is limited");
@@ -317,10 +320,10 @@ impl EntryBuilder {
 }
 
 impl Entry {
-    /// Verifies the first entry and splits it off `bytes`, without copying.
+    /// Splits the first entry off `bytes`, after verifying both checksums. Nothing is copied.
     ///
     /// # Errors
-    /// The bytes are invalid. They stay unchanged.
+    /// What is wrong with the bytes, which then stay unchanged.
     pub fn decode(bytes: &mut Bytes) -> Result<Entry, EntryError> {
         let header = Header::decode(bytes)?;
         let length = header.length as usize;
@@ -354,7 +357,7 @@ impl Entry {
         EntryType::of(self.bytes[12]).expect("an entry is verified when it is decoded")
     }
 
-    /// The encoded entry.
+    /// The whole entry, as encoded.
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> &Bytes {

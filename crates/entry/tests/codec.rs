@@ -1,4 +1,5 @@
-//! Round trips and invalid bytes.
+//! Entries and configurations: encoding and decoding are inverse, and invalid bytes are rejected
+//! with a reason.
 
 use bytes::{Bytes, BytesMut};
 use jangada_entry::{
@@ -31,10 +32,12 @@ fn sample() -> Entry {
     entry(b"a command", EntryType::Command, (3, 7, 12, 5, 1_700_000_000_000, 9, 4))
 }
 
+/// The checksum of a header, as `docs/log-format.md` defines it.
 fn header_crc(header: &[u8]) -> u32 {
     crc32c::crc32c(&[&header[0..4], &header[8..64]].concat())
 }
 
+/// The bytes that `docs/log-format.md` specifies.
 #[test]
 fn the_layout_is_the_documents() {
     let entry = sample();
@@ -70,6 +73,7 @@ fn an_unknown_entry_type_differs_from_corruption() {
     assert_eq!(Header::decode(&header), Err(EntryError::Kind(9)));
 }
 
+/// Otherwise entries of a newer format could pass as known ones.
 #[test]
 fn a_reserved_byte_that_is_set_differs_from_corruption() {
     let mut header = sample().header().encode();

@@ -1,4 +1,4 @@
-//! The checks that find known bugs, cheapest first.
+//! The checks of this project, as finders of known bugs, the cheapest first.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -18,18 +18,24 @@ use crate::harness::schedule::{Random, run_with_joiners as run_schedule};
 use crate::store_harness;
 use crate::{corruption_points, crash_points, histories, leftovers, operators, transfers};
 
+/// How many characters of a check's message are kept.
 const SAW_MAX: usize = 400;
 
+/// How many simulated microseconds a seed of the full worlds and of the core world lasts.
 const WORLD_US: u64 = 10_000_000;
 
+/// How many states the model checker visits within each of its bounds.
 const STATES_MAX: u64 = 200_000;
 
+/// A check that looks for bugs, and returns the message of the first failure.
 pub(crate) enum Finder {
+    /// Tries one seed. Returns the message of the check if it fails.
     Seeds(fn(u64) -> Option<String>),
     /// Tries all states, and counts them.
     States(fn(&mut u64) -> Option<String>),
 }
 
+/// The finders by the names that `mutants.yaml` uses.
 pub(crate) const FINDERS: [(&str, Finder); 16] = [
     ("random schedules", Finder::Seeds(random_schedule)),
     ("core world", Finder::Seeds(core_world)),
@@ -55,6 +61,7 @@ fn random_schedule(seed: u64) -> Option<String> {
     seen(|| drop(run_schedule(random, &cluster, joiners, 1_500)))
 }
 
+/// The consensus module in its own world, compared with the specification.
 fn core_world(seed: u64) -> Option<String> {
     world(&CoreScenario, if seed % 4 == 3 { 5 } else { 3 }, seed)
 }
@@ -85,6 +92,7 @@ fn corrupt_logs(states: &mut u64) -> Option<String> {
     })
 }
 
+/// Old bytes after the log's end.
 fn recycled_segments(states: &mut u64) -> Option<String> {
     seen(|| leftovers::behind_the_end(states))
 }
@@ -104,6 +112,7 @@ fn member_histories(states: &mut u64) -> Option<String> {
     })
 }
 
+/// Snapshots for a member that lacks purged entries and crashes at any point.
 fn snapshot_transfers(states: &mut u64) -> Option<String> {
     *states = 2;
     seen(|| {
@@ -127,6 +136,7 @@ fn store_watchers(seed: u64) -> Option<String> {
     seen(|| store_harness::watching::run(seed, true))
 }
 
+/// The store alone, with restarts and copies.
 fn store_copies(seed: u64) -> Option<String> {
     seen(|| store_harness::histories::run(seed))
 }
@@ -143,6 +153,7 @@ fn store_world(seed: u64) -> Option<String> {
     world(&StoreScenario, 3, seed)
 }
 
+/// The store's world, with clients that send every kind of request.
 fn request_world(seed: u64) -> Option<String> {
     let plan = plan(3, seed);
     let mut clients = Workload::new(WorkloadOptions::default());
@@ -151,6 +162,8 @@ fn request_world(seed: u64) -> Option<String> {
     run.err().map(|failure| brief(&failure.reason))
 }
 
+/// The initial configuration for a seed: mostly three or five voters, sometimes a single voter, a
+/// joint configuration, or learners.
 fn cluster(seed: u64) -> Configuration {
     let ids = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
     match seed % 8 {
@@ -171,7 +184,8 @@ fn cluster(seed: u64) -> Configuration {
     }
 }
 
-/// How many further members may join.
+/// How many more members that cluster has, which may join. Without any, the membership does not
+/// change.
 fn joiners(seed: u64) -> u64 {
     match seed % 8 {
         1 | 2 => 3,
@@ -180,10 +194,11 @@ fn joiners(seed: u64) -> u64 {
     }
 }
 
+/// All states within small bounds, up to a limit for each.
 fn model_checker(states: &mut u64) -> Option<String> {
     let base = Bounds::of_voters(3);
     let scopes = [
-        // Elections.
+        // Elections: a crash at any point, a message lost or duplicated.
         Bounds {
             terms_max: 2,
             elections_max: 2,
@@ -192,7 +207,7 @@ fn model_checker(states: &mut u64) -> Option<String> {
             faults_max: 1,
             ..base.clone()
         },
-        // Replication, with diverging logs.
+        // Replication: a leader and its successor, and logs that diverge.
         Bounds {
             opening: Opening::Led,
             terms_max: 2,
@@ -205,7 +220,7 @@ fn model_checker(states: &mut u64) -> Option<String> {
             faults_max: 1,
             ..base.clone()
         },
-        // Reads on a leader that may be deposed.
+        // Reads: a leader that may be deposed while it confirms its leadership.
         Bounds {
             opening: Opening::Led,
             terms_max: 2,
@@ -262,6 +277,7 @@ fn model_checker(states: &mut u64) -> Option<String> {
     })
 }
 
+/// A run with every kind of fault.
 fn plan(members: u64, seed: u64) -> Plan {
     Plan {
         seed: Seed::Number(seed),
@@ -276,6 +292,7 @@ fn world(scenario: &dyn Scenario, members: u64, seed: u64) -> Option<String> {
     scenario.run(&plan(members, seed)).err().map(|failure| brief(&failure.reason))
 }
 
+/// The message of a check that has stopped.
 fn seen(check: impl FnOnce()) -> Option<String> {
     let panic = catch_unwind(AssertUnwindSafe(check)).err()?;
     let text = panic.downcast_ref::<String>().cloned();

@@ -1,11 +1,13 @@
-//! Runs a check by name. `jangada-mutants` builds this program with the known bugs in it.
+//! Checks that look for known bugs, each by its name. `jangada-mutants` builds this program with
+//! the bugs in it, and runs it for each of them.
 //!
 //! ```text
 //! finders                                 prints the names
 //! finders 'core world' 100000 10          tries seeds from 100000 on for 10 seconds
 //! ```
 //!
-//! Prints the seeds or states tried, the CPU microseconds, and any failure message.
+//! It prints how many seeds or states it has tried, the CPU time in microseconds, and the message
+//! of the check that has found something.
 
 #[path = "../../node/tests/cluster/mod.rs"]
 mod cluster;
@@ -66,6 +68,8 @@ fn main() {
     println!("{tried}\t{unit}\t{micros}\t{saw}");
 }
 
+/// The CPU time of this process, which does not depend on how busy the machine is. If the kernel
+/// does not count it, the clock is used.
 fn worked() -> Duration {
     let schedstat = std::fs::read_to_string("/proc/self/schedstat").ok();
     let nanos = schedstat.as_deref().and_then(|text| text.split(' ').next()?.parse().ok());

@@ -12,15 +12,19 @@ use crate::mutant::Mutant;
 use crate::root;
 use crate::sources::Sources;
 
+/// The environment variable that names the active mutant.
 pub(crate) const ACTIVE: &str = "JANGADA_MUTANT";
 
+/// The folders in which the copy is written and built.
 pub(crate) struct Copy {
-    /// The workspace's build directory, shared for third-party crates.
+    /// Where the workspace is built. The copy shares the third-party crates there.
     shared: PathBuf,
+    /// Where the programs and logs of the copy go.
     target: PathBuf,
     sources: PathBuf,
 }
 
+/// The relevant fields of a line of Cargo's JSON output.
 #[derive(Deserialize)]
 struct Artifact {
     target: Target,
@@ -37,12 +41,13 @@ impl Copy {
         sources.set_apart();
         let shared = root().join("target");
         sources.write(&shared.join("mutants/sources"))?;
+        // The path must be absolute, because programs run in other folders.
         let shared = shared.canonicalize().map_err(|error| error.to_string())?;
         let target = shared.join("mutants");
         Ok(Copy { sources: target.join("sources"), target, shared })
     }
 
-    /// Parses a mutant's command, and inserts `more` after its first argument.
+    /// The command in a line of a mutant's file, with `more` after its first argument.
     fn command(&self, line: &str, more: &[&str]) -> Result<Command, String> {
         let mut words = line.split_whitespace().peekable();
         let variables: Vec<(&str, &str)> =
@@ -75,6 +80,8 @@ impl Copy {
         Ok(command)
     }
 
+    /// Builds the finders, the tests and the binary at once. Tests of a single package are built
+    /// when they run.
     pub(crate) fn build(&self, mutants: &[&Mutant]) -> Result<Finders, String> {
         let mut tests = BTreeSet::from(["finders"]);
         for find in mutants.iter().filter_map(|mutant| mutant.find.as_deref()) {
@@ -98,6 +105,8 @@ impl Copy {
         Finders::of_program(finders.ok_or("cargo names no program of the finders")?)
     }
 
+    /// Runs a story of `jangada play` with an active mutant, and returns its recording. This builds
+    /// the library and the simulator without optimisation, and nothing of the server.
     pub(crate) fn record(&self, mutant: &Mutant, story: &Path) -> Result<String, String> {
         let mut build = self.command("cargo build --workspace --example record", &[])?;
         for package in ["jangada", "jangada-net", "jangada-play", "jangada-sim", "jangada-wal"] {
@@ -114,7 +123,7 @@ impl Copy {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Returns the output line that shows that the mutant was found.
+    /// Runs a command with an active mutant. Returns the line that shows that the mutant was found.
     pub(crate) fn run(&self, line: &str, mutant: &Mutant) -> Result<Option<String>, String> {
         let log = self.target.join(format!("{}.log", mutant.name));
         let failed = |error: std::io::Error| format!("{}: {error}", log.display());

@@ -12,41 +12,56 @@ use std::time::{Duration, Instant};
 use crate::copy::{ACTIVE, Copy};
 use crate::mutant::Mutant;
 
+/// How long each finder first looks for a bug, in seconds.
 const SECONDS_MAX: u64 = 10;
 
+/// The CPU time within which a bug must be found, in seconds.
 const FOUND_SECONDS_MAX: u64 = 60;
 
+/// How long each finder runs without an active bug, in seconds. It must not find anything.
 const SOUND_SECONDS: u64 = 20;
 
-/// Results are medians over these first seeds.
+/// The first seeds. The results are medians over these starts.
 const STARTS: [u64; 3] = [0, 100_000, 200_000];
 
+/// How many bugs are looked for concurrently.
 const HUNTERS: usize = 2;
 
-/// Wall time allowed beyond the CPU limit, before a finder counts as hung.
+/// A finder has a limit of CPU time. On a busy machine, it may take longer by this factor and by
+/// this many seconds, before it counts as hung.
 const GRACE_FACTOR: u64 = 20;
+/// The seconds that are added after [`GRACE_FACTOR`] is applied.
 const GRACE_SECONDS: u64 = 60;
 
+/// The program of `crates/mutants/finders`, built with the mutants.
 pub(crate) struct Finders {
     program: PathBuf,
     names: Vec<String>,
 }
 
+/// The result of one run of a finder.
 pub(crate) struct Outcome {
+    /// How many seeds or states it tried.
     pub(crate) tried: u64,
     /// `seeds` or `states`.
     pub(crate) unit: String,
+    /// The CPU time of a finder, or the elapsed time of a command, in microseconds.
     pub(crate) micros: u64,
-    /// Empty if nothing was found.
+    /// The message of the check; empty if it has found nothing.
     pub(crate) saw: String,
 }
 
+/// The result of the search for one mutant.
 pub(crate) struct Hunt<'a> {
     pub(crate) mutant: &'a Mutant,
+    /// The finder or command that found it, with its outcome from each start.
     pub(crate) found: Option<(&'a str, Vec<Outcome>)>,
+    /// Cheaper finders that have not found it in their time.
     pub(crate) not: Vec<&'a str>,
 }
 
+/// Searches for each mutant, and returns the results in the order of `mutants`. With `quick`, a
+/// finder tries only the first of [`STARTS`].
 pub(crate) fn hunt_all<'a>(
     mutants: &[&'a Mutant],
     finders: &Finders,
@@ -102,6 +117,7 @@ impl Finders {
         Ok(())
     }
 
+    /// Without an active mutant, the finders must not find anything.
     pub(crate) fn find_nothing(&self) -> bool {
         let mut is_sound = true;
         for finder in &self.names {
@@ -116,6 +132,7 @@ impl Finders {
         is_sound
     }
 
+    /// Tries the finders in turn, first for a short time and then for a long one.
     fn hunt<'a>(&self, mutant: &'a Mutant, quick: bool) -> Hunt<'a> {
         let mut not = Vec::new();
         let times = [SECONDS_MAX, FOUND_SECONDS_MAX].into_iter();
@@ -138,6 +155,8 @@ impl Finders {
         Hunt { mutant, found: None, not }
     }
 
+    /// Runs one finder for `mutant` from the seed `start`. A failure counts only if the bug causes
+    /// it, and if its message contains the mutant's `prints`.
     fn look(&self, mutant: &Mutant, finder: &str, start: u64, seconds: u64) -> Outcome {
         let mut outcome = self.run(Some(mutant), finder, start, seconds);
         // A seed that fails without the bug, too, does not count.
@@ -212,6 +231,7 @@ impl Outcome {
 }
 
 impl Hunt<'_> {
+    /// Whether the bug was found within a minute from every start. A command may take any time.
     pub(crate) fn is_found(&self) -> bool {
         let limit = FOUND_SECONDS_MAX * 1_000_000;
         let in_time = |outcome: &Outcome| self.mutant.find.is_some() || outcome.micros <= limit;

@@ -1,6 +1,6 @@
 //! Inserts the mutants into the sources.
 //!
-//! An edited function gets an extra body for each mutant, so edits never conflict:
+//! A function that mutants edit gets a body for each of them, next to its own:
 //!
 //! ```text
 //! fn majority(count: usize) -> usize {
@@ -11,6 +11,9 @@
 //!     }
 //! }
 //! ```
+//!
+//! So an edit can change any text of a function, and edits of different mutants do not conflict.
+//! The price is one comparison per call, which does not slow down the search noticeably.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -20,6 +23,7 @@ use std::path::{Path, PathBuf};
 use crate::mutant::{Edit, Mutant};
 use crate::sources::Sources;
 
+/// Appended to each crate that has mutants, and followed by their names.
 const SWITCH: &str = r#"
 /// The known bug that is active in this process.
 pub(crate) mod active_mutant {
@@ -31,11 +35,14 @@ pub(crate) mod active_mutant {
 
     const NAMES: &[&str] = &"#;
 
-/// A function body's file, start and end.
+/// A function's body: its file, and where it begins and ends.
 type Body<'a> = (&'a Path, usize, usize);
 
+/// The replacement of a part of a file.
 type Change<'a> = (Range<usize>, &'a str);
 
+/// Each mutant is inactive until it is selected by name. The error names every text that does not
+/// fit the sources.
 pub(crate) fn insert(mutants: &[Mutant], sources: &mut Sources) -> Result<(), String> {
     let mut bodies: BTreeMap<Body<'_>, BTreeMap<&str, Vec<Change<'_>>>> = BTreeMap::new();
     let mut misfits = String::new();
@@ -86,6 +93,7 @@ pub(crate) fn insert(mutants: &[Mutant], sources: &mut Sources) -> Result<(), St
     Ok(())
 }
 
+/// The position of an edit's text, and of the body of the function around it.
 fn place(edit: &Edit, sources: &Sources) -> Result<(Range<usize>, Range<usize>), String> {
     if !sources.0.contains_key(&edit.file) {
         return Err("which is not there".to_owned());
@@ -100,6 +108,7 @@ fn place(edit: &Edit, sources: &Sources) -> Result<(Range<usize>, Range<usize>),
     Ok((body.ok_or("where its text lies in no function")?, range.clone()))
 }
 
+/// Where the words of `wanted` follow each other in `text`, with any white space between them.
 fn occurrences(text: &str, wanted: &str) -> Vec<Range<usize>> {
     let words: Vec<&str> = wanted.split_whitespace().collect();
     let Some((first, rest)) = words.split_first() else { return Vec::new() };
@@ -114,7 +123,8 @@ fn occurrences(text: &str, wanted: &str) -> Vec<Range<usize>> {
     starts.filter_map(|from| Some(from..end_of(from)?)).collect()
 }
 
-/// Relies on rustfmt: a function's closing brace is indented like its first line.
+/// Relies on the format of the sources: a function ends with a brace that is indented like its
+/// first line.
 fn bodies(text: &str) -> Vec<Range<usize>> {
     let mut bodies = Vec::new();
     let mut at = 0;
@@ -143,6 +153,7 @@ fn is_function(line: &str) -> bool {
     before.is_empty() || is_qualified && before.ends_with(' ')
 }
 
+/// The `part` of `text`, with the changes applied.
 fn changed(text: &str, part: Range<usize>, mut changes: Vec<Change<'_>>) -> String {
     changes.sort_by_key(|(range, _)| range.start);
     let mut result = String::new();

@@ -58,6 +58,7 @@ fn main() -> ExitCode {
     }
 }
 
+/// The root of the workspace that this program was built in.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }

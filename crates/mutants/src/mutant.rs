@@ -34,14 +34,17 @@ use serde::Deserialize;
 
 use crate::sources::Sources;
 
+/// A known bug: its edits of the sources, and the checks that must find it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Mutant {
     pub(crate) name: String,
+    /// What goes wrong, in a sentence for `docs/mutants.md`.
     pub(crate) bug: String,
-    /// The systems or papers that had the bug, if any.
+    /// The systems or papers that had it; empty for a bug of this project's own.
     #[serde(default)]
     pub(crate) seen: String,
+    /// A command that finds the bug, instead of finders.
     #[serde(default)]
     pub(crate) find: Option<String>,
     #[serde(default)]
@@ -49,11 +52,13 @@ pub(crate) struct Mutant {
     /// A part of the check's message that only this bug causes.
     #[serde(default)]
     pub(crate) prints: String,
+    /// Whether the search takes too long for `--quick`.
     #[serde(default)]
     pub(crate) slow: bool,
     pub(crate) edits: Vec<Edit>,
 }
 
+/// The replacement of the text `before` by `after` in one file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Edit {
@@ -62,6 +67,7 @@ pub(crate) struct Edit {
     pub(crate) after: String,
 }
 
+/// The content of a file `mutants.yaml`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Mutants {
@@ -71,6 +77,7 @@ struct Mutants {
 }
 
 impl Mutant {
+    /// Reads all files `mutants.yaml`. Fails if a name repeats, or if a mutant has no check.
     pub(crate) fn all(sources: &Sources) -> Result<Vec<Mutant>, String> {
         let mut all = Vec::new();
         let files = sources.0.keys().filter(|path| path.ends_with("mutants.yaml"));

@@ -1,4 +1,7 @@
-//! Records the `jangada play` stories of known bugs. Each is named after its mutant.
+//! Records the stories in which `jangada play` shows a known bug.
+//!
+//! Each story in `crates/play/recordings` is named after its mutant. Its recording is the file next
+//! to it, together with the mutant's edits.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -9,15 +12,17 @@ use crate::copy::Copy;
 use crate::mutant::Mutant;
 use crate::root;
 
+/// Where the stories and their recordings are, relative to the workspace.
 const FOLDER: &str = "crates/play/recordings";
 
+/// Whether an outdated recording is replaced or only reported.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Write,
     Compare,
 }
 
-/// Returns whether the recordings are up to date.
+/// Returns whether the files now equal what the sources record.
 pub(crate) fn record(mutants: &[Mutant], copy: &Copy, mode: Mode) -> Result<bool, String> {
     let folder = root().join(FOLDER);
     let mut are_equal = true;
@@ -43,6 +48,7 @@ pub(crate) fn record(mutants: &[Mutant], copy: &Copy, mode: Mode) -> Result<bool
     Ok(are_equal)
 }
 
+/// Runs a story with its mutant, and returns the recording together with the mutant's edits.
 fn recording(mutant: &Mutant, copy: &Copy, story: &Path) -> Result<String, String> {
     let name = &mutant.name;
     let recording = copy.record(mutant, story)?;

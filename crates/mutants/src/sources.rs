@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// The files of a workspace by their paths in it, without build output and without Git's files.
 pub(crate) struct Sources(pub(crate) BTreeMap<PathBuf, Vec<u8>>);
 
 impl Sources {
@@ -31,8 +32,8 @@ impl Sources {
         String::from_utf8_lossy(&self.0[path]).into_owned()
     }
 
-    /// Changes the crates' version, so that Cargo keeps both builds apart and shares only
-    /// third-party crates.
+    /// Gives the crates another version. Cargo then separates the builds of the copy and of the
+    /// workspace, and both can share all other crates.
     pub(crate) fn set_apart(&mut self) {
         let manifest = Path::new("Cargo.toml");
         let text = self.text(manifest);
@@ -43,7 +44,7 @@ impl Sources {
         self.0.insert(manifest.to_owned(), text.into_bytes());
     }
 
-    /// Unchanged files are not touched, which avoids rebuilds.
+    /// Unchanged files keep their time, so that they are not built again.
     pub(crate) fn write(&self, to: &Path) -> Result<(), String> {
         if to.exists() {
             for old in Sources::read(to)?.0.keys().filter(|old| !self.0.contains_key(*old)) {

@@ -1,4 +1,4 @@
-//! The mutants must still fit the sources.
+//! Each change must keep the texts that the mutants replace, or adapt the mutants.
 
 use std::process::Command;
 

@@ -1,6 +1,7 @@
-//! Admin requests that members forward to the leader.
+//! Operators' requests that members forward to the leader: membership changes and leadership
+//! transfers.
 //!
-//! Each is sent once. If the response is lost, the outcome is in doubt.
+//! A request is sent to one leader, once. If the response is lost, the outcome is in doubt.
 
 use jangada_entry::encode_configuration;
 use jangada_raft::{Configuration, Index, MemberChange, NodeId};
@@ -8,19 +9,19 @@ use jangada_raft::{Configuration, Index, MemberChange, NodeId};
 /// A request to the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdminRequest {
-    /// Requests a new membership, as complete, sorted lists.
+    /// Requests another membership, listed completely. Its lists are sorted.
     ChangeMembers {
         /// The requested membership.
         change: MemberChange,
         /// The configuration on which the request is based.
         tag: ConfigurationTag,
     },
-    /// Transfers leadership to this voter, or to the most up-to-date one.
+    /// Requests a leadership transfer to this voter, or to the voter that holds most of the log.
     TransferLeadership(Option<NodeId>),
 }
 
-/// A checksum of the configuration on which a change is based. It keeps concurrent changes from
-/// undoing each other.
+/// Identifies the configuration on which a change is based, by the checksum of its encoding. Of two
+/// changes based on the same configuration, the later one would undo the earlier.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ConfigurationTag(pub u32);
 
@@ -34,7 +35,7 @@ impl ConfigurationTag {
         ConfigurationTag(crc32c::crc32c(&encode_configuration(configuration)).max(1))
     }
 
-    /// Whether this tag matches `configuration`.
+    /// Whether a change with this tag may be applied to `configuration`.
     #[must_use]
     pub fn is(self, configuration: &Configuration) -> bool {
         self == ConfigurationTag::ANY || self == ConfigurationTag::of(configuration)
@@ -71,7 +72,7 @@ pub enum AdminError {
     TransferInProgress = 3,
     /// The request has no voter, lists a member twice, or exceeds a limit.
     InvalidMembership = 4,
-    /// The ID of a removed member cannot be reused.
+    /// A requested member was removed before, and member IDs are not reused.
     RemovedBefore = 5,
     /// The target is no voter, or there is no other voter.
     BadTransferee = 6,
@@ -79,11 +80,11 @@ pub enum AdminError {
     TimedOut = 7,
     /// Another transfer replaced this one.
     Replaced = 8,
-    /// Leadership was lost, so the request may or may not take effect.
+    /// The leader lost its leadership meanwhile, so the request may or may not take effect.
     InDoubt = 9,
     /// Too many requests are queued.
     Busy = 10,
-    /// The configuration has changed meanwhile.
+    /// The configuration has changed since the one on which the request is based.
     Conflict = 11,
     /// Too many of the requested voters are recovering.
     Recovering = 12,

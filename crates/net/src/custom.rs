@@ -1,7 +1,8 @@
-//! Carries peer messages over an application's own connections.
+//! Carries the messages between members over an application's own connections.
 //!
-//! The application's [`PeerTransport`] only moves bytes. [`CustomTransport`] adds identities,
-//! ordering, and the detection of loss and failed peers (`docs/wire-format.md`).
+//! The application implements [`PeerTransport`], which only moves bytes. [`CustomTransport`] adds
+//! what the handshake and TCP provide otherwise: identities, order, and the detection of loss and
+//! of failed peers. `docs/wire-format.md` describes the envelope that it puts around each message.
 //!
 //! Invariants:
 //! 1. A message is delivered at most once, and only to the process for which it was sent. A
@@ -33,10 +34,11 @@ use crate::{ConnectionClass, Peer, PeerMessage, PeerStats, SendError, TransportC
 use envelope::Envelope;
 use links::Links;
 
-/// The largest message for [`PeerTransport::send`]: about 65 MiB. Most are below 2 MiB.
+/// The largest message that [`PeerTransport::send`] receives, in bytes: about 65 MiB. Only a
+/// command or a snapshot chunk of that size makes a message so large. Most have less than 2 MiB.
 pub const MESSAGE_BYTES_MAX: usize = envelope::HEADER_BYTES + wire::MESSAGE_BYTES_MAX;
 
-/// The member empties its inbox in each iteration, so this covers one burst.
+/// The member empties its inbox in each iteration, so this only has to cover one burst.
 const INBOX_MESSAGES_MAX: usize = 256;
 
 /// Moves opaque messages between members, over connections that the application owns.
@@ -44,11 +46,12 @@ const INBOX_MESSAGES_MAX: usize = 256;
 /// # Contract
 ///
 /// - Pass each message, whole and unchanged, to the receiver's [`Inbox`].
-/// - Messages may be lost, delayed, repeated or reordered without harm to safety.
-/// - Keep the messages of one peer and class in order where possible. An overtaken message counts
-///   as lost, and a lost proposal ends in doubt.
-/// - Use a stream or connection for each class, or a snapshot delays heartbeats and the leader is
-///   deposed.
+/// - Delivery is best effort. Messages may be lost, delayed, repeated or reordered without harm to
+///   safety. Nothing has to be durable, acknowledged or retried.
+/// - Keep the messages of one peer and class in order where possible. A message that another one
+///   has overtaken counts as lost, and a lost proposal ends in doubt.
+/// - Let no class wait for another, or a snapshot delays heartbeats and the leader is deposed. Use
+///   a stream or a connection for each.
 /// - Authenticate the sender. Every process that can reach an inbox can act as any member.
 ///
 /// All methods run on the member's event thread and must not block. The member drops the transport
@@ -57,18 +60,19 @@ pub trait PeerTransport: Send + 'static {
     /// Receives the inbox for incoming messages. Called once, before any other method.
     ///
     /// # Errors
-    /// Any error stops the member.
+    /// If the transport cannot run. The member then stops with this error.
     fn start(&mut self, inbox: Inbox) -> io::Result<()>;
 
-    /// Queues a message for a peer, connecting if necessary. Drop it if the peer is unreachable.
-    /// Addresses come from the cluster's configuration and may change between calls.
+    /// Queues a message for a peer, and connects to it if necessary. The peer's addresses are those
+    /// of the cluster's configuration, in any form that the application chooses. They may change
+    /// between calls. Drop the message if the peer cannot be reached.
     ///
     /// # Errors
-    /// The queue is full and the message was dropped. The member then slows down.
+    /// If the queue is at its limit and the message was dropped. The member then slows down.
     fn send(&mut self, to: &Peer, class: ConnectionClass, message: Bytes) -> Result<(), QueueFull>;
 
-    /// Releases the connections to a peer. Queued messages should still be sent, and more may
-    /// follow later.
+    /// The member no longer needs its connections to this peer. Messages that are queued should
+    /// still be sent. A later [`PeerTransport::send`] may name the peer again.
     fn disconnect(&mut self, _peer: NodeId) {}
 }
 
@@ -84,14 +88,15 @@ impl std::fmt::Display for QueueFull {
 
 impl std::error::Error for QueueFull {}
 
-/// Receives the messages of a [`PeerTransport`]. Cheap to clone, and usable from any thread or
-/// runtime.
+/// Where a [`PeerTransport`] puts the messages that arrive. Cheap to clone, and usable from any
+/// thread and any async runtime.
 #[derive(Clone, Debug)]
 pub struct Inbox {
     own: Own,
     arrivals: mpsc::Sender<Arrival>,
 }
 
+/// This member, as its envelopes name it.
 #[derive(Clone, Copy, Debug)]
 struct Own {
     cluster: u64,
@@ -101,6 +106,8 @@ struct Own {
     level: u16,
 }
 
+/// An item in the inbox: a decoded envelope with its size in bytes, or the application's hint that
+/// a peer is unreachable.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are envelopes")]
 enum Arrival {
@@ -109,11 +116,11 @@ enum Arrival {
 }
 
 impl Inbox {
-    /// Verifies a message and passes it to the member, waiting for room. Dropping the future loses
-    /// the message.
+    /// Verifies a message and passes it to the member. Waits while the inbox is full. If the future
+    /// is dropped before it resolves, the message is lost.
     ///
     /// # Errors
-    /// The message is invalid or misdirected, or the member has stopped.
+    /// If the message is invalid or for another member, or the member has stopped.
     pub async fn deliver(&self, message: Bytes) -> Result<(), DeliverError> {
         let arrival = self.decode(message)?;
         self.arrivals.send(arrival).await.map_err(|_| DeliverError::Stopped)
@@ -130,10 +137,10 @@ impl Inbox {
         })
     }
 
-    /// Hints that a peer's connection broke. If that peer leads, an election begins at once. A
-    /// wrong hint is safe.
+    /// Reports that the connection to a peer broke. If that peer leads, an election begins at once
+    /// instead of after the election timeout. This is an optional hint, and a wrong one is safe.
     pub fn report_unreachable(&self, peer: NodeId) {
-        // Unanswered pings reveal the same later.
+        // If the inbox is full, the hint is lost, and unanswered pings reveal the same later.
         let _ = self.arrivals.try_send(Arrival::Unreachable(peer));
     }
 
@@ -147,9 +154,9 @@ impl Inbox {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DeliverError {
-    /// The bytes are not a valid message.
+    /// The bytes are corrupted, or are no message of a member.
     Invalid(DecodeError),
-    /// The protocol version is unsupported.
+    /// The message has a protocol version that this program does not support.
     Version(u16),
     /// The message is for another member or cluster.
     Misdirected {
@@ -199,21 +206,22 @@ impl From<DecodeError> for DeliverError {
     }
 }
 
-/// Like [`crate::Transport`], on top of a [`PeerTransport`]. Stops when dropped.
+/// The counterpart of [`crate::Transport`] on top of a [`PeerTransport`]. It stops when dropped.
 pub struct CustomTransport {
     links: Rc<RefCell<Links>>,
     task: AbortHandle,
 }
 
 impl CustomTransport {
-    /// Starts the transport. A peer is down once it has answered no ping for `silence`. Only the
-    /// identity, advertised addresses and peers of `config` are used.
+    /// Starts the application's transport, and pings every peer once per `ping_interval`. A peer is
+    /// down once it has answered no ping for `silence`. Only the identity, the advertised addresses
+    /// and the peers of `config` are used.
     ///
     /// # Errors
     /// The interval is zero, or [`PeerTransport::start`] fails.
     ///
     /// # Panics
-    /// Outside a tokio `LocalSet` with time enabled.
+    /// If called outside a tokio `LocalSet` with time enabled.
     pub fn start(
         config: TransportConfig,
         mut transport: Box<dyn PeerTransport>,
@@ -273,12 +281,12 @@ impl CustomTransport {
         self.links.borrow_mut().set_peers(peers, removed);
     }
 
-    /// Drops messages with a term above this one.
+    /// Sets the highest accepted term. A message with a higher one is dropped.
     pub fn set_accepted_term_max(&self, term: Term) {
         self.links.borrow_mut().term_max = term;
     }
 
-    /// Per-peer metrics, ordered by member ID. Connection metrics stay zero.
+    /// The metrics of every peer, ordered by member ID. Those about connections stay zero.
     #[must_use]
     pub fn stats(&self) -> Vec<PeerStats> {
         self.links.borrow().stats()

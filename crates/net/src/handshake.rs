@@ -1,12 +1,15 @@
 //! The handshake, without I/O: identities, connection class and version.
 //!
-//! The dialer sends a [`Hello`], and the acceptor a [`Reply`]. A rejection may also follow an
-//! invalid message later.
+//! The dialer sends a [`Hello`]. The acceptor sends a [`Reply`]: a welcome, or a rejection whose
+//! reason both sides can log. It may also send a rejection later, as its last bytes, after an
+//! invalid message. If both sides have keys, each proves its own before the reply (`proof.rs`).
 //!
 //! Invariants:
-//! 1. Later versions only append fields to hello and reply, so that any two versions can report a
-//!    mismatch.
-//! 2. A connection uses the highest common version.
+//! 1. The first fields of hello and reply keep their positions in all later versions. Any two
+//!    versions can thus tell each other that they have none in common. Later versions append
+//!    fields.
+//! 2. A connection uses the highest version that both sides support. It is rejected only if there
+//!    is none.
 //! 3. A member trusts nothing on a connection before the handshake has succeeded.
 
 mod boots;
@@ -33,7 +36,7 @@ pub use record::{
 pub(crate) use record::{addresses_in, finish, put_addresses, split_record_of, start_with};
 pub use refusal::{Refusal, RefusalCode};
 
-/// This member's identity.
+/// This member's identity, as sent in every handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// The cluster ID.
@@ -42,15 +45,16 @@ pub struct Identity {
     pub member: NodeId,
     /// Identifies the life of the member's data directory.
     pub incarnation: u64,
-    /// Tells a restart of the process from a reconnection.
+    /// Identifies the run of the member's process, so that peers can tell a restart from a
+    /// reconnection.
     pub boot_id: u64,
     /// The oldest supported version.
     pub oldest: u16,
     /// The newest supported version.
     pub newest: u16,
-    /// The highest supported feature level.
+    /// The highest feature level that this program supports.
     pub level: u16,
-    /// The starts on this data directory; 0 if not counted.
+    /// The number of starts on the member's data directory; 0 if they are not counted.
     pub boots: u32,
 }
 
@@ -67,16 +71,16 @@ pub struct PeerIdentity {
     pub class: ConnectionClass,
     /// The negotiated protocol version.
     pub version: u16,
-    /// Its highest feature level; 0 if unknown.
+    /// The highest feature level that the other side's program supports; 0 if unknown.
     pub level: u16,
-    /// The starts on its data directory; 0 if unknown.
+    /// The number of starts on the other side's data directory; 0 if unknown.
     pub boots: u32,
     /// The key that the other side has proven, if any.
     pub key: Option<PublicKey>,
 }
 
 impl Hello {
-    /// The dialer's start.
+    /// The dialer's start, for comparison with earlier ones.
     #[must_use]
     pub fn boot(&self) -> Boot {
         Boot { count: self.boots, boot_id: self.boot_id }
@@ -84,7 +88,7 @@ impl Hello {
 }
 
 impl PeerIdentity {
-    /// The other side's start.
+    /// The other side's start, for comparison with earlier ones.
     #[must_use]
     pub fn boot(&self) -> Boot {
         Boot { count: self.boots, boot_id: self.boot_id }
@@ -96,7 +100,8 @@ impl PeerIdentity {
 pub enum Known {
     /// It is not a member of this cluster.
     Stranger,
-    /// Not in the local log yet. It is accepted if this member can dial it back.
+    /// Unknown. Its entry in the log may not have arrived here yet, so it is accepted if this
+    /// member can dial it.
     Guest(Option<u64>),
     /// It was removed.
     Removed,
@@ -109,13 +114,14 @@ pub enum Known {
         /// The address at which the other process was met.
         other: SocketAddr,
     },
-    /// It has not proven its key.
+    /// It has not proven the key of the member that it claims to be.
     Unproven,
     /// A member, with its first known incarnation, if any.
     Member(Option<u64>),
 }
 
-/// Decides whether to accept a dialer. Any key in the hello must already be proven.
+/// Decides whether to accept a dialer. `known` returns what the acceptor knows about it. A key in
+/// the hello was proven before.
 ///
 /// # Errors
 /// The reason for the rejection.
@@ -173,10 +179,10 @@ pub fn check_hello(
     })
 }
 
-/// Checks the reply to `hello`.
+/// The dialer's decision about the reply to its `hello`.
 ///
 /// # Errors
-/// The acceptor's rejection, or an invalid welcome.
+/// The acceptor's rejection, or why the welcome is not accepted.
 pub fn check_welcome(
     identity: &Identity,
     hello: &Hello,
@@ -216,8 +222,9 @@ pub fn common_version(one: (u16, u16), other: (u16, u16)) -> Option<u16> {
 }
 
 impl Hello {
-    /// Whether this hello, addressed to its own sender, only asks for the acceptor's identity. A
-    /// second process with this member's ID is not a probe.
+    /// Whether this hello asks which member this is. It has the dialer's ID at both ends, so every
+    /// acceptor rejects it, and the rejection contains the acceptor's identity. A second process
+    /// with this member's own ID is an error, and not a probe.
     #[must_use]
     pub fn is_probe_of(&self, identity: &Identity) -> bool {
         let is_copy = self.from == identity.member && self.boot_id != identity.boot_id;
@@ -226,7 +233,8 @@ impl Hello {
 }
 
 impl Identity {
-    /// The hello for dialling `to`, whose first known incarnation is `incarnation`.
+    /// The hello with which this member dials `to`. `incarnation` is the first known one of that
+    /// member, if any.
     #[must_use]
     pub fn hello(&self, to: NodeId, incarnation: Option<u64>, class: ConnectionClass) -> Hello {
         Hello {
@@ -263,6 +271,8 @@ impl Identity {
         }
     }
 
+    /// This identity as shown to a dialer without a proof: without incarnation, boot ID and boot
+    /// count.
     #[must_use]
     pub(crate) fn to_strangers(self) -> Identity {
         Identity { incarnation: 0, boot_id: 0, boots: 0, ..self }

@@ -1,6 +1,8 @@
-//! The member list request, by which a newly added server learns its cluster, member ID and peers.
+//! The member list request, by which a new server learns its cluster, its member ID and its peers.
+//! The server must have been added to the cluster first.
 //!
-//! It needs no handshake: the list contains no secrets.
+//! It asks on the peer port, before any handshake. The list contains no secrets, and any client may
+//! request it.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IoSlice, Read, Write};
@@ -16,25 +18,30 @@ use crate::handshake::{
 };
 use crate::security::{Secured, Security, host_of, is_secured, not_secured, socket_to};
 
+/// The first bytes of a request, which tell it from a hello on the same port.
 const MAGIC: [u8; 8] = *b"jangada?";
 
+/// The first bytes of a response.
 const RESPONSE_MAGIC: [u8; 8] = *b"jangada!";
 
-/// Magic, length, checksum.
+/// The size of a request without addresses: magic, length, checksum.
 const REQUEST_BYTES: usize = 14;
 
-/// Room for 256 members with a few addresses each.
+/// The largest accepted response: 256 members, each with a few addresses of common length.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 256 << 10;
 
-/// Magic, length, cluster, version, member found, count.
+/// The size of a response before its members: magic, length, cluster, version, member found, count.
 const RESPONSE_BYTES: usize = 8 + 4 + 8 + 2 + 9 + 2;
 
 /// A pseudo-address that requests the members' keys. Older servers ignore it, and older clients
 /// could not decode the keys.
 const WITH_KEYS: &str = "with-keys";
 
+/// How long each step of a request to one address may take, so that a silent member does not use
+/// up the time for asking the others.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The pause before all addresses are tried again.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// The members of a cluster.
@@ -48,7 +55,7 @@ pub struct MemberList {
     pub member: Option<NodeId>,
     /// All members, ordered by ID.
     pub members: Vec<MemberInfo>,
-    /// The known keys of members, if requested.
+    /// The keys of the members that the responding one has met, if requested.
     pub keys: BTreeMap<NodeId, PublicKey>,
 }
 
@@ -67,12 +74,12 @@ pub struct MemberInfo {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum MemberListError {
-    /// No member sent a member list.
+    /// No member was reachable, or none sent a member list.
     Unreachable {
         /// The tried addresses, and the last one's error.
         tried: String,
     },
-    /// No listed member has these addresses.
+    /// Members responded, but none has a member with these addresses.
     Unknown {
         /// The requested addresses.
         own: String,
@@ -107,13 +114,14 @@ impl std::fmt::Display for MemberListError {
 
 impl std::error::Error for MemberListError {}
 
-/// The `host:port` of an address.
+/// The part of an address that is dialled: `host:port`, without the scheme.
 #[must_use]
 pub fn host_port(address: &str) -> &str {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
     rest.split('/').next().unwrap_or(rest)
 }
 
+/// Whether the received bytes start like a member list request, and not like a handshake.
 pub(crate) fn is_begun(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
@@ -129,6 +137,7 @@ pub(crate) fn encode(own: &[String]) -> Bytes {
     finish(out)
 }
 
+/// `None` when more bytes are needed.
 pub(crate) fn decode(bytes: &mut BytesMut) -> Result<Option<Vec<String>>, RecordError> {
     let Some(record) = split_record_of(MAGIC, bytes, REQUEST_BYTES)? else { return Ok(None) };
     addresses_in(&record).map(Some).ok_or(RecordError::Addresses)
@@ -209,17 +218,19 @@ impl MemberList {
     }
 }
 
+/// The length in the header of a response; `None` if it is invalid.
 fn response_length(bytes: &[u8]) -> Option<usize> {
     let rest = bytes.strip_prefix(&RESPONSE_MAGIC)?;
     let length = u32::from_le_bytes(*rest.first_chunk::<4>()?) as usize;
     (RESPONSE_BYTES..=RESPONSE_BYTES_MAX).contains(&length).then_some(length)
 }
 
-/// Asks the members at `addresses` for the member ID of `own_addresses`, retrying until `timeout`.
-/// Blocks the thread. `https://` addresses use `security`.
+/// Asks the members at `addresses` for the member ID that belongs to `own_addresses`. Tries them in
+/// turn, and again until `timeout`. Blocks the calling thread. An address is `host:port`, with or
+/// without a scheme; `https://` addresses are reached over TLS with `security`.
 ///
 /// # Errors
-/// No member is reachable, or none knows these addresses.
+/// If no member was reachable, or none knows a member at these addresses.
 pub fn fetch_member_list(
     addresses: &[String],
     own_addresses: &[String],
@@ -257,13 +268,15 @@ pub fn fetch_member_list(
 pub enum Presence {
     /// Nothing, or a program that is no member.
     Absent,
-    /// A process that does not respond, such as a starting or frozen member.
+    /// A process that holds the port and does not respond, such as a member that is starting or
+    /// frozen.
     Silent,
     /// A member of the cluster with this ID.
     Member(u64),
 }
 
-/// Finds out what listens at `address`. Blocks for up to `timeout` per step.
+/// Finds out what listens at `address`. Blocks the calling thread, for at most `timeout` at each
+/// step of the conversation.
 #[must_use]
 pub fn presence(address: &str, security: Option<&dyn Security>, timeout: Duration) -> Presence {
     match request(address, &[], security, timeout) {
@@ -274,7 +287,8 @@ pub fn presence(address: &str, security: Option<&dyn Security>, timeout: Duratio
     }
 }
 
-/// Times a member list request, excluding connection set-up. Blocks the thread.
+/// Measures how long the member at `address` takes to respond, once connected. This includes the
+/// round trip and the lookup of the member list. Blocks the calling thread.
 ///
 /// # Errors
 /// If it is unreachable, or does not respond like a member.
@@ -322,8 +336,8 @@ fn open(
         }
     }
     let stream = stream?;
-    // After the TLS handshake, Nagle's algorithm would hold the request until a delayed
-    // acknowledgement (40 ms).
+    // The request follows the last bytes of the TLS handshake, which get no response. With Nagle's
+    // algorithm it would wait for their acknowledgement, which the other side may delay by 40 ms.
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
@@ -337,6 +351,7 @@ fn open(
     }
 }
 
+/// Sends the request on an open connection, and reads the member list.
 fn converse(stream: &mut dyn BlockingStream, own: &[String]) -> std::io::Result<MemberList> {
     stream.write_all(&encode(own))?;
     stream.flush()?;
@@ -354,6 +369,7 @@ fn converse(stream: &mut dyn BlockingStream, own: &[String]) -> std::io::Result<
     }
 }
 
+/// A TLS connection on a blocking socket.
 struct Blocking {
     stream: TcpStream,
     secured: Box<dyn Secured>,

@@ -1,7 +1,18 @@
 //! The transport between members: framed messages over TCP (`docs/wire-format.md`).
 //!
 //! Each member dials each peer once per [`ConnectionClass`], and sends only on the connections that
-//! it dialled. Messages on a connection arrive in order. They may be lost, but are never repeated.
+//! it dialled. A broken connection thus affects one direction of one class. Messages on one
+//! connection arrive in order. They may be lost with it, and are never repeated.
+//!
+//! The parts, from pure to impure:
+//!
+//! - [`PeerMessage`]: the messages.
+//! - [`wire`]: their codec.
+//! - [`handshake`]: identities, versions and rejections.
+//! - [`session`]: one connection as a sans-I/O component.
+//! - [`Security`]: the interface for TLS.
+//! - [`transport`]: sockets, tasks, reconnection and failure detection.
+//! - [`custom`]: the same guarantees over an application's own connections.
 
 mod admin;
 pub mod custom;

@@ -7,7 +7,7 @@ use jangada_raft::{AppendRequest, Index, LogId, Message, Term};
 use crate::admin::{AdminRequest, AdminResponse};
 use crate::snapshot::SnapshotMessage;
 
-/// Each class has its own TCP connection, so that no class waits for another.
+/// Each class has its own TCP connection, so that its messages do not wait for those of another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum ConnectionClass {
@@ -15,7 +15,7 @@ pub enum ConnectionClass {
     Control = 0,
     /// Entries, their acknowledgements, and forwarded proposals.
     Entries = 1,
-    /// Bulk data that must not delay entries.
+    /// Snapshots and their control messages: bulk data that must not delay entries.
     Snapshots = 2,
 }
 
@@ -24,19 +24,20 @@ pub enum ConnectionClass {
 pub enum PeerMessage {
     /// A message of the consensus module without payloads; never a [`Message::AppendRequest`].
     Raft(Message),
-    /// AppendEntries with its payloads.
+    /// AppendEntries with its payloads: one entry for each log ID of the range, in order.
     Append {
         /// The message of the consensus module.
         request: AppendRequest,
         /// The entries.
         entries: Vec<Entry>,
     },
-    /// Proposals for the leader. The response is the committed entry or
-    /// [`PeerMessage::ForwardRefused`].
+    /// Proposals of this member's clients, for the leader to append. The response is
+    /// [`PeerMessage::ForwardRefused`] or, once committed, the entry itself in the log.
     Forward(Vec<Proposal>),
     /// The leader rejected these proposals, which have no effect.
     ForwardRefused {
-        /// The proposals' boot ID. A restarted process reuses sequence numbers.
+        /// The boot ID in the proposals. The rejection may arrive after a restart, when the new
+        /// process uses the same sequence numbers for other proposals.
         boot_id: u64,
         /// The proposals' sequence numbers.
         sequences: Vec<u64>,
@@ -45,26 +46,28 @@ pub enum PeerMessage {
     },
     /// A follower requests a read index for all its waiting reads.
     ReadIndexRequest {
-        /// The round's number; echoed.
+        /// The requesting member's number for this round; echoed.
         number: u64,
     },
     /// The leader has confirmed its leadership after receiving the request.
     ReadIndexResponse {
-        /// The request's number.
+        /// The requesting member's number.
         number: u64,
         /// The read index; `None` when this member does not lead.
         index: Option<Index>,
     },
     /// A message about snapshots.
     Snapshot(SnapshotMessage),
-    /// A member with a corrupt log requests entries from a peer.
+    /// A member with a corrupt log requests entries by log ID from any other member. The response
+    /// is [`PeerMessage::EntriesResponse`].
     EntriesRequest {
         /// The first entry.
         first: LogId,
         /// The last entry.
         last: Index,
     },
-    /// A prefix of the requested entries. Empty if the sender lacks the first.
+    /// The requested entries, from the first one on, as far as the sender's log has them. Empty if
+    /// the log lacks the first one; possibly incomplete.
     EntriesResponse {
         /// The first requested entry.
         first: LogId,
@@ -73,8 +76,8 @@ pub enum PeerMessage {
         /// The entries.
         entries: Vec<Entry>,
     },
-    /// The leader requests the running hash at an entry. Any response follows once the entry is
-    /// applied.
+    /// The leader requests the running hash at this entry. The response is
+    /// [`PeerMessage::HashResponse`] once the entry is applied, or none.
     HashRequest {
         /// The entry.
         index: Index,
@@ -93,38 +96,40 @@ pub enum PeerMessage {
         /// The majority's hash.
         hash: u64,
     },
-    /// An admin request for the leader.
+    /// An operator of this member sends a request to the leader. The response is
+    /// [`PeerMessage::AdminResponse`].
     AdminRequest {
-        /// The requester's boot ID; echoed.
+        /// The boot ID of the requesting process; echoed.
         boot_id: u64,
-        /// The request's number; echoed.
+        /// The requesting member's number for this request; echoed.
         number: u64,
         /// The request.
         request: AdminRequest,
     },
     /// The leader's response to a [`PeerMessage::AdminRequest`].
     AdminResponse {
-        /// The requester's boot ID.
+        /// The boot ID of the requesting process.
         boot_id: u64,
-        /// The request's number.
+        /// The requesting member's number.
         number: u64,
         /// The response.
         response: AdminResponse,
     },
-    /// A request from this member's application to the leader's.
+    /// A request from this member's application to the leader's. The response is
+    /// [`PeerMessage::LeaderCallResponse`].
     LeaderCall {
-        /// The requester's boot ID; echoed.
+        /// The boot ID of the requesting process; echoed.
         boot_id: u64,
-        /// The request's number; echoed.
+        /// The requesting member's number for this request; echoed.
         number: u64,
         /// The request, in the application's own format.
         bytes: Bytes,
     },
     /// The response of the leader's application to a [`PeerMessage::LeaderCall`].
     LeaderCallResponse {
-        /// The requester's boot ID.
+        /// The boot ID of the requesting process.
         boot_id: u64,
-        /// The request's number.
+        /// The requesting member's number.
         number: u64,
         /// The response, or why there is none.
         outcome: Result<Bytes, LeaderCallRejection>,

@@ -1,6 +1,8 @@
-//! The interface between the transport and TLS.
+//! The interface between the transport and TLS. Without a [`Security`], every connection is in
+//! plain text.
 //!
-//! Dialling uses no futures, because [`crate::Transport::flush`] must not wait.
+//! The dialling side is not a future, because [`crate::Transport::flush`] writes to it and must not
+//! wait.
 
 use std::future::Future;
 use std::io::{self, IoSlice, Read, Write};
@@ -14,21 +16,23 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// Secures connections between members.
 pub trait Security: Send + Sync {
-    /// Does the server handshake. The transport limits the time.
+    /// Does the handshake on a connection accepted from `remote`. The transport limits the time.
     fn accept(&self, stream: TcpStream, remote: SocketAddr) -> Accepting<'_>;
 
-    /// Begins a connection to `host`.
+    /// The initial state of a connection to `host`.
     ///
     /// # Errors
-    /// If it cannot be secured.
+    /// If no connection can be secured, with the reason.
     fn dial(&self, host: &str) -> io::Result<Box<dyn Secured>>;
 
-    /// The address to dial from, which peers may compare with the certificate. `None` means any.
+    /// The address to dial from, for peers that compare it with this member's certificate. `None`
+    /// lets the system choose.
     fn source_address(&self) -> Option<IpAddr> {
         None
     }
 }
 
+/// A socket for a connection to `target`, bound to the source address if that can reach it.
 pub(crate) fn socket_to(target: SocketAddr, security: Option<&dyn Security>) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(target), Type::STREAM, None)?;
     if let Some(source) = security.and_then(Security::source_address)
@@ -40,17 +44,17 @@ pub(crate) fn socket_to(target: SocketAddr, security: Option<&dyn Security>) -> 
     Ok(socket)
 }
 
-/// A server handshake in progress.
+/// A handshake in progress on the accepting side.
 pub type Accepting<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Duplex>>> + 'a>>;
 
-/// An accepted connection, plain or secured.
+/// An accepted connection, plain or secured, that gives access to its socket.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + AsFd {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + AsFd> Duplex for T {}
 
-/// A dialled TLS connection.
+/// A dialled connection, with plain bytes on one side and secured bytes on the other.
 pub trait Secured {
-    /// Whether the handshake is in progress.
+    /// Whether the handshake is still in progress.
     fn is_handshaking(&self) -> bool;
 
     /// Whether secured bytes wait to be sent.
@@ -59,16 +63,16 @@ pub trait Secured {
     /// Writes secured bytes.
     ///
     /// # Errors
-    /// Socket errors.
+    /// Those of the socket.
     fn write_secured(&mut self, socket: &mut dyn Write) -> io::Result<usize>;
 
     /// Reads and processes secured bytes.
     ///
     /// # Errors
-    /// Socket errors, or [`io::ErrorKind::InvalidData`] for rejected bytes.
+    /// Those of the socket, or [`io::ErrorKind::InvalidData`] if the received bytes are rejected.
     fn read_secured(&mut self, socket: &mut dyn Read) -> io::Result<usize>;
 
-    /// The number of readable plain bytes.
+    /// The number of plain bytes that can be read.
     fn readable(&mut self) -> usize;
 
     /// Reads plain bytes; 0 after an orderly close.
@@ -77,14 +81,14 @@ pub trait Secured {
     /// [`io::ErrorKind::WouldBlock`] when there are none.
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize>;
 
-    /// Accepts as many plain bytes as fit.
+    /// Accepts plain bytes, as many as there is room for.
     ///
     /// # Errors
     /// If the connection is broken.
     fn write(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
 }
 
-/// A listener for peer connections.
+/// A listener for connections from other members.
 #[derive(Debug)]
 pub struct PeerListener {
     /// The socket.
@@ -106,13 +110,13 @@ impl From<std::net::TcpListener> for PeerListener {
     }
 }
 
-/// Whether the scheme requires TLS.
+/// Whether connections to an address are secured, according to its scheme.
 #[must_use]
 pub fn is_secured(address: &str) -> bool {
     address.starts_with("https://")
 }
 
-/// The host of `host:port`, without IPv6 brackets.
+/// The host of `host:port`, without the brackets of an IPv6 address.
 #[must_use]
 pub fn host_of(address: &str) -> &str {
     let host = crate::host_port(address);

@@ -1,7 +1,9 @@
-//! One connection as a sans-I/O component.
+//! One connection as a sans-I/O component, for the transport and the simulator. [`Outgoing`] is the
+//! dialer's end, and [`Incoming`] the acceptor's.
 //!
 //! Invariants:
-//! 1. Messages are sent in order. A broken connection loses all messages from some point on.
+//! 1. Messages are sent in the order in which they were pushed. If the connection breaks, it loses
+//!    all messages from some point on.
 //! 2. No message is sent before the welcome arrives, and none is received before it is sent.
 //! 3. The send queue never exceeds its limit, except for a single message that found it empty.
 
@@ -21,10 +23,12 @@ use crate::{ConnectionClass, PeerMessage, join};
 
 pub use queue::SendQueue;
 
-/// The size of a read, and of a new receive buffer.
+/// How much is read at a time, and the initial size of a receive buffer. One read can hold a
+/// typical batch of entries, and idle connections do not use much memory.
 pub const READ_BYTES: usize = 64 << 10;
 
-/// A receive buffer with less free space is replaced, so that reads stay large.
+/// A receive buffer with less free space is replaced. Entries keep the old one alive, so little of
+/// it should be wasted, and reads should not become small.
 const SPARE_BYTES_MIN: usize = READ_BYTES / 4;
 
 /// Why a message was not queued.
@@ -46,23 +50,29 @@ pub struct Outgoing {
     hello: Hello,
     group: u64,
     queue: SendQueue,
+    /// Bytes from the acceptor that do not make a complete record yet.
     received: BytesMut,
     peer_identity: Option<PeerIdentity>,
     reply: Option<Reply>,
     proof: Option<DialerProof>,
 }
 
+/// The dialer's state in the exchange of proofs.
 #[derive(Debug)]
 struct DialerProof {
     own: Arc<PeerKey>,
+    /// The hello as it was sent.
     hello: Bytes,
+    /// The dialled member's key, if it is known and required.
     wanted: Option<PublicKey>,
+    /// The key that the acceptor has proven.
     proven: Option<PublicKey>,
 }
 
 impl Outgoing {
-    /// Queues the hello. `incarnation` is the first known one of `to`, and `own` are this member's
-    /// addresses.
+    /// A connection to `to`, with the hello queued. `incarnation` is the first known one of that
+    /// member, if any. At most `queue_bytes_max` bytes of messages are queued. `own` are this
+    /// member's addresses, for an acceptor that does not know it.
     #[must_use]
     pub fn dial(
         identity: Identity,
@@ -90,8 +100,8 @@ impl Outgoing {
         }
     }
 
-    /// Offers to prove `own`, and requires the acceptor to prove `wanted`. Call it before sending
-    /// anything.
+    /// Makes this member prove `own` if the acceptor asks, and the acceptor prove `wanted`, if
+    /// given. Call this before anything is sent.
     #[must_use]
     pub fn proving(mut self, own: Arc<PeerKey>, wanted: Option<PublicKey>) -> Outgoing {
         self.hello.offer = Some(own.offer());
@@ -102,11 +112,12 @@ impl Outgoing {
         self
     }
 
-    /// Processes bytes from the acceptor, and may queue a proof. Returns the acceptor's identity
-    /// once, when the welcome is complete.
+    /// Processes bytes from the acceptor. Returns the acceptor's identity once, when the welcome is
+    /// complete. Before that, a proof may have been queued, which must be sent.
     ///
     /// # Errors
-    /// A rejection or invalid bytes, which end the connection.
+    /// The acceptor rejected or closed the connection, or sent invalid bytes. The connection is
+    /// then unusable.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<PeerIdentity>, Refusal> {
         self.received.extend_from_slice(bytes);
         if let Some(proof) = self.proof.as_mut().filter(|proof| proof.proven.is_none())
@@ -144,25 +155,26 @@ impl Outgoing {
         Ok(self.peer_identity)
     }
 
-    /// The acceptor's identity, after the welcome.
+    /// The acceptor's identity, once the welcome has arrived.
     #[must_use]
     pub fn peer_identity(&self) -> Option<PeerIdentity> {
         self.peer_identity
     }
 
-    /// [`Advertised::replaces`], as sent in the hello.
+    /// The checksum of the listed addresses that this member's own ones replace
+    /// ([`Advertised::replaces`]), as sent in the hello.
     #[must_use]
     pub fn replaces(&self) -> u32 {
         self.hello.replaces
     }
 
-    /// The reply to the hello.
+    /// The acceptor's reply to the hello.
     #[must_use]
     pub fn into_reply(self) -> Option<Reply> {
         self.reply
     }
 
-    /// The acceptor's proven key.
+    /// The key that the acceptor has proven.
     #[must_use]
     pub fn proven_key(&self) -> Option<PublicKey> {
         self.proof.as_ref().and_then(|proof| proof.proven)
@@ -179,13 +191,13 @@ impl Outgoing {
         self.queue.push(peer_identity.version, self.group, message)
     }
 
-    /// The unsent bytes.
+    /// The bytes that wait to be sent.
     #[must_use]
     pub fn queue(&self) -> &SendQueue {
         &self.queue
     }
 
-    /// The unsent bytes. Call [`SendQueue::advance`] after sending.
+    /// The bytes that wait to be sent. Call [`SendQueue::advance`] after sending some.
     pub fn queue_mut(&mut self) -> &mut SendQueue {
         &mut self.queue
     }
@@ -194,37 +206,37 @@ impl Outgoing {
 /// The acceptor's decision about a hello.
 #[derive(Debug)]
 pub enum HandshakeOutcome {
-    /// Send the challenge, read on, and call `check_hello` again.
+    /// The dialer can prove its identity. Send this, read on, and call `check_hello` again.
     Challenge {
-        /// The encoded challenge.
+        /// The bytes of the challenge.
         challenge: Bytes,
     },
-    /// Send the reply, then receive messages.
+    /// The dialer is accepted. Send the reply, then receive its messages.
     Welcome {
         /// The dialer's identity.
         peer_identity: PeerIdentity,
-        /// Its addresses.
+        /// The addresses that it advertises.
         advertised: Advertised,
-        /// The encoded welcome.
+        /// The bytes of the welcome.
         reply: Bytes,
     },
-    /// Send the reply and close.
+    /// The dialer is rejected. Send the reply and close.
     Refused {
-        /// The claimed member ID.
+        /// The member ID that it claims.
         from: NodeId,
         /// Why.
         refusal: Refusal,
-        /// The encoded refusal.
+        /// The bytes of the refusal.
         reply: Bytes,
     },
-    /// The dialer asks which member this is. Send the reply and close.
+    /// The dialer asks which member this is ([`Hello::is_probe_of`]). Send the reply and close.
     Probe {
-        /// A refusal that identifies this member.
+        /// The bytes of the refusal that identifies this member.
         reply: Bytes,
     },
-    /// Send the member list and close.
+    /// A new server requests the member list. Send it and close.
     MemberListRequest {
-        /// The new server's addresses.
+        /// The addresses that it advertises.
         addresses: Vec<String>,
     },
 }
@@ -237,18 +249,19 @@ pub struct Incoming {
     buffer: BytesMut,
     peer_identity: Option<PeerIdentity>,
     key: Option<Arc<PeerKey>>,
+    /// The hello whose proof is still missing, its bytes, and the challenge.
     unproven: Option<(Hello, Bytes, Challenge)>,
 }
 
 impl Incoming {
-    /// Begins an accepted connection.
+    /// A connection that was accepted from any client.
     #[must_use]
     pub fn accept(identity: Identity, group: u64) -> Incoming {
         let buffer = BytesMut::new();
         Incoming { identity, group, buffer, peer_identity: None, key: None, unproven: None }
     }
 
-    /// Proves `own` to a dialer that has a key, and challenges it.
+    /// Makes this member prove `own`, and the dialer prove its key, if it has one.
     #[must_use]
     pub fn proving(self, own: Arc<PeerKey>) -> Incoming {
         Incoming { key: Some(own), ..self }
@@ -268,11 +281,11 @@ impl Incoming {
         &mut self.buffer
     }
 
-    /// Judges the hello once it is complete and any offered key is proven. `known` looks up the
-    /// dialer.
+    /// Decides about the hello, once it is complete and the dialer has proven its key, if it has
+    /// one. `known` returns what this member knows about the dialer.
     ///
     /// # Errors
-    /// An invalid hello or proof. Close without a response.
+    /// The received bytes are no valid hello or proof. Close the connection without a response.
     ///
     /// # Panics
     /// If the connection was already judged.
@@ -312,6 +325,7 @@ impl Incoming {
                     self.unproven = Some((hello, bytes, challenge));
                     return Ok(Some(HandshakeOutcome::Challenge { challenge: encoded }));
                 }
+                // This member did not request the proof.
                 hello.offer = None;
                 hello
             }
@@ -344,13 +358,14 @@ impl Incoming {
         Ok(Some(checked))
     }
 
-    /// Takes the next complete message, with its size in bytes.
+    /// Splits the next complete message off the receive buffer, with its size in bytes. `None` when
+    /// more bytes are needed.
     ///
     /// # Errors
-    /// An invalid message. Send [`Incoming::farewell`] and close.
+    /// The received bytes are no valid message. Send [`Incoming::farewell`] and close.
     ///
     /// # Panics
-    /// Before the welcome (invariant 2).
+    /// If the dialer has not been accepted (invariant 2).
     pub fn next_message(&mut self) -> Result<Option<(PeerMessage, usize)>, DecodeError> {
         let peer_identity = self.peer_identity.expect("session invariant 2");
         if self.buffer.len() < wire::HEADER_BYTES {
@@ -369,10 +384,11 @@ impl Incoming {
         Ok(Some((message, length)))
     }
 
-    /// The rejection of an invalid message, and its encoding for the dialer.
+    /// The last bytes on a connection that received something other than a message, and the
+    /// rejection in them. Both sides can thus log the reason.
     ///
     /// # Panics
-    /// Before the welcome (invariant 2).
+    /// If the dialer has not been accepted (invariant 2).
     #[must_use]
     pub fn farewell(&self, error: DecodeError) -> (Refusal, Bytes) {
         let peer_identity = self.peer_identity.expect("session invariant 2");
@@ -381,6 +397,7 @@ impl Incoming {
         (refusal, reply)
     }
 
+    /// The missing bytes of the message that has started to arrive; 0 if unknown.
     fn message_bytes_missing(&self) -> usize {
         let mut start = &self.buffer[..];
         if start.len() < 4 {

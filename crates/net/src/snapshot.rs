@@ -1,4 +1,4 @@
-//! The messages of a snapshot transfer (§7), on its own connection.
+//! The messages of a snapshot transfer (§7), on a connection of its own.
 //!
 //! ```text
 //! leader                                   follower
@@ -11,7 +11,9 @@
 //!             <-------------------------   Installed
 //! ```
 //!
-//! Either side may end a transfer: the leader with another `Offer`, the follower with `Refused`.
+//! The leader sends only a few chunks ahead of their acknowledgements. Either side may end a
+//! transfer: the leader with another [`SnapshotMessage::Offer`], the follower with
+//! [`SnapshotMessage::Refused`]. A broken connection ends it as well.
 
 use bytes::Bytes;
 use jangada_raft::{Index, LogId, Term};
@@ -19,12 +21,14 @@ use jangada_raft::{Index, LogId, Term};
 /// A message about snapshots.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum SnapshotMessage {
-    /// Requests a snapshot, because the state machine lacks entries that every log has purged.
+    /// A member requests a snapshot from the leader, because its state machine lacks entries that
+    /// every log has purged.
     Wanted {
-        /// The index to cover.
+        /// The snapshot must cover at least this index.
         at_least: Index,
     },
-    /// The leader has a snapshot. Repeated as a keepalive while a chunk takes long.
+    /// The leader of `term` has a snapshot for the receiver. Repeated as a sign of life while the
+    /// next chunk takes long.
     Offer {
         /// Numbers the transfers of one leader in one term.
         transfer: u64,
@@ -35,12 +39,12 @@ pub enum SnapshotMessage {
     Accept {
         /// The transfer.
         transfer: u64,
-        /// The token of the last chunk staged in an earlier transfer.
+        /// The token of the last chunk that was staged in an earlier transfer, if any.
         resume: Option<Bytes>,
     },
     /// A part of the snapshot.
     Chunk(SnapshotChunk),
-    /// A chunk was staged. Repeated as a keepalive.
+    /// A chunk was staged. Repeated as a sign of life during a long step.
     Staged {
         /// The transfer.
         transfer: u64,
@@ -51,7 +55,7 @@ pub enum SnapshotMessage {
     Installed {
         /// The transfer.
         transfer: u64,
-        /// The last included index.
+        /// The last entry that the snapshot covers.
         last: Index,
     },
     /// The receiver rejects or aborts the transfer.
@@ -70,13 +74,13 @@ pub struct SnapshotChunk {
     pub transfer: u64,
     /// The leader's term.
     pub term: Term,
-    /// Counts from 1 in each transfer.
+    /// Numbers the chunks of a transfer, from 1.
     pub number: u64,
-    /// Only in the first chunk.
+    /// Describes the snapshot; only in the first chunk.
     pub meta: Option<SnapshotMeta>,
     /// Whether this is the last chunk.
     pub is_last: bool,
-    /// The state machine's token for resuming after this chunk.
+    /// A token of the state machine, with which a later transfer can resume after this chunk.
     pub resume: Bytes,
     /// The state machine's bytes.
     pub bytes: Bytes,
@@ -85,11 +89,11 @@ pub struct SnapshotChunk {
 /// Describes a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct SnapshotMeta {
-    /// The last included entry.
+    /// The last entry that the snapshot covers.
     pub last: LogId,
-    /// The node's record at that entry, including the configuration.
+    /// The node's record at that entry, including the configuration in force.
     pub record: Bytes,
-    /// Whether the receiver keeps what it has staged.
+    /// Whether the chunks continue what the receiver has staged. If not, it discards that.
     pub resumes: bool,
 }
 
@@ -99,9 +103,9 @@ pub struct SnapshotMeta {
 pub enum SnapshotRefusal {
     /// The receiver knows a later term, or receives another leader's snapshot.
     Stale = 0,
-    /// The receiver has no space, or another task in progress.
+    /// The receiver cannot accept a snapshot now: it has no space, or another task in progress.
     Busy = 1,
-    /// The state machine does not accept the snapshot.
+    /// The receiver's state machine accepts no snapshots, or not this one.
     Invalid = 2,
 }
 

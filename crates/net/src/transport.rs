@@ -1,17 +1,18 @@
 //! Sockets, tasks and reconnection, around the sans-I/O [`crate::session`].
 //!
-//! Each connection has a task in one `LocalSet`. [`Transport::flush`] writes directly, and leaves
-//! that task only what the socket does not accept.
+//! Each connection has a task in one `LocalSet`. [`Transport::flush`] writes within the caller's
+//! iteration, and leaves to that task only the bytes that the socket does not accept.
 //!
 //! Invariants:
-//! 1. Events reach the handler in order, and never from within a call of the transport, so the
-//!    handler may call it.
+//! 1. Events reach the handler in the order in which they happened. They are never delivered from
+//!    within a call of the transport, so the handler may call the transport.
 //! 2. For each peer, [`TransportEvent::Up`] and [`TransportEvent::Down`] alternate, starting with
 //!    `Up`, until the peer is removed.
 //! 3. No message is delivered from a peer whose handshake failed, or after [`Transport::stop`].
 //! 4. A peer's connection is read only until the peer opens a newer one of the same class.
-//! 5. With a [`Proof`], a peer is identified only by dialling an address from the member list or
-//!    the flags. Nothing that it sends is delivered before that, and no other address is dialled.
+//! 5. With a [`Proof`], a peer is identified only by dialling it at an address from the member list
+//!    or this member's flags. Nothing that a peer sends is delivered before that, and no other
+//!    address is dialled.
 
 mod accept;
 mod backoff;
@@ -43,45 +44,47 @@ pub use limits::TransportLimits;
 pub use pending::site;
 use state::Shared;
 
-/// Receives events one at a time. It should only record each and wake its consumer.
+/// Receives the transport's events. It is called within the transport's iterations, one event at a
+/// time. It should only record the event and wake the component that handles it.
 pub type EventHandler = Rc<dyn Fn(TransportEvent)>;
 
-/// Another member.
+/// Another member and its addresses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
-    /// Its member ID.
+    /// The peer's member ID.
     pub id: NodeId,
-    /// Each is `host:port`, resolved at each dial and tried in order. `https://` selects TLS.
+    /// Its addresses, each `host:port`, resolved again at each dial and tried in order. An address
+    /// that begins with `https://` is dialled over TLS.
     pub addresses: Vec<String>,
 }
 
-/// The transport's configuration.
+/// The identity of this member, its peers and its limits.
 #[derive(Clone)]
 pub struct TransportConfig {
-    /// Members of other clusters are rejected.
+    /// The cluster ID. Members of other clusters are rejected.
     pub cluster: u64,
-    /// The Raft group.
+    /// The Raft group whose messages are exchanged.
     pub group: u64,
     /// This member's ID.
     pub member: NodeId,
     /// Identifies the life of this member's data directory.
     pub incarnation: u64,
-    /// This member's addresses.
+    /// This member's addresses, which it sends to every peer that it dials.
     pub advertised: Advertised,
-    /// Addresses to probe while a peer is down.
+    /// Addresses of some members, in any order. They are probed while a peer is down.
     pub seeds: Vec<String>,
-    /// The highest supported feature level.
+    /// The highest feature level that this program supports.
     pub level: u16,
-    /// The durable count of starts on this data directory, including this one, or 0. It exposes
-    /// clones and older images.
+    /// The number of starts on this member's data directory, this one included, counted durably. 0
+    /// if they are not counted. It lets peers detect a clone or an older image of the directory.
     pub boots: u32,
-    /// The other members. An entry for this member is ignored.
+    /// The other members. An entry for this member itself is ignored.
     pub peers: Vec<Peer>,
     /// The limits.
     pub limits: TransportLimits,
-    /// `None` allows only plain text.
+    /// Secures connections. Without it, only plain text is possible.
     pub security: Option<Arc<dyn Security>>,
-    /// Without it, a member ID is enough to impersonate a member.
+    /// How members prove their identity. Without it, a member ID is enough to impersonate a member.
     pub proof: Option<Proof>,
 }
 
@@ -104,18 +107,20 @@ pub struct Proof {
     pub key: Arc<PeerKey>,
     /// The known keys of peers.
     pub peers: BTreeMap<NodeId, PublicKey>,
-    /// Whether peers must prove their known keys. Turn it off while members run a version without
-    /// keys.
+    /// Whether peers must prove the keys that this member remembers. Operators may turn this off
+    /// while members run an older version without keys.
     pub is_demanded: bool,
 }
 
-/// A shared handle. The transport stops with the last handle, so an event handler that owns one
-/// keeps it alive until [`Transport::stop`].
+/// A shared handle to one member's transport, which stops with the last handle or with
+/// [`Transport::stop`]. An event handler that owns a handle keeps the transport alive until it is
+/// stopped.
 #[derive(Clone)]
 pub struct Transport {
     handle: Rc<Handle>,
 }
 
+/// Stops the transport when dropped. Tasks hold only the shared state.
 struct Handle {
     shared: Rc<Shared>,
 }
@@ -127,13 +132,13 @@ impl Drop for Handle {
 }
 
 impl Transport {
-    /// Starts accepting connections and dialling every peer.
+    /// Starts accepting connections from `listeners`, and dialling every peer.
     ///
     /// # Errors
-    /// A listener is unusable, or [`TransportLimits::check`] fails.
+    /// A listener cannot be used by the runtime, or the limits fail [`TransportLimits::check`].
     ///
     /// # Panics
-    /// Outside a `LocalSet` with I/O and time enabled.
+    /// If called outside a `LocalSet` on a tokio runtime with I/O and time enabled.
     pub fn start(
         config: TransportConfig,
         listeners: impl IntoIterator<Item = impl Into<PeerListener>>,
@@ -145,6 +150,7 @@ impl Transport {
             cluster: config.cluster,
             member: config.member,
             incarnation: config.incarnation,
+            // Zero is reserved for "none", for later versions.
             boot_id: fastrand::u64(1..),
             oldest: OLDEST_VERSION,
             newest: NEWEST_VERSION,
@@ -169,18 +175,20 @@ impl Transport {
     /// Queues a message for the next [`Transport::flush`].
     ///
     /// # Errors
-    /// The message was not queued. Even a queued message may be lost.
+    /// The message was not queued. A queued message may still be lost with its connection.
     pub fn send(&self, to: NodeId, message: impl Borrow<PeerMessage>) -> Result<(), SendError> {
         self.handle.shared.send(to, message.borrow())
     }
 
-    /// Writes as much as the sockets accept. Call it at the end of each iteration.
+    /// Writes the queued messages, as far as the sockets accept them. Call it at the end of each
+    /// iteration that sent something. It costs nothing if the queues are empty.
     pub fn flush(&self) {
         self.handle.shared.flush();
     }
 
-    /// Rejects other incarnations of `peer` on new connections. `None` forgets it. By default, the
-    /// first one seen is expected.
+    /// Sets the expected incarnation of `peer`, from the member's own log; another one is rejected.
+    /// `None` forgets it. Without this call, the transport expects the first incarnation since its
+    /// start. Open connections are not affected.
     pub fn expect_incarnation(&self, peer: NodeId, incarnation: Option<u64>) {
         self.handle.shared.expect_incarnation(peer, incarnation);
     }
@@ -198,27 +206,31 @@ impl Transport {
         self.handle.shared.raise_boot_count(boots);
     }
 
-    /// All peers' keys, if changed since the last call. Pass them to the next start
-    /// ([`Proof::peers`]).
+    /// All known keys of peers, if they have changed since the last call. Pass them to the next
+    /// start ([`Proof::peers`]).
     #[must_use]
     pub fn changed_keys(&self) -> Option<BTreeMap<NodeId, PublicKey>> {
         self.handle.shared.changed_keys()
     }
 
-    /// Sets the seeds from when this member last followed a known leader. Their addresses may be
-    /// free by now, so no unknown member is accepted there while proofs are demanded.
+    /// Sets the seeds that this member already had when it last followed a leader that it knew.
+    /// While proofs are demanded, the transport accepts no unknown member at them. The member list
+    /// already names the members of that time, and their addresses may be free by now.
     pub fn set_spent_seeds(&self, seeds: Vec<String>) {
         self.handle.shared.set_spent_seeds(seeds);
     }
 
-    /// Replaces the peers, and rejects `removed` from now on. New addresses apply to the next dial.
-    /// A peer without addresses keeps its old ones.
+    /// Replaces the list of peers, and rejects the members in `removed` from now on. New addresses
+    /// apply from the next dial on, and a peer without addresses keeps its old ones. An entry for
+    /// this member itself is ignored.
     pub fn set_peers(&self, peers: Vec<Peer>, removed: Vec<NodeId>) {
         self.handle.shared.set_peers(peers, removed);
     }
 
-    /// Sets the checksum of the listed addresses that the advertised ones replace; 0 for none.
-    /// Peers learn it through a new snapshots connection, but a 0 only with their next connection.
+    /// Sets the checksum ([`checksum_of`](crate::handshake::checksum_of)) of the listed addresses
+    /// that this member's advertised ones replace; 0 for none. Connected peers learn a new checksum
+    /// through a new snapshots connection. They learn of a 0 only with their next connection,
+    /// because the replaced addresses are no longer listed.
     pub fn replace(&self, listed: u32) {
         self.handle.shared.replace(listed);
     }
@@ -228,7 +240,8 @@ impl Transport {
         self.handle.shared.term_max.set(term);
     }
 
-    /// Sets the response to member list requests, which get none until then.
+    /// Sets the response to member list requests of new servers (see [`crate::fetch_member_list`]).
+    /// Before this call, such requests get no response.
     pub fn set_member_list(&self, member_list: MemberList) {
         self.handle.shared.set_member_list(member_list);
     }
@@ -239,14 +252,14 @@ impl Transport {
         self.handle.shared.stats()
     }
 
-    /// Closes all connections and rejects new ones with this reason, which peers learn when they
-    /// redial.
+    /// Closes all connections, and rejects new ones with this reason. Peers redial at once, and
+    /// thus learn why this member ends.
     pub fn end(&self, sentence: String) {
         self.handle.shared.end(Refusal { code: RefusalCode::Ending, sentence });
     }
 
-    /// Closes all connections and ends all events. The sockets are released when the runtime next
-    /// runs.
+    /// Closes all connections and listeners. No more events are delivered. The sockets are released
+    /// when the runtime next runs.
     pub fn stop(&self) {
         self.handle.shared.stop();
     }

@@ -1,12 +1,14 @@
 //! The codec of messages between members (`docs/wire-format.md`).
 //!
-//! The header's checksum covers the header and the fixed part. Payloads have their own, so nothing
-//! is checked twice or copied.
+//! A message has a header, a fixed part and payloads. The header's checksum covers header and fixed
+//! part, and payloads have their own. Nothing is thus checked twice, and entries are never copied.
 //!
 //! Invariants:
 //! 1. Every encoded message decodes to itself.
-//! 2. Decoding never panics, and allocates only in proportion to the received bytes.
-//! 3. An append's entries have exactly the log IDs of its range (§5.3). Both sides check this.
+//! 2. Decoding untrusted bytes never panics. It uses no more memory than the bytes themselves and
+//!    the list of their items.
+//! 3. The entries of an append have exactly the log IDs of its range (§5.3). Both sender and
+//!    receiver check this.
 
 mod admin;
 mod decode;
@@ -31,39 +33,48 @@ pub use versions::NEXT_VERSION;
 pub use versions::{NEWEST_VERSION, OLDEST_VERSION, decode_as, encode_as};
 pub(crate) use versions::{put_in_version, take_from_version};
 
-/// The size of a header.
+/// The size of a message's header in bytes.
 pub const HEADER_BYTES: usize = 24;
 
-/// The limit on one message's payloads. The largest entry fits.
+/// The most bytes of payloads in one message. One entry of the maximum size fits, and the appends
+/// of the consensus module are far smaller.
 pub const PAYLOAD_BYTES_MAX: usize = ENTRY_BYTES_MAX;
 
-/// The limit on a fixed part.
+/// The most bytes of a fixed part. The largest belongs to an append with [`ENTRIES_MAX`] terms.
 pub const FIXED_BYTES_MAX: usize = 1 << 20;
 
-/// The largest message, including its header.
+/// The largest message, including its header. A greater length means corruption.
 pub const MESSAGE_BYTES_MAX: usize = HEADER_BYTES + FIXED_BYTES_MAX + PAYLOAD_BYTES_MAX;
 
-/// The most entries in one append: twice what fits into the default of 1 MiB.
+/// The most entries in one append. With the consensus module's default of 1 MiB, an append has at
+/// most half as many, because an entry is at least as large as its header.
 pub const ENTRIES_MAX: usize = 1 << 15;
 
-/// The most proposals or sequence numbers in one message.
+/// The most proposals in one message, and the most sequence numbers in one rejection: several times
+/// the number of clients that a single member is expected to serve at once.
 pub const PROPOSALS_MAX: usize = 1 << 14;
 
-/// The limit on a snapshot's resume token.
+/// The most bytes of the token with which a snapshot transfer resumes: a few numbers and a key.
 pub const RESUME_BYTES_MAX: usize = 4 << 10;
 
-/// The limit on the node's record in a snapshot: enough for about a hundred members.
+/// The most bytes of the node's record in a snapshot: the addresses of about a hundred members, and
+/// as many removed ones.
 pub const RECORD_BYTES_MAX: usize = 256 << 10;
 
-/// The largest accepted index, term, round or number, which rules out overflow.
+/// The largest accepted index, term, round or number. Real ones count up from 1 and never get
+/// close. Adding one to a larger one could overflow.
 pub const NUMBER_MAX: u64 = i64::MAX as u64;
 
+/// The bytes of an append's fixed part before its list of terms.
 const APPEND_BYTES: usize = 56;
 
+/// The bytes of one further term in an append.
 const RUN_BYTES: usize = 16;
 
+/// The bytes of one forwarded proposal in the fixed part.
 const PROPOSAL_BYTES: usize = 32;
 
+/// The numbers of the message types in the header.
 mod kind {
     pub(super) const PRE_VOTE_REQUEST: u8 = 1;
     pub(super) const PRE_VOTE_RESPONSE: u8 = 2;
@@ -96,7 +107,7 @@ mod kind {
     pub(super) const LEADER_CALL_RESPONSE: u8 = 30;
 }
 
-/// A message's payloads, in wire order.
+/// The payloads of a message, in the order in which they follow the fixed part.
 pub fn payloads(message: &PeerMessage) -> impl Iterator<Item = &Bytes> {
     let entries = match message {
         PeerMessage::Append { entries, .. } | PeerMessage::EntriesResponse { entries, .. } => {

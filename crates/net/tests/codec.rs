@@ -1,4 +1,4 @@
-//! Tests of the codec.
+//! The codec: encoded messages decode to themselves, corrupt ones are rejected, and nothing panics.
 
 mod admin;
 mod leader_calls;
@@ -25,6 +25,7 @@ fn whole(group: u64, message: &PeerMessage) -> Bytes {
     out.freeze()
 }
 
+/// The same bytes with a changed fixed part and a corrected checksum.
 fn reseal(message: &[u8], change: impl FnOnce(&mut [u8])) -> Bytes {
     let mut bytes = message.to_vec();
     let fixed = u32::from_le_bytes(bytes[16..20].try_into().expect("four bytes")) as usize;
@@ -41,7 +42,7 @@ prop_compose! {
 }
 
 prop_compose! {
-    /// An append with random entries.
+    /// Entries after a random log ID, with terms that sometimes increase.
     fn entries()(
         prev in log_id(),
         steps in prop::collection::vec(
@@ -229,7 +230,8 @@ proptest! {
         prop_assert_eq!(wire::decode(GROUP, longer.into()), Err(DecodeError::Long));
     }
 
-    /// Wire invariant 2, past the checksum.
+    /// Wire invariant 2. With a corrected checksum, every field must pass its own check. A message
+    /// that is accepted must encode to exactly the same bytes.
     #[test]
     fn hostile_fields_are_refused_or_mean_what_they_say(
         message in any_message(),
@@ -239,6 +241,7 @@ proptest! {
         let fixed = wire::Header::decode(&bytes).expect("sound").fixed as usize;
         let hostile = reseal(&bytes, |bytes| {
             for (at, value) in changes {
+                // The lengths stay unchanged. Truncated messages and random bytes test them.
                 let at = 4 + at.index(20 + fixed);
                 if !(16..24).contains(&at) {
                     bytes[at] = value;
@@ -269,6 +272,7 @@ proptest! {
     }
 }
 
+/// A message of any type number, with valid lengths and a valid checksum.
 fn raw(kind: u8, fixed: &[u8], payload: &[u8]) -> Bytes {
     let mut bytes = BytesMut::new();
     let length = wire::HEADER_BYTES + fixed.len() + payload.len();

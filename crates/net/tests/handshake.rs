@@ -1,4 +1,4 @@
-//! Tests of the handshake.
+//! The handshake: versions, every rejection on both sides, and invalid bytes.
 
 use std::net::SocketAddr;
 
@@ -29,6 +29,7 @@ fn address(host: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, host], 2380))
 }
 
+/// Member 1 dials member 2. Returns the acceptor's code and the dialer's.
 fn outcome(
     change_dialer: impl Fn(&mut Identity),
     change_hello: impl Fn(&mut Hello),
@@ -154,7 +155,7 @@ fn a_dialer_does_not_believe_every_welcome() {
     }
 }
 
-/// Handshake invariant 2.
+/// Handshake invariant 2, for all small ranges.
 #[test]
 fn the_highest_common_version_is_used() {
     let ranges = || (1..6_u16).flat_map(|oldest| (oldest..6).map(move |newest| (oldest, newest)));
@@ -167,9 +168,10 @@ fn the_highest_common_version_is_used() {
     }
 }
 
-/// Handshake invariant 1.
+/// Handshake invariant 1: a longer record of a later version is understood.
 #[test]
 fn fields_of_later_versions_are_skipped() {
+    // Later fields follow this one, which is otherwise omitted.
     let hello =
         Hello { replaces: 7, ..identity(1).hello(NodeId(2), Some(5), ConnectionClass::Control) };
     let reply = identity(2).refuse(
@@ -181,6 +183,7 @@ fn fields_of_later_versions_are_skipped() {
     assert_eq!(Reply::decode(&mut bytes), Ok(Some(reply)));
 }
 
+/// The record with twenty more bytes before its checksum.
 fn lengthen(record: &[u8]) -> Vec<u8> {
     let mut longer = record[..record.len() - 4].to_vec();
     longer.extend_from_slice(&[0xAB; 20]);
@@ -221,6 +224,7 @@ fn malformed_handshake_records_get_specific_errors() {
     record[30] ^= 1;
     assert_eq!(Hello::decode(&mut BytesMut::from(&record[..])), Err(RecordError::Checksum));
 
+    // A reason with a length that exceeds the record.
     let mut record = identity(2).welcome(1).encode().to_vec();
     record.truncate(record.len() - 4);
     record[50] = 200;
@@ -229,6 +233,7 @@ fn malformed_handshake_records_get_specific_errors() {
     assert_eq!(Reply::decode(&mut BytesMut::from(&record[..])), Err(RecordError::Sentence));
 }
 
+/// A hello contains as many addresses as it has room for, and nothing that could forge a log line.
 #[test]
 fn the_addresses_in_a_hello_are_bounded() {
     let mut hello = identity(1).hello(NodeId(2), None, ConnectionClass::Control);

@@ -1,4 +1,4 @@
-//! Transports on loopback.
+//! Transports on loopback: order, loss and return of peers, proxies, rejections and limits.
 
 mod dynamic;
 mod hostile;
@@ -114,6 +114,7 @@ fn addresses_are_resolved_and_tried_in_order() {
     });
 }
 
+/// Each member knows the other at an old address, and one of them has a seed.
 #[test]
 fn members_that_have_moved_find_one_another_by_a_seed() {
     run(async {
@@ -149,6 +150,7 @@ fn a_connected_peer_learns_that_a_newly_listed_address_is_replaced() {
         let two = Member::start(moved, two);
         one.until_open(2, 1).await;
         two.until_open(1, 1).await;
+        // The member list changes to an old address of member 2.
         one.transport.set_peers(vec![peer(2, between)], vec![]);
         let replaces = checksum_of(&[between.to_string()]);
         two.transport.replace(replaces);
@@ -175,7 +177,7 @@ fn a_dialer_that_gave_up_does_not_displace_its_other_connection() {
         let (_unused, nowhere) = listener();
         let one = Member::start(config(1, vec![peer(2, nowhere)]), one);
         let (mut stream, mut session) = dial(one_address, ConnectionClass::Control).await;
-        // No await in between, so the hello and the close arrive together.
+        // There is no await in between, so the hello and the end of the stream arrive together.
         let hello = identity(2).hello(NodeId(1), None, ConnectionClass::Control).encode();
         let mut gone = std::net::TcpStream::connect(one_address).expect("the member listens");
         std::io::Write::write_all(&mut gone, &hello).expect("the connection is open");
@@ -214,7 +216,7 @@ fn a_killed_peer_is_reported_down_and_up_when_it_returns() {
     });
 }
 
-/// Only the peer's own handshake can end pauses this long.
+/// The pauses are longer than any test: only the peer's own handshake can end one.
 #[test]
 fn a_peer_that_returns_is_dialled_at_once() {
     run(async {
@@ -242,6 +244,7 @@ fn a_broken_connection_is_restored_without_reporting_the_peer_down() {
         let (two, two_address) = listener();
         let proxy = Proxy::start(two_address).await;
         let mut config_of_one = config(1, vec![peer(2, proxy.address())]);
+        // The host may be busy. A timeout must not be the reason in this test.
         config_of_one.limits.silence = Duration::from_secs(30);
         let one = Member::start(config_of_one, one);
         let two = Member::start(config(2, vec![peer(1, two_address)]), two);
@@ -315,9 +318,11 @@ fn a_restarted_peer_is_reported_down_and_up() {
         let mut config_of_one = config(1, vec![peer(2, proxy.address())]);
         config_of_one.limits.silence = Duration::from_secs(30);
         let one = Member::start(config_of_one, one);
+        // The old process dials no member, as if it had died.
         let (_, nowhere) = listener();
         let two = Member::start(config(2, vec![peer(1, nowhere)]), two);
         one.until_open(2, 1).await;
+        // The new process is running before the connection to the old one breaks.
         let (other, other_address) = listener();
         let _other = Member::start(config(2, vec![peer(1, one_address)]), other);
         proxy.lead_to(other_address);
@@ -340,6 +345,7 @@ fn a_foreign_cluster_is_refused_in_a_sentence_on_both_sides() {
         foreign.cluster = 0xC2;
         let two = Member::start(foreign, two);
         for member in [&one, &two] {
+            // Each of the two sees both attempts: its own, and the other's.
             member.until_refused("member 1 of cluster c1 dialled member 2 of cluster c2").await;
             member.until_refused("member 2 of cluster c2 dialled member 1 of cluster c1").await;
         }
@@ -407,7 +413,7 @@ fn a_cloned_member_is_refused_and_the_original_stays() {
             assert_eq!(sentence.matches("127.0.0.1:").count(), 3, "{sentence}");
             clone.until_refused(words).await;
 
-            // Connections are being reopened, so a message may be lost.
+            // Its connections are being reopened, so a message may be lost with one of them.
             let soon = Duration::from_millis(20);
             loop {
                 let _ = two.send(1, &heartbeat(9));
@@ -428,6 +434,7 @@ fn dialling_itself_or_a_wrong_member_is_reported() {
     run(async {
         let (one, one_address) = listener();
         let (two, two_address) = listener();
+        // Member 1 dials itself at the address of member 3, and member 2 at that of member 4.
         let peers = vec![peer(3, one_address), peer(4, two_address)];
         let one = Member::start(config(1, peers), one);
         let two = Member::start(config(2, vec![peer(1, one_address)]), two);
@@ -435,6 +442,7 @@ fn dialling_itself_or_a_wrong_member_is_reported() {
         let wrong = one.until_refused("looked for member 4 and met member 2").await;
         assert!(wrong.contains(&two_address.to_string()), "{wrong}");
         two.until_refused("looked for member 4 and met member 2").await;
+        // Member 2 is not among the peers of member 1, which therefore cannot dial it.
         two.until_refused("does not know member 2").await;
     });
 }
@@ -461,8 +469,10 @@ fn a_full_queue_says_so_when_the_peer_does_not_read() {
         let stats = &one.transport.stats()[0];
         assert!(stats.queued_bytes <= config(1, vec![]).limits.entries_bytes_max);
         assert_eq!(stats.send_failures, 1);
+        // The control connection is not affected.
         one.send(2, &heartbeat(1)).expect("the control connection has its own queue");
 
+        // Once the peer reads, all queued messages arrive.
         let stream = held.get_mut(&ConnectionClass::Entries).expect("both connections were opened");
         let mut missing = taken * jangada_net::wire::measure(&entries).expect("sound").total();
         let mut buffer = vec![0; 1 << 20];
@@ -526,6 +536,7 @@ fn connections_without_a_handshake_are_bounded_in_number_and_time() {
         for _ in 0..5 {
             silent.push(TcpStream::connect(one_address).await.expect("the member listens"));
         }
+        // Silent clients do not keep a member out.
         let (mut stream, mut session) = dial(one_address, ConnectionClass::Control).await;
         session.push(&heartbeat(5)).expect("the handshake is done");
         write(&mut stream, &mut session).await;
@@ -536,7 +547,7 @@ fn connections_without_a_handshake_are_bounded_in_number_and_time() {
     });
 }
 
-/// Only Linux allows connecting from any loopback address.
+/// Only on Linux can a program connect from any address of the loopback network.
 #[cfg(target_os = "linux")]
 #[test]
 fn strangers_push_out_one_another_and_no_peer() {
@@ -611,6 +622,7 @@ fn identity(member: u64) -> Identity {
     }
 }
 
+/// Accepts a dialer by hand, as member 2. Returns the connection's class.
 async fn welcome(stream: &mut TcpStream) -> ConnectionClass {
     let mut session = Incoming::accept(identity(2), GROUP);
     loop {
@@ -626,6 +638,7 @@ async fn welcome(stream: &mut TcpStream) -> ConnectionClass {
     }
 }
 
+/// Dials member 1 by hand, as member 2.
 async fn dial(address: std::net::SocketAddr, class: ConnectionClass) -> (TcpStream, Outgoing) {
     let mut stream = TcpStream::connect(address).await.expect("the member listens");
     let mut session =

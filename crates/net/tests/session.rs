@@ -29,6 +29,7 @@ pub(crate) fn identity(member: u64) -> Identity {
     }
 }
 
+/// Takes at most `count` bytes from the queue, in slices, like a socket.
 fn take(outgoing: &mut Outgoing, count: usize) -> Vec<u8> {
     let mut slices = [IoSlice::new(&[]); 3];
     let filled = outgoing.queue().fill(&mut slices);
@@ -38,6 +39,7 @@ fn take(outgoing: &mut Outgoing, count: usize) -> Vec<u8> {
     taken
 }
 
+/// Both ends of a connection after the handshake.
 fn connection(class: ConnectionClass, bytes_max: usize) -> (Outgoing, Incoming) {
     let mut outgoing = Outgoing::dial(
         identity(1),
@@ -93,7 +95,7 @@ proptest! {
         prop_assert_eq!(received, sent);
     }
 
-    /// Member 2 knows the key of member 1.
+    /// Member 2 accepts, and knows the key of member 1.
     #[test]
     fn a_stranger_passes_for_no_member(script in script(), piece in 1..3000_usize) {
         let known = |hello: &Hello| match (hello.from, hello.offer.map(|offer| offer.key)) {
@@ -130,7 +132,7 @@ proptest! {
         }
     }
 
-    /// Another program responds in place of member 2.
+    /// Member 1 dials member 2, but another program responds.
     #[test]
     fn a_dialer_believes_no_stranger(script in script(), piece in 1..3000_usize) {
         let (own, class) = (Advertised::default(), ConnectionClass::Control);
@@ -154,6 +156,7 @@ proptest! {
     }
 }
 
+/// Reads a piece of the received bytes. Returns the rest.
 fn read<'a>(incoming: &mut Incoming, bytes: &'a [u8], piece: usize) -> &'a [u8] {
     let buffer = incoming.buffer();
     let room = buffer.capacity() - buffer.len();
@@ -163,6 +166,7 @@ fn read<'a>(incoming: &mut Incoming, bytes: &'a [u8], piece: usize) -> &'a [u8] 
     later
 }
 
+/// Receives messages from a guest, which may send anything.
 fn hear(incoming: &mut Incoming, bytes: &[u8], piece: usize) -> Result<(), TestCaseError> {
     let mut rest = bytes;
     loop {
@@ -242,6 +246,7 @@ fn an_impossible_length_is_refused_before_its_bytes_come() {
     assert_eq!(incoming.next_message(), Err(DecodeError::Length(u32::MAX)));
 }
 
+/// The buffer grows with the received bytes: announcing 64 MiB uses no memory.
 #[test]
 fn an_announced_length_takes_no_memory() {
     let (_, mut incoming) = connection(ConnectionClass::Entries, 1 << 20);

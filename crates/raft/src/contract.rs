@@ -1,11 +1,14 @@
-//! The interface of the consensus module: every [`Input`], [`Output`] and message.
+//! The complete interface of the consensus module: every [`Input`], every [`Output`], and the
+//! messages between members.
 //!
-//! The module sees *log IDs only*: by Log Matching (§5.3), index and term identify a command. The
-//! driver keeps the payloads.
+//! The module sees *log IDs only*. By Log Matching (§5.3), index and term identify a command, so
+//! payloads never enter. The driver (node, simulator or model checker) keeps the payloads and
+//! attaches them wherever a range of entries is named.
 
 use std::collections::BTreeMap;
 
-/// A logical clock that rises with each election (§5.1). It is 0 before the first.
+/// A term: a logical clock that rises with each election (§5.1). Terms start at 0, before any
+/// election; the first leader has term 1 or above.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Term(pub u64);
 
@@ -23,7 +26,7 @@ pub const LEADERLESS_TERM_MAX: Term = Term(1 << 61);
 /// elections.
 pub const FIRST_TERM_MAX: Term = Term(1 << 62);
 
-/// An entry's position in the log, from 1.
+/// An entry's position in the log. The first entry has index 1; 0 is the position before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Index(pub u64);
 
@@ -64,9 +67,10 @@ impl std::fmt::Display for NodeId {
     }
 }
 
-/// An entry's index and term, which identify its content (Log Matching, §5.3).
+/// A log ID: an entry's index and the term of the leader that created the entry. It identifies the
+/// entry's content (Log Matching, §5.3).
 ///
-/// Not ordered on purpose: §5.4.1 compares the term first.
+/// Not ordered on purpose: "more up to date" (§5.4.1) compares the term first.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct LogId {
     /// The entry's index.
@@ -98,9 +102,11 @@ pub struct Configuration {
     /// Members that receive the log and do not vote (thesis §4.2.1). A voter being demoted is
     /// listed here at once, and votes until the joint configuration is left.
     pub learners: Vec<NodeId>,
-    /// The voters to switch to once the learners among them have caught up (thesis §4.2.1).
+    /// The voters that the leader switches to once the learners among them have caught up (thesis
+    /// §4.2.1). Empty unless a change waits for that.
     pub pending_voters: Vec<NodeId>,
-    /// The members' addresses, which the module passes on and never reads.
+    /// The members' addresses. As part of the configuration, they change and are rolled back
+    /// together with the members. The module passes them on and never reads them.
     pub addresses: BTreeMap<NodeId, Vec<String>>,
     /// Whether an operator put this configuration into the log after a quorum loss. It has a single
     /// voter, whatever was in force before. The module accepts such a configuration but never
@@ -112,7 +118,7 @@ pub struct Configuration {
 /// The requested membership: see [`Input::ChangeMembers`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct MemberChange {
-    /// The requested voters, at least one.
+    /// The requested voters, at least one. They may differ from the current ones in any way.
     pub voters: Vec<NodeId>,
     /// The requested learners, none of them a voter.
     pub learners: Vec<NodeId>,
@@ -125,14 +131,15 @@ pub struct MemberChange {
 /// How new voters join.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum CatchUp {
-    /// As learners, which become voters once they hold the log (thesis §4.2.1).
+    /// As learners. The voters change once the new ones hold the log (thesis §4.2.1). Until then,
+    /// the quorums stay the same.
     #[default]
     First,
     /// At once. The cluster may lack a quorum until the new voters hold the log.
     Skip,
 }
 
-/// Where a term starts in a log or range.
+/// Where a term starts in a log or range. All entries up to the next `TermStart` have this term.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct TermStart {
     /// The term.
@@ -141,7 +148,8 @@ pub struct TermStart {
     pub first: Index,
 }
 
-/// The log IDs of the entries `prev.index + 1 ..= last`, which may be none.
+/// The log IDs of consecutive entries: the entry before them, and the terms within. The range is
+/// `prev.index + 1 ..= last` and may be empty.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct LogIdRange {
     /// The entry before the range.
@@ -158,7 +166,8 @@ pub struct LogIdRange {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct WriteNumber(pub u64);
 
-/// Numbers the leader's read rounds (thesis §6.4). Confirming a round confirms all earlier ones.
+/// Numbers the leader's read rounds (thesis §6.4). It only rises within a term. A quorum that
+/// confirms a round confirms all earlier ones, too.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ReadRound(pub u64);
 
@@ -167,8 +176,8 @@ pub struct ReadRound(pub u64);
 pub enum Timer {
     /// Leader: sends a heartbeat to every peer. Periodic.
     Heartbeat,
-    /// Leader: steps down unless it has heard from a quorum in the last election timeout (thesis
-    /// §6.2). Periodic.
+    /// Leader: an election timeout has passed since the last quorum check. A leader that has not
+    /// heard from a quorum since then steps down (thesis §6.2). Periodic.
     QuorumCheck,
     /// The leader has been silent for the minimum election timeout, so the member grants votes
     /// again (thesis §4.2.3).
@@ -186,15 +195,17 @@ pub enum Timer {
 pub enum Input {
     /// A timer fired. Timers of other roles are ignored.
     Timer(Timer),
-    /// A message arrived. The driver keeps any payloads until this step's [`Output::Write`] says
-    /// which enter the log.
+    /// A message from another member arrived. For a [`Message::AppendRequest`], the driver keeps
+    /// the payloads until this step's [`Output::Write`] has said which of them enter the log.
     Receive {
         /// The sender.
         from: NodeId,
         /// The message.
         message: Message,
     },
-    /// Every write up to `write` is durable.
+    /// Every write up to `write` is durable, and `last` was the last log entry as of that write.
+    /// The term matters: a late completion must not count for entries that have replaced the
+    /// written ones.
     Persisted {
         /// The newest durable write.
         write: WriteNumber,
@@ -281,8 +292,8 @@ pub enum Input {
         /// The configuration in force at that entry.
         configuration: Configuration,
     },
-    /// The driver has no more inputs at hand. The module holds messages back until a flush, to
-    /// batch them.
+    /// The driver has no more inputs at hand. The module holds messages back between two flushes,
+    /// so that inputs that arrive together are answered together.
     Flush,
 }
 
@@ -321,15 +332,18 @@ pub enum Output {
         /// The entry's log ID.
         log_id: LogId,
     },
-    /// The leader appends a configuration (§6), which the driver encodes. Its [`Output::Write`]
-    /// follows.
+    /// A configuration enters the leader's log, because a client requested it or because it follows
+    /// from an earlier one (§6). The driver encodes the entry; an [`Output::Write`] of the same
+    /// range follows.
     ConfigurationAppended {
         /// The entry's log ID.
         log_id: LogId,
         /// The entry's content.
         configuration: Box<Configuration>,
     },
-    /// [`crate::Raft::configuration`] or [`crate::Raft::departing`] has changed.
+    /// The configuration in force has changed: appended, truncated or installed. Or the leader has
+    /// dropped a removed member from its peers. See [`crate::Raft::configuration`] and
+    /// [`crate::Raft::departing`].
     MembersChanged,
     /// The last [`Input::ChangeMembers`] was rejected.
     ChangeRejected(ChangeMembershipError),
@@ -377,18 +391,21 @@ pub struct Write {
     pub number: WriteNumber,
     /// The current term and vote.
     pub hard_state: HardState,
-    /// Drop everything after `range.prev`, then append the range with this step's payloads.
+    /// The change to the log, if any: drop everything after `range.prev`, then append the range.
+    /// The payloads are those of this step's proposal, no-op, configuration or message.
     pub range: Option<LogIdRange>,
-    /// If set, drop every entry. `range` is then empty, its `prev` is a snapshot's last entry, and
-    /// this is the configuration there.
+    /// Set when the log is reset to start after a snapshot: drop every entry. `range` is then
+    /// empty, its `prev` is the snapshot's last entry, and this is the configuration in force
+    /// there.
     pub reset: Option<Box<Configuration>>,
 }
 
-/// Permission to send entries to a peer.
+/// Permission to send entries of the leader's log to a peer.
 ///
-/// The driver sends a prefix of `range` of at most `bytes_max` bytes, but at least one entry if
-/// there is any. It builds the message with [`SendCredit::request`] and reports [`Input::Sent`]. A
-/// credit replaces the peer's earlier ones.
+/// The driver sends a prefix of `range` of at most `bytes_max` bytes. If the range has entries, it
+/// sends at least one, so that an entry larger than the window passes. It builds the message with
+/// [`SendCredit::request`] and reports [`Input::Sent`]. A credit replaces all earlier ones for the
+/// same peer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct SendCredit {
     /// The receiver.
@@ -429,8 +446,8 @@ pub enum ChangeMembershipError {
     TransferInProgress,
     /// The request has no voter, lists a member twice, or exceeds a limit.
     InvalidMembership,
-    /// The requested voters have no quorum without recovering members, which could then never
-    /// recover.
+    /// The requested voters have no quorum without those that are recovering. The leader could not
+    /// confirm its leadership, so the recovering members would never recover.
     Recovering,
 }
 
@@ -519,8 +536,8 @@ pub struct TimeoutNow {
     pub term: Term,
 }
 
-/// Identifies one recovery, so that responses to earlier ones are ignored. The driver must never
-/// reuse one.
+/// Identifies one recovery of a member. The driver draws it for each start in the *recovering*
+/// state, and never reuses one. The member can thus ignore responses to an earlier recovery.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RecoveryNonce(pub u64);
 
@@ -546,7 +563,8 @@ pub struct PreVoteRequest {
 /// The response to a [`PreVoteRequest`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PreVoteResponse {
-    /// The requested term if granted, and otherwise the voter's own.
+    /// If granted, the requested term. Otherwise the voter's own term, so that a candidate with an
+    /// old term catches up.
     pub term: Term,
     /// Whether the voter would vote for the sender.
     pub granted: bool,
@@ -559,7 +577,8 @@ pub struct VoteRequest {
     pub term: Term,
     /// The candidate's last entry.
     pub last: LogId,
-    /// Whether the leader asked for this campaign, which overrides stickiness (thesis §4.2.3).
+    /// Whether the leader itself asked the candidate to campaign. Voters then do not withhold their
+    /// vote for that leader's sake (thesis §4.2.3).
     pub transfer: bool,
 }
 
@@ -584,7 +603,7 @@ pub struct AppendRequest {
     pub range: LogIdRange,
     /// The leader's commit index.
     pub commit: Index,
-    /// The configurations among the new entries.
+    /// The configurations among the new entries, by index. The module reads no other content.
     pub configurations: Vec<(Index, Configuration)>,
 }
 
@@ -647,8 +666,9 @@ pub struct InitialState {
     pub id: NodeId,
     /// The durable term and vote.
     pub hard_state: HardState,
-    /// The configuration before the log's first entry. Empty for a joining member that knows none
-    /// yet.
+    /// The configuration in force at the entry before the log's first. In a log that was never
+    /// purged, this is the bootstrap configuration. Empty for a joining member that does not know
+    /// one yet.
     pub configuration: Configuration,
     /// The configurations in the durable log, by index.
     pub configurations: Vec<(Index, Configuration)>,
@@ -668,7 +688,7 @@ pub struct InitialState {
     pub limits: Limits,
 }
 
-/// The module's limits.
+/// The module's limits. [`Limits::default`] gives the reason for each value.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Limits {
     /// The most bytes of entries in one append.
@@ -684,8 +704,11 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
-            // Amortises the follower's fsync without delaying heartbeats.
+            // One append is one write and one fsync on the follower: large enough to amortise both,
+            // small enough that copying it does not delay heartbeats.
             append_bytes_max: 1 << 20,
+            // Followers coalesce acknowledgements, so a deep window gains little; a few appends
+            // hide the round trip.
             inflight_messages_max: 64,
             inflight_bytes_max: 8 << 20,
             // Bounds the memory of a leader that has lost its quorum.
@@ -816,7 +839,7 @@ impl LogIdRange {
     /// Adds an entry of `term` at the end.
     ///
     /// # Panics
-    /// If `term` is below the last entry's.
+    /// If `term` is lower than that of the last entry: terms never decrease along a log.
     pub fn push(&mut self, term: Term) {
         let before = self.last_log_id().term;
         assert!(before <= term, "terms never fall along a log");

@@ -1,5 +1,6 @@
-//! The text form of the interface types, which is never parsed. `5/2` is index 5 in term 2, and
-//! `4/1 + [5/2 6/2]` is a range after 4/1.
+//! The text form of the interface types, for scenario scripts, timelines and counterexamples. It is
+//! never parsed, and the module itself prints nothing. `5/2` is the entry with index 5 and term 2,
+//! and `4/1 + [5/2 6/2]` is a range after 4/1.
 
 use std::fmt::{Display, Formatter, Result};
 

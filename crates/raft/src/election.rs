@@ -65,7 +65,8 @@ enum CampaignType {
 }
 
 impl Raft {
-    /// The election timeout of figure 2, "followers" and "candidates".
+    /// The randomised election timeout has passed without a message from a leader, and without a
+    /// vote for a candidate (figure 2, "followers" and "candidates").
     pub(crate) fn election_timeout(&mut self, out: &mut Vec<Output>) {
         if let Role::Leader(_) = self.role {
             return; // The timer was set before this member won the election.
@@ -90,6 +91,7 @@ impl Raft {
         self.pre_campaign(Some(FastElection { attempt: Attempt::Made, ..election }), out);
     }
 
+    /// The minimum election timeout has passed without a message from the leader.
     pub(crate) fn min_election_timeout(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
             follower.stickiness = Stickiness::Free;
@@ -114,7 +116,9 @@ impl Raft {
         self.unreachable(peer);
     }
 
-    /// Follows a suspected leader again, but withholds votes only after its next message.
+    /// The peer completed a handshake again. If it was the suspected leader and nothing else has
+    /// happened since, this member follows it as before. It withholds votes only after the leader's
+    /// next message.
     pub(crate) fn peer_up(&mut self, peer: NodeId, out: &mut Vec<Output>) {
         let term = self.term();
         let (start, last) = (self.log.start().index, self.log.last_index());
@@ -136,6 +140,7 @@ impl Raft {
                 mark!(peer_up_cancels_fast_election);
                 self.become_follower(term, Some(peer), out);
             }
+            // The peer was not suspected, or a term has started without it.
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
     }
@@ -153,7 +158,8 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
-    /// Entries from a suspected leader may have been buffered, and are no sign of life.
+    /// The leader of this term has sent entries. They count as a sign of life unless its process is
+    /// suspected to be gone: then they may have been buffered since before.
     pub(crate) fn hear_append(&mut self, from: NodeId, out: &mut Vec<Output>) {
         if self.fast_election().is_some_and(|election| election.suspects(from, self.term())) {
             mark!(append_from_suspect_taken_without_trust);
@@ -162,7 +168,8 @@ impl Raft {
         self.hear_leader(from, out);
     }
 
-    /// Whether this member withholds votes in favour of a live leader, which may be itself.
+    /// Whether this member withholds votes in favour of a live leader. This includes itself: a
+    /// leader without a quorum learns that from the quorum check, and not from a candidate.
     pub(crate) fn withholds_votes(&self) -> bool {
         match &self.role {
             Role::Follower(follower) => follower.stickiness == Stickiness::Withheld,
@@ -171,7 +178,7 @@ impl Raft {
         }
     }
 
-    /// Applies the rules for real votes:
+    /// Answers whether this member would vote for the sender, by the rules for real votes:
     ///
     /// | requested term | granted if the log is up to date, no leader is heard from, and |
     /// |---|---|
@@ -180,6 +187,7 @@ impl Raft {
     /// | older | never |
     ///
     /// A rejection carries this member's term, so that a candidate with an older term catches up.
+    /// It is sent even if the candidate's term is lower, or the candidate would ask for ever.
     pub(crate) fn handle_pre_vote_request(
         &mut self,
         from: NodeId,
@@ -206,8 +214,8 @@ impl Raft {
         request: &VoteRequest,
         out: &mut Vec<Output>,
     ) {
-        // This member votes even if its own configuration does not list it: it may lack the entry
-        // that does (§6).
+        // This member votes even if it is no voter in its own log's configuration. It may lack the
+        // entry that makes it one, and the candidate may need its vote (§6).
         let up_to_date = self.log.is_up_to_date(request.last) && !self.is_recovering();
         let granted = self.may_vote_for(from) && up_to_date;
         let term = self.term();
@@ -216,8 +224,9 @@ impl Raft {
             out.push(Output::Send { to: from, message });
             return;
         }
-        // A vote ends this member's own campaign. A repeated request may arrive when there already
-        // is a leader.
+        // A pre-candidate that votes gives up its own campaign, and a follower its fast election. A
+        // repeated request may arrive after the winner's first entries: then there already is a
+        // leader.
         if self.leader().is_none() {
             self.become_follower(term, None, out);
         }
@@ -228,7 +237,10 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
-    /// A late grant is ignored: by the next campaign, this member may have no chance of winning.
+    /// Counts a granted pre-vote for `term`.
+    ///
+    /// A grant that arrives after the campaign has ended is ignored. If it counted towards the next
+    /// one, it could make a candidate of a member that has no chance of winning by then.
     pub(crate) fn count_pre_vote(&mut self, from: NodeId, term: Term, out: &mut Vec<Output>) {
         let stands_for = Term(self.term().0 + 1);
         let Role::PreCandidate(campaign) = &mut self.role else {
@@ -276,8 +288,9 @@ impl Raft {
         }
     }
 
-    /// A leader that has not heard from a quorum steps down. Otherwise its heartbeats could keep
-    /// the others from electing a leader that works.
+    /// The interval of the quorum check has passed. A leader that has not heard from a quorum in
+    /// this interval steps down and stops sending. Otherwise its heartbeats could reach half of a
+    /// partition and keep that half from electing a leader that works.
     pub(crate) fn check_quorum(&mut self, out: &mut Vec<Output>) {
         let id = self.id;
         let Role::Leader(Leader { peers, .. }) = &mut self.role else { return };
@@ -302,6 +315,7 @@ impl Raft {
         }
     }
 
+    /// Continues a fast election in the higher term of a rejection.
     pub(crate) fn carry_fast_election(&mut self, election: FastElection, out: &mut Vec<Output>) {
         let election = self.retry_soon(election, out);
         let Role::Follower(follower) = &mut self.role else {
@@ -332,7 +346,8 @@ impl Raft {
         self.campaign(CampaignType::Transfer, out);
     }
 
-    /// Figure 2, "candidates".
+    /// Figure 2, "candidates": raises the term, votes for itself, and requests votes from all
+    /// others.
     fn campaign(&mut self, campaign_type: CampaignType, out: &mut Vec<Output>) {
         self.become_candidate(out);
         let after = self.write_hard_state(out);
@@ -345,7 +360,8 @@ impl Raft {
         }
     }
 
-    /// Several rejections of the same attempt schedule only one retry.
+    /// Schedules another attempt of a fast election, if retries are left. Several rejections of the
+    /// same attempt schedule only one.
     fn retry_soon(
         &mut self,
         election: FastElection,
@@ -370,7 +386,8 @@ impl Raft {
         self.configuration().vote_result(|id| votes.get(&id).copied())
     }
 
-    /// Figure 2, `RequestVote` rule 2, without the logs.
+    /// Figure 2, `RequestVote` rule 2, without the logs: no vote in this term yet, or one for the
+    /// same candidate. If the term already has a leader, there is nothing to vote about.
     fn may_vote_for(&self, candidate: NodeId) -> bool {
         match self.hard_state.vote {
             Some(vote) => vote == candidate,

@@ -1,7 +1,10 @@
-//! What must hold between steps.
+//! What must hold between steps. The asserts use the same numbers.
 //!
-//! The simulator, the model checker and the tests check all invariants. Every build asserts the
-//! cheap ones after each step.
+//! Each invariant is a short function, which the simulator, the model checker and the tests call.
+//! Every build asserts the cheap ones at the end of each step.
+//!
+//! [`MEMBER`] lists the invariants that involve a single member. [`CLUSTER`] lists the properties
+//! of figure 3, which need the state of all members.
 
 use crate::contract::{Configuration, Index, LogId, NodeId, RoleKind, Term};
 use crate::raft::Raft;
@@ -98,6 +101,7 @@ pub fn check_cluster(members: &[&Raft]) {
     }
 }
 
+/// The invariants with a constant cost, which are asserted after each step.
 pub(crate) fn assert_cheap(raft: &Raft) {
     assert!(terms_are_in_order(raft), "invariant 1: no entry is of a later term");
     assert!(commit_is_in_the_log(raft), "invariant 3: start <= commit <= last");
@@ -109,10 +113,12 @@ pub(crate) fn assert_cheap(raft: &Raft) {
     assert!(recovering_follows(raft), "invariant 21: a recovering member follows");
 }
 
+/// The leader of a term creates its entries, so a member with such an entry knows the term.
 fn terms_are_in_order(raft: &Raft) -> bool {
     raft.last_log_id().term <= raft.term()
 }
 
+/// Only committed entries are purged, and a member commits only entries that it holds.
 fn commit_is_in_the_log(raft: &Raft) -> bool {
     raft.log.start().index <= raft.commit_index && raft.commit_index <= raft.last_index()
 }
@@ -121,7 +127,9 @@ fn durable_is_in_the_log(raft: &Raft) -> bool {
     raft.stable.is_well_formed(raft.last_index())
 }
 
-/// Every response that needs a durable term and vote waits for a write, so that write must exist.
+/// Figure 2 requires term and vote on stable storage before a response. Here every such response
+/// waits for a write, so that write must exist. Each step writes what it has changed, so nothing is
+/// left to write between two steps.
 fn hard_state_is_written(raft: &Raft) -> bool {
     raft.stable.hard_state() == raft.hard_state
 }
@@ -142,8 +150,8 @@ fn configurations_are_held(raft: &Raft) -> bool {
     raft.membership.is_well_formed(raft.log.start().index, raft.last_index())
 }
 
-/// Until a leader has committed in its own term, its log may hold two configurations that are not
-/// known to be committed.
+/// A leader appends a configuration only when the previous one is committed. Until it has committed
+/// in its own term, its log may hold two that are not known to be committed.
 fn one_change_at_a_time(raft: &Raft) -> bool {
     let Role::Leader(leader) = &raft.role else { return true };
     raft.commit_index < leader.term_start
@@ -187,7 +195,8 @@ fn term_starts_with_its_no_op(raft: &Raft) -> bool {
             && raft.term_at(before).is_some_and(|before| before < raft.term()))
 }
 
-/// A commit index below the no-op is from the leader's time as a follower.
+/// A leader that has committed entries itself has committed one of its term. Any lower commit index
+/// is from its time as a follower.
 fn leader_commits_its_term(raft: &Raft) -> bool {
     let Role::Leader(leader) = &raft.role else { return true };
     raft.commit_index < leader.term_start || raft.term_at(raft.commit_index) == Some(raft.term())
@@ -199,7 +208,8 @@ fn progress_is_well_formed(raft: &Raft) -> bool {
     leader.peers.values().all(|progress| progress.is_well_formed(last, &raft.limits))
 }
 
-/// The leader counts acknowledgements towards a commit, so a crash must not lose them.
+/// The leader counts acknowledgements towards a commit. An acknowledged entry must neither be lost
+/// in a crash nor dropped while this leader's term lasts.
 fn acknowledged_is_durable(raft: &Raft) -> bool {
     let Role::Follower(follower) = &raft.role else { return true };
     follower.acknowledged <= raft.durable_index() && follower.acknowledged <= follower.verified
@@ -221,17 +231,20 @@ fn uncommitted_adds_up(raft: &Raft) -> bool {
     leader.uncommitted.is_well_formed()
 }
 
+/// A member that may have lost acknowledged entries must not lead.
 fn recovering_follows(raft: &Raft) -> bool {
     raft.recovering.is_none() || raft.role() == RoleKind::Follower
 }
 
-/// Sees a single instant. To check a whole run, also remember past leaders.
+/// There is at most one leader per term. This function sees a single instant. To check a whole run,
+/// also remember past leaders.
 fn election_safety(members: &[&Raft]) -> bool {
     let leaders = || members.iter().filter(|member| member.role() == RoleKind::Leader);
     leaders().all(|one| leaders().all(|other| one.id == other.id || one.term() != other.term()))
 }
 
-/// Compares only terms. Callers that have the payloads should compare those, too.
+/// If two logs hold an entry with the same index and term, they are equal up to there. Only terms
+/// are compared here. Callers that have the payloads should compare those, too.
 fn log_matching(members: &[&Raft]) -> bool {
     pairs(members).all(|(one, other)| {
         let both = shared(one, other, one.last_index().min(other.last_index()));
@@ -257,6 +270,7 @@ fn leader_completeness(members: &[&Raft]) -> bool {
     })
 }
 
+/// No two members commit different entries at one index.
 fn state_machine_safety(members: &[&Raft]) -> bool {
     pairs(members)
         .all(|(one, other)| agree(one, other, one.commit_index().min(other.commit_index())))
@@ -292,6 +306,8 @@ fn commits_are_safe(members: &[&Raft]) -> bool {
     })
 }
 
+/// Log Matching for configurations, the only content that the module reads: two logs hold the same
+/// ones up to their last common entry.
 fn configurations_match(members: &[&Raft]) -> bool {
     pairs(members).all(|(one, other)| {
         let both = shared(one, other, one.last_index().min(other.last_index()));
@@ -307,6 +323,7 @@ fn pairs<'a>(members: &'a [&'a Raft]) -> impl Iterator<Item = (&'a Raft, &'a Raf
     members.iter().flat_map(move |one| others(one)).filter(|(one, other)| one.id != other.id)
 }
 
+/// The indexes up to `last` that are within both logs.
 fn shared(one: &Raft, other: &Raft, last: Index) -> impl DoubleEndedIterator<Item = Index> + Clone {
     let first = one.last_purged_log_id().index.max(other.last_purged_log_id().index);
     (first.0..=last.0).map(Index)

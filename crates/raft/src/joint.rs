@@ -1,5 +1,5 @@
-//! Pure functions that compute the next configuration (§6, thesis §4.2.1, §4.3). `membership.rs`
-//! decides when to take a step.
+//! Computes the next configuration from the one in force and the requested membership (§6, thesis
+//! §4.2.1, §4.3). These functions are pure; `membership.rs` decides when to take a step.
 //!
 //! | in force | requested | next |
 //! |---|---|---|
@@ -9,12 +9,15 @@
 //! | V, target W | (all new voters have caught up) | W leaving V: joint |
 //! | V, target W | (some have, the others are silent) | V and those leaving V, target W: joint |
 //! | W leaving V | (committed) | W, the same target |
+//!
+//! A voter that is to become a learner is among the learners from the start, and votes until the
+//! joint configuration is left. The two lists thus hold everything that the next step needs.
 
 use std::collections::BTreeMap;
 
 use crate::contract::{CatchUp, ChangeMembershipError, Configuration, MemberChange, NodeId};
 
-/// The most voters.
+/// The most voters. Decisions wait for a majority, so more than a handful only make them slower.
 pub const VOTERS_MAX: usize = 32;
 
 /// The most members, learners included. A joint configuration may have twice as many.
@@ -26,8 +29,8 @@ pub const MEMBER_ADDRESSES_MAX: usize = 16;
 /// The longest address that an entry can encode, in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 512;
 
-/// `current` is committed and not joint. `None` if it already is the requested membership, or on
-/// its way there.
+/// The next configuration on the way from `current` to the requested membership. `current` is
+/// committed and not joint. `None` if it already is the requested one, or on its way there.
 pub(crate) fn plan(
     current: &Configuration,
     wanted: &MemberChange,
@@ -64,6 +67,7 @@ pub(crate) fn plan(
     Ok((next != *current).then_some(next))
 }
 
+/// The joint configuration that leads to the target of `current`.
 pub(crate) fn enter_joint(current: &Configuration) -> Configuration {
     let voters = current.pending_voters.clone();
     let mut learners = current.learners.clone();
@@ -77,8 +81,9 @@ pub(crate) fn enter_joint(current: &Configuration) -> Configuration {
     }
 }
 
-/// Promotes `ready`, and keeps the target. No voter leaves yet: a silent new voter may be meant to
-/// replace it.
+/// The joint configuration that promotes the learners in `ready`, and keeps waiting for the rest of
+/// the target. No voter leaves before all new ones have caught up: it may be the one that a silent
+/// new voter is meant to replace.
 pub(crate) fn enter_joint_in_part(current: &Configuration, ready: &[NodeId]) -> Configuration {
     let mut learners = current.learners.clone();
     learners.retain(|id| !ready.contains(id));
@@ -90,14 +95,15 @@ pub(crate) fn enter_joint_in_part(current: &Configuration, ready: &[NodeId]) -> 
     }
 }
 
+/// The configuration that follows the joint one.
 pub(crate) fn leave_joint(current: &Configuration) -> Configuration {
     let mut next = Configuration { outgoing: Vec::new(), ..current.clone() };
     retain_members(&mut next);
     next
 }
 
-/// Whether `next` may follow `current` in a log. Their quorums then overlap, unless the change is
-/// forced.
+/// Whether `next` may follow `current` in a log. If so, any quorum of one shares a voter with any
+/// quorum of the other, unless an operator forced the change after a quorum loss.
 pub(crate) fn follows(current: &Configuration, next: &Configuration) -> bool {
     if next.forced {
         return next.voters.len() == 1 && !next.is_joint() && next.pending_voters.is_empty();
@@ -131,6 +137,7 @@ fn are_addresses(addresses: &[String]) -> bool {
         && addresses.iter().all(|address| address.len() <= ADDRESS_BYTES_MAX)
 }
 
+/// Drops the addresses of servers that are no members.
 fn retain_members(configuration: &mut Configuration) {
     let addresses: BTreeMap<_, _> = std::mem::take(&mut configuration.addresses);
     for (id, addresses) in addresses {

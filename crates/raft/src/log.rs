@@ -1,6 +1,8 @@
-//! The log as the consensus module sees it: only the term of each index.
+//! The log as the consensus module sees it: only the term of each index. It holds no payloads, and
+//! does not know what is durable (`stable.rs`) or committed.
 //!
-//! Terms never decrease along a log, so one [`TermStart`] for each term describes it:
+//! Terms never decrease along a log, so the index where each term starts describes it. A log of a
+//! million entries written under one leader has one [`TermStart`]:
 //!
 //! ```text
 //! index   3  4  5  6  7  8  9          start       = (3, term 1)
@@ -15,6 +17,7 @@
 
 use crate::contract::{Index, LogId, LogIdRange, Term, TermStart};
 
+/// The log IDs of the entries after `start`, up to `last`.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Log {
     start: LogId,
@@ -29,6 +32,7 @@ impl Log {
         log
     }
 
+    /// The entry before the first retained one. Its term is known, its content is not.
     pub(crate) fn start(&self) -> LogId {
         self.start
     }
@@ -42,6 +46,7 @@ impl Log {
         LogId { index: self.last, term }
     }
 
+    /// The term of the entry at `index`; `None` if the index is outside the log.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index < self.start.index || self.last < index {
             return None;
@@ -55,13 +60,15 @@ impl Log {
         self.term_at(log_id.index) == Some(log_id.term)
     }
 
-    /// Whether a log that ends in `other` is at least as up to date as this one (§5.4.1).
+    /// Whether a log that ends in `other` is at least as up to date as this one: the later last
+    /// term wins, and for equal terms the longer log (§5.4.1).
     pub(crate) fn is_up_to_date(&self, other: LogId) -> bool {
         let own = self.last_log_id();
         (own.term, own.index) <= (other.term, other.index)
     }
 
-    /// The first index of `range` at which this log has a different entry or none.
+    /// The first index of `range` at which this log has a different entry or none; `None` when it
+    /// holds all. The caller has checked that the log holds `range.prev`.
     pub(crate) fn first_difference(&self, range: &LogIdRange) -> Option<Index> {
         assert!(self.holds(range.prev), "a range is compared where it joins the log");
         let mut first = range.first();
@@ -80,8 +87,9 @@ impl Log {
         None
     }
 
-    /// The best guess at the last common entry of two logs: the last one whose index and term are
-    /// within `limit`, or the log's start.
+    /// The last entry at or before `limit.index` whose term is at most `limit.term`. It is the best
+    /// guess at the last common entry of two logs, from either side (see `replication.rs`). If
+    /// there is none, the log's start.
     pub(crate) fn find_conflict_by_term(&self, limit: LogId) -> LogId {
         let mut index = limit.index.min(self.last);
         while self.start.index < index {
@@ -115,6 +123,7 @@ impl Log {
         }
     }
 
+    /// Drops everything after `range.prev`, which the log holds, and appends the range.
     pub(crate) fn splice(&mut self, range: &LogIdRange) {
         assert!(self.holds(range.prev), "a range is spliced where it joins the log");
         self.last = range.prev.index;
@@ -122,6 +131,7 @@ impl Log {
         self.append(range);
     }
 
+    /// Forgets the log IDs before `up_to`, which becomes the log's start.
     pub(crate) fn purge(&mut self, up_to: LogId) {
         assert!(self.holds(up_to), "a log is purged up to an entry that it holds");
         if up_to.index == self.start.index {
@@ -137,6 +147,7 @@ impl Log {
         self.start = up_to;
     }
 
+    /// Whether the invariants above hold; called by `invariants.rs`.
     pub(crate) fn is_well_formed(&self) -> bool {
         let starts =
             self.term_starts.first().is_none_or(|start| start.first == self.start.index.next());

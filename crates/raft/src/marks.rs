@@ -14,7 +14,8 @@ thread_local! {
         const { std::cell::RefCell::new(std::collections::BTreeSet::new()) };
 }
 
-/// The marks that this thread has reached since the last call, sorted.
+/// The marks that this thread has reached since the last call, sorted by name. Always empty in
+/// builds without debug assertions.
 #[must_use]
 pub fn take() -> Vec<&'static str> {
     #[cfg(debug_assertions)]

@@ -1,7 +1,12 @@
 //! The configurations in the log, and which of them is in force (§6).
 //!
-//! A configuration is in force from the moment it is appended (§6). If its entry is truncated, the
-//! previous one is in force again:
+//! This file keeps the configurations of the retained log, decides who may campaign, and leads a
+//! membership change from step to step. `joint.rs` computes the steps and `quorum.rs` counts.
+//! Addresses are only passed on.
+//!
+//! A configuration is in force from the moment it is appended, on every member (§6: "a server
+//! always uses the latest configuration in its log"). If its entry is truncated, the previous
+//! configuration is in force again:
 //!
 //! ```text
 //!   index         1   2   3   4   5   6   7
@@ -26,8 +31,9 @@
 //! A silent new voter does not block the others: they become voters without it, and the target
 //! stays.
 //!
-//! Each step waits until the previous one is committed. The log holds all that the change needs, so
-//! a new leader can continue it.
+//! The log holds all that the change needs, so a new leader can continue it. Each step waits until
+//! the previous one is committed. A new leader commits nothing before an entry of its own term, so
+//! it never leaves a joint configuration that is not committed.
 //!
 //! # A leader that is no longer a voter
 //!
@@ -55,14 +61,17 @@ use crate::progress::Progress;
 use crate::raft::Raft;
 use crate::role::{Leader, Role};
 
-/// For how many quorum checks a removed member stays a peer. The first interval may end at once.
-/// Later, it learns of its removal in the handshake.
+/// For how many quorum checks a removed member still receives the configuration that removes it.
+/// The first interval may end at once. A member that does not take the entry within a whole
+/// interval is probably down for good. Should it return, it learns of its removal in the handshake.
 const DEPARTING_CHECKS_MAX: u8 = 2;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Membership {
     /// In force at the entry before the log's first.
     base: Configuration,
+    /// Those of the log's entries. Purging the log removes old ones, and a leader has at most one
+    /// change in progress.
     logged: Vec<(Index, Configuration)>,
 }
 
@@ -73,15 +82,18 @@ impl Membership {
         Membership { base, logged }
     }
 
+    /// The configuration in force, which is the newest.
     pub(crate) fn current(&self) -> &Configuration {
         self.logged.last().map_or(&self.base, |(_, newest)| newest)
     }
 
-    /// `None` if its entry was purged.
+    /// The index of the configuration in force; `None` if its entry was purged, and is therefore
+    /// committed.
     pub(crate) fn current_index(&self) -> Option<Index> {
         self.logged.last().map(|(index, _)| *index)
     }
 
+    /// The configuration in force at the entry at `index`, which must be within the log.
     pub(crate) fn at(&self, index: Index) -> &Configuration {
         let later = self.logged.partition_point(|(logged, _)| *logged <= index);
         later.checked_sub(1).map_or(&self.base, |at| &self.logged[at].1)
@@ -98,8 +110,8 @@ impl Membership {
         &self.logged[from.min(to)..to]
     }
 
-    /// Truncates after `after`, then appends. Returns whether the configuration in force has
-    /// changed.
+    /// Truncates after `after` and appends the configurations of the new entries up to `last`.
+    /// Returns whether the configuration in force has changed.
     pub(crate) fn splice(
         &mut self,
         after: Index,
@@ -124,6 +136,7 @@ impl Membership {
         self.logged.push((index, configuration));
     }
 
+    /// The log was purged up to and including `up_to`.
     pub(crate) fn purge(&mut self, up_to: Index) {
         let purged = self.logged.partition_point(|(index, _)| *index <= up_to);
         if let Some((_, newest)) = self.logged.drain(..purged).next_back() {
@@ -131,20 +144,24 @@ impl Membership {
         }
     }
 
-    /// Returns whether the configuration in force has changed.
+    /// The log was reset to start after an entry at which `base` is in force. Returns whether the
+    /// configuration in force has changed.
     pub(crate) fn restart(&mut self, base: Configuration) -> bool {
         let same = *self.current() == base;
         *self = Membership { base, logged: Vec::new() };
         !same
     }
 
+    /// Whether the invariants above hold, as far as this type can tell, for a log from `start`
+    /// (exclusive) to `last`.
     pub(crate) fn is_well_formed(&self, start: Index, last: Index) -> bool {
         let within = |(index, _): &(Index, Configuration)| start < *index && *index <= last;
         let rises = |pair: &[(Index, Configuration)]| pair[0].0 < pair[1].0;
         self.logged.iter().all(within) && self.logged.windows(2).all(rises)
     }
 
-    /// Invariant 2. Any configuration may follow the empty one of a member that knew none.
+    /// Whether each configuration follows from the previous one. Any configuration may follow an
+    /// empty one, which belongs to a member that did not know any.
     pub(crate) fn is_consistent(&self) -> bool {
         let all = || std::iter::once(&self.base).chain(self.logged.iter().map(|(_, it)| it));
         all()
@@ -165,7 +182,8 @@ impl Raft {
         self.membership.current()
     }
 
-    /// The index of the configuration in force; `None` if its entry was purged.
+    /// The log index of the configuration in force; `None` if its entry was purged. It is committed
+    /// if the index is at most [`Raft::commit_index`].
     #[must_use]
     pub fn configuration_index(&self) -> Option<Index> {
         self.membership.current_index()
@@ -223,6 +241,7 @@ impl Raft {
         }
     }
 
+    /// The next configuration; `None` if nothing has to change.
     fn plan_change(
         &self,
         wanted: &MemberChange,
@@ -251,9 +270,12 @@ impl Raft {
         self.membership.current_index().is_none_or(|index| index <= self.commit_index)
     }
 
-    /// Called at the end of each step, since any event may let a membership change proceed.
+    /// Takes the next step of a membership change in progress, if it is due. Called at the end of
+    /// each step, since any event may have been the missing one: a commit, a response, the end of a
+    /// transfer.
     ///
-    /// A new leader leaves an inherited joint configuration only after it has committed in its own
+    /// A new leader may find a joint configuration in its log. It leaves it like one of its own,
+    /// once it is known to be committed, and hence not before this leader has committed in its own
     /// term.
     pub(crate) fn advance_membership(&mut self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
@@ -299,8 +321,10 @@ impl Raft {
         }
     }
 
-    /// Promotes the learners that have caught up, if all other new voters were silent for an
-    /// interval. Otherwise a server that never started would keep them from voting.
+    /// The interval of the quorum check has passed. If some learners have caught up in it, and all
+    /// other new voters were silent throughout, promotes those that have caught up. Otherwise one
+    /// added server that never started would keep all others from voting, and the operator would
+    /// not know why.
     pub(crate) fn promote_without_unreachable(&mut self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         let current = self.membership.current();
@@ -326,6 +350,8 @@ impl Raft {
         }
     }
 
+    /// The interval of the quorum check has passed: a new round of catching up begins, and
+    /// departing members have one check less left.
     pub(crate) fn begin_catch_up_round(&mut self, out: &mut Vec<Output>) {
         let last = self.log.last_index();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -337,6 +363,7 @@ impl Raft {
         self.release_departed(out);
     }
 
+    /// Drops departing members that know of their removal, or whose time is up.
     fn release_departed(&mut self, out: &mut Vec<Output>) {
         let committed = self.is_configuration_committed();
         let index = self.membership.current_index().unwrap_or_default();
@@ -357,7 +384,8 @@ impl Raft {
         }
     }
 
-    /// The configuration is in force at once, so commits and reads are counted again.
+    /// Appends a configuration to the leader's log. It is in force at once, so commits and reads
+    /// are counted again: with fewer voters, fewer responses may be enough.
     fn append_configuration(&mut self, configuration: Configuration, out: &mut Vec<Output>) {
         let prev = self.log.last_log_id();
         let log_id = LogId { index: prev.index.next(), term: self.term() };
@@ -376,6 +404,8 @@ impl Raft {
         self.advance_reads(out);
     }
 
+    /// Updates the leader's peers: the other members of the configuration in force, appended at
+    /// `index`, and those that it has just removed.
     fn follow_configuration(&mut self, index: Index) {
         let id = self.id;
         let Raft { role: Role::Leader(leader), membership, .. } = self else { return };
@@ -391,6 +421,7 @@ impl Raft {
         leader.round = index;
     }
 
+    /// Adopts the configurations of appended entries. The log was truncated after `range.prev`.
     pub(crate) fn splice_configurations(
         &mut self,
         range: &LogIdRange,
@@ -411,6 +442,7 @@ impl Leader {
     }
 }
 
+/// The peers of a new leader: the other members of its configuration.
 pub(crate) fn peers_of(
     current: &Configuration,
     id: NodeId,

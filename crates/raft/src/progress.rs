@@ -47,19 +47,24 @@ use std::collections::VecDeque;
 use crate::contract::{Index, Limits, ReadRound};
 use crate::recovery::Recovery;
 
+/// A peer, from its leader's point of view.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Progress {
     match_index: Index,
     next_index: Index,
     state: State,
+    /// Sent and not acknowledged: the last index and the bytes of each append with entries.
     window: VecDeque<Inflight>,
     window_bytes: u64,
     /// The commit index in the last send credit.
     commit_granted: Index,
     /// The highest commit index sent to the peer, limited to the entries it was sent.
     commit_sent: Index,
+    /// The newest read round that the peer has confirmed.
     round: ReadRound,
+    /// Whether the peer has responded since the last quorum check.
     recent_active: RecentActive,
+    /// Whether the next heartbeat response may trigger a retry.
     retry: Retry,
     recovery: Option<Recovery>,
 }
@@ -68,6 +73,7 @@ pub(crate) struct Progress {
 pub(crate) enum State {
     Probe(Pause),
     Replicate(EmptyAppend),
+    /// No entries: it needs purged ones, so the driver sends it a snapshot.
     Snapshot,
 }
 
@@ -78,6 +84,7 @@ pub(crate) enum Pause {
     Waiting,
 }
 
+/// Whether a replicating peer receives an empty append even if there is nothing new.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum EmptyAppend {
     Idle,
@@ -130,6 +137,7 @@ impl Progress {
         }
     }
 
+    /// The last index up to which the peer's durable log counts; 0 while it is recovering.
     pub(crate) fn match_index(&self) -> Index {
         match self.recovery {
             Some(_) => Index(0),
@@ -137,6 +145,8 @@ impl Progress {
         }
     }
 
+    /// The last index up to which the peer's durable log equals the leader's, whether or not it
+    /// counts.
     #[cfg(test)]
     pub(crate) fn held(&self) -> Index {
         self.match_index
@@ -150,8 +160,8 @@ impl Progress {
         self.recovery
     }
 
-    /// The peer may have lost entries, so its match is forgotten. `last` is the leader's last
-    /// index.
+    /// The peer may have lost acknowledged entries, so the leader knows nothing about its log any
+    /// more. `last` is the leader's last index. A snapshot in progress continues.
     pub(crate) fn begin_recovery(&mut self, recovery: Recovery, last: Index) {
         self.recovery = Some(recovery);
         self.forget_responses(last);
@@ -191,6 +201,7 @@ impl Progress {
         self.state == State::Snapshot
     }
 
+    /// The newest read round that the peer has confirmed; none while it is recovering.
     pub(crate) fn round(&self) -> ReadRound {
         match self.recovery {
             Some(_) => ReadRound(0),
@@ -202,10 +213,12 @@ impl Progress {
         self.recent_active = RecentActive::Yes;
     }
 
+    /// Whether the peer has responded since [`Progress::clear_recent_active`], and counts.
     pub(crate) fn is_recently_active(&self) -> bool {
         self.recent_active == RecentActive::Yes && self.recovery.is_none()
     }
 
+    /// Starts a new interval of the quorum check.
     pub(crate) fn clear_recent_active(&mut self) {
         self.recent_active = RecentActive::No;
     }
@@ -214,6 +227,7 @@ impl Progress {
         self.round = self.round.max(round);
     }
 
+    /// What the peer may be sent, if the leader's log ends at `last`. `None` when it must wait.
     pub(crate) fn offer(&self, last: Index, commit: Index, limits: &Limits) -> Option<Offer> {
         let prev = self.next_index.previous();
         let append = limits.append_bytes_max;
@@ -228,7 +242,7 @@ impl Progress {
                 Some(Offer { prev, last, bytes_max: append.min(room) })
             }
             State::Replicate(EmptyAppend::Due) => Some(Offer { prev, last: prev, bytes_max: 0 }),
-            // Only the commit index is new.
+            // Only the commit index is new. The peer uses it up to the last entry that it was sent.
             State::Replicate(EmptyAppend::Idle)
                 if prev == last && self.commit_sent < commit.min(prev) =>
             {
@@ -267,8 +281,9 @@ impl Progress {
 
     /// The peer's log equals the leader's up to `index`, durably. Returns whether that is new.
     ///
-    /// A match before `start`, where the leader's log begins, does not answer a probe. It predates
-    /// the last snapshot and must not trigger another.
+    /// A match before `start`, where the leader's log begins, is true but does not answer a probe.
+    /// The peer sent it before the snapshot after which it is now probed, and it must not trigger
+    /// another snapshot.
     pub(crate) fn advance(&mut self, index: Index, start: Index) -> bool {
         if index < self.match_index {
             mark!(stale_match_ignored);
@@ -284,8 +299,9 @@ impl Progress {
         if let State::Probe(_) = self.state
             && is_answer
         {
-            // If the probe matched, the rest of it is in flight. Otherwise the peer needs the
-            // entries after `index`.
+            // From here on, the peer's log is known not to differ. If the probe matched, the rest
+            // of it is in flight. After any other response, the peer needs the entries that follow
+            // `index`.
             if index < self.next_index.previous() {
                 self.empty_window();
             }
@@ -296,8 +312,8 @@ impl Progress {
         news
     }
 
-    /// The peer does not hold the entry at `probe`, and the logs may agree up to `guess`. Returns
-    /// false for a stale response.
+    /// The peer rejected an append: it does not hold the entry at `probe`, and both logs may agree
+    /// up to `guess`. Returns whether the response is current. One to an earlier probe is ignored.
     pub(crate) fn regress(&mut self, probe: Index, guess: Index) -> bool {
         let stale = match self.state {
             State::Probe(_) => probe != self.next_index.previous(),
@@ -310,15 +326,18 @@ impl Progress {
             return false;
         }
         let next = self.next_index.min(probe).min(guess.next()).max(self.match_index.next());
-        // A probe that cannot start earlier waits for a heartbeat response, to avoid a busy loop.
+        // A probe that cannot start earlier waits for the next heartbeat response. Otherwise leader
+        // and peer would repeat the same two messages as fast as they can.
         let pause = if next < self.next_index { Pause::Ready } else { Pause::Waiting };
         self.become_probe(next, pause);
         true
     }
 
-    /// Entries sent may be lost. Only the first report allows an immediate probe, so that an
-    /// unreachable peer does not keep the leader busy. The probe does not go back before the log's
-    /// `start`: perhaps nothing was lost.
+    /// Entries sent may be lost. The first such report allows one probe at once. A second one while
+    /// probing does not, so that an unreachable peer does not keep the leader busy. The probe does
+    /// not go back before `start`, where the leader's log begins: perhaps nothing was lost.
+    ///
+    /// A snapshot is sent separately, and its end is reported separately.
     pub(crate) fn lose(&mut self, start: Index) {
         match self.state {
             State::Probe(_) => self.state = State::Probe(Pause::Waiting),
@@ -344,6 +363,8 @@ impl Progress {
         self.become_probe(self.match_index.max(last).next(), Pause::Ready);
     }
 
+    /// The snapshot was not delivered, or the driver cannot tell. After its next heartbeat
+    /// response, the peer is probed at `start`, where the leader's log begins.
     pub(crate) fn fail(&mut self, start: Index) {
         if self.state != State::Snapshot {
             mark!(stale_failure_ignored);
@@ -356,6 +377,8 @@ impl Progress {
         self.retry = Retry::Allowed;
     }
 
+    /// The peer responded to a heartbeat, so it is reachable: the leader repeats what is still
+    /// unanswered, once per firing of the timer.
     pub(crate) fn answer(&mut self, start: Index, last: Index) {
         if self.retry == Retry::Allowed {
             self.retry = Retry::Used;
@@ -363,7 +386,8 @@ impl Progress {
         }
     }
 
-    /// The peer is reachable again. `start` is where the log now begins.
+    /// The peer is reachable again. If the log was purged past a waiting probe, the probe starts at
+    /// `start`, where the log now begins.
     pub(crate) fn resume(&mut self, start: Index, last: Index) {
         match self.state {
             State::Probe(_) => {
@@ -378,6 +402,7 @@ impl Progress {
         }
     }
 
+    /// Whether the invariants above hold, if the leader's log ends at `last`.
     pub(crate) fn is_well_formed(&self, last: Index, limits: &Limits) -> bool {
         let sum: u64 = self.window.iter().map(|inflight| inflight.bytes).sum();
         let mut pairs = self.window.iter().zip(self.window.iter().skip(1));

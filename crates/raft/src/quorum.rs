@@ -1,5 +1,8 @@
 //! Quorum arithmetic: what a configuration has decided (§5.2, §5.3, §6).
 //!
+//! The same functions count votes, match indexes, read rounds and the responses for the quorum
+//! check.
+//!
 //! Invariants:
 //!
 //! 1. Any two sets for which [`Configuration::is_quorum`] returns true share a voter, even if one
@@ -8,7 +11,8 @@
 //!    elects itself.
 //! 3. Learners are never counted (thesis §4.2.1).
 //!
-//! The code is quadratic on purpose: there are few voters, and nothing is allocated.
+//! The code is quadratic in the number of voters on purpose. There are only a handful, nothing is
+//! allocated, and each function is its own definition.
 
 use crate::contract::{Configuration, NodeId};
 
@@ -76,10 +80,12 @@ fn majority(count: usize) -> usize {
     count / 2 + 1
 }
 
+/// Whether more than half of `voters` agree. Never true without voters (invariant 2).
 fn is_majority(voters: &[NodeId], yes: &impl Fn(NodeId) -> bool) -> bool {
     majority(voters.len()) <= voters.iter().filter(|id| yes(**id)).count()
 }
 
+/// The highest of the voters' values that a majority has reached or passed.
 fn majority_value(voters: &[NodeId], value: &impl Fn(NodeId) -> u64) -> u64 {
     let reached = |bound: u64| {
         majority(voters.len()) <= voters.iter().filter(|id| bound <= value(**id)).count()

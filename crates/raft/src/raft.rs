@@ -1,4 +1,5 @@
-//! A member's state, and the actions that all roles share. The protocol begins in `step.rs`.
+//! A member's state: construction, accessors, and the small actions that all roles share, such as
+//! writes and timers. The protocol begins in `step.rs`.
 
 use crate::contract::{
     Configuration, FIRST_TERM_MAX, HardState, Index, InitialState, LEADERLESS_TERM_MAX, Limits,
@@ -15,22 +16,29 @@ use crate::stable::{Splice, Stable};
 
 /// One member's consensus module.
 ///
-/// It holds all state of figure 2 except `lastApplied`, which the driver keeps.
+/// All state of figure 2 is here or in the role: `currentTerm` and `votedFor` in `hard_state`,
+/// `log[]` in `log` by its terms, `commitIndex` in `commit_index`. `nextIndex[]` and `matchIndex[]`
+/// belong to the leader's role and exist only there. The driver keeps `lastApplied`.
 ///
-/// Only [`Raft::step`] drives it. It is deterministic, and has no clock and no payloads.
+/// Only [`Raft::step`] drives it. It has no clock, no randomness and no payload: two equal members
+/// that receive equal inputs return equal outputs and stay equal.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Raft {
     pub(crate) id: NodeId,
     pub(crate) limits: Limits,
+    /// The configurations of the retained log; the newest is in force.
     pub(crate) membership: Membership,
     /// `currentTerm` and `votedFor`. The step that changes them also writes them.
     pub(crate) hard_state: HardState,
     pub(crate) log: Log,
     pub(crate) commit_index: Index,
+    /// Set until this member again holds everything that it may have lost.
     pub(crate) recovering: Option<RecoveryNonce>,
     pub(crate) stable: Stable,
     pub(crate) role: Role,
+    /// The state in the last [`Output::SoftStateChanged`].
     pub(crate) announced: SoftState,
+    /// The timers that were reset since the last flush. A second reset would change nothing.
     pub(crate) reset_timers: ResetTimers,
 }
 
@@ -70,8 +78,9 @@ impl Raft {
             pending_ack: PendingAck::Sent,
             recover_to: None,
         });
-        // A member that was added to a running cluster may be started as part of a new one. Its
-        // bootstrap configuration is then ignored.
+        // A member may have been added to a running cluster and yet be started as part of a new
+        // one. Its bootstrap configuration then never existed, and is treated as if none had been
+        // given.
         let first = configurations.first().filter(|_| begins_at_first);
         let was_misled = first.is_some_and(|(_, first)| !joint::follows(&configuration, first));
         let configuration = if was_misled { Configuration::default() } else { configuration };
@@ -295,7 +304,8 @@ impl Raft {
 
     /// Writes the term and vote unless the newest write holds them. Returns the write that does.
     ///
-    /// Entries of a new term are written with the term, so no entry is on disk before its term.
+    /// A vote in a new term thus needs a single write. Entries of a new term are written together
+    /// with the term, so no entry is on disk before its term.
     pub(crate) fn write_hard_state(&mut self, out: &mut Vec<Output>) -> WriteNumber {
         if self.stable.hard_state() != self.hard_state {
             self.write(None, self.log.last_index(), out);
@@ -303,6 +313,8 @@ impl Raft {
         self.stable.holding()
     }
 
+    /// Requests a timer at most once between two flushes. A busy follower receives many messages
+    /// per iteration, and a second reset would change nothing.
     pub(crate) fn reset_timer(&mut self, timer: Timer, out: &mut Vec<Output>) {
         if self.reset_timers.insert(timer) {
             out.push(Output::ResetTimer(timer));
@@ -318,6 +330,7 @@ impl ResetTimers {
         ResetTimers(ResetTimers::START)
     }
 
+    /// Whether this is the first step. True only once.
     pub(crate) fn take_start(&mut self) -> bool {
         let start = self.0 & ResetTimers::START != 0;
         self.0 &= !ResetTimers::START;

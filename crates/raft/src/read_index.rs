@@ -27,8 +27,9 @@ use crate::contract::{Heartbeat, Index, Message, Output, ReadRound, RejectReason
 use crate::raft::Raft;
 use crate::role::{Leader, Role};
 
-/// The most open rounds. More than one opens only when responses are lost or slower than the
-/// heartbeat interval. At the limit, the newest round is repeated.
+/// The most open rounds. Usually there is one. More open, one per heartbeat, only when responses
+/// are lost or take longer than the heartbeat interval. At the limit, the newest round is repeated
+/// until it is confirmed.
 pub const OPEN_ROUNDS_MAX: usize = 8;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
@@ -50,11 +51,13 @@ impl Reads {
         ReadRound(self.newest.0 + 1)
     }
 
+    /// Whether a flush opens a round: reads wait, and no round is open.
     pub(crate) fn is_due(&self) -> bool {
         self.waiting && self.open.is_empty()
     }
 
-    /// Ignores open rounds, because their heartbeats may have been lost.
+    /// Whether a heartbeat opens a round: reads wait, even if other rounds are open. If a round's
+    /// heartbeats are lost, those of the next one serve its reads as well.
     pub(crate) fn is_due_with_heartbeat(&self) -> bool {
         self.waiting && self.open.len() < OPEN_ROUNDS_MAX
     }
@@ -83,6 +86,7 @@ impl Reads {
         confirmed
     }
 
+    /// Whether invariant 3 holds, and no read index is above `commit`.
     pub(crate) fn is_well_formed(&self, commit: Index) -> bool {
         let mut pairs = self.open.iter().zip(self.open.iter().skip(1));
         let newest = self.open.back().copied().unwrap_or((self.newest, commit));
@@ -102,6 +106,7 @@ impl Raft {
         });
     }
 
+    /// Opens a round and sends it to all peers, if reads wait and no round is open.
     pub(crate) fn flush_reads(&mut self, out: &mut Vec<Output>) {
         let may_open = self.has_committed_in_its_term();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -117,6 +122,8 @@ impl Raft {
         self.advance_reads(out);
     }
 
+    /// The heartbeat timer fired: sends heartbeats to all peers, and opens a new round for waiting
+    /// reads.
     pub(crate) fn heartbeat(&mut self, out: &mut Vec<Output>) {
         let may_open = self.has_committed_in_its_term();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -154,7 +161,8 @@ impl Raft {
     fn send_heartbeats(&self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         for (to, peer) in &leader.peers {
-            // As in etcd, the commit index covers only entries that the follower is known to hold.
+            // The commit index for a follower covers only entries that it is known to hold, as in
+            // etcd. The follower checks it again against its verified entries.
             let commit = self.commit_index.min(peer.match_index());
             let round = leader.reads.newest();
             let message = Message::Heartbeat(Heartbeat {

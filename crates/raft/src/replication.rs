@@ -36,13 +36,16 @@ use crate::contract::{
 use crate::raft::Raft;
 use crate::role::{Leader, PendingAck, Role};
 
-/// Keeps the message header small for a peer that missed many elections.
+/// The most terms in one send credit. Logs usually have few. The limit keeps the message's header
+/// small for a peer that missed a thousand elections.
 const CREDIT_TERM_STARTS_MAX: usize = 64;
 
-/// A configuration may be as large as several entries.
+/// The most configurations in one send credit. They are rare, and each may be as large as several
+/// entries.
 const CREDIT_CONFIGURATIONS_MAX: usize = 8;
 
 impl Raft {
+    /// Appends `entries` commands of `bytes` bytes to the log, or rejects them.
     pub(crate) fn propose(&mut self, entries: u64, bytes: u64, out: &mut Vec<Output>) {
         assert!(entries > 0, "a proposal holds a command");
         let term = self.term();
@@ -79,7 +82,10 @@ impl Raft {
         self.append(LogIdRange::of_term(prev, log_id.term, log_id.index), out);
     }
 
-    /// Called only on a flush, so that proposals and commit indexes are batched.
+    /// Gives every peer a send credit for what it lacks.
+    ///
+    /// Called only on a flush. Proposals that arrive together are thus sent together, and a commit
+    /// index that rises several times in one iteration is sent once.
     pub(crate) fn flush_credits(&mut self, out: &mut Vec<Output>) {
         let term = self.term();
         let Raft { role, log, limits, commit_index, membership, .. } = self;
@@ -87,7 +93,8 @@ impl Raft {
         let commit = *commit_index;
         for (peer, progress) in &mut leader.peers {
             let Some(offer) = progress.offer(log.last_index(), commit, limits) else { continue };
-            // A removed member is not worth a snapshot, which would only tell it of its removal.
+            // Purged entries cannot be sent: the peer needs a snapshot. A removed member is not
+            // worth one, because the whole state would only tell it that it was removed.
             let start = log.start().index;
             if offer.prev < start && leader.departing.contains_key(peer) {
                 mark!(departing_member_gets_no_snapshot);
@@ -163,8 +170,9 @@ impl Raft {
                 }
             }
             AppendOutcome::Conflict { rejected_index, hint } => {
-                // If the hint is before the log's start, the peer lacks the entry at the start too,
-                // or that would have been the hint.
+                // A hint before the log's start means that the peer does not hold the entry at the
+                // start either. That entry's term is not above the probe's, so it would have been
+                // the better hint.
                 let is_purged = hint.index < log.start().index;
                 let guess = if is_purged { hint } else { log.find_conflict_by_term(hint) };
                 progress.regress(rejected_index, guess.index);
@@ -251,7 +259,8 @@ impl Raft {
 impl Raft {
     /// `AppendEntries`, receiver rules 2 to 5 of figure 2, for equal terms.
     ///
-    /// What a request says stays true throughout the term, however late and often it arrives:
+    /// A request says that the leader's log holds this range, and how far the leader has committed.
+    /// Both stay true throughout the term, however late and often the request arrives:
     ///
     /// ```text
     ///   index        1  2  3  4  5
@@ -267,7 +276,8 @@ impl Raft {
         let AppendRequest { range, commit, configurations, .. } = request;
         assert!(range.is_well_formed(), "the range of an append is well-formed");
         assert!(range.last_log_id().term <= self.term(), "a leader has no later term's entries");
-        // Committed entries are known to match, and may have been purged here.
+        // Every leader's log has the committed entries, so that part of the request is known to
+        // match. This log may even have been purged there, and could not tell.
         let known = self.commit_index.min(range.last);
         let range = if range.prev.index < known { range.after(known) } else { range };
         if self.commit_index <= range.prev.index && !self.log.holds(range.prev) {
@@ -284,9 +294,9 @@ impl Raft {
         }
         let commit_before = self.commit_index;
         self.verify(range.last, commit, out);
-        // An append that only raises the commit index needs no response. If the earlier
-        // acknowledgement was lost, the leader asks again, and the commit index is then no longer
-        // new.
+        // An append that contains nothing new but the commit index needs no response, because
+        // everything else in it was acknowledged. If that acknowledgement was lost, the leader asks
+        // again. By then, the commit index is no longer new.
         let Role::Follower(follower) = &mut self.role else { return };
         let only_commit = range.is_empty() && range.last <= follower.acknowledged;
         if only_commit && commit_before < self.commit_index {
@@ -328,8 +338,11 @@ impl Raft {
         out.push(Output::Send { to: from, message });
     }
 
-    /// Acknowledges only entries that are both verified and durable. Unverified entries may be
-    /// another leader's, and unwritten ones may be lost in a crash.
+    /// Acknowledges entries that are both verified and durable, because the leader counts them
+    /// towards a commit. Durable entries that were not verified may be another leader's. Verified
+    /// entries that are not durable may be lost in a crash. The response is sent if it is new to
+    /// the leader, or if the leader waits for it. One message covers all appends and writes since
+    /// the last flush.
     pub(crate) fn flush_acknowledgement(&mut self, out: &mut Vec<Output>) {
         let term = self.term();
         let durable = self.stable.durable_index();
@@ -358,7 +371,8 @@ impl Raft {
         out.push(Output::Send { to: leader, message });
     }
 
-    /// Rule 2: the log does not hold `probe`.
+    /// Rule 2: the log does not hold `probe`. The response is sent at once, with a hint (see
+    /// above).
     fn reject_append(&mut self, to: NodeId, probe: LogId, out: &mut Vec<Output>) {
         assert!(self.commit_index < probe.index, "leader completeness: committed entries are held");
         let limit = LogId { index: probe.index.previous(), term: probe.term };

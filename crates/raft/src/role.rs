@@ -1,4 +1,7 @@
-//! The roles of figure 4. Only the `become_*` methods assign the role.
+//! The roles of figure 4 and the transitions between them. Each role owns the state that only it
+//! needs.
+//!
+//! Only the `become_*` methods assign the role. Other files decide when to call them.
 //!
 //! ```text
 //!                 election timeout             quorum of             quorum of votes,
@@ -29,14 +32,19 @@ pub(crate) enum Role {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Follower {
+    /// The leader of the current term, once it has sent a message.
     pub(crate) leader: Option<NodeId>,
+    /// Whether this member withholds votes for that leader's sake.
     pub(crate) stickiness: Stickiness,
     /// Set when the leader's process is probably gone.
     pub(crate) fast_election: Option<FastElection>,
-    /// The log equals the leader's up to this index. It limits the commit index (figure 2,
-    /// AppendEntries rule 5).
+    /// The log equals the leader's up to this index. The leader's commit index counts only up to
+    /// here, because later entries may still be overwritten. Figure 2, AppendEntries rule 5, says
+    /// "index of last new entry" and not "end of the log".
     pub(crate) verified: Index,
+    /// The highest match index that this member has acknowledged to the current leader.
     pub(crate) acknowledged: Index,
+    /// Whether a request waits for its acknowledgement.
     pub(crate) pending_ack: PendingAck,
     pub(crate) recover_to: Option<Index>,
 }
@@ -51,14 +59,18 @@ pub(crate) enum Stickiness {
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum PendingAck {
+    /// A request was verified but not acknowledged.
     Due,
     Sent,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Campaign {
+    /// The responses so far, including this member's own vote.
     pub(crate) votes: BTreeMap<NodeId, bool>,
+    /// Set when [`crate::Input::PeerDown`] started the campaign.
     pub(crate) fast_election: Option<FastElection>,
+    /// The number of previous campaigns without a leader, up to [`FAILED_CAMPAIGNS_MAX`].
     pub(crate) failed_campaigns: u32,
 }
 
@@ -67,6 +79,7 @@ pub(crate) struct Campaign {
 pub(crate) struct FastElection {
     pub(crate) suspect: NodeId,
     pub(crate) term: Term,
+    /// How many more times the election is retried after a rejection.
     pub(crate) retries_left: u32,
     /// Makes several rejections of one attempt count once.
     pub(crate) attempt: Attempt,
@@ -82,6 +95,7 @@ pub(crate) enum Attempt {
 pub(crate) struct Leader {
     /// The no-op entry with which the term started (§8).
     pub(crate) term_start: Index,
+    /// The other members of the configuration in force, and the departing ones.
     pub(crate) peers: BTreeMap<NodeId, Progress>,
     /// Removed members that still receive the log to learn of their removal, each with its
     /// remaining quorum checks.
@@ -91,11 +105,14 @@ pub(crate) struct Leader {
     pub(crate) round: Index,
     pub(crate) transfer: Option<Transfer>,
     pub(crate) reads: Reads,
+    /// The bytes proposed in this term and not committed.
     pub(crate) uncommitted: Uncommitted,
 }
 
-/// An attempt fails until other voters notice that the leader is gone, which takes 50 ms if it is
-/// silent. Sixteen attempts last about 90 ms.
+/// Limits the retries of a fast election. An attempt fails while other voters have not noticed the
+/// leader's end. They notice at once when its port refuses connections, and after 50 ms when it is
+/// silent. At 1 to 10 ms each, sixteen attempts last about 90 ms. After that, the regular election
+/// timer applies.
 const FAST_ELECTION_RETRIES_MAX: u32 = 16;
 
 /// This many failed campaigns may be due to split votes or restarts.
@@ -111,6 +128,7 @@ impl FastElection {
         FastElection { suspect, term, retries_left, attempt: Attempt::Scheduled }
     }
 
+    /// Whether `peer` is the suspected leader and `term` is still the one that it led.
     pub(crate) fn suspects(&self, peer: NodeId, term: Term) -> bool {
         self.suspect == peer && self.term == term
     }
@@ -128,8 +146,8 @@ impl Role {
 }
 
 impl Raft {
-    /// This also resets a follower: what it verified against one leader says nothing about the next
-    /// one's log.
+    /// Becomes a follower in `term`, of `leader` if it is known. This also resets a follower: what
+    /// it verified against one leader says nothing about the next one's log.
     pub(crate) fn become_follower(
         &mut self,
         term: Term,
@@ -161,8 +179,8 @@ impl Raft {
         }
     }
 
-    /// Starts a pre-vote (thesis §9.6). The member forgets the former leader, and stops withholding
-    /// votes.
+    /// Becomes a pre-candidate: asks the other voters whether it could win, without raising its
+    /// term (thesis §9.6). It forgets the former leader, and thus withholds no more votes.
     pub(crate) fn become_pre_candidate(
         &mut self,
         election: Option<FastElection>,
@@ -185,8 +203,9 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
-    /// Raises the term and votes for itself (§5.2). That vote counts once durable. Only a
-    /// leadership transfer skips the pre-vote (thesis §3.10).
+    /// Becomes a candidate: raises the term and votes for itself (§5.2). Its own vote counts once
+    /// durable, like any other. A follower becomes a candidate directly only in a leadership
+    /// transfer (thesis §3.10).
     pub(crate) fn become_candidate(&mut self, out: &mut Vec<Output>) {
         assert!(self.may_campaign(), "only a voter campaigns");
         let (election, failed_campaigns) = match &self.role {
@@ -205,6 +224,7 @@ impl Raft {
         self.reset_timer(Timer::Election, out);
     }
 
+    /// Becomes the leader, and starts its term with a no-op entry (§8).
     pub(crate) fn become_leader(&mut self, out: &mut Vec<Output>) {
         assert!(self.role.kind() == RoleKind::Candidate, "only a candidate becomes leader");
         assert!(self.hard_state.vote == Some(self.id), "invariant 7: a leader voted for itself");
@@ -227,6 +247,7 @@ impl Raft {
         assert!(self.log.last_index() == next, "invariant 9: the term starts with a no-op");
     }
 
+    /// Reports a change of role, term or leader.
     pub(crate) fn announce(&mut self, out: &mut Vec<Output>) {
         let soft_state: SoftState = self.soft_state();
         if self.announced != soft_state {

@@ -61,8 +61,10 @@ use crate::raft::Raft;
 use crate::role::{Leader, Role};
 
 impl Raft {
-    /// Replication continues after `last`. The peer's log still counts only after an
-    /// acknowledgement.
+    /// The peer has installed a snapshot that covers `last`, so replication continues right after
+    /// it. If the log was purged past that meanwhile, the next flush requests another snapshot.
+    ///
+    /// The peer's log counts only after an acknowledgement, as always.
     pub(crate) fn snapshot_delivered(&mut self, peer: NodeId, last: Index) {
         assert!(last <= self.commit_index, "a snapshot covers only what is committed");
         let Role::Leader(leader) = &mut self.role else { return };
@@ -71,6 +73,7 @@ impl Raft {
         }
     }
 
+    /// The driver could not deliver the snapshot, or cannot tell.
     pub(crate) fn snapshot_failed(&mut self, peer: NodeId) {
         let start = self.log.start().index;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -81,6 +84,7 @@ impl Raft {
 }
 
 impl Raft {
+    /// The state machine holds a snapshot that covers `last`.
     pub(crate) fn snapshot_installed(
         &mut self,
         last: LogId,
@@ -109,6 +113,7 @@ impl Raft {
         self.commit_installed(last.index, out);
     }
 
+    /// Drops the whole log and starts a new one after `last`.
     fn reset_log(&mut self, last: LogId, configuration: Configuration, out: &mut Vec<Output>) {
         let range = LogIdRange::empty(last);
         self.log = Log::new(&range);
@@ -124,7 +129,8 @@ impl Raft {
         }
     }
 
-    /// `last` is committed, so the current leader has it too (Leader Completeness, §5.4.3).
+    /// The log holds `last`, which is committed. Every later leader has that entry, and so has the
+    /// current one (Leader Completeness, §5.4.3).
     fn commit_installed(&mut self, last: Index, out: &mut Vec<Output>) {
         match &mut self.role {
             Role::Follower(follower) => {

@@ -24,9 +24,11 @@
 use crate::contract::{HardState, Index, LogId, WriteNumber};
 use crate::log::Log;
 
+/// The writes of one run of the process, and what they have made durable.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Stable {
     newest: WriteNumber,
+    /// The last write that is known to be durable.
     durable: WriteNumber,
     hard_state: HardState,
     /// The first write that held `hard_state`.
@@ -39,6 +41,7 @@ pub(crate) struct Stable {
 }
 
 impl Stable {
+    /// The state after a restart: everything read from disk is durable.
     pub(crate) fn new(hard_state: HardState, last: Index) -> Stable {
         let none = WriteNumber(0);
         Stable {
@@ -51,6 +54,7 @@ impl Stable {
         }
     }
 
+    /// Records a write: its term and vote and, if it changes the log, how. Returns its number.
     pub(crate) fn write(&mut self, hard_state: HardState, spliced: Option<Splice>) -> WriteNumber {
         self.newest = WriteNumber(self.newest.0 + 1);
         if self.hard_state != hard_state {
@@ -65,6 +69,7 @@ impl Stable {
         self.newest
     }
 
+    /// Records a write that resets the log to start after `last`. Returns its number.
     pub(crate) fn write_reset(&mut self, hard_state: HardState, last: Index) -> WriteNumber {
         let number = self.write(hard_state, None);
         self.durable_index = self.durable_index.min(last.previous());
@@ -120,11 +125,13 @@ impl Stable {
         self.holding <= self.durable
     }
 
+    /// The same writes, but the newest holds `hard_state`.
     pub(crate) fn with_hard_state(&self, hard_state: HardState) -> Stable {
         Stable { hard_state, ..self.clone() }
     }
 
-    /// Lowers all numbers so that the newest durable write becomes 0, and returns by how much.
+    /// Lowers all numbers so that the newest durable write becomes number 0, and returns by how
+    /// much. State from earlier writes is durable as well, so it may also belong to number 0.
     pub(crate) fn renumber(&mut self) -> u64 {
         let shift = self.durable.0;
         let lower = |number: WriteNumber| WriteNumber(number.0.saturating_sub(shift));
@@ -135,11 +142,13 @@ impl Stable {
         shift
     }
 
+    /// Whether the invariants above hold, as far as this type can tell.
     pub(crate) fn is_well_formed(&self, last: Index) -> bool {
         self.durable <= self.newest && self.holding <= self.newest && self.durable_index <= last
     }
 }
 
+/// How a write changes the log: it drops the entries after `after` and appends there.
 #[derive(Clone, Copy)]
 pub(crate) struct Splice {
     pub(crate) after: Index,

@@ -13,10 +13,11 @@ use crate::role::Role;
 
 impl Raft {
     /// Handles one input, and appends the resulting actions to `out`, in order. Empty and reuse the
-    /// vector to avoid allocations.
+    /// vector: then a steady state allocates nothing.
     ///
     /// # Panics
-    /// If an invariant is violated, by a bug here or by a driver or peer that breaks the contract.
+    /// When an invariant is violated, with its number or name. The cause is a driver or a peer that
+    /// breaks the contract, or a bug in this module. Continuing would risk committed entries.
     pub fn step(&mut self, input: Input, out: &mut Vec<Output>) {
         if self.reset_timers.take_start() {
             self.reset_timer(Timer::Election, out);
@@ -82,14 +83,20 @@ impl Raft {
     /// Figure 2, "all servers": a higher term makes a follower, and messages of a lower term are
     /// rejected.
     ///
-    /// A message with a term beyond [`Raft::accepted_term_max`] is treated as lost.
+    /// Three messages are handled before that rule. Pre-vote requests and granted pre-votes concern
+    /// a term that no member has started. So do vote requests while this member withholds its vote,
+    /// unless the leader itself asked the candidate to campaign (thesis §3.10).
+    ///
+    /// A term beyond [`Raft::accepted_term_max`] is a fault of the sender, and the whole message is
+    /// ignored. To the cluster, this is a lost message, which Raft tolerates.
     fn receive(&mut self, from: NodeId, message: Message, out: &mut Vec<Output>) {
         assert!(from != self.id, "a member sends nothing to itself");
         if self.accepted_term_max() < message.term() {
             return;
         }
         match &message {
-            // Neither a pre-vote request nor its grant changes any member's term (thesis §9.6).
+            // A pre-vote is about a term that has not started yet. Neither the request nor the
+            // grant changes any member's term (thesis §9.6).
             Message::PreVoteRequest(request) => {
                 return self.handle_pre_vote_request(from, request, out);
             }
@@ -117,8 +124,8 @@ impl Raft {
         self.receive_in_term(from, message, out);
     }
 
-    /// A fast election survives a rejection with a higher term, which only says in which term to
-    /// campaign next.
+    /// Adopts a higher term and, if the message is from a leader, follows it. A fast election
+    /// continues: a rejection with a higher term only says in which term to campaign next.
     fn follow_higher_term(
         &mut self,
         from: NodeId,
@@ -240,10 +247,12 @@ impl Raft {
     }
 
     /// Answers a request of an older term with the current term, so that the sender steps down
-    /// (§5.1).
+    /// (§5.1). Responses of an older term are ignored, because their requests are obsolete.
     ///
-    /// The receiver may lead the current term by the time this arrives. The response therefore
-    /// names round 0, which no read waits for, and index 1, from which probing is always safe.
+    /// By the time this response arrives, its receiver may lead the current term. It must not
+    /// mistake the response for one to a request of that term. Therefore the response names round
+    /// 0, which no read waits for, and the log's first index. Should that be the index of the
+    /// current probe, the next probe starts at the beginning of the log, which is always safe.
     fn reject_older_term(&mut self, to: NodeId, message: &Message, out: &mut Vec<Output>) {
         let term = self.term();
         let message = match message {
@@ -285,9 +294,11 @@ impl Raft {
     }
 }
 
+/// A role, and which messages must not reach it.
 type Forbidden = (RoleKind, fn(&Message) -> bool);
 
-/// Each of these would mean that a term has two leaders (Election Safety, figure 3).
+/// The messages that a role cannot receive in its own term in a correct cluster. Each would mean
+/// that a term has two leaders (Election Safety, figure 3).
 const FORBIDDEN: [Forbidden; 3] = [
     (RoleKind::Leader, |message| matches!(message, Message::AppendRequest(_))),
     (RoleKind::Leader, |message| matches!(message, Message::Heartbeat(_))),

@@ -34,9 +34,11 @@ pub(crate) struct Transfer {
     pub(crate) timeout_now: TimeoutNowState,
 }
 
+/// Whether the target of a transfer was asked to campaign.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum TimeoutNowState {
     Due,
+    /// The leader has asked it since the last heartbeat.
     Sent,
 }
 
@@ -67,6 +69,9 @@ impl Raft {
         self.begin_transfer(to, out);
     }
 
+    /// A leader that a committed configuration has removed from the voters transfers leadership. If
+    /// the target does not take over in time, the leader steps down, and the others wait for their
+    /// election timers.
     pub(crate) fn transfer_after_removal(&mut self, out: &mut Vec<Output>) {
         let Role::Leader(leader) = &self.role else { return };
         if leader.transfer.is_some() {
@@ -81,6 +86,7 @@ impl Raft {
         }
     }
 
+    /// The transfer has lasted for an election timeout.
     pub(crate) fn abort_transfer(&mut self, out: &mut Vec<Output>) {
         let is_voter = self.configuration().is_voter(self.id);
         let is_committed = self.is_configuration_committed();
@@ -95,6 +101,7 @@ impl Raft {
         }
     }
 
+    /// A configuration is in force in which the target cannot lead.
     pub(crate) fn check_transfer_target(&mut self, out: &mut Vec<Output>) {
         let current = self.membership.current();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -104,7 +111,8 @@ impl Raft {
         }
     }
 
-    /// Runs after the send credits, so that the target learns the commit index before it campaigns.
+    /// Asks the target to campaign if that is due and it has the whole log. This happens on a flush
+    /// and after the send credits, so that the target knows the commit index first.
     pub(crate) fn flush_transfer(&mut self, out: &mut Vec<Output>) {
         let last = self.log.last_index();
         let term = self.term();
@@ -120,6 +128,7 @@ impl Raft {
         out.push(Output::Send { to: transfer.to, message });
     }
 
+    /// The heartbeat timer has fired. `TimeoutNow` may have been lost, so it is sent again.
     pub(crate) fn repeat_timeout_now(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         if let Some(transfer) = &mut leader.transfer {
@@ -145,12 +154,14 @@ impl Raft {
         self.announce(out);
     }
 
+    /// The driver requests that a leader steps down and stops sending.
     pub(crate) fn step_down(&mut self, out: &mut Vec<Output>) {
         if self.role() == RoleKind::Leader {
             self.become_follower(self.term(), None, out);
         }
     }
 
+    /// Why the leader rejects proposals at the moment, if it does.
     pub(crate) fn rejects_proposals(&self) -> Option<RejectReason> {
         self.transfer_target().map(|_| RejectReason::TransferInProgress)
     }
@@ -168,11 +179,14 @@ impl Raft {
         self.reset_timer(Timer::Transfer, out);
     }
 
-    /// An outgoing voter would have to transfer leadership again.
+    /// Whether the member is a voter that remains one. A departing voter would have to transfer
+    /// leadership again.
     fn may_succeed(&self, to: NodeId) -> bool {
         to != self.id && self.configuration().voters.contains(&to)
     }
 
+    /// The other voter that holds most of the log. A tie goes to a voter that has responded since
+    /// the last quorum check.
     fn best_successor(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         let others = self.configuration().voters.iter().filter(|id| **id != self.id);

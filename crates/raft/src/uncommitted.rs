@@ -1,4 +1,6 @@
-//! Counts a leader's uncommitted bytes, to bound its memory while it has no quorum (thesis §6.2).
+//! Counts the bytes that a leader has proposed and not committed yet. This bounds the memory of a
+//! leader without a quorum, which continues for an election timeout (thesis §6.2). The caller
+//! rejects proposals when there is no room.
 //!
 //! Invariants:
 //!
@@ -9,7 +11,9 @@ use std::collections::VecDeque;
 
 use crate::contract::Index;
 
-/// Proposals share a batch up to this fraction of the limit, which bounds the number of batches.
+/// Consecutive proposals share a batch while it is smaller than this fraction of the limit. However
+/// small the proposals are, there are at most twice as many batches. Bytes are released late by at
+/// most this fraction.
 const BATCHES: u64 = 1024;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -31,6 +35,7 @@ impl Uncommitted {
         self.total == 0 || self.total.saturating_add(bytes) <= bytes_max
     }
 
+    /// Adds a proposal of `bytes` that ends at `last`.
     pub(crate) fn add(&mut self, last: Index, bytes: u64, bytes_max: u64) {
         self.total += bytes;
         if let Some(newest) = self.batches.back_mut() {
@@ -51,6 +56,7 @@ impl Uncommitted {
         }
     }
 
+    /// The bytes proposed and not known to be committed.
     pub(crate) fn bytes(&self) -> u64 {
         self.total
     }

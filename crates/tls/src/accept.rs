@@ -29,19 +29,19 @@ const WRITE_BYTES_MAX: usize = 65_000;
 pub struct AcceptorSettings {
     /// The server certificate and its key.
     pub own: KeyPair,
-    /// The trusted CAs. Without them, clients need no certificate.
+    /// The trusted certificate authorities. Without them, clients need no certificate.
     pub trusted: Option<PathBuf>,
     /// The certificate revocation list.
     pub revoked: Option<PathBuf>,
-    /// Allowed common names of clients; empty for any.
+    /// The allowed common names of client certificates; empty for any.
     pub common_names: Vec<String>,
-    /// Allowed host names of clients; empty for any.
+    /// The allowed host names in client certificates; empty for any.
     pub host_names: Vec<String>,
     /// Whether a client's address must match its certificate ([`check_san`]).
     pub check_origin: bool,
     /// Protocol versions and cipher suites.
     pub protocol: Protocol,
-    /// ALPN protocols; empty for any.
+    /// The supported application protocols (ALPN); empty for any.
     pub spoken: Vec<Vec<u8>>,
 }
 
@@ -62,13 +62,14 @@ pub struct Acceptor {
     pub(crate) names: AllowedNames,
 }
 
+/// What an acceptor has built from its files, and replaces as a whole when they change.
 struct Files {
     config: Arc<ServerConfig>,
     revoked: Revoked,
 }
 
 impl Acceptor {
-    /// Reads the files.
+    /// Creates an acceptor, and reads its files.
     ///
     /// # Errors
     /// A file cannot be read or used.
@@ -94,7 +95,8 @@ impl Acceptor {
         self.files.current().map(|files| Arc::clone(&files.revoked)).unwrap_or_default()
     }
 
-    /// Performs the handshake. Also returns the client's certificate, if any.
+    /// Performs the handshake. Returns the stream and the client's certificate, if it has presented
+    /// one.
     ///
     /// # Errors
     /// The handshake fails, or the client is rejected.
@@ -118,6 +120,7 @@ impl Acceptor {
     }
 }
 
+/// Reads the certificate, the key and the trusted CAs into a rustls configuration.
 fn config(settings: &AcceptorSettings, revoked: &Revoked) -> Result<ServerConfig, TlsError> {
     let (chain, key) = settings.own.read()?;
     let provider = settings.protocol.provider();
@@ -143,7 +146,7 @@ fn config(settings: &AcceptorSettings, revoked: &Revoked) -> Result<ServerConfig
     let mut config =
         builder.with_single_cert(chain, key).map_err(|error| settings.own.refused(&error))?;
     config.alpn_protocols = settings.spoken.clone();
-    // Crate invariant 2.
+    // A resumed session would skip verification against the current files (crate invariant 2).
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)

@@ -1,7 +1,7 @@
-//! A cluster's own certificate authorities (CAs).
+//! A cluster's own certificate authorities (CAs), as files in one directory.
 //!
-//! There are two, because a client's certificate must not open the peer port. Keys are ECDSA P-256,
-//! which every TLS library supports.
+//! There are two, because a peer can change all data: a client's certificate must not open the peer
+//! port. Keys are ECDSA P-256, which every TLS library supports.
 //!
 //! Invariants:
 //! 1. A key is never replaced, and only its owner can read it.
@@ -24,37 +24,40 @@ use crate::error::TlsError;
 use crate::files::{self, KeyPair};
 use crate::protocol::Protocol;
 
-/// Lets a host with a slow clock accept a new certificate at once.
+/// Certificates start in the past, so that a host with a slow clock accepts them at once.
 const BACKDATE: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// RFC 5280, `ub-common-name`.
+/// The longest common name (RFC 5280, `ub-common-name`).
 const NAME_BYTES_MAX: usize = 64;
-/// Backups and health checks connect from the member's own host.
+/// Hosts that are added to every server certificate, because backups and health checks connect
+/// from the member's own host.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// The file stem of the CA for the client port.
 const CLIENT_CA: &str = "ca";
+/// The file stem of the CA for the peer port.
 const PEER_CA: &str = "peer-ca";
 
-/// Issues certificates.
+/// The directory of a cluster's CAs, and the terms on which they issue certificates.
 #[derive(Clone, Debug)]
 pub struct Authorities {
     /// Holds the CAs and all that they issue.
     pub directory: PathBuf,
     /// The validity of new certificates.
     pub days: u16,
-    /// Whether to replace existing certificates.
+    /// Whether to replace existing certificates, instead of creating new ones.
     pub renew: bool,
 }
 
 /// A new certificate.
 #[derive(Clone, Debug)]
 pub struct Issued {
-    /// The certificate and its key.
+    /// Where the certificate and its key are.
     pub files: KeyPair,
-    /// `YYYY-MM-DD` in UTC.
+    /// The day on which it expires, as `YYYY-MM-DD` in UTC.
     pub expires: String,
 }
 
-/// A request signs all certificates before it writes any.
+/// A certificate that is not written yet. A request signs all before it writes any.
 struct Signed {
     issued: Issued,
     certificate: String,
@@ -62,7 +65,7 @@ struct Signed {
 }
 
 impl Authorities {
-    /// Creates the client CA and the peer CA.
+    /// Creates the CA of the client port and that of the peer port.
     ///
     /// # Errors
     /// They exist already, or the directory cannot be written.
@@ -71,7 +74,7 @@ impl Authorities {
         self.write([sign(CLIENT_CA)?, sign(PEER_CA)?])
     }
 
-    /// Issues a member's server and peer certificates.
+    /// Issues a member's certificates for the client port and for the peer port.
     ///
     /// # Errors
     /// The name or a host is invalid, a certificate exists already, or a CA cannot be used.
@@ -89,7 +92,7 @@ impl Authorities {
         ])
     }
 
-    /// Issues a user's client certificate.
+    /// Issues a client certificate that identifies a user.
     ///
     /// # Errors
     /// The name is invalid, the certificate exists already, or the CA cannot be used.
@@ -106,6 +109,8 @@ impl Authorities {
         }
     }
 
+    /// Signs the certificate for the files `stem`, without writing it. A renewal keeps the existing
+    /// key. Without a `ca`, the certificate signs itself.
     fn sign(
         &self,
         stem: &str,
@@ -150,7 +155,7 @@ impl Authorities {
         Ok(Signed { issued, certificate: certificate.map_err(unsigned)?.pem(), key })
     }
 
-    /// Also returns the CA's expiry.
+    /// Reads a CA, and the time at which it expires.
     fn open(&self, ca: &str) -> Result<(Issuer<'static, Key>, SystemTime), TlsError> {
         let KeyPair { certificate: path, key } = self.files(ca);
         if !path.exists() {
@@ -175,6 +180,8 @@ impl Authorities {
         Ok((Issuer::new(ca_params(ca), key), parsed.validity().not_after.to_datetime().into()))
     }
 
+    /// Writes the certificates, each after its key. An existing key file is left alone (invariant
+    /// 1).
     fn write(&self, all: impl IntoIterator<Item = Signed>) -> Result<Vec<Issued>, TlsError> {
         let write = |Signed { issued, certificate, key }| {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
@@ -201,6 +208,7 @@ fn ca_params(ca: &str) -> CertificateParams {
     params
 }
 
+/// The parameters of a member's or a user's certificate. Fails if the name or a host is invalid.
 fn leaf_params(name: &str, hosts: &[String]) -> Result<CertificateParams, TlsError> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains('/') {
         return Err(TlsError::Setting(format!(
@@ -229,8 +237,10 @@ fn read_key(path: &Path) -> Result<Key, TlsError> {
         .map_err(|_| TlsError::content(path, "a private key in PKCS #8", "restore the file"))
 }
 
+/// Replaces a file by one rename, so that no reader sees a part of it (invariant 2).
 fn write_file(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let part = path.with_extension("part");
+    // An interrupted run may have left it. If it stays, the next line fails.
     let _ = fs::remove_file(&part);
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&part)?;
     file.write_all(text.as_bytes())?;

@@ -1,4 +1,4 @@
-//! Certificate parsing.
+//! The relevant fields of a certificate.
 
 use std::net::IpAddr;
 
@@ -8,12 +8,14 @@ use x509_parser::extensions::GeneralName;
 /// The relevant fields of a certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Certificate {
-    /// The subject's common name, or empty. As in Go, the last of several counts.
+    /// The subject's common name, empty if there is none. As in Go, the last one counts if there
+    /// are several. It can identify an etcd user.
     pub common_name: String,
-    /// Subject alternative host names.
+    /// The host names among the subject alternative names.
     pub host_names: Vec<String>,
-    /// Subject alternative IP addresses.
+    /// The IP addresses among the subject alternative names.
     pub addresses: Vec<IpAddr>,
+    /// The serial numbers of the certificate and of its chain.
     pub(crate) serials: Vec<Vec<u8>>,
 }
 
@@ -21,7 +23,7 @@ impl Certificate {
     /// Parses a certificate.
     ///
     /// # Errors
-    /// The certificate is malformed.
+    /// A sentence, if the certificate is malformed.
     pub fn read(der: &CertificateDer<'_>) -> Result<Certificate, String> {
         let (_, parsed) = x509_parser::parse_x509_certificate(der)
             .map_err(|error| format!("the certificate cannot be read: {error}"))?;
@@ -56,6 +58,7 @@ pub(crate) fn serial(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
     Some(parsed.raw_serial().to_vec())
 }
 
+/// Whether the certificate's extended key usage forbids to dial with it.
 pub(crate) fn is_only_for_servers(der: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(der) else { return false };
     let usage = parsed.extended_key_usage().ok().flatten();
@@ -71,7 +74,8 @@ mod tests {
     #[test]
     fn the_last_of_several_common_names_counts() {
         let mut params = CertificateParams::new(Vec::new()).expect("it needs no name");
-        // rcgen writes one value per type, but counts an object identifier as another type.
+        // rcgen writes one value per type. A type given by its object identifier counts as another
+        // one.
         let by_number = DnType::CustomDnType(vec![2, 5, 4, 3]);
         params.distinguished_name.push(DnType::CommonName, "Users");
         params.distinguished_name.push(by_number, DnValue::Utf8String("ann".to_owned()));

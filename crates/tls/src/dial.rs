@@ -22,11 +22,11 @@ use crate::verify::AnyServer;
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Trust {
-    /// Those signed by the CAs in this file.
+    /// Those signed by the authorities in this file.
     File(PathBuf),
-    /// Those that the operating system trusts.
+    /// Those signed by the authorities that the operating system trusts.
     System,
-    /// Any, including that of a man in the middle.
+    /// Any certificate: this protects from eavesdropping, but not from a man in the middle.
     Any,
 }
 
@@ -37,11 +37,11 @@ pub struct DialerSettings {
     pub own: Option<KeyPair>,
     /// Which server certificates to trust.
     pub trust: Trust,
-    /// The name to verify instead of the dialled host.
+    /// The name that server certificates must be for, instead of the dialled host.
     pub server_name: Option<String>,
     /// Protocol versions and cipher suites.
     pub protocol: Protocol,
-    /// ALPN protocols.
+    /// The requested application protocols (ALPN).
     pub spoken: Vec<Vec<u8>>,
 }
 
@@ -53,7 +53,7 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Reads the files.
+    /// Creates a dialer, and reads its files.
     ///
     /// # Errors
     /// A file cannot be read or used.
@@ -68,19 +68,19 @@ impl Dialer {
         Ok(Dialer { config, server_name })
     }
 
-    /// Starts a connection to `host`.
+    /// The initial state of a connection to `host`.
     ///
     /// # Errors
-    /// The host is invalid, or the files cannot be used.
+    /// The host is neither a name nor an IP address, or the files cannot be used.
     pub fn begin(&self, host: &str) -> io::Result<ClientConnection> {
         let config = self.config.current().map_err(io::Error::other)?;
         ClientConnection::new(config, self.name(host)?).map_err(io::Error::other)
     }
 
-    /// Performs the handshake.
+    /// Performs the handshake with `host` over a stream.
     ///
     /// # Errors
-    /// The handshake fails.
+    /// The handshake fails, or the server's certificate is not trusted.
     pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         host: &str,
@@ -98,6 +98,7 @@ impl Dialer {
     }
 }
 
+/// Reads the trusted CAs and any client certificate into a rustls configuration.
 fn config(settings: &DialerSettings) -> Result<ClientConfig, TlsError> {
     let provider = settings.protocol.provider();
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -121,7 +122,7 @@ fn config(settings: &DialerSettings) -> Result<ClientConfig, TlsError> {
         }
     };
     config.alpn_protocols = settings.spoken.clone();
-    // Crate invariant 2.
+    // A resumed session would skip verification against the current files (crate invariant 2).
     config.resumption = Resumption::disabled();
     Ok(config)
 }

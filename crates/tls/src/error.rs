@@ -1,8 +1,8 @@
-//! TLS errors.
+//! Errors in TLS files and settings.
 
 use std::path::{Path, PathBuf};
 
-/// Why TLS cannot be set up.
+/// Why TLS cannot be set up. Each variant's [`std::fmt::Display`] is a sentence with the remedy.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum TlsError {
@@ -24,7 +24,7 @@ pub enum TlsError {
     },
     /// A setting has an invalid value.
     Setting(String),
-    /// The files or settings cannot be used together.
+    /// Certificate and key do not match, or the settings leave no protocol version or cipher suite.
     Refused(String),
 }
 

@@ -1,4 +1,4 @@
-//! Certificate expiry.
+//! The expiry of certificates in a file.
 
 use std::path::Path;
 
@@ -12,17 +12,19 @@ use crate::files;
 pub struct Expiry {
     /// The certificate's subject.
     pub subject: String,
-    /// The serial number in hexadecimal.
+    /// Its serial number in hexadecimal. Distinguishes a renewed certificate from the old one,
+    /// which has the same subject.
     pub serial: String,
-    /// In Unix seconds.
+    /// The first second of its validity, in seconds since the Unix epoch.
     pub not_before: i64,
-    /// In Unix seconds, inclusive.
+    /// The last second of its validity, in seconds since the Unix epoch.
     pub not_after: i64,
-    /// `not_after` as `YYYY-MM-DD` in UTC.
+    /// The day of that second, as `YYYY-MM-DD` in UTC.
     pub last_day: String,
 }
 
-/// The certificates in a PEM file, except malformed ones.
+/// The certificates in a PEM file, in its order. Malformed ones are skipped, because TLS does not
+/// use them either.
 ///
 /// # Errors
 /// The file cannot be read or contains no certificate.

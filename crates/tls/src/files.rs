@@ -11,9 +11,9 @@ use crate::error::TlsError;
 /// A certificate chain and its private key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyPair {
-    /// PEM file, leaf certificate first.
+    /// PEM file with the certificates, beginning with the own one.
     pub certificate: PathBuf,
-    /// PEM file.
+    /// PEM file with the private key.
     pub key: PathBuf,
 }
 
@@ -32,6 +32,7 @@ impl KeyPair {
         [self.certificate.clone(), self.key.clone()].into_iter()
     }
 
+    /// The error for a certificate and a key that rustls does not accept together.
     pub(crate) fn refused(&self, error: &rustls::Error) -> TlsError {
         let remedy = match error {
             rustls::Error::General(_) if !cfg!(feature = "aws-lc") => {
@@ -52,6 +53,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::File { path: path.to_owned(), error })
 }
 
+/// Returns at least one certificate.
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const EXPECTED: &str = "certificates in PEM";
     let bytes = read(path)?;
@@ -66,11 +68,13 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 
 pub(crate) fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
+    // Distributions may ship certificates that rustls cannot use. They are skipped.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots
 }
 
-/// As in etcd, neither the list's signature nor its age is checked, because the file is local.
+/// The serial numbers in a certificate revocation list, in PEM or DER. As in etcd, neither the
+/// list's signature nor its age is checked, because the file is local.
 pub(crate) fn revoked(path: &Path) -> Result<Vec<Vec<u8>>, TlsError> {
     let bytes = read(path)?;
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)

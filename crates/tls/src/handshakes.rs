@@ -1,8 +1,9 @@
-//! Runs TLS handshakes on separate threads, because they are expensive and anyone can start one.
+//! Runs TLS handshakes on separate threads, because each takes up to a millisecond of processor
+//! time and any program can start one.
 //!
 //! Invariants:
-//! 1. Concurrent handshakes per address are limited. A new one replaces the oldest, which has most
-//!    likely stalled.
+//! 1. The number of concurrent handshakes per address is limited. A new one replaces the oldest,
+//!    which most likely stalls. So one address delays others by a bounded time.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -25,6 +26,7 @@ use crate::accept::Acceptor;
 use crate::certificate::Certificate;
 use crate::verify::Revoked;
 
+/// How often the revocation list is checked for open connections.
 const REVOKED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Accepts TLS connections on threads that stop when this is dropped.
@@ -32,31 +34,39 @@ const REVOKED_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Handshakes {
     pub(crate) acceptor: Arc<Acceptor>,
     threads: Vec<Thread>,
+    /// Counts handshakes, to assign them to the threads in turn.
     next: AtomicUsize,
     per_address_max: usize,
+    /// The running handshakes, oldest first.
     in_progress: Arc<Mutex<VecDeque<InProgress>>>,
+    /// The current revocation list, which open connections watch.
     pub(crate) revoked: watch::Receiver<Revoked>,
 }
 
+/// A thread for handshakes, with a runtime of its own.
 #[derive(Debug)]
 struct Thread {
     runtime: Handle,
+    /// Stops the thread on drop.
     _stop: oneshot::Sender<()>,
 }
 
+/// A running handshake, which counts towards the limit of its address.
 #[derive(Debug)]
 struct InProgress {
     address: IpAddr,
     task: AbortHandle,
 }
 
+/// Aborts a handshake whose caller no longer waits for it.
 struct Waiting<'a> {
     handshakes: &'a Handshakes,
     task: AbortHandle,
 }
 
 impl Handshakes {
-    /// Starts the threads, each of which calls `prepare` first.
+    /// Starts the handshake threads, each of which calls `prepare` first. `per_address_max` limits
+    /// the concurrent handshakes from one address.
     ///
     /// # Errors
     /// The system refuses a thread.
@@ -75,21 +85,23 @@ impl Handshakes {
         Ok(Handshakes { acceptor, threads, next, per_address_max, in_progress, revoked })
     }
 
-    /// Resolves once a certificate in the peer's chain is revoked.
+    /// Resolves once the peer's certificate, or one in its chain, is revoked.
     pub fn until_revoked(&self, shown: Certificate) -> impl Future<Output = ()> + Send + use<> {
         let mut lists = self.revoked.clone();
         async move {
             let is_on = |list: &Revoked| shown.serials.iter().any(|serial| list.contains(serial));
             if lists.wait_for(is_on).await.is_err() {
+                // The list is no longer checked.
                 std::future::pending().await
             }
         }
     }
 
-    /// See [`Acceptor::accept`].
+    /// Performs the handshake; see [`Acceptor::accept`].
     ///
     /// # Errors
-    /// The handshake fails, or a newer one replaces it.
+    /// As of [`Acceptor::accept`]; or newer handshakes from the same address have replaced this
+    /// one.
     pub async fn accept(
         &self,
         stream: TcpStream,
@@ -116,6 +128,7 @@ impl Handshakes {
         Ok((stream, certificate))
     }
 
+    /// Registers a handshake, and aborts the oldest one at the limit (invariant 1).
     fn begin(&self, address: IpAddr, task: AbortHandle) -> Waiting<'_> {
         let mut in_progress = self.in_progress.lock().expect("nothing panics under the lock");
         let mut same = in_progress.iter().enumerate().filter(|(_, one)| one.address == address);
@@ -130,6 +143,8 @@ impl Handshakes {
     }
 }
 
+/// Rereads the revocation list periodically and publishes changes. Without this, a revoked client
+/// could keep its open connection for ever.
 async fn follow_revoked(acceptor: Arc<Acceptor>, lists: watch::Sender<Revoked>) {
     loop {
         tokio::time::sleep(REVOKED_INTERVAL).await;
@@ -159,14 +174,17 @@ impl Thread {
         let (stop, stopped) = oneshot::channel();
         std::thread::Builder::new().name("jangada-tls".into()).spawn(move || {
             prepare();
+            // An error means that the sender was dropped, which is the signal to stop.
             let _ = runtime.block_on(stopped);
+            // Does not wait for blocking work, such as a DNS lookup.
             runtime.shutdown_background();
         })?;
         Ok(Thread { runtime: handle, _stop: stop })
     }
 }
 
-/// A socket that can move between runtimes. It is unusable while detached.
+/// A socket that can move between runtimes. [Detach](Socket::detach) it from the first and
+/// [attach](Socket::attach) it to the second; it cannot be used in between.
 #[derive(Debug)]
 pub struct Socket {
     attached: Option<TcpStream>,
@@ -319,6 +337,7 @@ mod tests {
         assert!(handshakes.in_progress.lock().expect("no panic").is_empty());
     }
 
+    /// Invariant 1.
     #[tokio::test]
     async fn a_handshake_that_stalls_makes_way_for_a_newer_one() {
         let (handshakes, _folder) = start(1);

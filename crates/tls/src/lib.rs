@@ -1,5 +1,9 @@
 //! TLS for clients and peers, with etcd's files, flags and rules, based on rustls.
 //!
+//! Responsible for reading certificates, keys and revocation lists, and for reloading them when the
+//! files change; for verifying peers, on threads of its own; and for creating certificates. Not
+//! responsible for connections, nor for the permissions of an authenticated client.
+//!
 //! Invariants:
 //! 1. If a changed file cannot be used, the previous configuration stays in force. This is logged
 //!    once.

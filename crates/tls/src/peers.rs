@@ -1,7 +1,7 @@
 //! TLS between members, for the transport of the crate `jangada-net`.
 //!
-//! A member sends entries on connections that it dials, so revocation and allowed names apply to
-//! those too.
+//! A member sends its entries on the connections that it dials. So the acceptor's revocation list
+//! and allowed names apply to those, too.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -27,27 +27,28 @@ use crate::protocol::Protocol;
 use crate::stream::Stream;
 use crate::verify::{AllowedNames, Revoked, check_unrevoked};
 
-/// Secures the connections of `https://` addresses.
+/// Secures the connections to and from addresses that begin with `https://`.
 #[derive(Debug)]
 pub struct PeerSecurity {
-    /// Without it, incoming connections are refused.
+    /// Does the handshakes of incoming connections. Without it, they are refused.
     pub acceptor: Option<Arc<Handshakes>>,
     /// Begins outgoing connections.
     pub dialer: Dialer,
     /// The address to dial from; `None` lets the system choose.
     pub source: Option<IpAddr>,
-    /// Whether members listen and dial with one certificate. Dialled members must then have an
-    /// allowed name.
+    /// Whether members listen and dial with the same certificate. A dialled member must then have
+    /// a name that the acceptor allows.
     pub has_one_certificate: bool,
 }
 
 impl PeerSecurity {
-    /// Limits concurrent handshakes per address. Each member opens three connections, and the
-    /// transport allows 64 unauthenticated ones.
+    /// The most concurrent handshakes from one address: each member has three connections to
+    /// another, and the transport allows 64 unauthenticated ones in total.
     pub const HANDSHAKES_MAX: usize = 16;
 
-    /// Mutual TLS with the CAs in the PEM file `trusted`. Reloads changed files, and starts one
-    /// thread.
+    /// Mutual TLS: both sides show a certificate that an authority in the PEM file `trusted` has
+    /// signed for their host. Changed files take effect without a restart. Starts one thread for
+    /// handshakes.
     ///
     /// # Errors
     /// A file cannot be read or used, or the system refuses a thread.
@@ -112,8 +113,10 @@ impl Security for PeerSecurity {
     }
 }
 
+/// An incoming connection from another member. Reads fail once its certificate is revoked.
 struct Accepted {
     stream: Stream<Socket>,
+    /// `None` once it has resolved.
     revocation: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
 
@@ -155,11 +158,13 @@ impl AsFd for Accepted {
     }
 }
 
+/// An outgoing connection to another member.
 struct Dialled {
     connection: ClientConnection,
     rules: Option<ListenerRules>,
 }
 
+/// What the certificate of a dialled member must satisfy, in addition to having a trusted CA.
 struct ListenerRules {
     /// Marked as changed until the listener has passed the check with this list.
     revoked: watch::Receiver<Revoked>,
@@ -167,6 +172,7 @@ struct ListenerRules {
 }
 
 impl Dialled {
+    /// Checks the listener's certificate in the handshake, and after each change of the list.
     fn check_listener(&mut self) -> io::Result<()> {
         let (Some(ListenerRules { revoked, names }), Some(chain @ [shown, ..])) =
             (&mut self.rules, self.connection.peer_certificates())
@@ -176,8 +182,8 @@ impl Dialled {
         if !revoked.has_changed().unwrap_or(true) {
             return Ok(());
         }
-        // The allowed names are those of dialers, and a server-only certificate may have another
-        // name.
+        // The allowed names are those of dialers. A member that cannot dial with this certificate
+        // has a second one, perhaps with another name.
         let names = names.as_ref().filter(|_| !is_only_for_servers(shown));
         let list = Arc::clone(&revoked.borrow_and_update());
         check_unrevoked(&list, chain)
@@ -209,6 +215,7 @@ impl Secured for Dialled {
     }
 
     fn readable(&mut self) -> usize {
+        // The next read returns the error.
         self.connection.process_new_packets().map_or(0, |state| state.plaintext_bytes_to_read())
     }
 
@@ -236,6 +243,7 @@ mod tests {
 
     use super::*;
 
+    /// An authority whose members allow the common name `member`.
     struct Authority {
         folder: tempfile::TempDir,
         issuer: Issuer<'static, Key>,
@@ -292,6 +300,7 @@ mod tests {
             self.write("crl", &list.pem().expect("it is whole"));
         }
 
+        /// A member without a revocation list and without allowed names.
         fn lenient(&self, own: KeyPair) -> PeerSecurity {
             PeerSecurity::mutual(own, &self.folder.path().join("ca")).expect("the files are good")
         }
@@ -314,6 +323,7 @@ mod tests {
         }
     }
 
+    /// The dialer's socket stays open as long as the first value.
     async fn connect(
         dialer: &PeerSecurity,
         listener: &PeerSecurity,

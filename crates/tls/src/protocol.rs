@@ -1,4 +1,4 @@
-//! TLS versions and cipher suites, named as in etcd.
+//! TLS versions and cipher suites, with the names that etcd's flags use.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ impl TlsVersion {
     /// Parses etcd's name of a version.
     ///
     /// # Errors
-    /// The name is invalid.
+    /// A sentence that lists the valid names.
     pub fn parse(name: &str) -> Result<TlsVersion, TlsError> {
         match name {
             "TLS1.2" => Ok(TlsVersion::Tls12),
@@ -40,7 +40,8 @@ impl TlsVersion {
     }
 }
 
-/// The supported suites. As in etcd, those of TLS 1.3 cannot be disabled.
+/// The configurable cipher suites, with etcd's names. As in etcd, those of TLS 1.3 are always
+/// enabled with it.
 pub const CIPHER_SUITES: [(&str, SupportedCipherSuite); 11] = {
     use library::cipher_suite as suite;
     [
@@ -84,10 +85,11 @@ impl Default for Protocol {
 }
 
 impl Protocol {
-    /// Empty `suites` allows all. The versions default to 1.2 and 1.3.
+    /// Combines cipher suites (all if `suites` is empty) and a range of versions. Without a bound,
+    /// the range is from 1.2 to the latest version.
     ///
     /// # Errors
-    /// A suite is unsupported, or nothing remains.
+    /// A sentence, if a cipher suite is unknown or not supported, or if nothing remains.
     pub fn new(
         suites: &[String],
         oldest: Option<TlsVersion>,

@@ -1,4 +1,9 @@
-//! Reloads configuration when its files change.
+//! Configuration that is reloaded when its files change.
+//!
+//! Certificates expire, and a member should not need a restart to use renewed ones.
+//!
+//! Each handshake checks for changes. Its `stat` calls take microseconds, while the handshake takes
+//! up to a millisecond.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -7,25 +12,32 @@ use std::time::SystemTime;
 use crate::error::TlsError;
 use crate::expiry::{check_unexpired, expiries};
 
+/// Modification time, size, and inode, since a link may lead to another file.
 type Stamp = Option<(SystemTime, u64, u64)>;
 
+/// Builds the value from the files.
 type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
 
+/// A value that is built from files, and built again when one of them changes.
 pub(crate) struct Reload<T> {
     paths: Vec<PathBuf>,
+    /// The certificate that this side presents, if any.
     own: Option<PathBuf>,
     make: Make<T>,
     state: Mutex<State<T>>,
 }
 
 struct State<T> {
+    /// The stamp of each file at the last attempt, successful or not.
     stamps: Vec<Stamp>,
+    /// The last value that could be built. Without files, it is built on first use.
     value: Option<Arc<T>>,
-    /// When the changed certificate becomes valid, in Unix seconds.
+    /// When the changed certificate becomes valid, in seconds since the Unix epoch.
     retry_at: Option<i64>,
 }
 
 impl<T> Reload<T> {
+    /// Reads any files at once, so that errors appear at startup.
     pub(crate) fn new(
         paths: Vec<PathBuf>,
         make: impl Fn() -> Result<T, TlsError> + Send + Sync + 'static,
@@ -36,19 +48,22 @@ impl<T> Reload<T> {
         Ok(Reload { paths, own: None, make: Box::new(make), state })
     }
 
-    /// Changed files are unusable while this certificate is not valid.
+    /// From now on, changed files are unusable while this certificate is not valid.
     pub(crate) fn presenting(self, own: Option<PathBuf>) -> Reload<T> {
         Reload { own, ..self }
     }
 
+    /// Keeps the previous value if the files cannot be used (crate invariant 1).
     pub(crate) fn current(&self) -> Result<Arc<T>, TlsError> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         self.current_at(now.as_secs().cast_signed())
     }
 
+    /// The value at `now`, in seconds since the Unix epoch. Builds it again if a file has changed
+    /// or a new certificate has become valid.
     fn current_at(&self, now: i64) -> Result<Arc<T>, TlsError> {
         let mut state = self.state.lock().expect("nothing panics under the lock");
-        // Taken before reading, so that the next call detects a concurrent change.
+        // Taken before the files are read, so that the next call detects a concurrent change.
         let stamps: Vec<Stamp> = self.paths.iter().map(stamp).collect();
         if let Some(value) = &state.value
             && stamps == state.stamps
@@ -108,6 +123,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("number");
         let write = |text: &str| {
+            // Replaces the file by renaming another one, as tools for certificates do.
             let other = folder.path().join("other");
             std::fs::write(&other, text).expect("a file can be written");
             std::fs::rename(&other, &path).expect("a file can be moved");

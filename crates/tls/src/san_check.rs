@@ -1,7 +1,8 @@
-//! Checks subject alternative names (SANs) as etcd does.
+//! Checks that a client's address matches its certificate's subject alternative names.
 //!
-//! A certificate without SANs passes. Otherwise a SAN must match the client's address: directly, or
-//! by forward or reverse lookup.
+//! The rule is etcd's. A certificate without alternative names passes. Otherwise, the client's
+//! address must be one of them, or one of the host names must resolve to it. Or the address's
+//! reverse lookup must match one of the host names, including wildcards.
 
 use std::net::IpAddr;
 
@@ -38,6 +39,7 @@ async fn is_named(names: &[String], remote: IpAddr) -> bool {
     if names.is_empty() {
         return false;
     }
+    // The system call blocks.
     let found = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&remote)).await;
     let Ok(Ok(found)) = found else { return false };
     names.iter().any(|name| matches(name, found.trim_end_matches('.')))

@@ -1,5 +1,5 @@
-//! Self-signed certificates (`--auto-tls`, `--peer-auto-tls`), which do not authenticate the
-//! server.
+//! Self-signed certificates (`--auto-tls`, `--peer-auto-tls`). They protect from eavesdropping and
+//! do not authenticate the server.
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
@@ -12,12 +12,13 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair as Key, 
 use crate::error::TlsError;
 use crate::files::{self, KeyPair};
 
-/// etcd's file name.
+/// The name of the certificate's file, as in etcd.
 pub const SELF_SIGNED_CERTIFICATE: &str = "cert.pem";
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Returns the key pair in `folder`, creating it if necessary.
+/// The certificate and key in `folder`. Creates them for `hosts`, valid for `years`, if they do not
+/// exist.
 ///
 /// # Errors
 /// The files cannot be written, or the existing certificate has expired.
@@ -67,6 +68,7 @@ pub fn self_signed(folder: &Path, hosts: &[String], years: u32) -> Result<KeyPai
     Ok(pair)
 }
 
+/// Fails if the existing certificate is not valid now.
 fn check_age(pair: &KeyPair) -> Result<(), TlsError> {
     let path = &pair.certificate;
     let found = files::certificates(path)?;

@@ -1,7 +1,8 @@
-//! The CAs and self-signed certificates in a file.
+//! Trust anchors: the authorities and self-signed certificates in a file.
 //!
-//! `openssl req -x509` creates a CA certificate, which RFC 5280 does not allow for a connection.
-//! Like etcd, this module accepts one if the trusted file contains that very certificate.
+//! `openssl req -x509` marks its certificate as an authority's, which RFC 5280 does not allow for a
+//! connection. Like Go and etcd, this module accepts it if the trusted file contains the
+//! certificate itself.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,12 +18,14 @@ use x509_parser::time::ASN1Time;
 use crate::error::TlsError;
 use crate::files;
 
+/// The certificates of a trusted file, both as roots for rustls and in their encoded form.
 #[derive(Debug)]
 pub(crate) struct TrustAnchors {
     pub(crate) roots: Arc<RootCertStore>,
     certificates: Vec<CertificateDer<'static>>,
 }
 
+/// The side of a connection for which a certificate must be valid (extended key usage).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
     Client,
@@ -41,7 +44,8 @@ impl TrustAnchors {
         Ok(TrustAnchors { roots: Arc::new(roots), certificates })
     }
 
-    /// Whether the file contains the certificate itself, which then needs no CA's signature.
+    /// Whether the file contains the certificate itself. It then needs no authority's signature,
+    /// but must be valid now and for this purpose.
     pub(crate) fn names(
         &self,
         shown: &CertificateDer<'_>,
@@ -78,6 +82,7 @@ impl TrustAnchors {
     }
 }
 
+/// Verifies server certificates: one in the trusted file itself, or one signed by a CA in it.
 #[derive(Debug)]
 pub(crate) struct Servers {
     trusted: TrustAnchors,
@@ -146,6 +151,7 @@ mod tests {
 
     use super::*;
 
+    /// A certificate like those of `openssl req -x509`, with these purposes, valid in 2026.
     fn certificate(purposes: &[ExtendedKeyUsagePurpose]) -> rcgen::Certificate {
         let mut params = CertificateParams::new(["db".to_owned()]).expect("it is a name");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -155,6 +161,7 @@ mod tests {
         params.self_signed(&KeyPair::generate().expect("there is randomness")).expect("it is whole")
     }
 
+    /// In seconds since the Unix epoch.
     const YEAR_2026: u64 = 1_767_225_600;
 
     fn at(seconds: u64) -> UnixTime {

@@ -1,4 +1,4 @@
-//! Certificate verification.
+//! Certificate verification: of clients, and of servers when any certificate is accepted.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,8 +15,10 @@ use rustls::{
 use crate::certificate::{Certificate, serial};
 use crate::trust_anchors::{Purpose, TrustAnchors};
 
+/// The serial numbers of revoked certificates.
 pub(crate) type Revoked = Arc<HashSet<Vec<u8>>>;
 
+/// Verifies client certificates: first their authority, then revocation and names.
 #[derive(Debug)]
 pub(crate) struct Clients {
     pub(crate) trusted: TrustAnchors,
@@ -25,7 +27,7 @@ pub(crate) struct Clients {
     pub(crate) names: AllowedNames,
 }
 
-/// An empty list allows any name.
+/// The names that a certificate may have. An empty list allows any name.
 #[derive(Clone, Debug)]
 pub(crate) struct AllowedNames {
     pub(crate) common_names: Vec<String>,
@@ -33,7 +35,8 @@ pub(crate) struct AllowedNames {
 }
 
 impl AllowedNames {
-    /// Logs nothing, since anyone can repeat a handshake. The listeners log at a limited rate.
+    /// Logs nothing, since a stranger can repeat a handshake with a copy of any certificate. The
+    /// listeners log the error at a limited rate.
     pub(crate) fn check(&self, shown: &CertificateDer<'_>) -> Result<(), Error> {
         let AllowedNames { common_names, host_names } = self;
         let refuse = |sentence: String| {
@@ -62,6 +65,8 @@ impl AllowedNames {
     }
 }
 
+/// Fails if a certificate of the chain is revoked. Unless the list is empty, a certificate that
+/// cannot be parsed counts as revoked.
 pub(crate) fn check_unrevoked<'a>(
     revoked: &Revoked,
     chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
@@ -117,7 +122,8 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Checks only that the server has its certificate's key, as etcd does for self-signed ones.
+/// Accepts any server that has the key of its certificate, as etcd does for certificates that
+/// members create themselves. This protects from eavesdropping, but not from a man in the middle.
 #[derive(Debug)]
 pub(crate) struct AnyServer(pub(crate) Arc<CryptoProvider>);
 

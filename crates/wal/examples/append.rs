@@ -1,4 +1,5 @@
-//! Compares appends with a plain write and `fdatasync` to a preallocated file.
+//! Measures appends to the log. The baseline is a plain write and `fdatasync` of the same number of
+//! bytes, into a preallocated file on the same disk.
 //!
 //! `cargo run --release -p jangada-wal --example append -- [folder] [payload bytes] [entries]`
 
@@ -12,6 +13,7 @@ use jangada_wal::{Batch, Disk, File, FileDisk, Identity, Options, Wal};
 
 const DURATION: Duration = Duration::from_millis(2800);
 
+/// When the baseline's file is full, writing continues at its start.
 const BASELINE_FILE_BYTES: u64 = 64 << 20;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -54,6 +56,7 @@ fn measure(folder: &Path, payload_bytes: usize, entries: usize) -> Result<(), Bo
     Ok(())
 }
 
+/// Returns how long the append took.
 fn append(
     wal: &mut Wal<FileDisk>,
     entries: usize,
@@ -94,6 +97,7 @@ impl Baseline {
         Ok(Baseline { file, at: 0 })
     }
 
+    /// Writes and syncs. Returns how long it took.
     fn write(&mut self, piece: &[u8]) -> Result<Duration, Box<dyn Error>> {
         if self.at + piece.len() as u64 > BASELINE_FILE_BYTES {
             self.at = 0;
@@ -106,6 +110,7 @@ impl Baseline {
     }
 }
 
+/// Prints a line and returns the median in microseconds.
 fn print(name: &str, mut times: Vec<Duration>, entries: usize) -> f64 {
     times.sort_unstable();
     let at = |part: f64| {

@@ -1,4 +1,8 @@
-//! The batch header format.
+//! The binary format of a batch header.
+//!
+//! A batch is written as header, entries, and a second copy of the header, the *trailer*. The
+//! header lists each entry's term and checksums. If entries or one copy are corrupted, recovery
+//! thus still knows which entries the batch held, and can verify replacements from peers.
 
 use bytes::Bytes;
 use jangada_entry::{ENTRY_BYTES_MAX, Entry, EntryType, HEADER_BYTES};
@@ -7,45 +11,60 @@ use jangada_raft::{HardState, Index, LogId, NodeId, Term};
 use crate::layout::{Lsn, SECTOR, put_u32, put_u64, sectors, u32_at, u64_at};
 use crate::segment::METADATA_BYTES_MAX;
 
-/// The most entries in one batch.
+/// The most entries in one batch. Its header lists them twice. The queue that builds up during a
+/// sync stays far below this.
 pub const BATCH_ENTRIES_MAX: usize = 1 << 18;
 
-/// The largest batch on disk. Recovery holds one in memory.
+/// The most bytes of a batch on disk. Recovery holds one batch in memory.
 pub const BATCH_BYTES_MAX: u64 = 256 << 20;
 
+/// The first bytes of a batch header.
 const MAGIC: u32 = u32::from_le_bytes(*b"jbat");
+/// The size of a header without its metadata and its summaries.
 const FIXED_BYTES: usize = 128;
+/// The size of one encoded [`Summary`].
 const SUMMARY_BYTES: usize = 24;
+/// Flag: the member has voted in the header's term.
 const VOTE: u32 = 1;
+/// Flag: the batch sets the metadata, which may be empty.
 const METADATA: u32 = 2;
 
+/// The size of the largest header. A greater length means corruption.
 const HEADER_BYTES_MAX: usize =
     FIXED_BYTES + METADATA_BYTES_MAX + SUMMARY_BYTES * BATCH_ENTRIES_MAX;
 
-/// Enough to identify an entry and verify a copy.
+/// What a batch header says about an entry: enough to identify it and to verify a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Summary {
     pub(crate) term: Term,
     pub(crate) length: u32,
     pub(crate) header_crc: u32,
     pub(crate) payload_crc: u32,
-    /// May be unknown to this version.
+    /// The entry type's number, which this version may not know.
     pub(crate) kind: u8,
 }
 
+/// The header of a batch, which is also its trailer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BatchHeader {
+    /// The segment's random number. It tells this segment's batches from old bytes in a reused
+    /// file, and from imitations inside a payload.
     pub(crate) salt: u64,
-    /// A header found at another position is ignored.
+    /// Where the batch is. A header found at another position is ignored.
     pub(crate) lsn: Lsn,
+    /// Numbers the batches of a log without gaps.
     pub(crate) sequence: u64,
+    /// The CRC of the previous batch.
     pub(crate) previous_crc: u32,
+    /// The CRC-32C of this header, which [`BatchHeader::encode`] sets.
     pub(crate) crc: u32,
     /// Everything before this LSN was durable when the batch was written.
     pub(crate) durable: Lsn,
+    /// The term and vote in force from this batch on.
     pub(crate) hard_state: HardState,
     /// The entry before the batch's first.
     pub(crate) after: LogId,
+    /// The metadata, if the batch changes or repeats it.
     pub(crate) metadata: Option<Bytes>,
     pub(crate) entries: Vec<Summary>,
 }
@@ -73,7 +92,7 @@ impl BatchHeader {
         (FIXED_BYTES + metadata + SUMMARY_BYTES * self.entries.len()) as u64
     }
 
-    /// Relative to the batch.
+    /// The offset of the first entry from the start of the batch.
     pub(crate) fn entries_at(&self) -> u64 {
         self.header_bytes()
     }
@@ -82,16 +101,19 @@ impl BatchHeader {
         self.entries.iter().map(|summary| u64::from(summary.length)).sum()
     }
 
-    /// Sector-aligned, so that header and trailer share no sector.
+    /// The trailer starts at a sector boundary of the batch, so that no sector contains both header
+    /// and trailer.
     pub(crate) fn trailer_at(&self) -> u64 {
         sectors(self.header_bytes() + self.entries_bytes())
     }
 
+    /// Includes header, trailer and padding.
     pub(crate) fn batch_bytes(&self) -> u64 {
         self.trailer_at() + sectors(self.header_bytes())
     }
 
-    /// Repeats the metadata if it fits into the padding, in case earlier batches become unreadable.
+    /// Repeats unchanged metadata if it fits into the padding. Recovery can then continue with this
+    /// batch if earlier ones are illegible.
     pub(crate) fn restate(&mut self, metadata: &Bytes) {
         let (header, entries) = (self.header_bytes(), self.entries_bytes());
         let fits = |bytes: u64| bytes + metadata.len() as u64 <= sectors(bytes);
@@ -100,11 +122,13 @@ impl BatchHeader {
         }
     }
 
+    /// `after` if the batch has no entries.
     pub(crate) fn last(&self) -> LogId {
         let Some(summary) = self.entries.last() else { return self.after };
         LogId { index: Index(self.after.index.0 + self.entries.len() as u64), term: summary.term }
     }
 
+    /// Also sets `crc`.
     pub(crate) fn encode(&mut self) -> Vec<u8> {
         let length = usize::try_from(self.header_bytes()).expect("headers are bounded");
         let mut bytes = Vec::with_capacity(length);
@@ -145,6 +169,7 @@ impl BatchHeader {
         vote | if self.metadata.is_some() { METADATA } else { 0 }
     }
 
+    /// The size of the header that starts with `sector`; `None` if none does.
     pub(crate) fn peek(sector: &[u8]) -> Option<usize> {
         if u32_at(sector, 0) != MAGIC {
             return None;
@@ -153,10 +178,12 @@ impl BatchHeader {
         (FIXED_BYTES..=HEADER_BYTES_MAX).contains(&length).then_some(length)
     }
 
+    /// The salt of the header that starts with `sector`, if one does.
     pub(crate) fn salt(sector: &[u8]) -> u64 {
         u64_at(sector, 8)
     }
 
+    /// Decodes a header of the size that [`BatchHeader::peek`] returned; `None` if it is corrupt.
     pub(crate) fn decode(bytes: &[u8]) -> Option<BatchHeader> {
         if bytes.len() < FIXED_BYTES || u32_at(bytes, 4) != header_crc(bytes) {
             return None;
@@ -195,6 +222,7 @@ impl BatchHeader {
         header.is_sane(u64_at(bytes, 48)).then_some(header)
     }
 
+    /// Arithmetic on untrusted bytes must stay within bounds, even if their CRC is valid.
     fn is_sane(&self, batch_bytes: u64) -> bool {
         let index_max = u64::MAX - BATCH_ENTRIES_MAX as u64 - 1;
         let length_max = u32::try_from(ENTRY_BYTES_MAX).expect("entries are below 4 GiB");
@@ -214,7 +242,7 @@ impl BatchHeader {
     }
 }
 
-/// Unused bits must be zero, since a newer format may use them.
+/// Whether all unused bits are zero. Otherwise a newer format may have given them a meaning.
 fn is_canonical(bytes: &[u8], metadata_bytes: usize) -> bool {
     let flags = u32_at(bytes, 44);
     let vote = flags & VOTE != 0 || u64_at(bytes, 88) == 0;
@@ -237,6 +265,7 @@ fn summary(bytes: &[u8]) -> Summary {
     }
 }
 
+/// CRC-32C of a header, except for the checksum field.
 fn header_crc(header: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&header[0..4]), &header[8..])
 }

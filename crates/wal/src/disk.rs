@@ -1,28 +1,28 @@
-//! File access, replaceable for fault injection.
+//! The log's only access to files. Tests replace [`Disk`] to inject faults.
 
 use std::io;
 
 /// A directory on a disk.
 ///
-/// Changes are durable only after [`File::sync`] (contents and length) and [`Disk::sync_directory`]
-/// (names).
+/// Names are plain file names without a path. Changes are durable only after [`File::sync`]
+/// (contents and length) and [`Disk::sync_directory`] (names).
 pub trait Disk: Send + 'static {
     /// An open file.
     type File: File;
 
-    /// Creates an empty file.
+    /// Creates an empty file and opens it.
     ///
     /// # Errors
     /// If the name exists, or the disk fails.
     fn create(&self, name: &str) -> io::Result<Self::File>;
 
-    /// Opens a file for reading and writing.
+    /// Opens an existing file for reading and writing.
     ///
     /// # Errors
-    /// If the file is missing, or the disk fails.
+    /// If the file does not exist, or the disk fails.
     fn open(&self, name: &str) -> io::Result<Self::File>;
 
-    /// Renames atomically, replacing any file named `to`.
+    /// Renames a file atomically, and replaces any file with the new name.
     ///
     /// # Errors
     /// If the disk fails.
@@ -34,7 +34,7 @@ pub trait Disk: Send + 'static {
     /// If the disk fails.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// The file names, sorted.
+    /// The file names in the directory, sorted.
     ///
     /// # Errors
     /// If the disk fails.
@@ -58,18 +58,22 @@ pub trait File: Send + 'static {
     /// Fills `buffer` from `offset`.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short, or the disk's error.
+    /// If the file ends before the buffer is full ([`io::ErrorKind::UnexpectedEof`]), or the disk
+    /// fails.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
-    /// Writes the slices consecutively, growing the file if necessary.
+    /// Writes the slices consecutively from `offset`, with as few system calls as possible. The
+    /// file grows if necessary.
     ///
     /// # Errors
-    /// [`io::ErrorKind::StorageFull`] or the disk's error, possibly after a partial write.
+    /// If the disk is full ([`io::ErrorKind::StorageFull`]) or fails. Part of the data may have
+    /// been written.
     fn write_at(&self, offset: u64, slices: &[&[u8]]) -> io::Result<()>;
 
     /// Makes contents and length durable.
     ///
     /// # Errors
-    /// If the disk fails. Stop the process and do not retry (Rebello et al., ATC '20).
+    /// If the disk fails. A failed sync leaves the file in an unknown state, so the caller must
+    /// stop the process and not retry (Rebello et al., ATC '20).
     fn sync(&self) -> io::Result<()>;
 }

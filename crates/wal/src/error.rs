@@ -1,4 +1,4 @@
-//! The log's errors.
+//! The errors of the log, and their messages.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,42 +14,46 @@ use crate::segment::{FORMAT_VERSION, METADATA_BYTES_MAX};
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum WalError {
-    /// No space for another segment. The log is unchanged and still usable.
+    /// There is no space for another segment. The log is unchanged, and continues once there is
+    /// space.
     Full,
-    /// The disk failed, and the process must stop.
+    /// The disk failed, and the state of the written data is unknown. The log is poisoned, and the
+    /// process must stop (Rebello et al., ATC '20).
     Io(io::Error),
-    /// An entry is corrupt.
+    /// An entry that was read differs from what was written.
     Corruption {
         /// Its position.
         lsn: Lsn,
         /// The requested entry.
         index: Index,
     },
-    /// The payload is corrupt; see [`crate::Wal::repair`].
+    /// The entry's payload is corrupt, but its log ID is known: [`crate::Wal::repair`] replaces it
+    /// with a copy from another member.
     Faulty {
         /// The entry.
         log_id: LogId,
     },
-    /// [`crate::Wal::repair`] received the wrong entry. Nothing was changed.
+    /// An entry passed to [`crate::Wal::repair`] is not the lost one. Nothing was changed.
     NotTheEntry {
         /// The entry passed.
         log_id: LogId,
     },
-    /// The remaining space is reserved for essential batches. Nothing was written.
+    /// The disk is nearly full, and the remaining space of the log is reserved for essential
+    /// batches. Nothing was written.
     Reserved,
-    /// The metadata exceeds [`METADATA_BYTES_MAX`]. Nothing was written.
+    /// The metadata is longer than [`METADATA_BYTES_MAX`]. Nothing was written.
     MetadataTooLarge {
-        /// Its length.
+        /// Its length in bytes.
         bytes: usize,
     },
     /// The batch exceeds [`BATCH_BYTES_MAX`] or [`BATCH_ENTRIES_MAX`]. Nothing was written.
     BatchTooLarge {
-        /// Its size on disk.
+        /// Its size on disk in bytes.
         bytes: u64,
-        /// Its entry count.
+        /// Its number of entries.
         entries: usize,
     },
-    /// The disk failed earlier.
+    /// The disk failed earlier, so the log does nothing more.
     Poisoned,
 }
 
@@ -112,53 +116,54 @@ impl std::error::Error for WalError {
 pub enum OpenError {
     /// Another process owns the log.
     Locked {
-        /// Its directory.
+        /// The log's directory.
         directory: PathBuf,
-        /// The owner, if known.
+        /// The owner's process ID, if the lock file contains it.
         pid: Option<u32>,
     },
-    /// The options are invalid.
+    /// The [`Options`](crate::Options) cannot work, for the reason given.
     Options(String),
     /// There is a log already.
     Exists,
     /// There is no log.
     NoLog,
-    /// The newest segment is gone.
+    /// The newest segment is gone, with the entries, the term and the vote in it.
     SegmentMissing {
         /// Its file name.
         name: String,
     },
     /// The directory belongs to another program.
     Foreign {
-        /// A file of that program.
+        /// A file name that only the other program uses.
         name: String,
     },
-    /// The format version is unknown.
+    /// The log has a format version that this program does not know.
     Format {
         /// The format version.
         found: u32,
     },
-    /// An entry has an unknown type.
+    /// An entry of a type that this version does not know. Such entries are never skipped.
     UnknownEntry {
         /// The entry.
         index: Index,
-        /// Its type.
+        /// The number of its type.
         kind: u8,
     },
-    /// Entries that the state machine lacks are corrupt.
+    /// Entries above the state machine's durable applied index are corrupt. This member has no
+    /// other copy of them.
     Corruption {
-        /// The first corrupt position.
+        /// The position of the corruption.
         lsn: Lsn,
-        /// The last intact index.
+        /// The last index before the corruption.
         after: Index,
         /// The state machine's durable index.
         durable_applied: Index,
     },
-    /// The log has lost needed entries, and no other member has a copy.
+    /// The log has lost entries that the state machine lacks, and no other member has a copy.
     Alone {
-        /// The first corrupt position.
+        /// The position of the corruption.
         lsn: Lsn,
-        /// The last intact index.
+        /// The last index before the corruption.
         after: Index,
     },
     /// The log begins after entries that the state machine lacks.
@@ -177,7 +182,7 @@ pub enum OpenError {
         /// The other segment.
         lsn: Lsn,
     },
-    /// No space for a new segment.
+    /// There is no space for the segment that opening a log starts.
     Full,
     /// The disk failed.
     Io(io::Error),

@@ -1,5 +1,5 @@
-//! The real disk, locked with `flock`. Names resolve against the open directory, even if another
-//! takes its path.
+//! The real disk: a directory that only its owner can access, locked with `flock` while a handle
+//! exists. Names refer to the open directory, so nothing is written into another one at its path.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,41 +14,44 @@ use crate::disk::{Disk, File};
 use crate::error::OpenError;
 use crate::layout::segment_number;
 
+/// The file that the owner locks, and that holds its process ID.
 const LOCK_NAME: &str = "lock";
 
-/// `IOV_MAX` of Linux.
+/// The most slices in one `pwritev` call: `IOV_MAX` of Linux.
 const SLICES_MAX: usize = 1024;
 
-/// More than a server keeps by default.
+/// How many of the newest segments stay open: more than a server keeps by default.
 const KEPT_MAX: usize = 32;
 
-/// A directory on a real disk. Clones share its lock.
+/// A directory on a real disk. Clones share its lock, so that a background thread can have a
+/// handle.
 #[derive(Clone, Debug)]
 pub struct FileDisk {
     inner: Arc<Inner>,
 }
 
+/// The state that the clones of a [`FileDisk`] share.
 #[derive(Debug)]
 struct Inner {
     path: PathBuf,
     directory: fs::File,
-    /// `None` for a read-only handle.
+    /// Closing it releases the lock. `None` for a read-only handle.
     lock: Option<fs::File>,
-    /// Segments stay open, so that lagging peers get entries even if the files are deleted.
+    /// Open segments by number. If their files are deleted, peers that lag still get the entries.
     kept: Mutex<BTreeMap<u64, fs::File>>,
 }
 
-/// An open file.
+/// An open file on a real disk.
 #[derive(Debug)]
 pub struct FileDiskFile {
     file: fs::File,
 }
 
 impl FileDisk {
-    /// Creates the directory if necessary, and locks it.
+    /// Opens the directory, creating it and its parents if necessary, and takes its lock.
     ///
     /// # Errors
-    /// If another process owns it, or the disk fails.
+    /// [`OpenError::Locked`] if another process owns it; [`OpenError::Io`] if the disk fails.
     pub fn open(path: impl AsRef<Path>) -> Result<FileDisk, OpenError> {
         let path = path.as_ref();
         make_directory(path)?;
@@ -60,10 +63,11 @@ impl FileDisk {
         Ok(FileDisk { inner: Arc::new(inner) })
     }
 
-    /// Opens the directory without locking it. Every write fails.
+    /// Opens the directory read-only. Nothing is created, locked or changed, and another process
+    /// may own it. Every write fails.
     ///
     /// # Errors
-    /// If it is missing, or the disk fails.
+    /// If the directory does not exist, or the disk fails.
     pub fn read_only(path: impl AsRef<Path>) -> io::Result<FileDisk> {
         let path = path.as_ref();
         let directory = fs::File::open(path)?;
@@ -71,7 +75,7 @@ impl FileDisk {
         Ok(FileDisk { inner: Arc::new(inner) })
     }
 
-    /// Whether the path no longer leads to the open directory.
+    /// Whether the path leads to another directory than the open one by now, or to none.
     #[must_use]
     pub fn is_displaced(&self) -> bool {
         match (fs::metadata(&self.inner.path), self.inner.directory.metadata()) {
@@ -80,7 +84,7 @@ impl FileDisk {
         }
     }
 
-    /// The directory's path.
+    /// The path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.inner.path
@@ -99,6 +103,7 @@ impl FileDisk {
 
     fn keep(&self, number: u64, open: &FileDiskFile) {
         let mut kept = self.kept();
+        // Without a spare descriptor, the segment is read by its name alone.
         kept.extend(open.file.try_clone().map(|file| (number, file)));
         if kept.len() > KEPT_MAX {
             kept.pop_first();
@@ -109,6 +114,7 @@ impl FileDisk {
         segment_number(name).and_then(|number| self.kept().remove(&number));
     }
 
+    /// Adds the path to the error for a file that was deleted while the log was open.
     fn naming<T>(&self, name: &str, result: rustix::io::Result<T>) -> io::Result<T> {
         result.map_err(io::Error::from).map_err(|error| match error.kind() {
             kind @ io::ErrorKind::NotFound => {
@@ -126,6 +132,7 @@ impl FileDisk {
     }
 }
 
+/// Creates the directory and its parents, and makes each name durable in its parent.
 fn make_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -142,6 +149,7 @@ fn make_directory(path: &Path) -> io::Result<()> {
     fs::File::open(parent)?.sync_all()
 }
 
+/// Writes the process ID into the lock file, for the error messages of other processes.
 fn lock(path: &Path) -> Result<fs::File, OpenError> {
     let mut file = fs::OpenOptions::new()
         .read(true)
@@ -159,7 +167,7 @@ fn lock(path: &Path) -> Result<fs::File, OpenError> {
         }
         Err(error) => return Err(OpenError::Io(error.into())),
     }
-    // Only informative, so a full disk is no error.
+    // Only informative, so the log opens even if a full disk has no room for it.
     let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
     Ok(file)
 }
@@ -170,8 +178,8 @@ impl Disk for FileDisk {
     fn create(&self, name: &str) -> io::Result<FileDiskFile> {
         self.writable()?;
         let created = self.open_with(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL);
-        // The directory was deleted. Continue as on a full disk, since the open files may hold the
-        // last copy.
+        // The directory was deleted. As on a full disk, the process continues with its open files,
+        // which may hold the last copy of the data.
         created.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => io::Error::new(io::ErrorKind::StorageFull, error),
             _ => error,
@@ -200,6 +208,7 @@ impl Disk for FileDisk {
         [from, to].into_iter().for_each(|name| self.release(name));
         self.naming(from, rustix::fs::renameat(directory, from, directory, to))?;
         if segment_number(to).is_some() {
+            // This keeps it open. The rename has succeeded in any case.
             drop(self.open(to));
         }
         Ok(())

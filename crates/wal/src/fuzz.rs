@@ -1,4 +1,4 @@
-//! Entry points for `jangada-fuzz`.
+//! Entry points for fuzzing internal decoders, built only for `jangada-fuzz`.
 
 use bytes::Bytes;
 use jangada_raft::{Configuration, HardState, LogId, NodeId};
@@ -8,10 +8,10 @@ use crate::layout::{Lsn, SECTOR, sectors, u32_at};
 use crate::options::Identity;
 use crate::segment::{HeaderFault, METADATA_BYTES_MAX, SegmentHeader};
 
-/// Whether `bytes` is a valid segment header.
+/// Decodes `bytes` as a segment header, like recovery. Returns whether it is valid.
 ///
 /// # Panics
-/// If it does not round-trip.
+/// If a valid header does not encode to the same bytes.
 #[must_use]
 pub fn check_segment_header(bytes: &[u8]) -> bool {
     let Some(length) = first_sector(bytes).and_then(|sector| SegmentHeader::peek(&sector)) else {
@@ -34,10 +34,10 @@ pub fn check_segment_header(bytes: &[u8]) -> bool {
     true
 }
 
-/// Whether `bytes` is a valid batch header.
+/// Decodes `bytes` as a batch header, like recovery. Returns whether it is valid.
 ///
 /// # Panics
-/// If it does not round-trip, or exceeds a limit.
+/// If a valid header does not encode to the same bytes, or exceeds a limit.
 #[must_use]
 pub fn check_batch_header(bytes: &[u8]) -> bool {
     let Some(length) = first_sector(bytes).and_then(|sector| BatchHeader::peek(&sector)) else {
@@ -61,7 +61,8 @@ pub fn check_batch_header(bytes: &[u8]) -> bool {
     true
 }
 
-/// Corrects the checksums of all headers in a segment.
+/// Corrects the checksums of all headers in a segment's file: at each sector that starts with a
+/// header's magic number, if its length is plausible.
 pub fn seal(contents: &mut [u8]) {
     for at in (0..contents.len()).step_by(SECTOR) {
         let rest = &mut contents[at..];
@@ -77,14 +78,14 @@ pub fn seal(contents: &mut [u8]) {
     }
 }
 
-/// The length of a segment or batch header.
+/// The length in the header at the start of `bytes`, for either type of header.
 #[must_use]
 pub fn header_bytes(bytes: &[u8]) -> Option<usize> {
     let sector = first_sector(bytes)?;
     SegmentHeader::peek(&sector).or_else(|| BatchHeader::peek(&sector))
 }
 
-/// Valid segment and batch headers.
+/// Valid headers of a segment and of a batch.
 #[must_use]
 pub fn headers(
     configuration: Configuration,
@@ -122,6 +123,7 @@ pub fn headers(
     [segment.encode(), batch.encode()]
 }
 
+/// The first sector, padded with zeros; `None` for empty input.
 fn first_sector(bytes: &[u8]) -> Option<[u8; SECTOR]> {
     let mut sector = [0; SECTOR];
     let there = bytes.len().min(SECTOR);

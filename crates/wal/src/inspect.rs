@@ -1,4 +1,7 @@
-//! Reads a log without changing it, even if it is corrupt or in use.
+//! Reads a log offline without changing it, even if it is corrupt or in use.
+//!
+//! Each segment is examined on its own. After corruption, the search continues with the next valid
+//! batch. Only recovery decides what a member may do with the contents.
 
 use jangada_entry::Header;
 use jangada_raft::{Configuration, HardState, Index, LogId};
@@ -13,7 +16,7 @@ use crate::segment::{HeaderFault, SegmentHeader};
 use crate::verify::{BatchCheck, Expected, check_entry, record_at, segment_header, verify};
 use crate::window::Window;
 
-/// A finding, reported in file order.
+/// A finding in a log. Findings follow the order of the files.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Finding {
     /// The start of a segment.
@@ -24,7 +27,8 @@ pub enum Finding {
     Entry(EntryFinding),
     /// A corruption.
     Corruption(Corruption),
-    /// A corruption that no longer counts, because a later segment starts before it.
+    /// A corruption that no longer counts, because a later segment starts before it. It was
+    /// repaired, dropped or overwritten (§5.3).
     Dropped(Corruption),
     /// The end of a segment's batches.
     End {
@@ -45,21 +49,22 @@ pub enum Finding {
 pub struct SegmentFinding {
     /// The segment's number.
     pub number: u64,
-    /// Its file's length.
+    /// The length of its file in bytes.
     pub file_bytes: u64,
-    /// The log's owner.
+    /// The member and cluster to which the log belongs.
     pub identity: Identity,
     /// In force at its first batch.
     pub hard_state: HardState,
     /// The entry before its first; entries of earlier segments after it are dropped.
     pub start: LogId,
-    /// The previous segment's end offset.
+    /// The offset at which the previous segment ends.
     pub previous_end: u64,
     /// In force at `start`.
     pub configuration: Configuration,
-    /// The metadata's length.
+    /// The length of the current metadata in bytes.
     pub metadata_bytes: usize,
-    /// Whether durable entries with unknown log IDs may be lost.
+    /// Whether durable entries may be lost without a known log ID. The member then neither votes
+    /// nor counts while this is the newest segment.
     pub recovering: bool,
 }
 
@@ -68,7 +73,7 @@ pub struct SegmentFinding {
 pub struct BatchFinding {
     /// Its position.
     pub lsn: Lsn,
-    /// Its size on disk.
+    /// Its length on disk in bytes.
     pub bytes: u64,
     /// Its sequence number.
     pub sequence: u64,
@@ -76,24 +81,24 @@ pub struct BatchFinding {
     pub hard_state: HardState,
     /// The entry before its first.
     pub after: LogId,
-    /// Its entry count.
+    /// Its number of entries.
     pub entries: usize,
-    /// The metadata's length.
+    /// The length of its metadata in bytes, if it has any.
     pub metadata_bytes: Option<usize>,
-    /// Whether both header and trailer are valid.
+    /// Whether both header and trailer are valid. At least one is.
     pub mirrored: bool,
 }
 
-/// An entry.
+/// An entry, as listed by its batch and by its own header.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EntryFinding {
     /// Its log ID.
     pub log_id: LogId,
     /// Its position.
     pub lsn: Lsn,
-    /// Its length.
+    /// Its length in bytes.
     pub bytes: u32,
-    /// Its type.
+    /// The number of its type.
     pub kind: u8,
     /// `None` if the entry is corrupt or of an unknown type.
     pub header: Option<Header>,
@@ -102,33 +107,33 @@ pub struct EntryFinding {
 /// A corruption.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Corruption {
-    /// Both header copies are corrupt.
+    /// Neither copy of a segment header is valid.
     SegmentHeader {
         /// The segment.
         number: u64,
     },
-    /// The format version is unknown.
+    /// The segment has a format version that this program does not know.
     Format {
         /// The segment.
         number: u64,
         /// The format version.
         found: u32,
     },
-    /// A segment's file is too short.
+    /// A segment's file is shorter than its header says.
     Truncated {
-        /// Its current end.
+        /// The current end of the file.
         lsn: Lsn,
         /// Its original length.
         file_bytes: u64,
     },
-    /// A written range has no valid batch.
+    /// No batch is valid in this range, though at least one was written there.
     Batch {
-        /// Its start.
+        /// The start of the range.
         lsn: Lsn,
-        /// Its end offset.
+        /// The end of the range, as an offset in the same segment.
         until: u64,
     },
-    /// A batch's header or trailer is corrupt.
+    /// One of the two headers of a batch is corrupt.
     Mirror {
         /// The batch.
         lsn: Lsn,
@@ -149,7 +154,8 @@ pub enum End {
     Unwritten,
     /// The next segment continues here.
     Continued,
-    /// A batch is incomplete: interrupted, or still being written.
+    /// An incomplete batch. It was being written when the process or the power failed, or the log's
+    /// owner is writing it now.
     Torn,
 }
 
@@ -160,7 +166,7 @@ pub struct Totals {
     pub segments: u64,
     /// Batches.
     pub batches: u64,
-    /// Entries, including dropped ones.
+    /// Entries, including those that a later segment drops.
     pub entries: u64,
     /// The log's last entry.
     pub last: LogId,
@@ -168,14 +174,15 @@ pub struct Totals {
     pub corrupted: u64,
     /// Corruptions that a later segment drops.
     pub dropped: u64,
-    /// From the newest valid segment header.
+    /// Whether the newest segment with a valid header says that the member must recover.
     pub recovering: bool,
 }
 
 /// Calls `visit` with every finding.
 ///
 /// # Errors
-/// If there is no log, or the disk fails. An unreadable sector is a finding, not an error.
+/// If there is no log, the directory belongs to another program, or the disk fails. An unreadable
+/// sector is corruption, and not an error.
 pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Totals, OpenError> {
     let names = disk.list()?;
     crate::newest::check(&names)?;
@@ -221,10 +228,15 @@ pub fn inspect<D: Disk>(disk: &D, visit: &mut dyn FnMut(Finding)) -> Result<Tota
     Ok(totals)
 }
 
+/// The segments' starts and the current position, which tell which corruptions count.
 struct Starts {
+    /// The segments with a valid header, oldest first.
     starts: Vec<(u64, Index)>,
+    /// The segment that is being read.
     number: u64,
+    /// The last entry before the current position.
     last: Index,
+    /// The last entry before the current batch.
     before: Index,
 }
 
@@ -242,6 +254,8 @@ impl Starts {
         Ok(Starts { starts, number: 0, last: Index(0), before: Index(0) })
     }
 
+    /// Follows the position in the log, and turns a corruption into [`Finding::Dropped`] if a later
+    /// segment starts before it.
     fn see(&mut self, finding: Finding) -> Finding {
         let corruption = match finding {
             Finding::Corruption(corruption) => corruption,
@@ -304,6 +318,8 @@ fn expected_first(header: &SegmentHeader, limit: u64) -> Expected {
     }
 }
 
+/// Reports one segment's header and batches. `limit` is the offset at which the next segment says
+/// that this one ends. Without a valid header, the batches are searched sector by sector.
 fn inspect_segment<D: Disk>(
     disk: &D,
     number: u64,
@@ -348,6 +364,7 @@ fn inspect_segment<D: Disk>(
     Ok(())
 }
 
+/// The expectations for the next valid batch at or after `from`, from its own header.
 fn next_batch<F: File>(
     window: &mut Window<'_, F>,
     number: u64,
@@ -382,6 +399,7 @@ fn group_of<F: File>(window: &mut Window<'_, F>, record: &BatchHeader) -> u64 {
     bytes.and_then(|bytes| Header::decode(bytes).ok()).map_or(0, |header| header.group)
 }
 
+/// Reports the batches from `first` on, the corrupt ranges between them, and why they end.
 fn inspect_batches<F: File>(
     window: &mut Window<'_, F>,
     first: Expected,
@@ -429,6 +447,7 @@ fn inspect_batches<F: File>(
     visit(Finding::End { lsn: expected.lsn, end });
 }
 
+/// Reports a batch that has a valid header or trailer, and each of its entries.
 fn visit_batch<F: File>(
     window: &mut Window<'_, F>,
     expected: &Expected,
@@ -594,7 +613,7 @@ impl std::fmt::Display for Corruption {
 }
 
 impl Finding {
-    /// The index, if this is an entry.
+    /// The index of the entry, when it is one.
     #[must_use]
     pub fn index(&self) -> Option<Index> {
         match self {

@@ -1,15 +1,15 @@
-//! Sectors, LSNs and file names.
+//! Definitions that all formats of the log share: sectors, LSNs, little-endian fields, file names.
 
-/// Disks write a sector atomically. Batches are sector-aligned, so a torn write cannot corrupt
-/// durable bytes.
+/// The unit that a disk writes atomically. Batches start at a sector boundary, so a power failure
+/// during a write cannot corrupt durable bytes.
 pub(crate) const SECTOR: usize = 512;
 
-/// Log sequence number: a byte position in the log.
+/// Log sequence number: a byte position in the log, as segment number and offset in its file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Lsn {
     /// The segment's number.
     pub segment: u64,
-    /// The offset in its file.
+    /// The offset in the segment's file, in bytes.
     pub offset: u64,
 }
 
@@ -39,8 +39,11 @@ pub(crate) fn put_u32(bytes: &mut [u8], at: usize, value: u32) {
     bytes[at..at + 4].copy_from_slice(&value.to_le_bytes());
 }
 
+/// Starts the name of a segment of the log.
 const SEGMENT_PREFIX: &str = "segment-";
+/// Starts the name of a prepared or released file, which holds nothing that counts.
 const SPARE_PREFIX: &str = "spare-";
+/// Starts the name of the marker that records the newest segment (`newest.rs`).
 const NEWEST_PREFIX: &str = "newest-";
 
 pub(crate) fn newest_name(number: u64) -> String {

@@ -1,19 +1,22 @@
 //! The write-ahead log (WAL): segments on disk, group commit, recovery.
 //!
-//! It stores Raft's persistent state (figure 2), the configuration at the log's start, and opaque
-//! metadata. It uses no threads. `docs/log-format.md` describes the format and the crash model.
+//! It stores what a member must find again after a crash (figure 2, "persistent state"): term,
+//! vote, the log, the configuration at the log's start, and a small opaque metadata record. It does
+//! not interpret entries, decide when to write, or use threads: the owner of a [`Wal`] calls it.
+//! `docs/log-format.md` describes the bytes, the disk model and the argument for every crash point.
 //!
-//! Invariants:
+//! The asserts use the numbers of these invariants:
 //!
-//! 1. A batch is written only when the previous one is durable.
+//! 1. At most one batch is pending: a batch is written only when the previous one is durable.
 //! 2. Indexes are contiguous from the base, and terms never decrease. No entry has a later term
-//!    than its batch.
+//!    than its batch, so an entry is never durable before its term.
 //! 3. The term never decreases, and a vote does not change within a term.
-//! 4. Only a segment's first batch drops entries: those after the segment's `start`.
+//! 4. Only the first batch of a segment drops entries. The segment's `start` is the last entry that
+//!    stays.
 //! 5. Durable bytes are never overwritten until [`Wal::purge`] has released the whole segment.
 //! 6. For corrupt entries that the state machine lacks, the log IDs are known, or the log is marked
 //!    as recovering.
-//! 7. A failed write or sync poisons the log.
+//! 7. After a failed write or sync, the log is poisoned and does nothing more.
 
 mod batch;
 mod disk;

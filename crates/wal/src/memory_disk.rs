@@ -1,4 +1,5 @@
-//! A disk in memory.
+//! A disk in memory, for in-process members without storage, and for tests. Data lives as long as a
+//! handle to the disk. Every sync succeeds and does nothing.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,13 +15,13 @@ pub struct MemoryDisk {
     files: Arc<Mutex<BTreeMap<String, Contents>>>,
 }
 
-/// An open file.
+/// An open file in memory.
 #[derive(Clone, Debug)]
 pub struct MemoryFile {
     contents: Contents,
 }
 
-/// Every change is one statement, so a poisoned value is consistent.
+/// A poisoned value is consistent, because every change is one statement.
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -32,7 +33,7 @@ impl MemoryDisk {
         MemoryDisk::default()
     }
 
-    /// An independent copy.
+    /// An independent copy of the directory, like a backup.
     #[must_use]
     pub fn snapshot(&self) -> MemoryDisk {
         let copy = |contents: &Contents| Arc::new(Mutex::new(lock(contents).clone()));

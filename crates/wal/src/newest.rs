@@ -1,5 +1,8 @@
 //! Records the number of the newest durable segment, in two ways.
 //!
+//! The remaining segments cannot show that newer ones are gone. A member would then start without
+//! entries and votes that it has acknowledged.
+//!
 //! The *marker* is an empty file with the number in its name. It reveals that the newest segments
 //! were deleted. The file [`NUMBER_FILE`] has the number as its content. A copy of the directory
 //! that is copied back adds its marker, but replaces that file, so the two together reveal such an
@@ -15,11 +18,13 @@ use crate::disk::{Disk, File};
 use crate::error::OpenError;
 use crate::layout::{newest_name, newest_number, segment_name, segment_number, u32_at, u64_at};
 
-/// Holds the number (8 bytes) and its checksum (4).
+/// The file that holds the number of the newest durable segment.
 const NUMBER_FILE: &str = "last-segment";
 
+/// The size of that file: the number (8 bytes) and its checksum (4).
 const NUMBER_FILE_BYTES: usize = 12;
 
+/// Fails if a marker among `names` shows that the directory once had a later segment.
 pub(crate) fn check(names: &[String]) -> Result<(), OpenError> {
     let highest = |of: fn(&str) -> Option<u64>| names.iter().filter_map(|name| of(name)).max();
     match (highest(segment_number), highest(newest_number)) {
@@ -30,7 +35,8 @@ pub(crate) fn check(names: &[String]) -> Result<(), OpenError> {
     }
 }
 
-/// After an error, both records are as before, or the file is ahead of the marker.
+/// Records `number` in the file, and then in the marker. After an error, both are as before, or
+/// the file is ahead of the marker.
 pub(crate) fn record(disk: &impl Disk, number: u64) -> io::Result<()> {
     let (file, is_new) = match disk.open(NUMBER_FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => (disk.create(NUMBER_FILE)?, true),
@@ -57,7 +63,8 @@ pub(crate) fn recorded_number(disk: &impl Disk) -> Option<u64> {
     (crc32c::crc32c(&bytes[..8]) == u32_at(&bytes, 8)).then(|| u64_at(&bytes, 0))
 }
 
-/// Call this before the newest segment gets a lower number.
+/// Durably removes all markers. Call this before the newest segment gets a lower number, or the
+/// next start would report a missing segment.
 pub(crate) fn forget(disk: &impl Disk) -> io::Result<()> {
     for name in disk.list()?.iter().filter(|name| newest_number(name).is_some()) {
         disk.remove(name)?;

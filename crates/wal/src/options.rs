@@ -1,42 +1,46 @@
-//! A log's identity and sizes.
+//! The identity of a log, and the sizes of its files.
 
-/// Keeps offsets from overflowing.
+/// The largest setting for the size of a segment: 1 TiB. It is far above any useful size, and
+/// offsets within such a file cannot overflow.
 const SEGMENT_BYTES_MAX: u64 = 1 << 40;
 
-/// A log's owner. Every segment contains it, to detect mixed-up directories.
+/// The member and cluster to which a log belongs. Every segment contains it, so that a copied,
+/// mixed or wrongly mounted directory is detected.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Identity {
     /// The cluster ID.
     pub cluster: u64,
-    /// The member ID.
+    /// The member ID ([`jangada_raft::NodeId`]'s number).
     pub member: u64,
-    /// Drawn when the log is created, so that peers notice a member that returns with an empty
-    /// disk.
+    /// Random number of this data directory, drawn when the log is created. A member that returns
+    /// with an empty disk has a new one, which its peers notice.
     pub incarnation: u64,
-    /// The Raft group.
+    /// The Raft group to which the log belongs. Every entry contains it.
     pub group: u64,
 }
 
 /// The log's sizes.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The first segment's size, rounded up to sectors.
+    /// The size of the first segment in bytes, rounded up to sectors.
     pub segment_bytes_min: u64,
-    /// Segments double up to this size.
+    /// Segments double up to this size in bytes.
     pub segment_bytes_max: u64,
-    /// How many segments are prepared in advance. With two, a full disk is noticed early.
+    /// How many segments are prepared in advance. The next roll uses one. With a second one, a full
+    /// disk is noticed before the log needs the space.
     pub spares: usize,
-    /// Seeds salts and incarnations in simulations, and must differ at each opening. `None` uses
-    /// the system's random numbers.
+    /// The source of salts and incarnations; `None` uses the operating system's random numbers. A
+    /// simulator passes a new seed at each opening, so that equal runs write equal bytes.
     pub seed: Option<u64>,
 }
 
 impl Default for Options {
     fn default() -> Options {
         Options {
-            // Small enough to create inline.
+            // Small enough to be created inline within a few milliseconds.
             segment_bytes_min: 1 << 20,
-            // Rolls are rare, yet purging frees space soon.
+            // Large enough for rare rolls, small enough for purging whole segments to free space
+            // soon.
             segment_bytes_max: 64 << 20,
             spares: 2,
             seed: None,
@@ -59,6 +63,7 @@ impl Options {
     }
 }
 
+/// The source of salts and incarnations: a seeded generator, or else the operating system.
 #[derive(Debug)]
 pub(crate) struct Entropy {
     state: Option<u64>,
@@ -69,7 +74,7 @@ impl Entropy {
         Entropy { state: seed }
     }
 
-    /// Never zero.
+    /// Draws a random number, which is never zero.
     pub(crate) fn draw(&mut self) -> std::io::Result<u64> {
         loop {
             let number = match &mut self.state {
@@ -85,7 +90,7 @@ impl Entropy {
     }
 }
 
-/// SplitMix64 (Steele et al., OOPSLA 2014).
+/// The SplitMix64 generator (Steele, Lea, Flood, OOPSLA 2014).
 fn splitmix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;

@@ -24,6 +24,7 @@ pub struct Overlay {
     /// The files that are newer than the copy: the segments in ascending order, then the markers.
     /// If they are moved away in this order, a crash in between leaves an overlay.
     pub newer_files: Vec<String>,
+    /// All other files, which make up the copy's log.
     older_files: Vec<String>,
     /// The copy's newest segment.
     copied: u64,
@@ -114,6 +115,7 @@ impl Overlay {
     }
 }
 
+/// Runs recovery on the files `names` alone, without changing any.
 fn summarise<D: Disk>(
     disk: &D,
     names: &[String],

@@ -1,4 +1,4 @@
-//! Examines a log without opening it.
+//! Reads the identity of a log without opening it, and removes an unused log.
 
 use jangada_raft::{Configuration, HardState, Index, LogId};
 
@@ -11,10 +11,11 @@ use crate::recover::{Progress, segment_numbers, survey};
 use crate::verify::segment_header;
 use crate::window::Window;
 
-/// The log's identity; `None` without a valid segment header.
+/// The identity of the log in the directory, which every valid segment contains. `None` if there is
+/// no log, or no valid segment header.
 ///
 /// # Errors
-/// If the directory is foreign, or the disk fails.
+/// If the directory belongs to another program, or the disk fails.
 pub fn owner<D: Disk>(disk: &D) -> Result<Option<Identity>, OpenError> {
     for number in segment_numbers(&disk.list()?)? {
         let file = disk.open(&segment_name(number))?;
@@ -28,11 +29,11 @@ pub fn owner<D: Disk>(disk: &D) -> Result<Option<Identity>, OpenError> {
     Ok(None)
 }
 
-/// The configuration at `last_applied`, or at the log's end if that is earlier. Never resets the
-/// log.
+/// The configuration in force at the state machine's last entry, or at the log's end if that is
+/// earlier. Unlike opening the log, this never resets it to a state machine that is ahead.
 ///
 /// # Errors
-/// If the log could not be opened.
+/// If the log could not be opened with this state machine.
 pub fn configuration_at<D: Disk>(
     disk: &D,
     last_applied: &LastApplied,
@@ -41,13 +42,15 @@ pub fn configuration_at<D: Disk>(
     Ok(found.state.configuration_at(last_applied.applied.index).clone())
 }
 
-/// Whether the log is intact and has no entry, term or vote.
+/// Whether the log was created and never used: it has no entry, no term and no vote. Its member has
+/// made no promise to the cluster. A corrupt log counts as used.
 ///
 /// # Errors
-/// If the directory is foreign, or the disk fails.
+/// If the directory belongs to another program, or the disk fails.
 pub fn is_unused<D: Disk>(disk: &D) -> Result<bool, OpenError> {
     let Some(newest) = segment_numbers(&disk.list()?)?.pop_last() else { return Ok(false) };
     let file = disk.open(&segment_name(newest))?;
+    // Its header sums up all earlier segments, so no long log is read.
     let begins_unused = segment_header(&mut Window::new(&file)?)
         .is_ok_and(|header| header.start == LogId::default() && !has_promised(header.hard_state));
     if !begins_unused {
@@ -64,7 +67,8 @@ fn has_promised(hard_state: HardState) -> bool {
     hard_state != HardState::default()
 }
 
-/// Removes a log that [`is_unused`]. A crash leaves an unused log.
+/// Removes a log that [`is_unused`], so that another one can be created. A crash in between leaves
+/// an unused log.
 ///
 /// # Errors
 /// If the disk fails.

@@ -1,40 +1,49 @@
 //! Prepares segments in advance, so that no write waits for one.
 //!
-//! They are filled with zeros, so a sync changes no metadata (1.3 to 3 times faster). Recovery can
-//! also tell unwritten sectors from corrupt ones.
+//! A prepared segment, new or reused, is filled with durable zeros. A sync then changes no
+//! metadata, which was measured to be 1.3 to 3 times faster. Recovery can also tell an unwritten
+//! sector from a corrupt one.
 
 use std::io;
 
 use crate::disk::{Disk, File};
 use crate::error::WalError;
 
-/// A sync of the log waits for at most one piece.
+/// The most zeros between two syncs of a spare. A sync of the log may have to wait for one such
+/// piece, so this bounds the delay that preallocation adds to a write.
 pub(crate) const PIECE_BYTES_MAX: u64 = 1 << 20;
 
+/// The buffer from which spares are filled. One write refers to it several times.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// A job for a background thread. Pass its result to [`crate::Wal::prepared`].
+/// A job for a background thread. Call [`Preallocation::run`] with a handle to the log's disk, and
+/// pass the result to [`crate::Wal::prepared`].
 #[derive(Debug)]
 pub struct Preallocation {
+    /// Released files that are not needed for reuse.
     pub(crate) remove: Vec<String>,
     pub(crate) make: Option<SpareRequest>,
 }
 
+/// The description of a spare to make.
 #[derive(Debug)]
 pub(crate) struct SpareRequest {
     pub(crate) name: String,
     pub(crate) bytes: u64,
     pub(crate) origin: SegmentSource,
-    /// The zeros between two syncs.
+    /// How many bytes of zeros are written between two syncs.
     pub(crate) piece_bytes: u64,
 }
 
+/// Whether a spare gets a new file or reuses one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SegmentSource {
     New,
+    /// A file of a released segment.
     Recycled,
 }
 
+/// A file of `bytes` durable zeros, which can become a segment.
 #[derive(Debug)]
 pub(crate) struct Spare {
     pub(crate) name: String,
@@ -48,7 +57,7 @@ pub struct Prepared {
 }
 
 impl Preallocation {
-    /// Runs the job, which writes a whole segment.
+    /// Runs the job. This takes as long as the disk needs to write a segment.
     #[must_use]
     pub fn run<D: Disk>(self, disk: &D) -> Prepared {
         Prepared { result: self.try_run(disk).map_err(WalError::from) }
@@ -65,6 +74,8 @@ impl Preallocation {
         match make.run(disk) {
             Ok((spare, _)) => Ok(Some(spare)),
             Err(error) => {
+                // A partial file would use scarce space. If removing it fails, the next opening
+                // finds it.
                 let _ = disk.remove(&make.name);
                 Err(error)
             }
@@ -73,6 +84,7 @@ impl Preallocation {
 }
 
 impl SpareRequest {
+    /// Creates or opens the file, fills it with zeros, and makes both durable.
     pub(crate) fn run<D: Disk>(&self, disk: &D) -> io::Result<(Spare, D::File)> {
         let file = match self.origin {
             SegmentSource::New => disk.create(&self.name)?,

@@ -1,7 +1,9 @@
-//! Rebuilds a log's state from the batches that the recovery table accepts.
+//! Reads the batches of a log, oldest first, and accepts those that the recovery table allows. It
+//! builds the log's in-memory state after a crash or corruption, and changes no file.
 //!
-//! Invariants: (1) The accepted entries are contiguous. (2) If needed entries are lost, the log is
-//! marked as recovering, or opening fails. (3) A term or vote found anywhere is never taken back.
+//! Invariants: (1) The accepted entries are contiguous. (2) Lost entries are not needed, as the
+//! table and the applied index prove. Otherwise the log is marked as recovering, or opening fails.
+//! (3) A term or vote that was found anywhere is never taken back.
 
 use std::ops::Range;
 
@@ -23,42 +25,62 @@ use crate::table::{Decision, Observed};
 use crate::verify::{BatchCheck, Expected, records, verify, was_begun};
 use crate::window::Window;
 
-/// Bounds the memory of a repair. Beyond it, the member recovers by replication.
+/// Bounds the replacements that a repair holds in memory. Corruption usually affects a few sectors.
+/// Above this limit the log ends before it, and the member recovers by replication.
 const FAULTY_BYTES_MAX: u64 = 64 << 20;
 
+/// What was found at one position, and what the recovery table decides about it.
 struct Step {
     decision: Decision,
     check: BatchCheck,
+    /// The later segment with which the log continues, if the decision requires one.
     target: Option<usize>,
 }
 
+/// How the reading of a segment ended.
 enum Left {
+    /// All of its batches were read, and the log continues with the next segment, if any.
     AtEnd,
-    /// The rest of the segment does not count: the log continues with this opening.
+    /// The rest of the segment does not count. The log continues with the segment at this position
+    /// in the reader's list.
     For(usize),
+    /// The rest of the log is lost.
     Lost,
 }
 
+/// The state of one pass over a log's segments.
 pub(crate) struct Reader<'a> {
+    /// The segments to read, oldest first, each with its header if that is valid.
     openings: Vec<SegmentProbe>,
     progress: Progress<'a>,
     identity: Identity,
+    /// The log as far as it has been accepted.
     state: LogState,
     segments: Vec<SegmentLocation>,
+    /// The newest accepted batch, unless it is partly corrupt or corruption follows it.
     last_batch: Option<BatchHeader>,
     last_is_faulty: bool,
+    /// The size of the corrupt entries so far, which [`FAULTY_BYTES_MAX`] bounds.
     faulty_bytes: u64,
+    /// The first corruption with known log IDs, and the entry before its batch.
     first_fault: Option<Lost>,
+    /// The sequence number that the next batch must have.
     sequence: u64,
+    /// The CRC that the next batch must name as its predecessor's.
     crc: u32,
+    /// Whether a segment has been entered, so that the state is the log's.
     entered: bool,
+    /// Whether entries between the log's end and the next segment's start are lost.
     hole: bool,
-    /// Whether the newest segment's first batch was certainly durable.
+    /// Whether the first batch of the newest segment was certainly durable: the segment is the only
+    /// one, or another one was about to follow.
     newest_is_begun: bool,
     report: Report,
 }
 
 impl<'a> Reader<'a> {
+    /// Starts at the oldest valid segment header. Fails if there is none, or if the segments belong
+    /// to different logs.
     pub(crate) fn begin(
         openings: Vec<SegmentProbe>,
         progress: Progress<'a>,
@@ -98,8 +120,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Drops a newest segment without a batch. The first segment is always complete before it is
-    /// named.
+    /// The newest segment may have a name but no batch, and then does not count. The very first
+    /// segment always has one, because it gets its name only when it is complete.
     pub(crate) fn drop_unbegun<D: Disk>(
         &mut self,
         disk: &D,
@@ -140,6 +162,8 @@ impl<'a> Reader<'a> {
         OpenError::Corruption { lsn, after: after.index, durable_applied: self.progress.applied() }
     }
 
+    /// Examines the batch expected at `offset`, and looks up the result in the recovery table.
+    /// `next` is the position of the following segment, if there is one.
     fn step<F: File>(
         &self,
         window: &mut Window<'_, F>,
@@ -192,7 +216,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The first segment from `next` on that starts within the entries read so far.
+    /// The first segment from `next` on that starts within the entries read so far. It drops all
+    /// entries after its start, and restates what was in force.
     fn superseding(&self, next: Option<usize>) -> Option<usize> {
         let known = |header: &SegmentHeader| {
             self.entered
@@ -202,6 +227,7 @@ impl<'a> Reader<'a> {
         self.first_from(next?, known)
     }
 
+    /// The first segment from `next` on that starts within the applied entries.
     fn restating(&self, next: Option<usize>) -> Option<usize> {
         self.first_from(next?, |header| header.start.index <= self.progress.applied())
     }
@@ -211,6 +237,8 @@ impl<'a> Reader<'a> {
         Some(from + self.openings[from..].iter().position(is_fit)?)
     }
 
+    /// Reads all segments in order, and skips those that a decision passes over. Fails if entries
+    /// are lost that the member cannot recover.
     pub(crate) fn walk<D: Disk>(&mut self, disk: &D) -> Result<(), OpenError> {
         let mut at = 0;
         let mut forced = false;
@@ -259,6 +287,8 @@ impl<'a> Reader<'a> {
         self.pass(decision, self.target(decision, next), lsn)
     }
 
+    /// Records corruption at `lsn` that ends the segment. The log continues with the segment
+    /// `target`; without one, the rest of the log is lost.
     fn pass(&mut self, decision: Decision, target: Option<usize>, lsn: Lsn) -> Left {
         self.last_batch = None;
         self.last_is_faulty = false;
@@ -275,11 +305,13 @@ impl<'a> Reader<'a> {
         Left::For(target)
     }
 
-    /// `forced` means that corruption was skipped, which breaks the CRC chain.
+    /// Enters a segment: its header is in force, and the log's entries after its start are dropped.
+    /// `forced` means that the reader skipped corruption, so the chain of CRCs is broken.
     fn enter(&mut self, header: &SegmentHeader, forced: bool) {
         let start = header.start;
         let chained = (header.sequence, header.previous_crc) == (self.sequence, self.crc);
-        // A segment started after a loss continues the log as it was readable then.
+        // A segment started after a loss continues the log as it was readable then, whatever is
+        // readable now.
         let follows = !self.entered || forced || chained || header.recovering;
         let known = self.state.term_at(start.index) == Some(start.term);
         if !self.hole && follows && known {
@@ -297,7 +329,7 @@ impl<'a> Reader<'a> {
         self.crc = header.previous_crc;
     }
 
-    /// Also returns where the segment's batches end.
+    /// Returns where the segment's batches end, and how it was left.
     fn walk_segment<F: File>(
         &mut self,
         window: &mut Window<'_, F>,
@@ -306,7 +338,8 @@ impl<'a> Reader<'a> {
     ) -> Result<(u64, Left), OpenError> {
         let next_header = next.and_then(|next| self.openings[next].header.as_ref());
         let limit = next_header.map_or(u64::MAX, |next| next.previous_end);
-        // If the next segment's header is lost, the end is unknown.
+        // With a lost header of the next segment, the end is unknown. Complete batches are
+        // accepted.
         let mut offset = header.opening_bytes();
         while offset < limit {
             let step = self.step(window, header, next, offset)?;
@@ -349,11 +382,12 @@ impl<'a> Reader<'a> {
         Ok((offset, Left::AtEnd))
     }
 
-    /// Skips to a batch whose predecessors are all applied. Returns its offset.
+    /// Continues with a later batch in `offsets`, if the state machine has all entries before it.
+    /// Returns its offset.
     ///
     /// The lost batches may hold metadata and configurations. So the batch must restate the
-    /// metadata, and the state machine's configuration must be in force before it. A sole voter
-    /// takes any batch, since it could not start otherwise.
+    /// metadata, and the state machine's configuration must be in force before it. A member without
+    /// peers takes any batch, since it could not start otherwise.
     fn skip_gap<F: File>(
         &mut self,
         decision: Decision,
@@ -392,6 +426,7 @@ impl<'a> Reader<'a> {
         Some(next.lsn.offset)
     }
 
+    /// Appends a batch to the state. `list_at` is the offset of a valid copy of its header.
     fn accept(
         &mut self,
         list: BatchHeader,
@@ -399,6 +434,7 @@ impl<'a> Reader<'a> {
         configurations: Vec<(Index, Configuration)>,
         lsn: Lsn,
     ) -> Result<(), OpenError> {
+        // A valid batch that belongs here follows the entry before it.
         if list.after != self.state.last_log_id() {
             return Err(self.corruption(lsn));
         }
@@ -410,7 +446,8 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Applied corrupt entries are purged, and the others await repair.
+    /// Some entries of the accepted batch are corrupt, with known log IDs. The log begins after
+    /// those that the state machine has applied, because they are not needed.
     fn keep_faulty(&mut self, bad: &[LogId], lsn: Lsn) {
         let applied = self.progress.applied();
         let (held, missing) = bad.split_at(bad.partition_point(|entry| entry.index <= applied));
@@ -423,6 +460,7 @@ impl<'a> Reader<'a> {
         self.last_is_faulty = true;
     }
 
+    /// The batch's entries are lost, but applied: the log begins after them.
     fn purge_through(
         &mut self,
         list: &BatchHeader,
@@ -445,13 +483,16 @@ impl<'a> Reader<'a> {
         self.report.purged = Some(PurgedCorruption { lsn, base: self.state.base });
     }
 
-    /// Ends the log before the corruption. Keeps the newest term, vote and metadata found anywhere.
+    /// The rest of the opening at `at`, from the corruption on, and all later ones are lost. The
+    /// log ends before the corruption, and is marked. Term, vote and metadata are the newest that
+    /// are found anywhere.
     fn lose<D: Disk>(&mut self, disk: &D, at: usize) -> Result<(), OpenError> {
         let Lost { lsn, .. } = self.report.lost.expect("the loss has been noted");
         let Some(last_applied) = self.progress.last_applied() else {
             return Err(self.corruption(lsn));
         };
         if !self.entered {
+            // The log's start is unknown, but the state machine has the earlier entries.
             self.state.reset(last_applied.applied, last_applied.configuration.clone());
             let applied = HardState { term: last_applied.applied.term, vote: None };
             self.state.hard_state = higher(self.state.hard_state, applied);
@@ -460,7 +501,7 @@ impl<'a> Reader<'a> {
         self.report.lost = Some(Lost { lsn, after: self.state.last_log_id() });
         self.state.recovering = true;
         for (later, opening) in self.openings[at..].iter().enumerate() {
-            // Sequence numbers are reused after a loss, so a later segment always wins.
+            // Sequence numbers are used again after a loss, so a later segment is always newer.
             let mut sequence = if later == 0 { self.sequence } else { 0 };
             let header = opening.header.as_ref();
             if let Some(header) = header {
@@ -480,15 +521,18 @@ impl<'a> Reader<'a> {
                 }
             });
         }
-        // This term's vote may be lost. Voting for itself keeps the member from voting for another.
+        // A vote of this term may be lost. Recording a vote for this member itself, which does not
+        // campaign in this term, keeps it from voting for any other.
         self.state.hard_state.vote.get_or_insert(NodeId(self.identity.member));
         Ok(())
     }
 
+    /// Rejects a log with lost entries that cannot be recovered.
     fn check_what_is_missing(&self) -> Result<(), OpenError> {
         let applied = self.progress.applied();
         let base = self.state.base.index;
-        // An empty state machine next to a purged log was lost, and will receive a snapshot.
+        // A state machine without entries next to a purged log has been lost. It receives another
+        // member's state; the log is complete.
         let machine_is_lost = self.progress.last_applied().is_some() && applied == Index(0);
         if applied < base && !machine_is_lost {
             return Err(OpenError::Missing { base, durable_applied: applied });
@@ -504,6 +548,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
+    /// Whether this member is the only voter of every known configuration.
     fn is_alone(&self, machines: &Configuration) -> bool {
         let stated = self.openings.iter().filter_map(|opening| opening.header.as_ref());
         let configurations = stated
@@ -537,6 +582,7 @@ fn bytes_of(list: &BatchHeader, entries: &[LogId]) -> u64 {
     entries.iter().map(|log_id| u64::from(list.entries[at(log_id)].length)).sum()
 }
 
+/// The later hard state; for equal terms, the one with a vote.
 fn higher(one: HardState, other: HardState) -> HardState {
     let votes = one.term == other.term && one.vote.is_none();
     let newer = one.term < other.term || votes;

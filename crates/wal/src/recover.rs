@@ -1,4 +1,4 @@
-//! Recovers a log without changing any file.
+//! Determines the contents of a log after a crash, without changing any file.
 
 use std::collections::BTreeSet;
 
@@ -17,46 +17,48 @@ use crate::state::LogState;
 use crate::verify::segment_header;
 use crate::window::Window;
 
-/// A log's contents at opening.
+/// The contents of a log when it was opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Recovered {
-    /// The log's owner.
+    /// The member and cluster to which the log belongs.
     pub identity: Identity,
     /// The durable term and vote.
     pub hard_state: HardState,
-    /// The newest metadata, or empty.
+    /// The newest metadata; empty if none was ever written.
     pub metadata: Bytes,
-    /// In force at the log's end (§6).
+    /// In force at the end of the log (§6: as soon as it is appended).
     pub configuration: Configuration,
-    /// In force at the log's start.
+    /// In force at the start of the log.
     pub base_configuration: Configuration,
-    /// The configuration entries.
+    /// The configurations of the log's entries, by index.
     pub configurations: Vec<(Index, Configuration)>,
-    /// The entries' log IDs.
+    /// The log IDs of the entries; `prev` is the entry before the first retained one.
     pub range: LogIdRange,
-    /// Corrupt entries that await [`crate::Wal::repair`].
+    /// The entries with corrupt payloads but known log IDs. [`crate::Wal::repair`] replaces them
+    /// with copies from other members.
     pub faulty: Vec<LogId>,
-    /// Durable entries with unknown log IDs may be lost. The member neither votes nor counts until
-    /// it holds a leader's entries and calls [`crate::Wal::end_recovering`].
+    /// Durable entries may be lost without a known log ID, since this start or an earlier one. The
+    /// member neither votes nor counts until it again holds the entries of a leader. Then it calls
+    /// [`crate::Wal::end_recovering`].
     pub recovering: bool,
-    /// The recovery's findings.
+    /// The findings of the recovery.
     pub report: Report,
 }
 
-/// A recovery's findings.
+/// The findings of a recovery, in addition to the log's contents.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
-    /// A torn write, which was never durable.
+    /// The position of a torn write, which was never durable.
     pub torn: Option<Lsn>,
-    /// Corruption in applied entries, which were purged.
+    /// Corruption in entries that the state machine does not need. The log begins after them.
     pub purged: Option<PurgedCorruption>,
-    /// The log ends before this corruption.
+    /// Corruption that lost entries without a known log ID. The log ends before them.
     pub lost: Option<Lost>,
     /// The number of corrupt entries with known log IDs.
     pub faulty: u64,
     /// The log was reset to start after this entry, because the state machine was ahead.
     pub reset: Option<LogId>,
-    /// Batches with one corrupt header copy.
+    /// The number of complete batches with one corrupt copy of their header.
     pub repaired: u64,
 }
 
@@ -71,9 +73,9 @@ impl Report {
 /// Corruption in purged entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PurgedCorruption {
-    /// The last corrupt position.
+    /// The position of the last corruption.
     pub lsn: Lsn,
-    /// The log's new base.
+    /// The log's new base, the entry before its first.
     pub base: LogId,
 }
 
@@ -82,7 +84,7 @@ pub struct PurgedCorruption {
 pub struct Lost {
     /// Its position.
     pub lsn: Lsn,
-    /// The log's new last entry.
+    /// The last entry before it, which is now the log's last.
     pub after: LogId,
 }
 
@@ -138,43 +140,59 @@ impl std::fmt::Display for Report {
     }
 }
 
+/// A segment in use, and the part of the log that it holds.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentLocation {
     pub(crate) number: u64,
+    /// The entry before its first; [`SegmentLocation::NOWHERE`] if none of its entries count.
     pub(crate) start: LogId,
+    /// The end of its last batch.
     pub(crate) end: u64,
 }
 
 impl SegmentLocation {
-    /// Marks a segment that stays only to avoid a gap in the numbers.
+    /// The start of a segment without entries that count. The segment stays, so that the segment
+    /// numbers have no gap, until all earlier ones are released.
     const NOWHERE: LogId = LogId { index: Index(u64::MAX), term: jangada_raft::Term(0) };
 
+    /// A segment without entries that count.
     pub(crate) fn void(number: u64) -> SegmentLocation {
         SegmentLocation { number, start: SegmentLocation::NOWHERE, end: 0 }
     }
 }
 
+/// The result of reading a log: all that opening it needs, before any file has changed.
 #[derive(Debug)]
 pub(crate) struct Survey {
     pub(crate) identity: Identity,
     pub(crate) state: LogState,
+    /// The segments in use, oldest first; at least one.
     pub(crate) segments: Vec<SegmentLocation>,
+    /// The newest segment that counts.
     pub(crate) newest: SegmentProbe,
+    /// Whether the newest batch is partly corrupt, so that it cannot be copied.
     pub(crate) last_is_faulty: bool,
-    /// The log's last batch, if accepted. All earlier ones are known to be durable.
+    /// The newest accepted batch, if it is the log's last. Later records state that all other
+    /// batches are durable.
     pub(crate) last_batch: Option<BatchHeader>,
+    /// The sequence number and the previous CRC for the next batch.
     pub(crate) sequence: u64,
     pub(crate) crc: u32,
+    /// Files that do not count: left over from a purge, or never started.
     pub(crate) leftovers: Vec<String>,
+    /// The highest number in the name of a spare, so that new names are unused.
     pub(crate) spare_number: u64,
     pub(crate) report: Report,
 }
 
-/// Two segment headers, and a batch's header and trailer.
+/// The size of the smallest segment: one sector each for two segment headers, and for a batch's
+/// header and trailer.
 pub(crate) const SEGMENT_BYTES_LEAST: u64 = 4 * SECTOR as u64;
 
+/// File names that only an etcd data directory has.
 const FOREIGN: [&str; 3] = ["member", "snap", "wal"];
 
+/// Fails if the directory belongs to another program.
 pub(crate) fn segment_numbers(names: &[String]) -> Result<BTreeSet<u64>, OpenError> {
     let mut numbers: BTreeSet<u64> = BTreeSet::new();
     numbers.extend(names.iter().filter_map(|name| segment_number(name)));
@@ -189,11 +207,12 @@ pub(crate) fn segment_numbers(names: &[String]) -> Result<BTreeSet<u64>, OpenErr
     }
 }
 
+/// The state machine's progress, as far as the caller knows it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Progress<'a> {
-    /// Lost entries after it are an error.
+    /// Its durable applied index. Lost entries after it are an error.
     Index(Index),
-    /// Lost entries after it are recovered from peers.
+    /// Index, term and configuration. Lost entries after it are recovered from the other members.
     LastApplied(&'a LastApplied),
 }
 
@@ -240,7 +259,8 @@ pub(crate) fn survey_files<D: Disk>(
     Ok(reader.finish(leftovers, spare_number))
 }
 
-/// The newest gapless run. Earlier segments are purge leftovers, or else opening fails later.
+/// The newest segment numbers without a gap. Segments before a gap are left over from a purge. If
+/// not, the log's base is above the state machine's applied index, which is rejected later.
 fn run_of(numbers: &BTreeSet<u64>) -> Vec<u64> {
     let mut run: Vec<u64> = Vec::new();
     for number in numbers.iter().rev() {
@@ -253,9 +273,11 @@ fn run_of(numbers: &BTreeSet<u64>) -> Vec<u64> {
     run
 }
 
+/// A segment's number and header, read before any of its batches.
 #[derive(Debug)]
 pub(crate) struct SegmentProbe {
     pub(crate) number: u64,
+    /// `None` if neither copy is valid, or the header belongs to another segment.
     pub(crate) header: Option<SegmentHeader>,
 }
 

@@ -1,4 +1,7 @@
-//! The segment header format.
+//! The binary format of a segment header.
+//!
+//! A segment starts with two copies of a header that restates term, vote, configuration and
+//! metadata. Without it, purging or losing earlier segments would lose that state.
 
 use bytes::Bytes;
 use jangada_entry::{
@@ -10,52 +13,74 @@ use jangada_raft::{Configuration, HardState, Index, LogId, NodeId, Term};
 use crate::layout::{SECTOR, put_u32, put_u64, sectors, u32_at, u64_at};
 use crate::options::Identity;
 
-/// The largest metadata. Every segment header holds it twice.
+/// The most bytes of metadata. Every segment header holds the metadata, and is written twice.
 pub const METADATA_BYTES_MAX: usize = 16 << 10;
 
-/// The newest version. A header is written in the lowest version that can express it.
+/// The newest version of the format. Higher versions are rejected. A header without the features of
+/// version 2 is written as version 1, so that each header has a single encoding.
 pub(crate) const FORMAT_VERSION: u32 = 2;
 
+/// The first bytes of a segment header.
 const MAGIC: [u8; 8] = *b"jangada\0";
+/// The size of a header without its configuration and its metadata.
 const FIXED_BYTES: usize = 144;
+/// Flag: the member has voted in the header's term.
 const VOTE: u32 = 1;
+/// Flag: see [`SegmentHeader::recovering`].
 const RECOVERING: u32 = 2;
 
-/// Four full lists, and every member with all its addresses.
+/// The size of the largest configuration: four full lists, and every member with all addresses.
 const CONFIGURATION_BYTES_MAX: usize = 12
     + 4 * 8 * CONFIGURATION_MEMBERS_MAX
     + CONFIGURATION_MEMBERS_MAX * (10 + MEMBER_ADDRESSES_MAX * (2 + ADDRESS_BYTES_MAX));
 
+/// The fixed fields, a full configuration and full metadata.
 const HEADER_BYTES_MAX: usize = FIXED_BYTES + CONFIGURATION_BYTES_MAX + METADATA_BYTES_MAX;
 
+/// The sectors of the largest header, which bound the search for the second copy.
 pub(crate) const HEADER_SECTORS_MAX: u64 = HEADER_BYTES_MAX.div_ceil(SECTOR) as u64;
 
+/// The header of a segment: its place in the log, and the state in force at its start.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentHeader {
+    /// Random number that every batch of the segment repeats.
     pub(crate) salt: u64,
     pub(crate) number: u64,
     pub(crate) identity: Identity,
+    /// In force at the segment's first batch.
     pub(crate) hard_state: HardState,
-    /// The entry before its first. Earlier segments' entries after it are dropped.
+    /// The entry after which the segment's entries follow. Later entries of earlier segments are
+    /// dropped.
     pub(crate) start: LogId,
-    /// The previous segment is ignored from this offset on.
+    /// Where the previous segment ends: its bytes from this offset on are ignored.
     pub(crate) previous_end: u64,
+    /// The sequence number of the segment's first batch.
     pub(crate) sequence: u64,
+    /// The CRC of the batch before the first.
     pub(crate) previous_crc: u32,
-    /// The file's durable length. A shorter file has lost data.
+    /// The length of the file, all of which was durable before the segment was started. A shorter
+    /// file has lost data.
     pub(crate) capacity: u64,
+    /// In force as of `start`.
     pub(crate) configuration: Configuration,
+    /// In force at the segment's first batch.
     pub(crate) metadata: Bytes,
+    /// Durable entries may be lost without a known log ID. In force until a later segment says
+    /// otherwise.
     pub(crate) recovering: bool,
 }
 
+/// Why a segment header cannot be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HeaderFault {
+    /// Not a header, or a corrupt one.
     Bad,
+    /// A valid header of another format version.
     Format(u32),
 }
 
 impl SegmentHeader {
+    /// A single copy of the header, without padding.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let configuration = encode_configuration(&self.configuration);
         assert!(self.metadata.len() <= METADATA_BYTES_MAX, "metadata is checked before");
@@ -89,6 +114,7 @@ impl SegmentHeader {
         bytes
     }
 
+    /// The lowest format version that can express this header.
     fn version(&self) -> u32 {
         let Configuration { pending_voters, addresses, forced, .. } = &self.configuration;
         let is_plain =
@@ -96,6 +122,7 @@ impl SegmentHeader {
         if is_plain { 1 } else { FORMAT_VERSION }
     }
 
+    /// The start of a segment: the header twice, each copy in sectors of its own.
     pub(crate) fn opening(&self) -> Vec<u8> {
         let mut bytes = self.encode();
         bytes.resize(usize::try_from(sectors(bytes.len() as u64)).expect("it is bounded"), 0);
@@ -103,12 +130,13 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Also the offset of the first batch.
+    /// The size of both copies of the header, which is also the offset of the first batch.
     pub(crate) fn opening_bytes(&self) -> u64 {
         let configuration = encode_configuration(&self.configuration).len();
         2 * sectors((FIXED_BYTES + configuration + self.metadata.len()) as u64)
     }
 
+    /// The size of the header that starts with `sector`; `None` if none does.
     pub(crate) fn peek(sector: &[u8]) -> Option<usize> {
         if sector[..8] != MAGIC {
             return None;
@@ -117,6 +145,7 @@ impl SegmentHeader {
         (FIXED_BYTES..=HEADER_BYTES_MAX).contains(&length).then_some(length)
     }
 
+    /// Decodes a header of the size that [`SegmentHeader::peek`] returned.
     pub(crate) fn decode(bytes: &[u8]) -> Result<SegmentHeader, HeaderFault> {
         if bytes.len() < FIXED_BYTES || u32_at(bytes, 8) != crc32c::crc32c(&bytes[12..]) {
             return Err(HeaderFault::Bad);
@@ -162,7 +191,7 @@ impl SegmentHeader {
     }
 }
 
-/// Unused bits must be zero, since a newer format may use them.
+/// Whether all unused bits are zero. Otherwise a newer format may have given them a meaning.
 fn is_canonical(bytes: &[u8]) -> bool {
     let flags = u32_at(bytes, 20);
     let vote = flags & VOTE != 0 || u64_at(bytes, 80) == 0;

@@ -1,4 +1,4 @@
-//! The log's in-memory state, which holds nothing per entry.
+//! The in-memory state of the log. It has one item per batch and one per term, but none per entry.
 
 use std::collections::VecDeque;
 
@@ -7,30 +7,41 @@ use jangada_raft::{Configuration, HardState, Index, LogId, LogIdRange, Term, Ter
 
 use crate::batch::BatchHeader;
 
+/// Where the entries of one batch are on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct BatchLocation {
-    /// May already be purged.
+    /// The first entry of the batch, even if the log no longer has it.
     pub(crate) first: Index,
-    /// The last entry that was not dropped.
+    /// The last entry of the batch that is still in the log.
     pub(crate) last: Index,
     pub(crate) segment: u64,
+    /// The offset of a valid copy of the batch header.
     pub(crate) list_at: u64,
     pub(crate) header_bytes: u32,
+    /// The offset of the first entry in the segment's file.
     pub(crate) entries_at: u64,
     pub(crate) entries_bytes: u64,
 }
 
+/// What the log holds, and where: enough to answer any query about log IDs without reading.
 #[derive(Clone, Debug)]
 pub(crate) struct LogState {
+    /// The entry before the log's first.
     pub(crate) base: LogId,
     pub(crate) last: Index,
+    /// Where terms start after the base.
     term_starts: VecDeque<TermStart>,
+    /// The batches that still have entries in the log, oldest first.
     pub(crate) batches: VecDeque<BatchLocation>,
+    /// The configuration in force at the base.
     base_configuration: Configuration,
+    /// The configuration entries after the base, in order.
     configurations: VecDeque<(Index, Configuration)>,
+    /// The entries whose payloads are corrupt and await repair, in order.
     faulty: VecDeque<Index>,
     pub(crate) hard_state: HardState,
     pub(crate) metadata: Bytes,
+    /// Durable entries may be lost without a known log ID.
     pub(crate) recovering: bool,
 }
 
@@ -55,6 +66,7 @@ impl LogState {
         }
     }
 
+    /// Drops all entries and starts after `base`. Term, vote and metadata stay.
     pub(crate) fn reset(&mut self, base: LogId, configuration: Configuration) {
         self.base = base;
         self.last = base.index;
@@ -65,7 +77,7 @@ impl LogState {
         self.faulty.clear();
     }
 
-    /// Must be called in index order.
+    /// Marks entries as corrupt. Must be called in index order.
     pub(crate) fn keep_faulty(&mut self, bad: &[LogId]) {
         self.faulty.extend(bad.iter().map(|log_id| log_id.index));
     }
@@ -78,6 +90,7 @@ impl LogState {
         self.faulty.get(self.faulty.partition_point(|index| *index < from)).copied()
     }
 
+    /// Covers the base, too; `None` outside the log.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base.index {
             return Some(self.base.term);
@@ -89,10 +102,12 @@ impl LogState {
         Some(self.term_starts[after - 1].term)
     }
 
+    /// The base counts, too.
     pub(crate) fn holds(&self, log_id: LogId) -> bool {
         self.term_at(log_id.index) == Some(log_id.term)
     }
 
+    /// `index` must be in the log or be the base.
     pub(crate) fn log_id_at(&self, index: Index) -> LogId {
         let term = self.term_at(index).expect("the index lies within the log");
         LogId { index, term }
@@ -102,6 +117,7 @@ impl LogState {
         self.log_id_at(self.last)
     }
 
+    /// The configuration in force once the log has the entry at `index` (§6).
     pub(crate) fn configuration_at(&self, index: Index) -> &Configuration {
         let after = self.configurations.partition_point(|(at, _)| *at <= index);
         match after.checked_sub(1) {
@@ -110,6 +126,7 @@ impl LogState {
         }
     }
 
+    /// Drops the entries after `after`, which must be in the log or be the base.
     pub(crate) fn truncate(&mut self, after: Index) {
         assert!(self.base.index <= after && after <= self.last, "log invariant 4");
         self.last = after;
@@ -130,6 +147,8 @@ impl LogState {
         }
     }
 
+    /// Adds a batch that follows the last entry. `list_at` is the offset of a valid copy of its
+    /// header.
     pub(crate) fn append(
         &mut self,
         header: &BatchHeader,
@@ -167,6 +186,7 @@ impl LogState {
         self.configurations.extend(configurations);
     }
 
+    /// Purges the entries up to `base`, which must be in the log.
     pub(crate) fn advance_base(&mut self, base: LogId) {
         assert!(self.term_at(base.index) == Some(base.term), "the new base lies within the log");
         self.base_configuration = self.configuration_at(base.index).clone();

@@ -1,64 +1,82 @@
-//! The recovery table, which `docs/log-format.md` explains.
+//! The recovery decision: what to do with the next batch, given the observations.
+//! `docs/log-format.md` explains each row, in the section "The recovery table".
 //!
-//! Exactly one row matches any observation.
+//! An invalid batch may be a torn write, which was never acknowledged and can be dropped, or
+//! corruption, where dropping it would lose acknowledged entries. The decision depends on eight
+//! facts, so it is a table that a test checks for every combination.
+//!
+//! Invariant: exactly one row matches any combination of observations.
 
+/// The facts about one position in a segment: the columns of the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Observed {
+    /// The header is valid and belongs here.
     pub(crate) header: bool,
+    /// The trailer is valid and belongs here.
     pub(crate) trailer: bool,
-    /// All entries are valid; meaningless without header or trailer.
+    /// Every entry is valid; meaningless unless header or trailer is valid.
     pub(crate) entries: bool,
-    /// A sector of the corrupt part was never written.
+    /// A whole sector of the corrupt part is zeros: it was never written.
     pub(crate) blank: bool,
     /// A valid record states that this position was durable.
     pub(crate) stated: bool,
-    /// A configuration entry is lost.
+    /// A configuration is among the lost entries.
     pub(crate) configuration: bool,
-    /// All entries of the batch are durably applied.
+    /// All entries of the batch are at or below the state machine's durable applied index.
     pub(crate) dispensable: bool,
-    /// A later segment starts at or below the applied index.
+    /// A later segment, which restates the whole current state, starts at or below that index.
     pub(crate) restated: bool,
-    /// A later segment drops everything here.
+    /// A later segment starts within the entries that were read before this position, so nothing
+    /// here counts.
     pub(crate) superseded: bool,
 }
 
+/// What recovery does at a position.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Decision {
+    /// The batch is complete, and becomes part of the log.
     Accept,
+    /// Nothing was written here: the log ends.
     End,
-    /// The log ends before the batch.
+    /// A torn write: the log ends before the batch.
     Torn,
-    /// The log begins after this batch.
+    /// Corrupt entries that the state machine does not need: the log begins after this batch.
     PurgeThrough,
-    /// The log begins with a later segment.
+    /// Corrupt entries that the state machine does not need: the log begins with a later segment.
     PurgeSegments,
-    /// The log continues with the segment that dropped these entries.
+    /// Corrupt entries that a later segment has dropped: the log continues with that segment.
     Supersede,
-    /// Accept the batch, and repair its payloads from peers.
+    /// Corrupt payloads with known log IDs: accept the batch, and repair them from other members.
     Keep,
-    /// The log ends here, and the member must recover.
+    /// Corruption of unknown extent: the log ends before it, and the member must recover.
     Lose,
 }
 
-/// Columns ('1' yes, '0' no, '.' either): list (header or trailer), entries, blank, stated,
-/// configuration, dispensable, restated, superseded.
+/// A row: a pattern of eight columns ('1' yes, '0' no, '.' either), and the decision. The columns
+/// are: list (header or trailer), entries, blank, stated, configuration, dispensable, restated,
+/// superseded.
 type Row = (&'static str, Decision);
 
 const TABLE: [Row; 15] = [
+    // Complete batches are accepted, durable or not.
     ("11......", Decision::Accept),
+    // No part is valid, and no record states that the batch was durable.
     ("0.10....", Decision::End),
     ("0.00....", Decision::Torn),
-    // Corruption of unknown extent.
+    // No part is valid, but this position was durable: corruption of unknown extent.
     ("0..1...1", Decision::Supersede),
     ("0..1..10", Decision::PurgeSegments),
     ("0..1..00", Decision::Lose),
+    // A sector was never written, and no record states that the batch was durable.
     ("1010....", Decision::Torn),
-    // Fully written or durable, so this is corruption, with known log IDs.
+    // Every sector was written (blank 0), or the batch was durable (stated 1). So this is
+    // corruption, and the list has the log IDs. The state machine has applied the entries, or not.
     ("100001..", Decision::PurgeThrough),
     ("10.101..", Decision::PurgeThrough),
     ("100000..", Decision::Keep),
     ("10.100..", Decision::Keep),
-    // A configuration is lost too, and only a later segment restates it.
+    // The same, but a configuration is lost, too, and with it the other members' IDs. Only a later
+    // segment restates it. Without "stated", there is none.
     ("10001...", Decision::Lose),
     ("10.11..1", Decision::Supersede),
     ("10.11.10", Decision::PurgeSegments),
@@ -143,6 +161,7 @@ mod tests {
         }
     }
 
+    /// The rules of `docs/log-format.md`, each expressed without the table.
     #[test]
     fn the_table_says_what_the_document_says() {
         for observed in all() {
@@ -153,22 +172,30 @@ mod tests {
             let decision = observed.decide();
             let purges = matches!(decision, Decision::PurgeThrough | Decision::PurgeSegments);
             let ended = matches!(decision, Decision::End | Decision::Torn);
+            // Complete batches are accepted, and no others.
             assert_eq!(whole, decision == Decision::Accept, "{observed:?}");
+            // A batch that is known to be durable is never truncated as a torn write.
             assert!(!(stated && ended), "{observed:?}");
+            // A batch with a list and no blank sector is never a torn write.
             assert!(!(listed && !blank && ended), "{observed:?}");
+            // A batch that is not stated, and has no list or a blank sector, is never corruption.
             assert!(whole || stated || (listed && !blank) || ended, "{observed:?}");
+            // A purge drops nothing that the state machine lacks, and nothing that is in force.
             if decision == Decision::PurgeThrough {
                 assert!(dispensable && !configuration && listed, "{observed:?}");
             }
             if decision == Decision::PurgeSegments {
                 assert!(restated && !superseded, "{observed:?}");
             }
+            // Batches that a later segment has dropped are skipped, and no others.
             if decision == Decision::Supersede {
                 assert!(superseded && stated && (!listed || configuration), "{observed:?}");
             }
+            // Log IDs are kept if the list has them and no configuration is lost.
             let keep = decision == Decision::Keep;
             let known = listed && !configuration && !dispensable;
             assert_eq!(keep, known && !whole && !ended, "{observed:?}");
+            // The member recovers only if the corrupt entries are needed and cannot be identified.
             if decision == Decision::Lose {
                 assert!(!listed || configuration, "{observed:?}");
                 assert!(stated || listed, "{observed:?}");

@@ -1,4 +1,5 @@
-//! Examines a batch for the recovery table.
+//! Examines the position where a batch is expected, and reports what is there. `table.rs` decides
+//! what follows.
 
 use jangada_entry::{EntryError, HEADER_BYTES, Header, decode_configuration};
 use jangada_raft::{Configuration, Index, LogId};
@@ -9,6 +10,7 @@ use crate::layout::{Lsn, SECTOR, sectors, u32_at};
 use crate::segment::{HEADER_SECTORS_MAX, HeaderFault, SegmentHeader};
 use crate::window::Window;
 
+/// What a batch must contain to belong to its position.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expected {
     pub(crate) salt: u64,
@@ -16,32 +18,44 @@ pub(crate) struct Expected {
     pub(crate) sequence: u64,
     pub(crate) previous_crc: u32,
     pub(crate) group: u64,
+    /// Where the segment's batches end.
     pub(crate) limit: u64,
 }
 
+/// What was found where a batch was expected.
 #[derive(Debug)]
 pub(crate) struct BatchCheck {
     pub(crate) header_good: bool,
     pub(crate) trailer_good: bool,
+    /// A valid copy of the header, if there is one, and its offset.
     pub(crate) list: Option<(BatchHeader, u64)>,
     pub(crate) entries: EntryChecks,
+    /// Whether a whole sector of the invalid part is zeros, and so was never written.
     pub(crate) blank: bool,
-    /// A later batch states that this position was durable, or the file has shrunk.
+    /// A later batch of the same segment states that this position was durable, or the file has
+    /// become shorter.
     pub(crate) stated: bool,
 }
 
+/// The results of verifying a batch's entries.
 #[derive(Debug, Default)]
 pub(crate) struct EntryChecks {
+    /// The corrupt entries, in order.
     pub(crate) bad: Vec<LogId>,
+    /// Whether a corrupt entry is a configuration.
     pub(crate) configuration_bad: bool,
+    /// A valid entry that this version does not understand, with the number of its type.
     pub(crate) unknown: Option<(Index, u8)>,
     pub(crate) configurations: Vec<(Index, Configuration)>,
+    /// Whether a whole sector of a corrupt entry is zeros.
     blank: bool,
 }
 
+/// The result of verifying one entry.
 pub(crate) enum Found {
     Good(Header),
     Bad,
+    /// Valid, but of a type that this version does not know.
     Unknown(u8),
 }
 
@@ -68,11 +82,13 @@ impl Expected {
     }
 }
 
+/// The valid batch header at `offset`, whether or not it belongs there.
 pub(crate) fn record_at<F: File>(window: &mut Window<'_, F>, offset: u64) -> Option<BatchHeader> {
     let bytes = BatchHeader::peek(window.sector(offset)?)?;
     BatchHeader::decode(window.bytes(offset, bytes as u64)?)
 }
 
+/// The segment header at the start of the file, from either copy.
 pub(crate) fn segment_header<F: File>(
     window: &mut Window<'_, F>,
 ) -> Result<SegmentHeader, HeaderFault> {
@@ -91,6 +107,8 @@ pub(crate) fn segment_header<F: File>(
     Err(fault)
 }
 
+/// Examines the position of the expected batch, and searches for its trailer if the header is
+/// invalid. `capacity` is the length that the file had when the segment was started.
 pub(crate) fn verify<F: File>(
     window: &mut Window<'_, F>,
     expected: &Expected,
@@ -122,7 +140,8 @@ pub(crate) fn verify<F: File>(
     BatchCheck { header_good: false, trailer_good: true, list, entries, blank, stated }
 }
 
-/// Returns the expected trailer, and whether a later batch states that this position was durable.
+/// Searches the rest of the file for the trailer of the expected batch, and for a later batch that
+/// states that this position was durable.
 fn scan<F: File>(
     window: &mut Window<'_, F>,
     expected: &Expected,
@@ -149,7 +168,8 @@ fn scan<F: File>(
     (trailer, false)
 }
 
-/// Visits every valid batch header and trailer that is at its own position.
+/// Visits every valid header and trailer of a batch in the segment's file that is at its own
+/// position. If the segment's salt is known, they must have it.
 pub(crate) fn records<F: File>(
     window: &mut Window<'_, F>,
     number: u64,
@@ -169,10 +189,11 @@ pub(crate) fn records<F: File>(
     }
 }
 
-/// Whether a segment without a valid header was ever started.
+/// Whether a segment with a lost header was ever started, so that the loss is corruption.
 ///
-/// A power failure during a roll may persist the first batch but leave a header sector blank. Such
-/// a segment counts only if a record states that the batch was durable.
+/// A power failure during a roll may leave the first batch without the header. Then a sector of the
+/// header is still zeros, and no record in the file states that the first batch was durable.
+/// Otherwise, a batch with the segment's number shows that there was a header.
 pub(crate) fn was_begun<F: File>(window: &mut Window<'_, F>, number: u64) -> bool {
     let header_bytes = window.sector(0).and_then(SegmentHeader::peek).unwrap_or(SECTOR);
     let header_torn =
@@ -190,6 +211,7 @@ pub(crate) fn was_begun<F: File>(window: &mut Window<'_, F>, number: u64) -> boo
     false
 }
 
+/// Verifies each entry that `header` lists, and decodes the configurations among them.
 fn check_entries<F: File>(
     window: &mut Window<'_, F>,
     header: &BatchHeader,
@@ -233,6 +255,7 @@ fn any_blank<F: File>(window: &mut Window<'_, F>, start: u64, end: u64) -> bool 
     false
 }
 
+/// Verifies an entry against its own checksums and against its summary in the batch header.
 pub(crate) fn check_entry(bytes: &[u8], summary: &Summary, index: Index, group: u64) -> Found {
     if bytes.len() < HEADER_BYTES || u32_at(bytes, 4) != summary.header_crc {
         return Found::Bad;
@@ -240,7 +263,7 @@ pub(crate) fn check_entry(bytes: &[u8], summary: &Summary, index: Index, group: 
     let header = match Header::decode(bytes) {
         Ok(header) => header,
         Err(EntryError::Kind(kind)) => return Found::Unknown(kind),
-        // The checksum is valid, so a later version wrote it.
+        // Its checksum is valid, so this is not corruption: a later version wrote it.
         Err(EntryError::Reserved) => return Found::Unknown(summary.kind),
         Err(_) => return Found::Bad,
     };

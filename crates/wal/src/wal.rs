@@ -1,4 +1,4 @@
-//! The log's API.
+//! The log's API: open, append, read, purge.
 
 mod purge;
 mod read;
@@ -32,33 +32,39 @@ pub use self::reset::LogReset;
 use self::roll::{SegmentChain, Setting};
 use self::spares::is_spare;
 
-/// An append rewrites the zeros up to a multiple of this, the usual block of a file system. The
-/// kernel would otherwise first read the last block, if it has left the page cache.
+/// The usual block size of a file system. An append pads its write with zeros up to a multiple of
+/// it. Otherwise the kernel would first read the last block, if that has left the page cache.
 const BLOCK_BYTES: u64 = 4096;
 
+/// Zeros that fill the rest of a sector or block.
 static PADDING: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
 
-/// One write to the log.
+/// One write to the log, which one sync makes durable.
 #[derive(Clone, Debug)]
 pub struct Batch<'a> {
     /// The current term and vote.
     pub hard_state: HardState,
-    /// New metadata, at most [`METADATA_BYTES_MAX`] bytes.
+    /// The member's metadata, opaque to the log, if it changes. At most [`METADATA_BYTES_MAX`]
+    /// bytes.
     pub metadata: Option<Bytes>,
-    /// Entries after this index are dropped first.
+    /// Drop every entry after this index, then append the new ones. The log's last index to drop
+    /// nothing.
     pub after: Index,
-    /// Contiguous from `after`.
+    /// The new entries, contiguous from `after`.
     pub entries: &'a [Entry],
 }
 
+/// What the next sync must make durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Pending {
     Nothing,
+    /// Contents of the active segment.
     Contents,
+    /// The same, and the segment's file name.
     ContentsAndName,
 }
 
-/// The write-ahead log.
+/// The write-ahead log. One process owns it, and one thread calls it.
 #[derive(Debug)]
 pub struct Wal<D: Disk> {
     disk: D,
@@ -66,36 +72,49 @@ pub struct Wal<D: Disk> {
     entropy: Entropy,
     identity: Identity,
     state: LogState,
+    /// The segments in use, oldest first; the last one is active.
     segments: Vec<SegmentLocation>,
+    /// The active segment's file.
     file: D::File,
+    /// The active segment's salt.
     salt: u64,
+    /// The length of the active segment's file.
     capacity: u64,
+    /// The sequence number and the previous CRC for the next batch.
     sequence: u64,
     crc: u32,
     pending: Pending,
+    /// Whether a write or sync has failed (invariant 7).
     poisoned: bool,
+    /// The size of the next spare. It doubles when a segment fills up, and shrinks on a full disk.
     segment_bytes: u64,
+    /// Prepared files that can become segments.
     spares: Vec<Spare>,
+    /// Released files, which can become spares or be removed.
     recycled: Vec<String>,
+    /// Whether a [`Preallocation`](crate::Preallocation) is in progress.
     preparing: bool,
-    /// Delays the next spare after a lack of space.
+    /// Counts down to the next attempt to make a spare after a lack of space; otherwise 0.
     batches_until_retry: u32,
+    /// The number in the newest spare's name.
     spare_number: u64,
+    /// The segment that [`Wal::record_newest`] has last recorded.
     recorded: u64,
-    /// The last attempt to make a segment found no space.
+    /// Whether the last attempt to make a segment found no space.
     short: bool,
-    /// The last write that needed a segment got none.
+    /// Whether the last write that needed a segment got none. It may have needed a larger one than
+    /// the spares.
     starved: bool,
-    /// Replacements, held until all have arrived.
+    /// Replacements for corrupt entries, until all have arrived.
     repaired: BTreeMap<Index, Entry>,
 }
 
-/// Whether the log can grow.
+/// Whether the disk has space for the log to grow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Space {
     /// There is enough space.
     Plenty,
-    /// The remaining segments are reserved for essential batches.
+    /// The next segments could not be made. The remaining ones are reserved for essential batches.
     Reserve,
 }
 
@@ -104,23 +123,25 @@ pub enum Space {
 pub enum BatchPriority {
     /// Rejected when only the reserve is left.
     Ordinary,
-    /// Needed to free space or to stay in the cluster, such as a vote or a compaction.
+    /// Needed to free space, or to stay in the cluster meanwhile: term and vote, a no-op, a
+    /// configuration, a compaction, a deletion, an alarm.
     Essential,
 }
 
 impl<D: Disk> Wal<D> {
-    /// Whether there is a log, valid or not.
+    /// Whether the directory contains a log, valid or not.
     ///
     /// # Errors
-    /// If the directory is foreign, or the disk fails.
+    /// If the directory belongs to another program, or the disk fails.
     pub fn exists(disk: &D) -> Result<bool, OpenError> {
         Ok(!segment_numbers(&disk.list()?)?.is_empty())
     }
 
-    /// Durably creates an empty log. Incarnation 0 is replaced by a random one.
+    /// Creates an empty log, which is durable on return. An `identity` with incarnation 0 gets a
+    /// random one.
     ///
     /// # Errors
-    /// If a log exists, the directory is foreign, or the disk fails.
+    /// If there is a log already, the directory belongs to another program, or the disk fails.
     pub fn create(
         disk: D,
         options: Options,
@@ -161,13 +182,15 @@ impl<D: Disk> Wal<D> {
         Ok((wal, recovered))
     }
 
-    /// Opens a log, checking all of it before changing any file. The last batch is durable on
-    /// return.
+    /// Opens the log of a single member, or when only the applied index of its state machine is
+    /// known. Checks the whole log before it changes any file. It then starts a segment with a copy
+    /// of the last batch, which is durable on return.
     ///
-    /// Corrupt entries up to `durable_applied` are purged. Later ones are an error.
+    /// Corrupt entries up to the state machine's `durable_applied` are purged; later ones are an
+    /// error.
     ///
     /// # Errors
-    /// If the log is unusable.
+    /// An error that says what is wrong with the log.
     pub fn open(
         disk: D,
         options: Options,
@@ -178,16 +201,20 @@ impl<D: Disk> Wal<D> {
         Wal::open_surveyed(disk, options, survey, None)
     }
 
-    /// Like [`Wal::open`], for a member whose peers can replace corrupt entries.
+    /// Opens the log of a cluster member, together with its state machine. Like [`Wal::open`], with
+    /// two differences.
     ///
-    /// Corrupt entries that the state machine lacks become [`Recovered::faulty`] if their log IDs
-    /// are known. Otherwise the log ends before them and is [`Recovered::recovering`].
+    /// The other members can replace corrupt entries that the state machine lacks. If their log IDs
+    /// are known, they stay in the log and are [`Recovered::faulty`]. Otherwise the log ends before
+    /// them, and is durably marked as [`Recovered::recovering`].
     ///
-    /// Resets the log if the state machine is ahead, as after a crash before
-    /// [`Wal::reset_to_snapshot`].
+    /// A crash between a snapshot installation and [`Wal::reset_to_snapshot`] leaves a state
+    /// machine that is ahead of the log. The log is then reset to start after the last applied
+    /// entry.
     ///
     /// # Errors
-    /// If the log is unusable, or a sole voter has lost entries ([`OpenError::Alone`]).
+    /// An error that says what is wrong with the log: [`OpenError::Alone`] if entries are lost and
+    /// this member is the only voter.
     pub fn open_with_progress(
         disk: D,
         options: Options,
@@ -198,6 +225,8 @@ impl<D: Disk> Wal<D> {
         Wal::open_surveyed(disk, options, survey, Some(last_applied))
     }
 
+    /// Opens a log that has been read and checked, by starting a new segment. This is the first
+    /// step of an opening that changes files.
     fn open_surveyed(
         disk: D,
         options: Options,
@@ -209,14 +238,15 @@ impl<D: Disk> Wal<D> {
             disk.open(&segment_name(survey.newest.number))?.sync()?;
         }
         let state = &survey.state;
-        // A state machine that ends before the log's start has lost its state.
+        // A state machine that ends before the log's start has lost its state. The log is then all
+        // there is.
         let lost = |last_applied: &&LastApplied| last_applied.applied.index < state.base.index;
         let ahead = last_applied.filter(|m| !state.holds(m.applied) && !lost(m));
         let (beginning, entries) = Wal::plan_next_segment(&disk, &mut survey, ahead)?;
         let Survey { identity, mut state, segments, leftovers, spare_number, mut report, .. } =
             survey;
         if leftovers.contains(&segment_name(beginning.number + 1)) {
-            // The dropped segment must not count as missing.
+            // The log now ends with a lower number, and the dropped segment is not missing.
             crate::newest::forget(&disk)?;
         }
         report.faulty = state.faulty().len() as u64;
@@ -231,6 +261,11 @@ impl<D: Disk> Wal<D> {
         Ok((wal, recovered))
     }
 
+    /// Decides where the segment of an opening starts, and which entries its first batch repeats.
+    ///
+    /// The last batch may be readable and yet not durable, if the process ended before or during
+    /// its sync. It is therefore written again. If the state machine is `ahead` of the log, the
+    /// segment starts after the last applied entry instead.
     fn plan_next_segment(
         disk: &D,
         survey: &mut Survey,
@@ -299,7 +334,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// [`Wal::write`], then [`Wal::sync`].
+    /// Writes a batch and makes it durable: [`Wal::write`] and [`Wal::sync`].
     ///
     /// # Errors
     /// Those of the two.
@@ -316,14 +351,17 @@ impl<D: Disk> Wal<D> {
         self.sync()
     }
 
-    /// Writes a batch without syncing it.
+    /// Writes a batch. It is durable once [`Wal::sync`] has returned.
     ///
     /// # Errors
-    /// [`WalError::Io`] poisons the log. Other errors leave it unchanged, though on a full
-    /// copy-on-write file system the batch may reappear after a restart.
+    /// [`WalError::Full`], [`WalError::MetadataTooLarge`] and [`WalError::BatchTooLarge`] leave the
+    /// log unchanged. On a file system without in-place writes, space may run out at the very end.
+    /// The batch may then exist after a restart, like any unacknowledged one. After
+    /// [`WalError::Io`], the log is unusable.
     ///
     /// # Panics
-    /// If the batch violates log invariant 1, 2 or 3.
+    /// If the previous batch is not durable yet (log invariant 1), the entries do not follow
+    /// `after` (2), or term or vote go back (3).
     pub fn write(&mut self, batch: &Batch<'_>) -> Result<(), WalError> {
         self.write_as(BatchPriority::Essential, batch)
     }
@@ -366,7 +404,7 @@ impl<D: Disk> Wal<D> {
     /// Makes written batches durable.
     ///
     /// # Errors
-    /// If the disk fails. The process must then stop.
+    /// [`WalError::Io`] if the disk fails. The log is then poisoned, and the process must stop.
     pub fn sync(&mut self) -> Result<(), WalError> {
         self.usable()?;
         let synced = match self.pending {
@@ -385,7 +423,7 @@ impl<D: Disk> Wal<D> {
         self.state.base
     }
 
-    /// The index after the base.
+    /// The index of the log's first entry, or of the next one when the log is empty.
     #[must_use]
     pub fn first_index(&self) -> Index {
         self.state.base.index.next()
@@ -397,14 +435,14 @@ impl<D: Disk> Wal<D> {
         self.state.last_log_id()
     }
 
-    /// The bytes in use.
+    /// The written bytes of the segments in use.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.end).sum()
     }
 
-    /// The lowest purge index, at a batch boundary, that keeps at most `bytes` of entries. Takes
-    /// linear time.
+    /// The lowest purge index that keeps at most `bytes` bytes of entries, at the granularity of
+    /// batches. Takes time proportional to the number of kept batches.
     #[must_use]
     pub fn index_keeping(&self, bytes: u64) -> Index {
         let mut kept = 0;
@@ -417,19 +455,19 @@ impl<D: Disk> Wal<D> {
         self.state.base.index
     }
 
-    /// The log ID of an entry or of the base; otherwise `None`.
+    /// The log ID of the entry at `index`, or of the base; `None` outside the log.
     #[must_use]
     pub fn log_id_at(&self, index: Index) -> Option<LogId> {
         self.state.term_at(index).map(|term| LogId { index, term })
     }
 
-    /// See [`Recovered::recovering`].
+    /// Whether the member must recover before it votes or counts: see [`Recovered::recovering`].
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.state.recovering
     }
 
-    /// The log's owner.
+    /// The member and cluster to which the log belongs.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
@@ -448,6 +486,7 @@ impl<D: Disk> Wal<D> {
         WalError::Io(error)
     }
 
+    /// A lack of space leaves the log unchanged. Any other error poisons it.
     fn failed_write(&mut self, error: io::Error) -> WalError {
         match WalError::from(error) {
             WalError::Io(error) => self.poison(error),
@@ -455,6 +494,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// Asserts that a batch continues the log (invariants 2 and 3).
     fn check(&self, batch: &Batch<'_>) {
         assert!(self.state.base.index <= batch.after, "log invariant 2: after the base");
         assert!(batch.after <= self.state.last, "log invariant 2: no gap");
@@ -485,6 +525,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// The header for `batch` at the end of the active segment.
     fn batch_header(&self, batch: &Batch<'_>) -> BatchHeader {
         let lsn = Lsn { segment: self.active().number, offset: self.active().end };
         BatchHeader {
@@ -501,6 +542,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// Updates the in-memory state after a batch was written.
     fn wrote(&mut self, header: &BatchHeader, entries: &[Entry], pending: Pending) {
         self.state.append(header, header.lsn.offset, configurations_of(entries));
         let end = header.lsn.offset + header.batch_bytes();
@@ -528,6 +570,7 @@ fn configurations_of(entries: &[Entry]) -> Vec<(Index, Configuration)> {
     entries.iter().filter(is_configuration).map(configuration).collect()
 }
 
+/// Writes `opening` and then the batch at `offset`. The entries are written from their own buffers.
 fn write_batch<F: File>(
     file: &F,
     offset: u64,

@@ -1,14 +1,19 @@
-//! Reads a file in pieces. An unreadable sector reads as a pattern that is neither zero nor valid.
+//! Reads a whole file in pieces. An unreadable sector is a finding and not an error: it reads as a
+//! pattern that is neither zero nor valid.
 
 use std::io;
 
 use crate::disk::File;
 use crate::layout::SECTOR;
 
+/// The byte that fills an unreadable sector. It is not zero, so that the sector does not count as
+/// unwritten.
 const UNREADABLE: u8 = 0xdb;
 
+/// The smallest read, so that a scan by sectors does not need a system call for each.
 const WINDOW_BYTES: u64 = 256 << 10;
 
+/// A buffered reader, which holds the bytes of the file from `start` on.
 pub(crate) struct Window<'a, F: File> {
     file: &'a F,
     length: u64,
@@ -25,6 +30,7 @@ impl<'a, F: File> Window<'a, F> {
         self.length
     }
 
+    /// `None` past the end of the file.
     pub(crate) fn bytes(&mut self, offset: u64, bytes: u64) -> Option<&[u8]> {
         let end = offset.checked_add(bytes)?;
         if self.length < end {
@@ -41,10 +47,13 @@ impl<'a, F: File> Window<'a, F> {
         self.bytes(offset, SECTOR as u64)
     }
 
+    /// A blank sector was not written since its preallocation.
     pub(crate) fn is_blank(&mut self, offset: u64) -> bool {
         self.sector(offset).is_none_or(|sector| sector.iter().all(|byte| *byte == 0))
     }
 
+    /// Buffers at least `bytes` bytes from `offset`. If the read fails, it is repeated sector by
+    /// sector.
     fn fill(&mut self, offset: u64, bytes: u64) {
         // Reads whole sectors, so that an unreadable one affects no other.
         let start = offset / SECTOR as u64 * SECTOR as u64;

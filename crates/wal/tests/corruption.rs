@@ -1,4 +1,5 @@
-//! Flipped bits, lost sectors and truncated files.
+//! Flipped bits, lost sectors and truncated files. Opening returns the original entries, fails
+//! without a change, or purges as the recovery table says.
 
 use crate::corruption_points::{
     Outcome, each_flipped_bit, each_lost_sector, each_way_back, lost_votes, truth,
@@ -51,9 +52,11 @@ fn a_truncated_segment_is_rejected_or_purged() {
             for applied in [0, truth.last()] {
                 let what = format!("{name} ends at byte {end}, {applied} applied");
                 let outcome = truth.open(&corrupted, applied, &what);
+                // A segment with a successor may lose the bytes after its last batch.
                 let spared = at + 1 < truth.segments.len() && truth.segments[at].1 <= end;
                 match (spared, applied) {
                     (true, _) => assert_eq!(outcome, Outcome::Whole, "{what}"),
+                    // A batch that lacks only its trailer is complete.
                     (false, 0) => {
                         assert!(matches!(outcome, Outcome::Whole | Outcome::Refused), "{what}");
                         refused += u64::from(outcome == Outcome::Refused);
@@ -103,6 +106,7 @@ fn inspection_reports_corruption_and_continues() {
     let mut lines = Vec::new();
     let totals = inspect(&disk, &mut |finding| lines.push(finding.to_string())).expect("works");
     assert_eq!((totals.segments, totals.corrupted), (4, 0), "{lines:?}");
+    // The batch that `create` wrote, and seven more.
     assert_eq!((totals.batches, totals.entries), (8, 17), "{lines:?}");
     assert_eq!(totals.last.index, Index(17), "{lines:?}");
     let (name, used, _) = &truth.segments[1];
@@ -150,6 +154,8 @@ fn foreign_directories_and_newer_formats_get_specific_errors() {
     assert!(matches!(opened, Err(OpenError::AnotherIdentity { .. })));
 }
 
+/// Returns how to open a log of 20 entries for an applied index. The log has lost a block of
+/// several batches with their headers and trailers, including the batch with new metadata.
 fn with_a_lost_block(
     voters: Configuration,
     metadata: &Bytes,
@@ -205,6 +211,7 @@ fn a_member_does_not_pass_a_lost_block_whose_entries_or_metadata_it_needs() {
     }
 }
 
+/// The configuration before that entry is unknown.
 #[test]
 fn after_a_lost_block_the_log_begins_after_the_last_applied_configuration() {
     let open = with_a_lost_block(configuration(), &Bytes::new(), Some(15));

@@ -1,6 +1,8 @@
-//! Crashes after each disk operation, and compares every possible outcome with a model.
+//! Crashes short histories after each step on the disk, and compares every possible remainder with
+//! a model.
 //!
-//! No durable entry may be lost or invented, and a power failure must never look like corruption.
+//! No durable entry may be lost, and none may be invented. Term and vote must match. A power
+//! failure is never mistaken for corruption, as long as sectors are written atomically.
 
 use crate::crash_points::{
     ALL, Dice, Drop, Effort, Large, Model, Operation, Prepare, Small, Tally, Vote,
@@ -69,6 +71,8 @@ fn after_a_failed_sync_nothing_more_is_done_and_nothing_durable_is_lost() {
 fn a_full_disk_leaves_the_log_as_it_was() {
     let mut full = 0;
     for history in [&[Large, Large][..], &[Large, Drop], &[Small, Small], &[Small]] {
+        // The failing operation starts a segment. The next one starts another, or writes to the old
+        // one.
         for later in [&[Large, Drop, Small, Large, Small][..], &[Drop, Small], &[Drop, Vote]] {
             for writes in 0..4 {
                 full += u64::from(fill_disk(history, later, Fault::Full(writes)));
@@ -79,6 +83,7 @@ fn a_full_disk_leaves_the_log_as_it_was() {
     assert!(full > 30, "{full}");
 }
 
+/// Returns whether a write has failed for lack of space.
 fn fill_disk(history: &[Operation], later: &[Operation], fault: Fault) -> bool {
     let disk = FaultDisk::new(State::default());
     let (mut wal, _) = Wal::create(disk.clone(), options(1), identity(), configuration())
@@ -91,7 +96,7 @@ fn fill_disk(history: &[Operation], later: &[Operation], fault: Fault) -> bool {
     }
     disk.break_with(fault);
     let mut seen = false;
-    // A rejected operation may still have taken effect.
+    // The last rejected operation, unless it was overwritten: its effect may be there.
     let mut refused = None;
     for operation in later {
         let (after, _) = model.after(*operation);

@@ -1,4 +1,5 @@
-//! Repair after corruption.
+//! Repair after corruption: entries with known log IDs are replaced by copies. Otherwise the log is
+//! durably marked until the member has recovered.
 
 use crate::support::fault::{FaultDisk, SECTOR, State};
 use crate::support::{command, commands, configuration, identity, log_id, options, vote};
@@ -21,6 +22,7 @@ fn log() -> (State, Vec<Entry>) {
     (disk.state(), frames)
 }
 
+/// The positions of an entry, and of the headers of its batch.
 fn places(state: &State, index: u64) -> (String, usize, [usize; 2]) {
     let mut batch = (0, [0; 2]);
     let mut found = None;
@@ -47,6 +49,7 @@ fn open(disk: &FaultDisk, seed: u64, last_applied: &LastApplied) -> (Wal<FaultDi
     Wal::open_with_progress(disk.clone(), options(seed), last_applied).expect("the log opens")
 }
 
+/// The payload of entry 7 is corrupt.
 fn faulty() -> (FaultDisk, Vec<Entry>) {
     let (mut state, entries) = log();
     let (name, entry, _) = places(&state, 7);
@@ -54,6 +57,7 @@ fn faulty() -> (FaultDisk, Vec<Entry>) {
     (FaultDisk::new(state), entries)
 }
 
+/// Both headers of the batch with entries 7 and 8 are corrupt.
 fn lost() -> (FaultDisk, Vec<Entry>) {
     let (mut state, entries) = log();
     let (name, _, headers) = places(&state, 7);
@@ -84,6 +88,7 @@ fn a_corrupted_payload_is_known_by_log_id_and_not_returned() {
 fn a_corrupted_payload_that_is_applied_is_purged() {
     let (disk, entries) = faulty();
     for seed in 2..5 {
+        // The state machine has applied the first of the batch's two entries.
         let (wal, recovered) = open(&disk, seed, &last_applied(7, 1));
         assert!(recovered.faulty.is_empty() && !recovered.recovering);
         assert_eq!(recovered.range.prev, log_id(7, 1));
@@ -154,6 +159,7 @@ fn a_loss_without_a_trace_is_marked_until_the_member_has_recovered() {
         assert_eq!(recovered.range.last_log_id(), log_id(6, 1));
         assert_eq!(recovered.hard_state, vote(1, 2), "as later batches say");
         assert_eq!(wal.read(Index(1), Index(6), u64::MAX).expect("sound"), entries[..6]);
+        // A later segment does not remove the mark.
         let batch = Batch { hard_state: vote(1, 2), metadata: None, after: Index(5), entries: &[] };
         wal.append(&batch).expect("works");
         let batch = Batch { after: Index(5), entries: &entries[5..6], ..batch };
@@ -180,6 +186,7 @@ fn the_only_voter_is_refused_and_nothing_is_changed() {
         let (disk, frames) = corruption();
         let (mut state, _) = log();
         let sound = FaultDisk::new(state.clone());
+        // The same corruption in the log of a single-member cluster.
         let own = FaultDisk::new(State::default());
         let (mut wal, _) = Wal::create(own.clone(), options(1), identity(), alone.clone())
             .expect("a sound disk takes a log");

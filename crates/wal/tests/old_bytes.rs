@@ -1,4 +1,4 @@
-//! Stale bytes are never accepted as entries.
+//! Bytes of other or earlier logs: they cause no panic, and are never accepted as new entries.
 
 use crate::leftovers::{behind_the_end, contents, log, segments};
 use crate::support;
@@ -26,6 +26,7 @@ fn a_segment_under_another_name_is_refused() {
     assert!(matches!(opened, Err(OpenError::Corruption { .. })));
 }
 
+/// A payload may contain a whole segment of the log to which it is written.
 #[test]
 fn a_copy_of_the_log_inside_a_payload_never_passes() {
     let (disk, last) = log(1);
@@ -74,7 +75,8 @@ fn changes() -> impl Strategy<Value = Vec<(usize, Change)>> {
 }
 
 proptest! {
-    /// A log that opens is a part of the original.
+    /// Opening and inspecting never panic. A log that opens is a part of the original one, and
+    /// opens again.
     #[test]
     fn a_randomly_corrupted_log_opens_correctly_or_not_at_all(
         corruption in changes(),

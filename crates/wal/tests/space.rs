@@ -1,4 +1,5 @@
-//! The log on a full disk.
+//! The log notices a full disk early, keeps a reserve to free space, and continues once there is
+//! space again.
 
 use crate::support::fault::{Fault, FaultDisk, State};
 use crate::support::{command, configuration, identity, log_id, options, term};
@@ -53,6 +54,7 @@ fn no_space_is_known_before_the_active_segment_is_full_and_the_reserve_is_kept()
     assert!(matches!(append(&mut wal, BatchPriority::Ordinary), Err(WalError::Reserved)));
     assert_eq!(wal.last_log_id(), last, "nothing was written");
     append(&mut wal, BatchPriority::Essential).expect("the active segment has room");
+    // A segment of 4 KiB has room for some of these batches, and one segment is in reserve.
     let mut written = 0;
     let refused = loop {
         match append(&mut wal, BatchPriority::Essential) {
@@ -128,6 +130,7 @@ fn space_released_by_a_purge_is_reused() {
     assert!(wal.preallocation().is_none(), "it is not tried at once");
     let last = wal.last_log_id().index.0;
     wal.purge(log_id(last, 1), &configuration()).expect("works");
+    // The reserve alone is not enough, and no file can grow. The released file need not grow.
     prepare(&disk, &mut wal).expect("the file is there");
     assert_eq!((wal.spares_ready(), wal.space()), (2, Space::Plenty));
     append(&mut wal, BatchPriority::Ordinary).expect("there is space again");
@@ -242,6 +245,7 @@ fn a_deleted_newest_segment_is_noticed_and_a_deleted_directory_counts_as_full() 
     assert_eq!(std::fs::read_dir(&path).expect("it exists").count(), 0, "it is another one");
 }
 
+/// A log of small segments in real files, with 40 entries.
 fn of_several_segments(disk: &FileDisk) -> (Wal<FileDisk>, Options) {
     let options = Options { segment_bytes_max: 8192, ..options(1) };
     let (mut wal, _) = Wal::create(disk.clone(), options.clone(), identity(), configuration())

@@ -1,4 +1,8 @@
 //! The codec of envelopes (`docs/wire-format.md`, "Custom transports").
+//!
+//! An application's transport has no handshake and no connection that this crate could observe.
+//! Every message therefore travels in an envelope that names both members and both processes, and
+//! that has a sequence number. Without it, a repeated or misdirected message could not be detected.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use jangada_entry::{ADDRESS_BYTES_MAX, MEMBER_ADDRESSES_MAX};
@@ -9,11 +13,13 @@ use crate::PeerMessage;
 use crate::handshake::RefusalCode;
 use crate::wire::{self, DecodeError, EncodeError, NEWEST_VERSION, OLDEST_VERSION};
 
+/// The size of an envelope's header in bytes.
 pub(super) const HEADER_BYTES: usize = 68;
 
-/// Covers the rest of the envelope, except a message, which has its own checksum.
+/// The checksum comes first, and covers all that follows except a message, which has its own.
 const CRC_BYTES: usize = 4;
 
+// The numbers of the envelope types on the wire.
 const MESSAGE: u8 = 1;
 const PING: u8 = 2;
 const PONG: u8 = 3;
@@ -21,18 +27,20 @@ const MARKER: u8 = 4;
 const REMOVED: u8 = 5;
 const WIPED: u8 = 6;
 
+/// What an envelope says about its place between two members.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Route {
     pub(super) version: u16,
     pub(super) to: NodeId,
     /// The sender's random ID of its link to the receiver.
     pub(super) link_id: u64,
-    /// The receiver's link ID, or 0 if unknown.
+    /// The receiver's ID of that link, as far as the sender knows it; else 0.
     pub(super) to_link_id: u64,
-    /// The sequence number within the class, or the ping number.
+    /// The sequence number of a message within its class, or the number of a ping.
     pub(super) number: u64,
 }
 
+/// A decoded envelope: its sender, its route and its content.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Envelope {
     pub(super) from: NodeId,
@@ -44,25 +52,30 @@ pub(super) struct Envelope {
     pub(super) body: Body,
 }
 
+/// The content of an envelope.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Body {
     Message(PeerMessage),
-    /// Has the sender's addresses, for a receiver whose log does not list it yet.
+    /// Asks for a pong. It has the sender's addresses, for a receiver whose log does not list the
+    /// sender yet.
     Ping(Vec<String>),
-    /// Repeats the number of a ping.
+    /// Answers the ping with the same number, and reports what has arrived in each class.
     Pong([Progress; 3]),
-    /// Repeats a class's last sequence number, to reveal a lost message.
+    /// Repeats the last sequence number of a class, so that the loss of that message shows.
     Marker(u8),
     Refusal(RefusalCode),
 }
 
-/// What has arrived of one class.
+/// What a receiver has seen of the messages of one connection class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Progress {
+    /// The highest sequence number.
     pub(super) last: u64,
+    /// How often a sequence number was skipped.
     pub(super) gaps: u64,
 }
 
+/// Starts an envelope with its header. [`seal`] fills in the checksum.
 fn header(own: &Own, route: Route, kind: u8, class: u8, body_bytes: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(HEADER_BYTES + body_bytes);
     out.put_u32_le(0);
@@ -82,6 +95,7 @@ fn seal(out: &mut BytesMut) {
     out[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
+/// Encodes an envelope around a message, in the protocol version of `route`.
 pub(super) fn encode_message(
     own: &Own,
     route: Route,
@@ -96,6 +110,7 @@ pub(super) fn encode_message(
     Ok(out.freeze())
 }
 
+/// Encodes any body but a message.
 pub(super) fn encode(own: &Own, route: Route, body: &Body) -> Bytes {
     let (kind, class) = match body {
         Body::Ping(_) => (PING, 0),
@@ -125,6 +140,7 @@ pub(super) fn encode(own: &Own, route: Route, body: &Body) -> Bytes {
 }
 
 impl Envelope {
+    /// Decodes and verifies an envelope, and checks that it is addressed to the member `own`.
     pub(super) fn decode(own: &Own, mut bytes: Bytes) -> Result<Envelope, DeliverError> {
         let mut head = bytes.get(..HEADER_BYTES).ok_or(DecodeError::Short)?;
         let crc = head.get_u32_le();
@@ -163,6 +179,7 @@ impl Envelope {
     }
 }
 
+/// Decodes the body of a ping: addresses, each after its length.
 fn addresses(mut rest: &[u8]) -> Result<Vec<String>, DecodeError> {
     let mut addresses = Vec::new();
     while !rest.is_empty() {

@@ -1,7 +1,8 @@
-//! The state of the link to each peer, without a clock.
+//! The state between this member and each peer, as a component without a clock.
 //!
-//! Each end of a link has a random ID, which a restart changes. Only a pong to a newer ping updates
-//! the peer's ID, so delayed envelopes cannot revert it.
+//! Each side names its end of a link by a random ID, which a restart changes. A member learns the
+//! peer's ID only from a pong to a newer ping than any that was answered before. A delayed envelope
+//! of an earlier process therefore never replaces the ID of the present one.
 
 use std::collections::BTreeMap;
 
@@ -14,36 +15,50 @@ use crate::handshake::RefusalCode;
 use crate::wire::{NEWEST_VERSION, OLDEST_VERSION};
 use crate::{DownReason, Peer, PeerMessage, PeerStats, SendError, TransportEvent};
 
-/// Guests are peers that the local log does not list yet. One of them may lead (thesis §4.1).
+/// Limits the peers that this member's log does not list yet. A lagging member must accept them,
+/// since one of them may lead (thesis §4.1). Few members are added while one lags.
 const GUESTS_MAX: usize = 16;
 
-/// Control messages are repeated anyway, so their loss is not tracked.
+/// The classes whose senders act on a loss. Control messages are repeated anyway.
 const WATCHED: [ConnectionClass; 2] = [Entries, Snapshots];
 
+/// This member's links to all peers. The owner passes in arrivals and ticks, and takes the events.
 pub(super) struct Links {
     own: Own,
+    /// This member's advertised addresses, which every ping carries.
     addresses: Vec<String>,
+    /// A peer is down after this many pings without a pong.
     unanswered_max: u64,
     transport: Box<dyn PeerTransport>,
     links: BTreeMap<NodeId, Link>,
+    /// Members that were removed from the cluster, and whose pings are rejected.
     removed: Vec<NodeId>,
     /// The incarnation that each listed peer first reported.
     pub(super) incarnations: BTreeMap<NodeId, u64>,
+    /// The highest accepted term. A message with a higher one is dropped.
     pub(super) term_max: Term,
+    /// Events that the owner has not taken yet.
     events: Vec<TransportEvent>,
 }
 
+/// The state between this member and one peer.
 struct Link {
     peer: Peer,
+    /// Whether the peer is known only from its own pings. A guest is dropped when it falls silent.
     is_guest: bool,
+    /// This end's random ID, which is never 0.
     id: u64,
     /// The peer's ID of the link; 0 before its first pong.
     peer_id: u64,
+    /// The negotiated protocol version.
     version: u16,
+    /// The number of the last ping sent.
     ping_last: u64,
+    /// Pongs up to this number are outdated, and are ignored.
     pong_last: u64,
+    /// Ticks since the last accepted pong.
     unanswered: u64,
-    /// The three arrays are indexed by class.
+    /// By class: the last sequence number sent, what the peer has reported, and what has arrived.
     sent: [u64; 3],
     reported: [Progress; 3],
     received: [Progress; 3],
@@ -73,6 +88,7 @@ impl Link {
         Route { version, to, link_id: self.id, to_link_id: self.peer_id, number }
     }
 
+    /// A full queue loses the ping, and the next tick sends another.
     fn ping(&mut self, own: &Own, addresses: &[String], transport: &mut dyn PeerTransport) {
         self.ping_last += 1;
         // The peer may have been restarted with an older program.
@@ -81,6 +97,7 @@ impl Link {
         let _ = transport.send(&self.peer, Control, ping);
     }
 
+    /// Whether an envelope was sent by the peer's present process, and for this one.
     fn is_current(&self, route: Route) -> bool {
         self.peer_id != 0 && (route.link_id, route.to_link_id) == (self.peer_id, self.id)
     }
@@ -123,6 +140,7 @@ impl Links {
         self.links.values().map(|link| link.stats.clone()).collect()
     }
 
+    /// Replaces the listed peers. Guests stay unless they are in `removed`.
     pub(super) fn set_peers(&mut self, peers: Vec<Peer>, removed: Vec<NodeId>) {
         self.links.retain(|id, link| {
             let is_listed = peers.iter().any(|peer| peer.id == *id);
@@ -143,6 +161,8 @@ impl Links {
         self.removed = removed;
     }
 
+    /// Gives a message the next sequence number of its class, and passes it to the application's
+    /// transport. A message that was not queued uses no number, so it leaves no gap.
     pub(super) fn send(&mut self, to: NodeId, message: &PeerMessage) -> Result<(), SendError> {
         let link = self.links.get_mut(&to).ok_or(SendError::UnknownPeer)?;
         if !link.stats.up {
@@ -164,6 +184,7 @@ impl Links {
         Ok(())
     }
 
+    /// One ping interval has passed.
     pub(super) fn tick(&mut self) {
         self.links.retain(|id, link| {
             if link.unanswered >= self.unanswered_max {
@@ -187,12 +208,14 @@ impl Links {
         });
     }
 
+    /// Handles one item from the inbox. A message is delivered only if it belongs to the current
+    /// link and its sequence number is new.
     pub(super) fn receive(&mut self, arrival: Arrival) {
         let (envelope, bytes) = match arrival {
             Arrival::Envelope { envelope, bytes } => (envelope, bytes),
             Arrival::Unreachable(peer) => {
                 let Some(link) = self.links.get_mut(&peer) else { return };
-                // A pong in flight must not undo this.
+                // A pong that was on its way must not revoke this.
                 link.pong_last = link.ping_last;
                 let reason = DownReason::Unreachable(std::io::ErrorKind::NotConnected);
                 return link.down(reason, &mut self.events);
@@ -246,7 +269,8 @@ impl Links {
         is_wiped.then_some(RefusalCode::Wiped)
     }
 
-    /// Only pings get a refusal: they are few, and have the sender's addresses.
+    /// Tells a removed or wiped peer that it is rejected. Only pings get this response, because
+    /// they are few and have the sender's addresses.
     fn refuse(&mut self, envelope: Envelope, code: RefusalCode) {
         let Envelope { from, route, body: Body::Ping(addresses), .. } = envelope else { return };
         let route = Route { to: from, link_id: 0, to_link_id: route.link_id, ..route };
@@ -266,6 +290,7 @@ impl Links {
         self.transport.disconnect(from);
     }
 
+    /// Responds to a ping. An unknown sender becomes a guest, if there is room for one.
     fn answer(&mut self, peer: Peer, ping: Route) {
         let guests = self.links.values().filter(|link| link.is_guest).count();
         if !self.links.contains_key(&peer.id) && guests >= GUESTS_MAX {
@@ -283,6 +308,7 @@ impl Links {
         let _ = self.transport.send(&link.peer, Control, pong);
     }
 
+    /// Handles a pong: marks the peer as up, and reports its restart and any lost messages.
     fn pong_arrived(&mut self, envelope: &Envelope, reported: [Progress; 3]) {
         let Envelope { from: peer, incarnation, level, newest, route, .. } = *envelope;
         let link = self.links.get_mut(&peer).expect("the caller has found it");

@@ -1,4 +1,4 @@
-//! Two members' links, with envelopes delivered by hand.
+//! Two members' links, with a test that carries or withholds each envelope.
 
 use std::sync::mpsc;
 
@@ -33,6 +33,7 @@ fn peer(id: u64) -> Peer {
 }
 
 impl End {
+    /// Member 1 or 2, which lists the other.
     fn start(id: u64, incarnation: u64) -> End {
         let own = Own { cluster: 7, group: 0, member: NodeId(id), incarnation, level: 1 };
         let (outbox, sent) = mpsc::channel();
@@ -47,6 +48,7 @@ impl End {
         self.links.receive(Arrival::Envelope { envelope, bytes: 0 });
     }
 
+    /// The envelope of a message of the class `Entries`.
     fn send(&mut self, number: u64) -> Bytes {
         let message = PeerMessage::LeaderCall { boot_id: 1, number, bytes: Bytes::from("call") };
         self.links.send(NodeId(3 - self.own.member.0), &message).expect("the peer is up");
@@ -64,6 +66,7 @@ impl End {
     }
 }
 
+/// One tick of `one`, and all that follows from it. Returns the events of `one`.
 fn exchange(one: &mut End, other: &mut End) -> Vec<TransportEvent> {
     one.links.tick();
     loop {

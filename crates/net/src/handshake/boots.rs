@@ -31,6 +31,8 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
+/// The most remembered clones of one member, which bounds the memory per peer. Beyond it, the
+/// oldest is forgotten and has to be detected again.
 const CLONES_MAX: usize = 8;
 
 /// One start of a member, as reported in its handshakes.
@@ -54,7 +56,9 @@ pub enum Fork {
 /// The known starts of one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct BootHistory {
+    /// The incarnation to which the starts belong.
     incarnation: u64,
+    /// The newest accepted start.
     current: Option<Boot>,
     /// The boot ID of the previous start, if it was still connected when the newest arrived.
     former: Option<u64>,
@@ -132,6 +136,7 @@ impl BootHistory {
         Some(before.boot_id)
     }
 
+    /// Remembers a clone, and evicts the oldest one at [`CLONES_MAX`].
     fn add_clone(&mut self, boot_id: u64, original: SocketAddr) {
         if self.clones.len() == CLONES_MAX {
             self.clones.pop_front();
@@ -168,6 +173,8 @@ mod tests {
     #[test]
     fn restarts_are_welcome() {
         let mut history = BootHistory::default();
+        // The third process arrives while connections of the second are still open, as after a
+        // power failure. Some starts are missed, and an older program does not count.
         let boots = [(1, 1, false), (2, 2, false), (3, 3, true), (9, 4, false), (0, 5, true)];
         for (count, boot_id, is_connected) in boots {
             assert_eq!(dials(&mut history, boot(count, boot_id), is_connected), Ok(()));

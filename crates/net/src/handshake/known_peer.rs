@@ -1,4 +1,5 @@
-//! Tracks whether a peer still has its original data directory, and whether its process is a copy.
+//! What a member knows about one peer from their handshakes: whether it still has its original data
+//! directory, and whether its process is a copy. The transport and the simulator both use this.
 
 use std::net::SocketAddr;
 
@@ -9,12 +10,14 @@ use super::{Boot, BootHistory, Fork, Hello, Known, PeerIdentity, Refusal};
 /// The results of the handshakes with one peer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KnownPeer {
+    /// The first known incarnation.
     incarnation: Option<u64>,
+    /// Its starts, to tell a restart from a copy.
     boots: BootHistory,
 }
 
 impl KnownPeer {
-    /// A peer not met yet, with its incarnation if the log has it.
+    /// A peer that this process has not met yet. The member's log may know the peer's incarnation.
     #[must_use]
     pub fn expected(incarnation: Option<u64>) -> KnownPeer {
         KnownPeer { incarnation, boots: BootHistory::default() }
@@ -108,6 +111,7 @@ impl KnownPeer {
         ))
     }
 
+    /// Adopts the peer's incarnation if none is known, and rejects any other one.
     fn meet(&mut self, peer_identity: &PeerIdentity, own: NodeId) -> Result<(), Refusal> {
         match *self.incarnation.get_or_insert(peer_identity.incarnation)
             == peer_identity.incarnation

@@ -1,7 +1,9 @@
 //! Proofs of identity, which also work in plain text.
 //!
-//! Each incarnation has an Ed25519 key pair. Both sides sign the hello and the other side's random
-//! number:
+//! Without TLS, any program that knows a member's ID could otherwise act as that member.
+//!
+//! Each incarnation of a member has a key pair (Ed25519). Both sides of a new connection sign the
+//! dialer's hello, together with a random number from the other side:
 //!
 //! ```text
 //! dialer                                          acceptor
@@ -11,8 +13,11 @@
 //!                                     <---------  reply
 //! ```
 //!
-//! A signature is useless on any other connection, and in the other direction. It does not protect
-//! what follows on the connection: that needs TLS.
+//! A signature covers both random numbers and the hello, with the cluster, both members, the
+//! connection class and the dialer's process. It is therefore useless on any other connection, and
+//! in the other direction. It does not protect what follows on the connection: that needs TLS.
+//!
+//! [`Known`](super::Known) says to which member a key belongs.
 
 use std::fmt;
 
@@ -23,22 +28,28 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use super::RecordError;
 use super::record::{finish, split_record_of, start_with};
 
+/// The first bytes of a challenge, which tell it from a reply.
 const CHALLENGE_MAGIC: [u8; 8] = *b"jangada+";
 
+/// The first bytes of the dialer's proof.
 const PROOF_MAGIC: [u8; 8] = *b"jangada=";
 
+/// The size of an Ed25519 public key. The random numbers have the same size.
 const KEY_BYTES: usize = 32;
 
+/// The size of an Ed25519 signature.
 const SIGNATURE_BYTES: usize = 64;
 
-/// Magic, length, checksum.
+/// The bytes of a record in addition to its fields: magic, length, checksum.
 const FRAME_BYTES: usize = 14;
 
+/// The size of a challenge: key, random number and signature.
 const CHALLENGE_BYTES: usize = FRAME_BYTES + 2 * KEY_BYTES + SIGNATURE_BYTES;
 
+/// The size of a proof, whose only field is the signature.
 const PROOF_BYTES: usize = FRAME_BYTES + SIGNATURE_BYTES;
 
-/// Keeps signatures for other purposes from being accepted.
+/// The prefix of every signed statement, so that signatures for other purposes are not accepted.
 const PURPOSE: &[u8] = b"jangada handshake between members 1\0";
 
 /// The public key of a member.
@@ -61,6 +72,7 @@ impl std::str::FromStr for PublicKey {
     type Err = std::num::ParseIntError;
 
     fn from_str(text: &str) -> Result<PublicKey, Self::Err> {
+        // An empty string is not a valid number.
         let digits = if text.len() == 2 * KEY_BYTES && text.is_ascii() { text } else { "" };
         let mut key = [0; KEY_BYTES];
         for (at, byte) in key.iter_mut().enumerate() {
@@ -118,6 +130,7 @@ impl PeerKey {
         Offer { key: self.public, number: random() }
     }
 
+    /// The acceptor's response to a hello, given as its bytes.
     pub(crate) fn challenge(&self, hello: &[u8]) -> Challenge {
         let (key, number) = (self.public, random());
         let signature = self.sign(&statement(Side::Acceptor, hello, key, number));
@@ -146,6 +159,7 @@ pub struct Offer {
 }
 
 impl Offer {
+    /// The size of an offer in a hello: key and random number.
     pub(super) const BYTES: usize = 2 * KEY_BYTES;
 
     pub(super) fn put(&self, out: &mut BytesMut) {
@@ -153,7 +167,7 @@ impl Offer {
         out.put_slice(&self.number);
     }
 
-    /// A key of zeros means no offer.
+    /// Decodes the offer in a hello; `None` if the bytes end before it, or if its key is all zeros.
     pub(super) fn decode(mut fields: &[u8]) -> Option<Offer> {
         if fields.len() < Offer::BYTES {
             return None;
@@ -163,6 +177,7 @@ impl Offer {
     }
 }
 
+/// The acceptor's key and proof, and a random number for the dialer to sign.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Challenge {
     pub(crate) key: PublicKey,
@@ -171,6 +186,7 @@ pub(crate) struct Challenge {
 }
 
 impl Challenge {
+    /// Whether the received bytes start like a challenge, and not like a reply.
     pub(crate) fn is_begun(bytes: &[u8]) -> bool {
         bytes.starts_with(&CHALLENGE_MAGIC)
     }
@@ -183,6 +199,7 @@ impl Challenge {
         finish(out)
     }
 
+    /// `None` when more bytes are needed.
     pub(crate) fn decode(bytes: &mut BytesMut) -> Result<Option<Challenge>, RecordError> {
         let Some(mut fields) = split_record_of(CHALLENGE_MAGIC, bytes, CHALLENGE_BYTES)? else {
             return Ok(None);
@@ -196,7 +213,7 @@ impl Challenge {
         is_signed(self.key, &statement, &self.signature)
     }
 
-    /// Whether the proof is valid for `key`; `None` when more bytes are needed.
+    /// Consumes the proof and returns whether it proves `key`; `None` when more bytes are needed.
     pub(crate) fn is_met(
         &self,
         hello: &[u8],
@@ -212,12 +229,14 @@ impl Challenge {
     }
 }
 
+/// The signer's side. It is part of the statement, so that a signature cannot be reflected.
 #[derive(Clone, Copy, Debug)]
 enum Side {
     Dialer = 1,
     Acceptor = 2,
 }
 
+/// The signed bytes: the acceptor's key and number, and the whole hello.
 fn statement(side: Side, hello: &[u8], key: PublicKey, number: [u8; KEY_BYTES]) -> Vec<u8> {
     [PURPOSE, &[side as u8], &key.0, &number, hello].concat()
 }
@@ -232,6 +251,7 @@ fn random() -> [u8; KEY_BYTES] {
     number
 }
 
+/// Takes the next bytes of a record whose length was checked.
 fn take<const COUNT: usize>(fields: &mut impl Buf) -> [u8; COUNT] {
     let mut bytes = [0; COUNT];
     fields.copy_to_slice(&mut bytes);

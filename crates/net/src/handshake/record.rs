@@ -1,38 +1,40 @@
-//! The encoding of hello and reply.
+//! The encoding of the two records of a handshake.
 //!
-//! Both start with the magic bytes and a length, and end with a checksum. Unknown fields before the
-//! checksum are skipped.
+//! Both start with the magic bytes and their own length, and end with a checksum of everything
+//! before it. Later versions may insert new fields before the checksum, which are skipped.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use jangada_raft::NodeId;
 
 use super::proof::Offer;
 
-/// The first bytes in both directions. The line feed makes the server of a text protocol respond at
-/// once.
+/// The first bytes on every connection, in both directions. The line feed makes the server of a
+/// text protocol respond at once, instead of waiting for more.
 pub const MAGIC: [u8; 8] = *b"jangada\n";
 
 /// The size of the shortest hello in bytes.
 pub const HELLO_BYTES: usize = 76;
 
-/// The size of the shortest reply in bytes.
+/// The size of the shortest reply in bytes: without a reason and without the boot count.
 pub const REPLY_BYTES: usize = 60;
 
-/// The largest accepted record. Limits the memory that an unknown client can occupy.
+/// The largest accepted record. It has room for fields of later versions, but limits the memory
+/// that an unknown client can occupy.
 pub const RECORD_BYTES_MAX: usize = 1024;
 
 /// The longest reason of a rejection in bytes.
 pub const SENTENCE_BYTES_MAX: usize = 512;
 
-/// The most bytes of addresses in a hello. Further addresses are omitted.
+/// The most bytes of addresses in a hello, including their lengths. Addresses that do not fit into
+/// the record are omitted.
 pub const HELLO_ADDRESSES_BYTES_MAX: usize = 768;
 
 /// The dialer's first record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// The dialer's oldest version.
+    /// The oldest version that the dialer supports.
     pub oldest: u16,
-    /// The dialer's newest version.
+    /// The newest version that the dialer supports.
     pub newest: u16,
     /// The number of the connection class.
     pub lane: u8,
@@ -42,17 +44,17 @@ pub struct Hello {
     pub from: NodeId,
     /// The member that the dialer wants to reach.
     pub to: NodeId,
-    /// The dialer's incarnation.
+    /// The incarnation of the dialer's data directory.
     pub incarnation: u64,
-    /// The dialer's boot ID.
+    /// The boot ID of the dialer's process.
     pub boot_id: u64,
-    /// The expected incarnation of `to`, if known.
+    /// The expected incarnation of that member, if the dialer has met it before.
     pub to_incarnation: Option<u64>,
-    /// The dialer's highest feature level; 0 if unknown.
+    /// The highest feature level that the dialer's program supports; 0 if unknown.
     pub level: u16,
-    /// The dialer's boot count; 0 if unknown.
+    /// The number of starts on the dialer's data directory; 0 if unknown.
     pub boots: u32,
-    /// Where an acceptor can dial back.
+    /// The dialer's addresses, so that an acceptor that does not know it can dial back.
     pub addresses: Vec<String>,
     /// See [`Advertised::replaces`].
     pub replaces: u32,
@@ -96,24 +98,25 @@ pub struct Reply {
     pub code: u8,
     /// The negotiated version; 0 in a rejection.
     pub version: u16,
-    /// The acceptor's oldest version.
+    /// The oldest version that the acceptor supports.
     pub oldest: u16,
-    /// The acceptor's newest version.
+    /// The newest version that the acceptor supports.
     pub newest: u16,
     /// The acceptor's cluster ID.
     pub cluster: u64,
     /// The acceptor's member ID.
     pub member: NodeId,
-    /// The acceptor's incarnation.
+    /// The incarnation of the acceptor's data directory.
     pub incarnation: u64,
-    /// The acceptor's boot ID.
+    /// The boot ID of the acceptor's process.
     pub boot_id: u64,
-    /// The acceptor's highest feature level; 0 if unknown.
+    /// The highest feature level that the acceptor's program supports; 0 if unknown.
     pub level: u16,
     /// The acceptor's boot count; 0 if unknown. With [`super::RefusalCode::OlderImage`], the count
     /// that the dialer must exceed.
     pub boots: u32,
-    /// The reason for a rejection. Decoding replaces control characters.
+    /// The reason for a rejection; empty in a welcome. After decoding, it has no control
+    /// characters.
     pub sentence: String,
 }
 
@@ -183,7 +186,7 @@ impl Hello {
     /// Splits a hello off the received bytes; `None` when more bytes are needed.
     ///
     /// # Errors
-    /// The bytes are not a hello.
+    /// What is wrong with the bytes, as soon as this is known.
     pub fn decode(bytes: &mut BytesMut) -> Result<Option<Hello>, RecordError> {
         let Some(mut fields) = split_record(bytes, HELLO_BYTES)? else {
             return Ok(None);
@@ -222,6 +225,7 @@ impl Hello {
     }
 }
 
+/// Encodes addresses, each after its length; as many as there is room for.
 pub(crate) fn put_addresses(addresses: &[String]) -> BytesMut {
     let mut out = BytesMut::new();
     for address in addresses {
@@ -234,7 +238,8 @@ pub(crate) fn put_addresses(addresses: &[String]) -> BytesMut {
     out
 }
 
-/// Addresses appear in logs, so control characters are invalid.
+/// `None` if the bytes are invalid. Addresses appear in logs, so they must not contain control
+/// characters.
 pub(crate) fn addresses_in(mut bytes: &[u8]) -> Option<Vec<String>> {
     if bytes.len() > HELLO_ADDRESSES_BYTES_MAX {
         return None;
@@ -279,7 +284,7 @@ impl Reply {
     /// Splits a reply off the received bytes; `None` when more bytes are needed.
     ///
     /// # Errors
-    /// The bytes are not a reply.
+    /// What is wrong with the bytes, as soon as this is known.
     pub fn decode(bytes: &mut BytesMut) -> Result<Option<Reply>, RecordError> {
         let Some(mut fields) = split_record(bytes, REPLY_BYTES)? else {
             return Ok(None);
@@ -316,6 +321,7 @@ impl Reply {
     }
 }
 
+/// Starts a record with the magic bytes and room for the length, which [`finish`] fills in.
 fn start(capacity: usize) -> BytesMut {
     start_with(MAGIC, capacity)
 }
@@ -327,6 +333,7 @@ pub(crate) fn start_with(magic: [u8; 8], capacity: usize) -> BytesMut {
     out
 }
 
+/// Completes a record with its length and its checksum.
 pub(crate) fn finish(mut out: BytesMut) -> Bytes {
     let length = u16::try_from(out.len() + 4).expect("records are bounded");
     out[8..10].copy_from_slice(&length.to_le_bytes());
@@ -340,6 +347,9 @@ fn split_record(bytes: &mut BytesMut, bytes_min: usize) -> Result<Option<Bytes>,
     split_record_of(MAGIC, bytes, bytes_min)
 }
 
+/// Splits one record with the magic bytes `wanted` off `bytes`, verifies it, and returns its
+/// fields; `None` when more bytes are needed. Wrong magic bytes are an error as soon as the first
+/// of them arrives.
 pub(crate) fn split_record_of(
     wanted: [u8; 8],
     bytes: &mut BytesMut,
@@ -368,6 +378,7 @@ pub(crate) fn split_record_of(
     Ok(Some(record))
 }
 
+/// At most [`SENTENCE_BYTES_MAX`] bytes of a text, truncated between characters.
 fn cut(sentence: &str) -> &str {
     let end = (0..=sentence.len().min(SENTENCE_BYTES_MAX))
         .rev()
@@ -376,7 +387,8 @@ fn cut(sentence: &str) -> &str {
     &sentence[..end]
 }
 
-/// Keeps a reason from the other side from forging a log line.
+/// Truncates the other side's reason and replaces its control characters, so that it cannot forge
+/// a log line.
 fn clean(sentence: &[u8]) -> String {
     let sentence = String::from_utf8_lossy(&sentence[..sentence.len().min(SENTENCE_BYTES_MAX)]);
     sentence.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()

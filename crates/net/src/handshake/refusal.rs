@@ -1,4 +1,5 @@
-//! Rejections. Each reason names both members, so that it makes sense in either log.
+//! Why a connection is rejected. The reason names both members, so that it makes sense in either
+//! log.
 
 use std::net::SocketAddr;
 
@@ -177,7 +178,8 @@ impl Refusal {
         }
     }
 
-    /// The acceptor cannot verify this claim, so it must not stop for it.
+    /// Rejects an unknown dialer that claims to have met the acceptor with another data directory.
+    /// The acceptor cannot verify this claim, so it reports it but does not stop.
     pub(super) fn forgotten_member(dialer: NodeId, acceptor: &Identity) -> Refusal {
         let member = acceptor.member;
         Refusal {
@@ -203,7 +205,8 @@ impl Refusal {
         }
     }
 
-    /// `claimed` is the member ID that one side claims, `witness` is the other side.
+    /// One side has not proven its key. `claimed` is the member ID that this side claims, and
+    /// `witness` is the other side.
     pub(crate) fn unproven(claimed: NodeId, witness: NodeId) -> Refusal {
         Refusal {
             code: RefusalCode::Unproven,
@@ -216,6 +219,7 @@ impl Refusal {
         }
     }
 
+    /// Like [`Refusal::incarnation`], for the member that has changed.
     pub(super) fn wiped(dialer: NodeId, acceptor: &Identity) -> Refusal {
         Refusal { code: RefusalCode::Wiped, ..Refusal::incarnation(dialer, acceptor.member) }
     }
@@ -243,7 +247,7 @@ impl Refusal {
         }
     }
 
-    /// `here` is the clone's address, and `other` the original's.
+    /// Rejects the clone at `here`, whose original `witness` has met at `other`.
     pub(super) fn cloned(
         member: NodeId,
         here: SocketAddr,
@@ -313,6 +317,7 @@ impl Refusal {
         }
     }
 
+    /// The reason with which `to` closes a connection on which `from` has sent an invalid message.
     pub(crate) fn message(from: NodeId, to: NodeId, error: DecodeError) -> Refusal {
         let remedy = match error {
             DecodeError::Term(_) => {

@@ -1,4 +1,5 @@
-//! A send queue for vectored writes.
+//! The send queue of one connection, for vectored writes. Small payloads are copied, and large ones
+//! kept by reference.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -9,17 +10,20 @@ use super::PushError;
 use crate::PeerMessage;
 use crate::wire::{self, EncodeError};
 
-/// Up to this size, a copy is cheaper than another slice.
+/// Up to this size, a copy is cheaper than a reference count and another slice for the kernel.
 const COPY_BYTES_MAX: usize = 1 << 10;
 
+/// The minimum memory allocated for headers at a time: enough for about fifty.
 const HEADS_BYTES: usize = 4 << 10;
 
-/// Keeps a long queue from being a single buffer that grows and moves.
+/// The size at which copied bytes become a slice of their own, so that a long queue is not a single
+/// buffer that grows and moves.
 const TAIL_BYTES_MAX: usize = 64 << 10;
 
-/// Unsent bytes, in order.
+/// Bytes that wait to be sent, in order.
 #[derive(Debug)]
 pub struct SendQueue {
+    /// The slices before `tail`, none of them empty.
     slices: VecDeque<Bytes>,
     /// Copied bytes. Those before `tail_start` were sent.
     tail: BytesMut,
@@ -29,7 +33,8 @@ pub struct SendQueue {
 }
 
 impl SendQueue {
-    /// A queue for `bytes_max` bytes. While empty, it accepts a message of any size.
+    /// An empty queue for at most `bytes_max` bytes of messages. An empty queue accepts a message
+    /// of any size, so that every message can be sent.
     #[must_use]
     pub fn new(bytes_max: usize) -> SendQueue {
         let tail = BytesMut::with_capacity(HEADS_BYTES);
@@ -48,7 +53,7 @@ impl SendQueue {
         self.bytes == 0
     }
 
-    /// Appends a message, encoded in `version`.
+    /// Appends a message of `group`, encoded in the negotiated version.
     ///
     /// # Errors
     /// The message was not queued.
@@ -72,13 +77,13 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Appends raw bytes.
+    /// Appends a copy of bytes that are not a message.
     pub fn push_bytes(&mut self, bytes: &[u8]) {
         self.tail.extend_from_slice(bytes);
         self.bytes += bytes.len();
     }
 
-    /// Fills `slices` from the front. Returns how many it filled.
+    /// Fills `slices` from the front of the queue. Returns how many were filled.
     pub fn fill<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let tail = &self.tail[self.tail_start..];
         let waiting = self.slices.iter().map(|slice| &slice[..]);
@@ -91,7 +96,7 @@ impl SendQueue {
         filled
     }
 
-    /// Removes the first `count` bytes.
+    /// Removes the first `count` bytes, which were sent.
     ///
     /// # Panics
     /// If the queue has fewer bytes.
@@ -112,6 +117,7 @@ impl SendQueue {
         }
         self.tail_start += left;
         if self.tail_start == self.tail.len() {
+            // Everything was sent, so the memory can be reused.
             self.tail.clear();
             self.tail_start = 0;
         }
@@ -129,6 +135,7 @@ impl SendQueue {
         self.slices.push_back(payload.clone());
     }
 
+    /// Turns the copied bytes into a slice, so that other slices can follow.
     fn close_tail(&mut self) {
         let mut slice = self.tail.split().freeze();
         slice.advance(self.tail_start);

@@ -1,4 +1,4 @@
-//! The accepting side.
+//! The accepting side: checks incoming connections, and reads their messages.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -17,12 +17,14 @@ use crate::handshake::{Advertised, PeerIdentity, Refusal, RefusalCode};
 use crate::session::{HandshakeOutcome, Incoming};
 use crate::wire::DecodeError;
 
-/// The pause after an error, usually a lack of file descriptors.
+/// How long the listener waits after an error, which is usually a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Closing a rejected connection earlier could reset it before the reason arrives.
+/// How long a rejected connection is still read. Closing it earlier could reset it before the
+/// reason has arrived.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Accepts connections until the transport stops, and starts a task for each.
 pub(super) async fn listen(shared: Rc<Shared>, listener: TcpListener, secured: bool) {
     loop {
         match listener.accept().await {
@@ -37,6 +39,8 @@ pub(super) async fn listen(shared: Rc<Shared>, listener: TcpListener, secured: b
     }
 }
 
+/// Configures an accepted socket, does the TLS handshake if the listener requires it, and serves
+/// the connection. `number` identifies the connection in the shared state.
 async fn open(
     shared: Rc<Shared>,
     stream: TcpStream,
@@ -73,6 +77,7 @@ fn insecure(shared: &Shared, address: SocketAddr, why: &str) {
     shared.refused(None, By::Us, &refusal, || refusal.sentence.clone());
 }
 
+/// Serves one incoming connection, from its hello to its end.
 async fn serve(shared: Rc<Shared>, mut stream: Box<dyn Duplex>, address: SocketAddr, number: u64) {
     let mut session = Incoming::accept(shared.identity(), shared.group);
     if let Some(key) = &shared.key {
@@ -84,11 +89,12 @@ async fn serve(shared: Rc<Shared>, mut stream: Box<dyn Duplex>, address: SocketA
         Ok(Some(peer_identity)) => peer_identity,
         Ok(None) | Err(_) => return shared.turned_away(number),
     };
-    // If it has moved since it was met, the awaited connection needs its new addresses.
+    // The wait below needs an outgoing connection. If the peer has moved, that connection can only
+    // be opened at the addresses in this hello.
     if shared.is_only_unanswerable(&peer_identity) && !socket::is_closed_by_peer(&stream) {
         shared.shown(peer_identity.member, advertised.clone());
     }
-    // New connections may displace those that wait here.
+    // New connections may displace those that wait here, like those without a handshake.
     if let Err(refusal) = shared.until_met(&peer_identity).await {
         shared.refused(Some(peer_identity.member), By::Us, &refusal, || {
             format!("refused a connection from {address}: {refusal}")
@@ -105,10 +111,13 @@ async fn serve(shared: Rc<Shared>, mut stream: Box<dyn Duplex>, address: SocketA
     let refusal = read(&shared, &mut stream, &mut session, peer_identity).await;
     shared.ended(peer_identity, address, number, refusal.as_ref().map(|(refusal, _)| refusal));
     if let Some((_, reply)) = refusal {
+        // The connection ends in any case, so an error does not matter.
         let _ = timeout(FAREWELL_TIMEOUT, say_farewell(&mut stream, &reply)).await;
     }
 }
 
+/// Reads the hello and responds to it. Returns the accepted dialer and its addresses, or `None`
+/// if the connection must be closed.
 async fn shake_hands(
     shared: &Rc<Shared>,
     stream: &mut impl Duplex,
@@ -144,6 +153,7 @@ async fn shake_hands(
     match checked {
         HandshakeOutcome::Challenge { .. } => unreachable!("a challenge was answered above"),
         HandshakeOutcome::MemberListRequest { addresses } => {
+            // A member that does not know its cluster yet has nothing to send.
             let roster = shared.member_list_for(&addresses)?.encode();
             let _ = timeout(FAREWELL_TIMEOUT, say_farewell(stream, &roster)).await;
             None
@@ -153,8 +163,8 @@ async fn shake_hands(
             None
         }
         HandshakeOutcome::Welcome { peer_identity, advertised, reply } => {
-            // A dialer may have given up in the listener's queue. It must not displace its own
-            // later connection.
+            // A dialer may have given up while its hello was in the listener's queue. It must not
+            // displace its own later connection.
             if socket::is_closed_by_peer(&*stream) {
                 return None;
             }
@@ -171,13 +181,15 @@ async fn shake_hands(
             shared.refused(peer, By::Us, &refusal, || {
                 format!("refused a connection from {address}: {refusal}")
             });
+            // If the reply does not arrive, the dialer notices the end of the connection.
             let _ = send(stream, &reply).await;
             None
         }
     }
 }
 
-/// Returns the reason if an invalid message ends the connection.
+/// Delivers the connection's messages until it ends. If an invalid message ends it, returns the
+/// rejection and its encoding for the dialer.
 async fn read(
     shared: &Shared,
     stream: &mut impl Duplex,
@@ -215,6 +227,7 @@ async fn send(stream: &mut impl Duplex, reply: &[u8]) -> std::io::Result<()> {
     stream.flush().await
 }
 
+/// Sends the last bytes of a connection, then discards input until the other side closes it.
 async fn say_farewell(stream: &mut impl Duplex, reply: &[u8]) -> std::io::Result<()> {
     send(stream, reply).await?;
     stream.shutdown().await?;

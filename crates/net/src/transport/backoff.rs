@@ -1,11 +1,14 @@
-//! Exponential backoff with jitter.
+//! Exponential backoff. Jitter keeps members from reconnecting at the same moment after a network
+//! failure.
 
 use std::time::Duration;
 
+/// The pauses between attempts: none at first, then doubling from `min` to `max`.
 #[derive(Debug)]
 pub(super) struct Backoff {
     min: Duration,
     max: Duration,
+    /// The next pause before jitter; zero for an immediate attempt.
     next: Duration,
 }
 
@@ -18,6 +21,7 @@ impl Backoff {
         self.next = Duration::ZERO;
     }
 
+    /// `jitter` is between 0 and 1, and shortens the pause by up to half.
     pub(super) fn pause(&mut self, jitter: f64) -> Duration {
         let pause = self.next.mul_f64(1.0 - jitter.clamp(0.0, 1.0) / 2.0);
         self.next = (self.next * 2).clamp(self.min, self.max.max(self.min));

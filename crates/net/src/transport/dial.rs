@@ -1,4 +1,5 @@
-//! The dialling side: one task per peer and connection class.
+//! The dialling side: one task per peer and connection class dials the connection, watches it, and
+//! redials it.
 
 use std::future::{Future, poll_fn};
 use std::io::ErrorKind;
@@ -22,6 +23,7 @@ use crate::security::{host_of, is_secured, not_secured, socket_to};
 use crate::session::{Outgoing, SendQueue};
 use crate::{ConnectionClass, host_port};
 
+/// Why the attempt at one address failed. [`DownReason`] describes the cases.
 pub(super) enum Failure {
     Unreachable(ErrorKind),
     Unresolved,
@@ -30,17 +32,22 @@ pub(super) enum Failure {
     Refused { address: String, refusal: Refusal },
 }
 
+/// The result of an attempt in which none of a peer's addresses completed a handshake.
 struct DialFailure {
+    /// A final rejection, or else the result of the last attempt.
     failure: Failure,
+    /// Each address with its result, for the log.
     tried: Vec<(String, DownReason)>,
 }
 
+/// A dialled connection whose handshake has succeeded.
 struct Connected {
     peer_identity: PeerIdentity,
     link: Rc<Link>,
     session: Outgoing,
 }
 
+/// Keeps one connection to `peer` open, and redials it with backoff until the peer is dropped.
 pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: ConnectionClass) {
     let mut backoff = Backoff::new(shared.limits.backoff_min, shared.limits.backoff_max);
     loop {
@@ -50,6 +57,8 @@ pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: Con
         let pause = backoff.pause(fastrand::f64());
         let attempt = async {
             if !pause.is_zero() {
+                // The next attempt follows in either case: after the pause, or after a sign of life
+                // from the peer.
                 let _ = timeout(pause, poke.notified()).await;
             }
             connect(&shared, peer, class).await
@@ -80,6 +89,8 @@ pub(super) async fn keep_connection(shared: Rc<Shared>, peer: NodeId, class: Con
     }
 }
 
+/// Redials a broken control connection. The peer counts as down if this fails or takes too long. A
+/// slow attempt continues.
 async fn confirm_down(
     shared: &Shared,
     peer: NodeId,
@@ -99,6 +110,7 @@ async fn confirm_down(
     }
 }
 
+/// Tries each of the peer's addresses in turn, until one completes a handshake.
 async fn connect(
     shared: &Shared,
     peer: NodeId,
@@ -121,7 +133,7 @@ async fn connect(
         };
         shared.dialled_at(peer, &address, Err(failure.is_misdirected()));
         unmet.tried.push((address, failure.reason()));
-        // Silence at an outdated address must not hide a final rejection.
+        // Silence at an outdated address must not hide what the peer has said at its present one.
         if !matches!(&unmet.failure, Failure::Refused { refusal, .. } if refusal.code.is_final()) {
             unmet.failure = failure;
         }
@@ -129,6 +141,7 @@ async fn connect(
     Err(unmet)
 }
 
+/// Resolves `address`, connects to it, and does the TLS handshake if its scheme requires one.
 pub(super) async fn open(shared: &Shared, address: &str) -> Result<Link, Failure> {
     let insecure = |error| Failure::insecure(address, &error);
     let secured = match (&shared.security, is_secured(address)) {
@@ -136,7 +149,7 @@ pub(super) async fn open(shared: &Shared, address: &str) -> Result<Link, Failure
         (Some(security), true) => Some(security.dial(host_of(address)).map_err(insecure)?),
         (None, true) => return Err(insecure(not_secured(address))),
     };
-    // Expires before the whole attempt, so that the report names the cause.
+    // It ends just before the whole attempt would, so that the report names the cause.
     let found = timeout(shared.limits.handshake_timeout * 9 / 10, lookup_host(host_port(address)));
     let sockets = found.await.ok().and_then(Result::ok).ok_or(Failure::Unresolved)?;
     let connect = async |target| {
@@ -168,6 +181,7 @@ pub(super) async fn write_all(link: &Link, queue: &mut SendQueue) -> std::io::Re
     Ok(())
 }
 
+/// Connects to one address of `peer`, sends the hello and waits for the welcome.
 async fn shake_hands(
     shared: &Shared,
     peer: NodeId,
@@ -207,6 +221,7 @@ async fn shake_hands(
     }
 }
 
+/// Makes the connection available for sending, and watches it until it breaks.
 async fn keep_open(shared: &Shared, connected: Connected) {
     let Connected { peer_identity, link, session } = connected;
     match shared.opened(peer_identity, Rc::clone(&link), session) {
@@ -224,7 +239,8 @@ async fn keep_open(shared: &Shared, connected: Connected) {
     }
 }
 
-/// Writes what senders could not. The acceptor sends nothing but its reason for closing.
+/// Writes bytes that senders could not, and notices at once when the connection ends. The other
+/// side sends nothing on it, except for the reason why it closes it.
 async fn watch(
     shared: &Shared,
     peer_identity: PeerIdentity,
@@ -267,6 +283,7 @@ async fn watch(
     }
 }
 
+/// Counts a failed attempt, and reports the rejection or the peer's absence.
 fn tell(shared: &Shared, peer: NodeId, class: ConnectionClass, unmet: &DialFailure) {
     shared.dial_failed(peer);
     match &unmet.failure {

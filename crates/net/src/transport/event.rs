@@ -1,4 +1,4 @@
-//! Events, errors and metrics.
+//! The events that the transport reports to its owner.
 
 use jangada_raft::NodeId;
 
@@ -6,23 +6,23 @@ use crate::handshake::{Advertised, Boot, RefusalCode};
 use crate::wire::EncodeError;
 use crate::{ConnectionClass, PeerMessage};
 
-/// An event of the transport.
+/// An event that the transport reports to its owner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TransportEvent {
-    /// A message arrived, in order within its connection class.
+    /// A message arrived. Messages of one connection class keep their order.
     Received {
-        /// The sender.
+        /// The member that sent it.
         from: NodeId,
         /// The message.
         message: PeerMessage,
     },
-    /// The outgoing control connection is open.
+    /// This member's own control connection to the peer is open. Revokes [`TransportEvent::Down`].
     Up {
         /// The peer.
         peer: NodeId,
-        /// Its incarnation.
+        /// The incarnation of the peer's data directory.
         incarnation: u64,
-        /// Its highest feature level; 0 if unknown.
+        /// The highest feature level that the peer's program supports; 0 if unknown.
         level: u16,
     },
     /// A peer has dialled with a new boot ID or a higher boot count. Pass it to the next start
@@ -41,40 +41,43 @@ pub enum TransportEvent {
         /// The reason.
         code: RefusalCode,
     },
-    /// The control connection broke, and an immediate reconnect failed. A hint, never proof.
+    /// The peer is probably gone: the control connection to it broke, and an immediate reconnect
+    /// completed no handshake. A hint, never proof.
     Down {
         /// The peer.
         peer: NodeId,
-        /// The cause.
+        /// The result of the reconnect.
         reason: DownReason,
     },
-    /// An outgoing connection is open.
+    /// A connection to the peer is open, so messages of its class can be sent.
     ConnectionUp {
         /// The peer.
         peer: NodeId,
-        /// The connection's class.
+        /// The class of the connection.
         class: ConnectionClass,
     },
-    /// An outgoing connection broke, and may have lost messages.
+    /// A connection to the peer broke. Messages sent on it may be lost.
     ConnectionLost {
         /// The peer.
         peer: NodeId,
-        /// The connection's class.
+        /// The class of the connection.
         class: ConnectionClass,
     },
-    /// The peer has responded at its advertised addresses, which replace the configured ones.
-    /// Reported once per move.
+    /// The peer's advertised addresses replace the configured ones ([`Peer`](super::Peer)), and it
+    /// has responded there with the expected incarnation. Reported once, until it advertises
+    /// others.
     Moved {
         /// The peer.
         peer: NodeId,
-        /// Its new addresses.
+        /// The peer's new addresses.
         advertised: Advertised,
     },
-    /// Either side rejected a connection, or a peer stays unreachable. Rate-limited, for the log.
+    /// This member or the other side rejected a connection, or a peer has been unreachable for a
+    /// while. Meant for the log; repetitions are reported only after a while.
     Refused {
         /// The other side, if it is a peer.
         peer: Option<NodeId>,
-        /// Whether this member dialled.
+        /// Whether this member dialled, and the peer rejected the connection or did not respond.
         is_outgoing: bool,
         /// The problem and its remedy.
         sentence: String,
@@ -85,17 +88,17 @@ pub enum TransportEvent {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DownReason {
-    /// Connecting failed.
+    /// The reconnect failed, because no process listens there.
     Unreachable(std::io::ErrorKind),
     /// The host name has no address.
     Unresolved,
-    /// The connection closed before the handshake.
+    /// The connection was closed before the handshake.
     Closed,
     /// The handshake was rejected.
     Refused,
-    /// The handshake timed out.
+    /// No handshake was completed in time.
     Silent,
-    /// The peer has restarted.
+    /// The handshake was completed by a restarted process of the peer.
     Restarted,
 }
 
@@ -117,9 +120,9 @@ impl std::fmt::Display for DownReason {
 pub enum SendError {
     /// No peer has this member ID.
     UnknownPeer,
-    /// The message's connection is not open.
+    /// The connection of the message's class is not open.
     NotConnected,
-    /// The send queue is full.
+    /// The send queue of the message's class is full.
     Full,
     /// The message is invalid or too large.
     Message(EncodeError),
@@ -147,31 +150,31 @@ impl std::error::Error for SendError {
     }
 }
 
-/// The metrics of one peer.
+/// The metrics of one peer since the start of the transport.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PeerStats {
     /// The peer.
     pub peer: NodeId,
-    /// Whether the control connection is open, or has broken but the peer does not count as down
-    /// yet.
+    /// Whether the control connection to the peer is open, or is being reopened before the peer
+    /// counts as down.
     pub up: bool,
-    /// Open outgoing connections.
+    /// The number of open connections to the peer.
     pub connections_open: usize,
-    /// Open incoming connections.
+    /// The number of open connections from the peer.
     pub incoming_open: usize,
     /// Messages queued for sending.
     pub sent_messages: u64,
-    /// Message bytes written.
+    /// Bytes written to sockets, messages only.
     pub sent_bytes: u64,
     /// Messages delivered.
     pub received_messages: u64,
-    /// Message bytes delivered.
+    /// Bytes of the delivered messages.
     pub received_bytes: u64,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
-    /// Messages dropped for a closed connection or a full queue.
+    /// Messages not queued, because the connection was not open or its queue was full.
     pub send_failures: u64,
-    /// Connections ended by an invalid message.
+    /// Incoming connections that ended because of an invalid message.
     pub receive_failures: u64,
     /// Connections that broke.
     pub connections_lost: u64,

@@ -3,13 +3,14 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// A year can be doubled or added to the current time without overflow.
+/// The range of timeouts and intervals. A year is as good as unlimited, and can be doubled or added
+/// to the current time without overflow.
 const INTERVALS: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(365 * 24 * 3600);
 
-/// What Linux accepts for `TCP_KEEPIDLE`.
+/// The range that Linux accepts for `TCP_KEEPIDLE`. Outside it, no connection could be opened.
 const KEEPALIVES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(32_767);
 
-/// The transport's limits.
+/// The transport's limits. [`TransportLimits::default`] gives the reason for each value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TransportLimits {
     /// The most queued bytes per control connection.
@@ -18,20 +19,22 @@ pub struct TransportLimits {
     pub entries_bytes_max: usize,
     /// The most queued bytes per snapshots connection.
     pub snapshots_bytes_max: usize,
-    /// The time for a handshake, including the dialer's connect.
+    /// How long a handshake may take. For the dialer, this includes connecting.
     pub handshake_timeout: Duration,
-    /// The most incoming connections without a handshake. A new one displaces another, preferably
-    /// from an unknown address.
+    /// The most incoming connections without a handshake. A new one displaces another: first one
+    /// from an unknown address, and of those one from the address with the most.
     pub handshakes_max: usize,
-    /// How long a control connection may take to reopen before the peer counts as down.
+    /// How long a new handshake may take after a control connection broke, before the peer counts
+    /// as down.
     pub silence: Duration,
-    /// The first pause between dials.
+    /// The first pause between two connection attempts.
     pub backoff_min: Duration,
-    /// The longest pause between dials.
+    /// The longest pause between two connection attempts.
     pub backoff_max: Duration,
     /// A connection that lasted this long resets the backoff.
     pub stable_after: Duration,
-    /// The idle time before TCP keepalive probes, and how long sent bytes may stay unacknowledged.
+    /// How long a connection may be idle before the system probes the peer's host. Also how long
+    /// sent bytes may stay unacknowledged before the connection counts as broken.
     pub keepalive: Duration,
     /// How often the same rejection of the same peer is reported.
     pub refusal_interval: Duration,
@@ -40,31 +43,40 @@ pub struct TransportLimits {
 impl Default for TransportLimits {
     fn default() -> TransportLimits {
         TransportLimits {
+            // Thousands of control messages. More would only wait for a peer that does not read.
             control_bytes_max: 1 << 20,
-            // Twice the window of entries in flight, so that forwarded proposals fit, too.
+            // Twice the consensus module's window of entries in flight, so that acknowledgements
+            // and forwarded proposals fit, too.
             entries_bytes_max: 16 << 20,
             // Twice the bytes that a transfer has in flight.
             snapshots_bytes_max: 2 << 20,
+            // Several round trips around the globe.
             handshake_timeout: Duration::from_secs(3),
+            // Three connections from each of a few members need only a handful. Unknown clients
+            // should not occupy more.
             handshakes_max: 64,
-            // Longer than a round trip within a region. If a distant peer is suspected wrongly, the
-            // pre-vote fails.
+            // Longer than any round trip within a region. A peer farther away may be suspected
+            // wrongly, and then the pre-vote fails.
             silence: Duration::from_millis(50),
+            // A restarted process is usually back within tens of milliseconds.
             backoff_min: Duration::from_millis(10),
+            // A returning member should be found soon, and one attempt per second costs little.
             backoff_max: Duration::from_secs(1),
+            // A shorter-lived connection may have been closed right after it was opened.
             stable_after: Duration::from_secs(1),
             // Heartbeats detect a silent peer sooner. This only frees its resources.
             keepalive: Duration::from_secs(5),
+            // Often enough to be noticed in a log, and rare enough not to fill it.
             refusal_interval: Duration::from_secs(60),
         }
     }
 }
 
 impl TransportLimits {
-    /// Validates the limits.
+    /// Checks that a transport can run with these limits.
     ///
     /// # Errors
-    /// Names the wrong limit and its range.
+    /// A sentence that names the wrong limit and its range.
     pub fn check(&self) -> Result<(), String> {
         let times = [
             ("handshake_timeout", self.handshake_timeout, INTERVALS),

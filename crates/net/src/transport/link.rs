@@ -1,4 +1,6 @@
 //! A dialled connection, in plain text or with TLS.
+//!
+//! At most one buffer of secured bytes waits here for the socket ([`Link::is_pending`]).
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -9,15 +11,18 @@ use tokio::net::TcpStream;
 
 use crate::security::Secured;
 
+/// The socket of a dialled connection, with its TLS state if it has one.
 pub(super) struct Link {
     stream: TcpStream,
     secured: Option<RefCell<Box<dyn Secured>>>,
 }
 
+/// The socket, for non-blocking reads and writes.
 struct Raw<'a>(&'a TcpStream);
 
 impl Link {
-    /// Fails with [`ErrorKind::InvalidData`] if one side rejects the other's certificate.
+    /// Completes the TLS handshake, if there is one. Fails with [`ErrorKind::InvalidData`] if one
+    /// side rejects the other's certificate.
     pub(super) async fn open(
         stream: TcpStream,
         secured: Option<Box<dyn Secured>>,
@@ -42,6 +47,7 @@ impl Link {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => {
+                    // Sends the other side a TLS alert with the reason, if its socket accepts it.
                     let _ = secured.write_secured(&mut Raw(&stream));
                     return Err(error);
                 }
@@ -49,14 +55,17 @@ impl Link {
         }
     }
 
+    /// `None` if the connection is broken.
     pub(super) fn peer_address(&self) -> Option<SocketAddr> {
         self.stream.peer_addr().ok()
     }
 
+    /// Whether accepted bytes are still missing in the socket.
     pub(super) fn is_pending(&self) -> bool {
         self.secured.as_ref().is_some_and(|secured| secured.borrow().wants_write())
     }
 
+    /// Writes buffered TLS records, as far as the socket accepts them.
     pub(super) fn flush(&self) -> io::Result<()> {
         let Some(secured) = &self.secured else { return Ok(()) };
         let mut secured = secured.borrow_mut();
@@ -71,6 +80,8 @@ impl Link {
         Ok(())
     }
 
+    /// Writes without waiting. With TLS, it accepts new bytes only when the socket has taken all
+    /// earlier records, which bounds the buffer.
     pub(super) fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let secured = match (&self.secured, slices) {
             (Some(secured), _) => secured,
@@ -87,6 +98,7 @@ impl Link {
         Ok(count)
     }
 
+    /// Reads plain bytes without waiting; 0 at the end of the connection.
     pub(super) fn try_read(&self, bytes: &mut [u8]) -> io::Result<usize> {
         let Some(secured) = &self.secured else { return self.stream.try_read(bytes) };
         let mut secured = secured.borrow_mut();
@@ -101,6 +113,7 @@ impl Link {
         }
     }
 
+    /// Waits for the socket. Decrypted bytes that are already buffered count as readable.
     pub(super) async fn ready(&self, interest: Interest) -> io::Result<Ready> {
         if interest.is_readable()
             && let Some(secured) = &self.secured

@@ -1,12 +1,18 @@
-//! Limits incoming connections without a completed handshake.
+//! Incoming connections without a completed handshake. Their number is limited, and a new one may
+//! displace another.
+//!
+//! Without the limit, silent clients could use up the file descriptors. Rejecting new connections
+//! at the limit would let the same clients keep peers out, so an old one is evicted instead.
 //!
 //! Invariants:
-//! 1. A connection from an unknown address never displaces a connection from a peer's address.
-//! 2. In each of the two groups, the address with the most connections loses one.
+//! 1. A connection from an unknown address never displaces one from an address of a known peer.
+//! 2. Among unknown addresses, and among those of peers, the one with the most connections loses
+//!    one.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
 
+/// The connections, oldest first.
 #[derive(Debug)]
 pub(super) struct Pending<T> {
     max: usize,
@@ -16,6 +22,7 @@ pub(super) struct Pending<T> {
 #[derive(Debug)]
 struct Connection<T> {
     address: IpAddr,
+    /// Whether a peer is listed at this address, or was met there.
     is_of_peer: bool,
     number: u64,
     task: T,
@@ -26,7 +33,8 @@ impl<T> Pending<T> {
         Pending { max, connections: VecDeque::new() }
     }
 
-    /// `address` is a [`site`]. Returns the displaced connection's task, which may be the new one.
+    /// Adds a connection from a [`site`]. Returns the task of the displaced connection, if any,
+    /// which may be the new one.
     pub(super) fn add(
         &mut self,
         address: IpAddr,
@@ -42,7 +50,7 @@ impl<T> Pending<T> {
         for connection in &self.connections {
             *counts.entry(connection.address).or_default() += 1;
         }
-        // On a tie, `max_by_key` returns the last, here the oldest.
+        // Of equal ones, `max_by_key` returns the last. In reverse order, that is the oldest.
         let all = self.connections.iter().enumerate().rev();
         let (at, _) = all.max_by_key(|(_, one)| (!one.is_of_peer, counts[&one.address]))?;
         self.connections.remove(at).map(|connection| connection.task)
@@ -58,7 +66,7 @@ impl<T> Pending<T> {
     }
 }
 
-/// One host's address range: for IPv6, a /64.
+/// The address range of one host: a host with IPv6 usually has the last 64 bits to itself.
 #[must_use]
 pub fn site(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -73,6 +81,7 @@ pub fn site(address: IpAddr) -> IpAddr {
 mod tests {
     use super::*;
 
+    /// Adds connections from these addresses. Returns the numbers of the remaining ones.
     fn left(max: usize, peers: &[u8], addresses: &[u8]) -> Vec<u64> {
         let mut pending = Pending::new(max);
         for (number, from) in (0..).zip(addresses) {

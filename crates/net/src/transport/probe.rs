@@ -1,6 +1,10 @@
 //! Finds out which member responds at an address.
 //!
-//! Responses are not trusted: the peer is then dialled, and the handshake checks its identity.
+//! Members move, so this module probes the seeds and the addresses that a peer advertises instead
+//! of the listed ones. It does not trust the responses: the peer is then dialled there, and the
+//! handshake checks its member ID and incarnation.
+//!
+//! An unknown dialer is a member if a peer's member list contains it.
 
 use std::io::ErrorKind;
 use std::rc::Rc;
@@ -17,6 +21,8 @@ use crate::handshake::{PublicKey, RECORD_BYTES_MAX, Refusal, RefusalCode, Reply}
 use crate::session::SendQueue;
 use crate::{MemberList, join};
 
+/// Once per `backoff_max`, probes the addresses at which a peer may be, and asks the peers for
+/// their member lists if an unknown member has dialled.
 pub(super) async fn probe_addresses(shared: Rc<Shared>) {
     loop {
         sleep(shared.limits.backoff_max).await;
@@ -43,7 +49,7 @@ pub(super) async fn probe_addresses(shared: Rc<Shared>) {
     }
 }
 
-/// Also returns the proven key.
+/// Returns the response, and the key that the member has proven.
 async fn probe(shared: &Shared, address: &str) -> Option<(Reply, Option<PublicKey>)> {
     let link = open(shared, address).await.ok()?;
     let mut session = shared.probing();
@@ -59,6 +65,7 @@ async fn probe(shared: &Shared, address: &str) -> Option<(Reply, Option<PublicKe
     }
 }
 
+/// Requests the member list from the peer at `address`.
 async fn ask(shared: &Shared, address: &str) -> Option<MemberList> {
     let link = open(shared, address).await.ok()?;
     let mut queue = SendQueue::new(RECORD_BYTES_MAX);
@@ -74,6 +81,7 @@ async fn ask(shared: &Shared, address: &str) -> Option<MemberList> {
     None
 }
 
+/// `None` at the end of the connection.
 async fn read(link: &Link) -> Option<Vec<u8>> {
     let mut bytes = [0; RECORD_BYTES_MAX];
     loop {
@@ -87,8 +95,9 @@ async fn read(link: &Link) -> Option<Vec<u8>> {
     }
 }
 
+/// Records which member has responded to a probe, or reports that it belongs to another cluster.
 fn check_reply(shared: &Shared, address: &str, (reply, key): &(Reply, Option<PublicKey>)) {
-    // A stopping clone's address must not replace the original's.
+    // A clone stays for a moment to say that it stops. Its address must not replace the original's.
     if RefusalCode::of(reply.code) == RefusalCode::Ending {
         return;
     }

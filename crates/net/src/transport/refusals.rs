@@ -1,4 +1,4 @@
-//! Rate-limits the reports of rejections.
+//! Remembers reported rejections, so that a peer that keeps dialling does not fill the log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,9 +8,10 @@ use tokio::time::Instant;
 
 use crate::handshake::RefusalCode;
 
-/// Beyond this, all are forgotten, so some reports repeat early.
+/// The most remembered rejections. Beyond this, all are forgotten, so some are repeated early.
 const REMEMBERED_MAX: usize = 256;
 
+/// What makes two rejections the same for the rate limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct RefusalKey {
     pub(super) peer: Option<NodeId>,
@@ -18,12 +19,14 @@ pub(super) struct RefusalKey {
     pub(super) code: RefusalCode,
 }
 
+/// The side that rejected a connection: this member or the other one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum By {
     Us,
     Them,
 }
 
+/// When each rejection was last reported.
 #[derive(Debug)]
 pub(super) struct Refusals {
     interval: Duration,
@@ -35,7 +38,7 @@ impl Refusals {
         Refusals { interval, reported: BTreeMap::new() }
     }
 
-    /// Whether to report this rejection. If so, records it.
+    /// Whether to report this rejection at `now`. If so, records it as reported.
     pub(super) fn tell(&mut self, occasion: RefusalKey, now: Instant) -> bool {
         if let Some(last) = self.reported.get(&occasion)
             && now.duration_since(*last) < self.interval
@@ -49,6 +52,7 @@ impl Refusals {
         true
     }
 
+    /// The peer was accepted, so its next rejection is reported again.
     pub(super) fn forget(&mut self, peer: NodeId) {
         self.reported.retain(|occasion, _| occasion.peer != Some(peer));
     }

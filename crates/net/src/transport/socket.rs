@@ -1,4 +1,4 @@
-//! Socket options and non-blocking writes.
+//! Options for sockets between members, and non-blocking writes.
 
 use std::io::{ErrorKind, IoSlice};
 use std::mem::MaybeUninit;
@@ -11,9 +11,11 @@ use tokio::net::TcpStream;
 use super::link::Link;
 use crate::session::SendQueue;
 
+/// How many keepalive probes without a response break a connection.
 const KEEPALIVE_PROBES: u32 = 3;
 
-/// Also makes the system detect a vanished host, whether or not bytes are in flight.
+/// Small messages are sent at once. The system detects a vanished host even if nothing is sent, and
+/// also if sent bytes are never acknowledged.
 pub(super) fn configure(stream: &TcpStream, keepalive: Duration) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -27,11 +29,15 @@ pub(super) fn configure(stream: &TcpStream, keepalive: Duration) -> std::io::Res
     Ok(())
 }
 
-/// Peeks at the socket, because the runtime may not have seen the close yet.
+/// Whether the other side has closed the connection, and everything that it sent was read.
+///
+/// This asks the operating system, because the runtime may not have received the event yet.
 pub(super) fn is_closed_by_peer(stream: &impl AsFd) -> bool {
     matches!(SockRef::from(stream).peek(&mut [MaybeUninit::uninit()]), Ok(0))
 }
 
+/// The most slices per write. Slices that were not copied together have more than 1 KiB each, so
+/// this exceeds the buffer of a socket.
 const SLICES_MAX: usize = 128;
 
 fn write_once(link: &Link, queue: &SendQueue) -> std::io::Result<usize> {
@@ -45,6 +51,7 @@ fn write_once(link: &Link, queue: &SendQueue) -> std::io::Result<usize> {
     link.try_write_vectored(&slices[..filled])
 }
 
+/// Writes from the queue until it is empty or the socket is full. Never waits.
 pub(super) fn write(link: &Link, queue: &mut SendQueue) -> std::io::Result<()> {
     while !queue.is_empty() {
         match write_once(link, queue) {

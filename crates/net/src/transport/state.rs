@@ -1,4 +1,17 @@
-//! The state that the transport's tasks share. It is never borrowed while an event is delivered.
+//! The state that the tasks of one transport share. It is borrowed only within a method, and never
+//! while an event is delivered.
+//!
+//! # Guests
+//!
+//! A member that lags behind does not know the members that were added meanwhile, although one of
+//! them may be the leader. It therefore accepts an unknown dialer as a *guest*. Any program can
+//! claim a member ID, so a guest is dialled back only at an address from a trusted source: this
+//! member's flags, its member list, or the member list of a peer.
+//!
+//! # Moved peers
+//!
+//! A peer that restarts at a new address cannot be reached at the listed one. It advertises the
+//! new address in its hello, and the move is reported once a probe has found the peer there.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,119 +44,172 @@ use crate::{
     ConnectionClass, MemberInfo, MemberList, PeerMessage, Security, host_port, is_secured, join,
 };
 
+/// The configuration and the mutable state of one transport.
 pub(super) struct Shared {
-    /// Its boot count is that of the start; [`Shared::identity`] has the present one.
+    /// This member's identity, with the boot count that it had at the start. [`Shared::identity`]
+    /// has the present count.
     identity: Identity,
+    /// The boot count in new handshakes, which rises when this member recovers from an older image.
     boots: Cell<u32>,
     pub(super) group: u64,
     pub(super) limits: TransportLimits,
     pub(super) security: Option<Arc<dyn Security>>,
+    /// This member's key pair, if members prove their identity.
     pub(super) key: Option<Arc<PeerKey>>,
+    /// Whether a peer whose key is known must prove that key.
     is_proof_demanded: bool,
+    /// The highest accepted term. A peer that sends a higher one is disconnected.
     pub(super) term_max: Cell<Term>,
-    /// When the next hello is checked: from an unknown address, and from a peer's.
+    /// When the next hello is checked: from an unknown address, and from the address of a peer.
     next_hello: [tokio::sync::Mutex<Option<Instant>>; 2],
+    /// The event handler; `None` once the transport has stopped.
     sink: RefCell<Option<EventHandler>>,
     state: RefCell<State>,
 }
 
+/// Members of a new cluster do not start at the same moment. A peer that is absent for a shorter
+/// time is not worth a warning.
 const ABSENCE_TOLD_AFTER: Duration = Duration::from_secs(1);
 
-/// Guests are members that this member does not know yet.
+/// The most guests, which are members that this one does not know yet. Each costs three
+/// connections in each direction, and more members never join at once.
 const GUESTS_MAX: usize = 16;
 
+/// How long until a peer's new addresses are probed again. They rarely fail while the peer runs,
+/// unless its flags are wrong, which needs a restart.
 const MOVE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A hello takes about 0.2 ms, so strangers get a twentieth of the event thread.
+/// A hello takes some 0.2 ms of the event thread, for a signature and a verification. At this pace,
+/// strangers get a twentieth of it.
 const HELLO_INTERVAL: Duration = Duration::from_millis(4);
 
+/// The most addresses probed at a time: one for each member of the largest cluster.
 const PROBES_MAX: usize = 64;
 
+/// The part of [`Shared`] that is borrowed as a whole.
 struct State {
+    /// This member's advertised addresses.
     own: Advertised,
+    /// Addresses of members from this member's flags, without member IDs.
     seeds: Vec<String>,
+    /// The seeds that this member already had when it last followed a known leader. A stranger may
+    /// have taken over such an address since, so no unknown key is trusted there.
     spent_seeds: Vec<String>,
     peers: BTreeMap<NodeId, PeerState>,
+    /// Members that were removed from the cluster, and are rejected.
     removed: BTreeSet<NodeId>,
-    /// The incarnations in this member's log, including future peers'.
+    /// The incarnations in this member's own log, including those of future peers.
     expected: BTreeMap<NodeId, u64>,
     /// The newest starts that earlier processes of this member have met, until the peer is added.
     remembered: BTreeMap<NodeId, Boot>,
+    /// The known keys, including those of future peers.
     keys: BTreeMap<NodeId, PublicKey>,
+    /// Whether `keys` has changed since the owner last took it to store it.
     have_keys_changed: bool,
     /// Whether an unknown member has dialled since the peers were last asked for their member
     /// lists.
     has_strangers: bool,
-    /// When a listed peer was last lost, or the transport started.
+    /// When the transport started, or last lost a peer of the member list.
     peer_lost_at: Instant,
+    /// The response to member list requests, once the owner has set it.
     member_list: Option<MemberList>,
+    /// Why this member is about to exit.
     ending: Option<Refusal>,
+    /// Connections on which something was queued since the last flush.
     dirty: Vec<(NodeId, ConnectionClass)>,
+    /// Incoming connections whose handshake is not complete.
     pending: Pending<Connection>,
+    /// The tasks that belong to no peer.
     tasks: Vec<AbortHandle>,
     refusals: Refusals,
+    /// The number of the last accepted connection.
     connections: u64,
 }
 
+/// What the transport knows about one peer, and its connections in both directions.
 struct PeerState {
+    /// The addresses in the member list or, for a guest, those at which it may be dialled.
     addresses: Rc<[String]>,
-    /// The advertised addresses, tried last.
+    /// The addresses that the peer advertises. They are tried after the others.
     shown: Advertised,
+    /// When the advertised addresses were last probed, if they replace those in the member list.
     move_probed: Option<Instant>,
+    /// Whether the peer has responded at one of them.
     move_proven: bool,
-    /// Where the peer last responded; tried first.
+    /// Where the peer last responded. This address is tried first.
     seen_at: Option<String>,
+    /// Whether another member has responded at one of the peer's addresses.
     is_misdirected: bool,
-    /// Where it was last reached, and where it last dialled from.
+    /// The address at which it was last dialled successfully, and the one from which it has last
+    /// dialled.
     sites: [Option<IpAddr>; 2],
     standing: PeerStanding,
+    /// The peer's incarnation and its known starts.
     met: KnownPeer,
     /// The key that was last proven at one of the peer's addresses.
     key_found: Option<PublicKey>,
+    /// The boot ID of the last process on the control connection.
     boot_id: Option<u64>,
-    /// Whether the control and entries connections have been open at the same time.
+    /// Whether the outgoing control and entries connections have ever been open at the same time.
+    /// Before that, this member could not respond to the peer's messages.
     is_answerable: bool,
+    /// Whether the last event was [`TransportEvent::Up`] and not [`TransportEvent::Down`].
     up: bool,
+    /// The time since which no connection attempt has completed a handshake.
     absent_since: Option<Instant>,
+    /// When this was last reported.
     absence_told: Option<Instant>,
+    /// The outgoing connections, by class.
     open: [Option<OpenConnection>; ConnectionClass::ALL.len()],
+    /// The incoming connections, by class.
     incoming: [Option<Connection>; ConnectionClass::ALL.len()],
-    /// Ends the backoff when the peer gives a sign of life.
+    /// Ends a pause between two connection attempts, because the peer has given a sign of life.
     poke: Rc<Notify>,
+    /// The tasks that dial the peer, one per class.
     tasks: Vec<AbortHandle>,
     stats: PeerStats,
 }
 
+/// How this member learned of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PeerStanding {
     /// From the member list or this member's flags.
     Named,
-    /// Known only from the peer itself, and dropped when silent.
+    /// From the peer itself. It is dropped after a period of silence.
     Guest,
 }
 
+/// A dialled connection after its handshake.
 struct OpenConnection {
     link: Rc<Link>,
     session: Outgoing,
     condition: Condition,
+    /// Whether the connection is in [`State::dirty`].
     dirty: bool,
+    /// Wakes the connection's task when `condition` is no longer idle.
     wake: Rc<Notify>,
 }
 
 impl OpenConnection {
+    /// Makes the connection's task close and redial it.
     fn hang_up(&mut self) {
         self.condition = Condition::Failed;
         self.wake.notify_one();
     }
 }
 
+/// The state of an outgoing connection's socket after the last write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Condition {
+    /// The socket has accepted all bytes.
     Idle,
+    /// The socket is full at the moment.
     Blocked,
+    /// A write failed.
     Failed,
 }
 
+/// An incoming connection: its number, and the task that reads it.
 struct Connection {
     number: u64,
     task: AbortHandle,
@@ -195,6 +261,7 @@ impl Shared {
         Identity { boots: self.boots.get(), ..self.identity }
     }
 
+    /// Raises the boot count, and makes every peer receive a hello with the new one.
     pub(super) fn raise_boot_count(&self, boots: u32) {
         self.boots.set(boots.max(self.boots.get()));
         for peer in self.state.borrow_mut().peers.values_mut() {
@@ -203,6 +270,7 @@ impl Shared {
         }
     }
 
+    /// Runs a task until the transport stops.
     pub(super) fn add_task(self: &Rc<Self>, task: impl Future<Output = ()> + 'static) {
         let task = spawn(Box::pin(task));
         self.state.borrow_mut().tasks.push(task);
@@ -214,6 +282,8 @@ impl Shared {
         }
     }
 
+    /// Replaces the listed peers, and closes the connections of those that leave. Guests stay
+    /// unless they are in `removed`.
     pub(super) fn set_peers(self: &Rc<Self>, peers: Vec<Peer>, removed: Vec<NodeId>) {
         let mut news = Vec::new();
         {
@@ -259,6 +329,7 @@ impl Shared {
         self.state.borrow_mut().member_list = Some(member_list);
     }
 
+    /// The response to a member list request from a server with these addresses.
     pub(super) fn member_list_for(&self, addresses: &[String]) -> Option<MemberList> {
         let state = self.state.borrow();
         let mut member_list = state.member_list.as_ref()?.for_requester(addresses);
@@ -272,7 +343,7 @@ impl Shared {
         Some(member_list)
     }
 
-    /// Makes an unknown dialer a guest, dialled only at trusted addresses.
+    /// Makes an unknown dialer a guest. It is dialled only at addresses from a trusted source.
     pub(super) fn greet(self: &Rc<Self>, id: NodeId, advertised: &Advertised) {
         let addresses = {
             let mut state = self.state.borrow_mut();
@@ -287,6 +358,7 @@ impl Shared {
         self.add(Peer { id, addresses }, PeerStanding::Guest);
     }
 
+    /// Records the addresses that an accepted member advertises.
     pub(super) fn shown(&self, id: NodeId, advertised: Advertised) {
         if let Some(peer) = self.state.borrow_mut().peers.get_mut(&id) {
             // The peer may have been restarted, and listen there now.
@@ -296,9 +368,14 @@ impl Shared {
         }
     }
 
-    /// With proofs, waits until the dialer has been dialled back and identified.
+    /// If members prove their identities, waits until this member has dialled the dialer back and
+    /// identified it.
+    ///
+    /// # Errors
+    /// The identified member has another incarnation or key.
     pub(super) async fn until_met(&self, peer_identity: &PeerIdentity) -> Result<(), Refusal> {
         let Some(poke) = self.poke_of(peer_identity.member) else { return Ok(()) };
+        // The dialer is running, so it is dialled back at once.
         poke.notify_waiters();
         while !self.is_met(peer_identity)? {
             poke.notified().await;
@@ -308,8 +385,11 @@ impl Shared {
 
     /// Waits until the dialer may learn this member's incarnation from a welcome.
     ///
-    /// A listed member that was never met must have the key found at its address. That proof
-    /// precedes the welcome, so two such members do not deadlock.
+    /// A listed member that was never met must have the key that is found at its address. The proof
+    /// of that key precedes the welcome, so two such members do not wait for each other.
+    ///
+    /// # Errors
+    /// As for [`Shared::until_met`].
     pub(super) async fn until_found(&self, peer_identity: &PeerIdentity) -> Result<(), Refusal> {
         let id = peer_identity.member;
         let Some(poke) = self.poke_of(id) else { return Ok(()) };
@@ -333,6 +413,7 @@ impl Shared {
         self.is_met(peer_identity).map(drop)
     }
 
+    /// The acceptor at one of the peer's addresses has proven this key.
     pub(super) fn found_key(&self, id: NodeId, key: PublicKey) {
         if let Some(peer) = self.state.borrow_mut().peers.get_mut(&id)
             && peer.key_found.replace(key) != Some(key)
@@ -349,12 +430,14 @@ impl Shared {
             && matches!(self.is_met(peer_identity), Ok(false))
     }
 
+    /// Whether the messages of an accepted dialer may be delivered now. Fails if the dialer is not
+    /// the process that this member has found by dialling.
     fn is_met(&self, peer_identity: &PeerIdentity) -> Result<bool, Refusal> {
         let state = self.state.borrow();
         let peer = state.peers.get(&peer_identity.member);
         let incarnation = peer.map(|peer| peer.met.incarnation());
-        // The member drops messages until the control connection tells it the peer's incarnation,
-        // and needs the entries connection to respond.
+        // The member learns a new peer's incarnation from the control connection, and drops
+        // everything that it receives before. To respond, it needs the entries connection.
         let is_answerable = state.expected.contains_key(&peer_identity.member)
             || peer.is_none_or(|peer| peer.is_answerable);
         match incarnation {
@@ -372,14 +455,15 @@ impl Shared {
         }
     }
 
+    /// If unknown members have dialled, the addresses of the peers that may know them.
     pub(super) fn to_ask(&self) -> Vec<String> {
         let state = self.state.borrow();
         let up = state.peers.values().filter(|peer| peer.up && state.has_strangers);
         up.filter_map(|peer| peer.seen_at.clone()).take(PROBES_MAX).collect()
     }
 
-    /// Unknown members in a peer's member list become guests, even if strangers have used up
-    /// `GUESTS_MAX`.
+    /// Unknown members in a peer's member list become guests, even if strangers have taken all
+    /// places for guests that only claim an address.
     pub(super) fn introduced(self: &Rc<Self>, member_list: MemberList) {
         if member_list.cluster != self.identity.cluster {
             return;
@@ -405,6 +489,7 @@ impl Shared {
         }
     }
 
+    /// All peers were asked. If an unknown member dials again, they are asked again.
     pub(super) fn forget_strangers(&self) {
         self.state.borrow_mut().has_strangers = false;
     }
@@ -418,6 +503,7 @@ impl Shared {
         std::mem::take(&mut state.have_keys_changed).then(|| state.keys.clone())
     }
 
+    /// See [`Transport::replace`](super::Transport::replace).
     pub(super) fn replace(&self, listed: u32) {
         let mut state = self.state.borrow_mut();
         let before = std::mem::replace(&mut state.own.replaces, listed);
@@ -426,7 +512,8 @@ impl Shared {
         }
     }
 
-    /// The addresses to which peers have moved and, while a peer is down, the unclaimed seeds.
+    /// The addresses to which peers have moved and, while a peer is down, the seeds at which no
+    /// other member is known to respond.
     pub(super) fn to_probe(&self) -> Vec<String> {
         let mut state = self.state.borrow_mut();
         let State { peers, seeds, own, .. } = &mut *state;
@@ -457,6 +544,8 @@ impl Shared {
         found
     }
 
+    /// A member of this cluster has responded to a probe, and has proven `key`. It is now dialled
+    /// there, and proves its identity in the handshake.
     pub(super) fn answered_at(
         &self,
         address: &str,
@@ -489,6 +578,7 @@ impl Shared {
         }
     }
 
+    /// A connection attempt to a peer at `address` has ended.
     pub(super) fn dialled_at(&self, id: NodeId, address: &str, outcome: Result<(), Misdirected>) {
         let mut state = self.state.borrow_mut();
         let Some(peer) = state.peers.get_mut(&id) else { return };
@@ -501,7 +591,8 @@ impl Shared {
         }
     }
 
-    /// Drops a silent or misdirected guest. Returns whether it did.
+    /// Drops a guest that is silent, or is not at the address that it claims. Returns whether it
+    /// was dropped.
     pub(super) fn release_guest(&self, id: NodeId) -> bool {
         let mut state = self.state.borrow_mut();
         let now = Instant::now();
@@ -517,6 +608,7 @@ impl Shared {
         silent
     }
 
+    /// Adds a peer, or replaces its state, and starts a task for each of its connections.
     fn add(self: &Rc<Self>, peer: Peer, standing: PeerStanding) {
         let tasks = ConnectionClass::ALL
             .into_iter()
@@ -555,6 +647,7 @@ impl Shared {
         }
     }
 
+    /// Aborts all tasks and drops the event handler.
     pub(super) fn stop(&self) {
         let sink = self.sink.borrow_mut().take();
         {
@@ -564,7 +657,7 @@ impl Shared {
             state.pending.drain().for_each(|connection| connection.task.abort());
             state.peers.values_mut().for_each(PeerState::close);
         }
-        // Without a borrow, because the handler may own anything.
+        // Dropped last, and without a borrow, because the handler may own anything.
         drop(sink);
     }
 
@@ -574,6 +667,7 @@ impl Shared {
         state.peers.values_mut().for_each(PeerState::close);
     }
 
+    /// The reply to every hello while this member is about to exit.
     pub(super) fn ending(&self) -> Option<Bytes> {
         let state = self.state.borrow();
         state.ending.as_ref().map(|refusal| self.identity().refuse(refusal).encode())
@@ -586,6 +680,8 @@ impl Shared {
         }
     }
 
+    /// Queues a message on the connection of its class, and marks that connection for the next
+    /// flush.
     pub(super) fn send(&self, to: NodeId, message: &PeerMessage) -> Result<(), SendError> {
         let class = message.class();
         let mut state = self.state.borrow_mut();
@@ -616,6 +712,7 @@ impl Shared {
         }
     }
 
+    /// Writes the queue of a connection whose socket accepts bytes again.
     pub(super) fn resume(&self, id: NodeId, class: ConnectionClass) {
         let mut state = self.state.borrow_mut();
         let Some(peer) = state.peers.get_mut(&id) else {
@@ -629,12 +726,14 @@ impl Shared {
         peer.write(class);
     }
 
+    /// A missing connection counts as failed.
     pub(super) fn condition(&self, id: NodeId, class: ConnectionClass) -> Condition {
         let state = self.state.borrow();
         let open = state.peers.get(&id).and_then(|peer| peer.open[class as usize].as_ref());
         open.map_or(Condition::Failed, |open| open.condition)
     }
 
+    /// Fails if the acceptor closes the connection.
     pub(super) fn received_on(
         &self,
         id: NodeId,
@@ -649,6 +748,7 @@ impl Shared {
         }
     }
 
+    /// What is needed to dial a peer: its addresses, and a session that starts with the hello.
     pub(super) fn dialling(
         &self,
         id: NodeId,
@@ -681,6 +781,7 @@ impl Shared {
         Some((addresses, session))
     }
 
+    /// A session that asks an address for its member.
     pub(super) fn probing(&self) -> Outgoing {
         let (identity, own) = (self.identity(), Advertised::default());
         let member = identity.member;
@@ -700,7 +801,11 @@ impl Shared {
         self.state.borrow().peers.get(&id).is_some_and(|peer| peer.up)
     }
 
-    /// Returns what wakes the connection's task. Fails if another incarnation was met meanwhile.
+    /// A dialled connection has completed its handshake. Returns the notification that wakes its
+    /// task.
+    ///
+    /// # Errors
+    /// Another incarnation of the peer was met in the meantime.
     pub(super) fn opened(
         &self,
         peer_identity: PeerIdentity,
@@ -736,8 +841,8 @@ impl Shared {
                 known.absent_since = None;
                 known.absence_told = None;
             }
-            // The hello may predate a change of the member list, and have arrived after a newer
-            // hello.
+            // The hello may have been sent before the member list changed, and have arrived after a
+            // newer one.
             let is_outdated = state.own.replaces != 0 && session.replaces() != state.own.replaces;
             known.open[peer_identity.class as usize] = Some(OpenConnection {
                 link,
@@ -760,6 +865,7 @@ impl Shared {
         Ok(wake)
     }
 
+    /// Records that an outgoing connection has ended, with the acceptor's reason if it gave one.
     pub(super) fn lost(&self, peer: NodeId, class: ConnectionClass, farewell: Option<&Refusal>) {
         if let Some(known) = self.state.borrow_mut().peers.get_mut(&peer) {
             known.open[class as usize] = None;
@@ -771,6 +877,7 @@ impl Shared {
         }
     }
 
+    /// The peer's control connection broke and was not reopened at once.
     pub(super) fn down(&self, peer: NodeId, reason: DownReason) {
         let was_up = {
             let mut state = self.state.borrow_mut();
@@ -785,6 +892,8 @@ impl Shared {
         }
     }
 
+    /// None of the peer's addresses completed a handshake. Reported once this has lasted for a
+    /// while, and then from time to time.
     pub(super) fn absent(&self, peer: NodeId, tried: &[(String, DownReason)]) {
         let now = Instant::now();
         {
@@ -819,6 +928,7 @@ impl Shared {
         }
     }
 
+    /// Reports a rejection, unless the same one was reported recently.
     pub(super) fn refused(
         &self,
         peer: Option<NodeId>,
@@ -842,6 +952,7 @@ impl Shared {
         }
     }
 
+    /// `task` receives the connection's number.
     pub(super) fn accepted<F: Future<Output = ()> + 'static>(
         &self,
         address: IpAddr,
@@ -859,7 +970,7 @@ impl Shared {
         }
     }
 
-    /// Peers do not wait behind other addresses.
+    /// Waits until a hello from `address` may be checked. Peers do not wait behind other addresses.
     pub(super) async fn pace_hello(&self, address: IpAddr) {
         let address = site(address);
         let is_of_peer = self.state.borrow().peers.values().any(|peer| peer.is_at(address));
@@ -878,6 +989,7 @@ impl Shared {
         self.state.borrow().peers.contains_key(&id)
     }
 
+    /// Looks up the dialer at the address `here`, for the decision about its hello.
     pub(super) fn known(&self, hello: &Hello, here: SocketAddr) -> Known {
         let id = hello.from;
         let mut state = self.state.borrow_mut();
@@ -885,7 +997,8 @@ impl Shared {
             return Known::Removed;
         }
         if let Some(peer) = state.peers.get(&id) {
-            // A wiped peer has a new key, too. The rejection should name the lost directory.
+            // A peer that lost its data directory has a new key, too. The rejection mentions the
+            // lost directory.
             let is_same = peer.met.incarnation().is_none_or(|met| met == hello.incarnation);
             let key = hello.offer.map(|offer| offer.key);
             if is_same && self.is_proof_demanded && !state.is_proven(id, key) {
@@ -900,10 +1013,11 @@ impl Shared {
         }
     }
 
-    /// The addresses at which an unknown member may be dialled.
+    /// Those of an unknown member's addresses at which this member would dial it.
     ///
-    /// Any program may listen at an outdated address. With proofs, this is the last resort of a
-    /// member that reaches too few peers (`docs/adr/008-peer-keys.md`).
+    /// An unknown member has no key to prove, and any program may listen at an outdated address. So
+    /// where proofs are demanded, this is the last resort of a member that reaches too few peers to
+    /// learn of new ones from them (`docs/adr/008-peer-keys.md`).
     fn claimable(&self, state: &State, addresses: &[String]) -> Vec<String> {
         let mut named = state.named(addresses);
         if self.is_proof_demanded {
@@ -916,12 +1030,13 @@ impl Shared {
         named
     }
 
+    /// An unknown member was rejected. The peers are asked whether they know it.
     pub(super) fn turned_away_stranger(&self) {
         self.state.borrow_mut().has_strangers = true;
     }
 
-    /// Replaces the peer's former connection. Returns false if the peer was removed, or another
-    /// incarnation was met meanwhile.
+    /// An incoming connection has completed its handshake, and replaces the peer's former one.
+    /// Returns false if the peer was removed, or another incarnation was met in the meantime.
     pub(super) fn welcomed(
         &self,
         peer_identity: PeerIdentity,
@@ -956,6 +1071,7 @@ impl Shared {
         true
     }
 
+    /// An incoming connection ended without a handshake.
     pub(super) fn turned_away(&self, number: u64) {
         self.state.borrow_mut().pending.take(number);
     }
@@ -967,6 +1083,7 @@ impl Shared {
         }
     }
 
+    /// Records that an incoming connection has ended, with the reason if this member closed it.
     pub(super) fn ended(
         &self,
         peer_identity: PeerIdentity,
@@ -1021,6 +1138,7 @@ fn spawn(task: Task) -> AbortHandle {
 }
 
 impl State {
+    /// Those of an unknown member's addresses at which this member already expects other members.
     fn named(&self, addresses: &[String]) -> Vec<String> {
         let listed = self.peers.values().flat_map(|peer| peer.addresses.iter());
         let known: Vec<&String> = listed.chain(&self.seeds).collect();
@@ -1028,6 +1146,7 @@ impl State {
         addresses.iter().filter(is_known).cloned().collect()
     }
 
+    /// Whether the member knows no voter, or has reached no majority of them for this long.
     fn is_cut_off(&self, own: NodeId, patience: Duration) -> bool {
         let members = self.member_list.iter().flat_map(|list| &list.members);
         let voters = members.filter(|member| member.is_voter).map(|member| member.id);
@@ -1040,18 +1159,20 @@ impl State {
         self.peers.values().filter(|peer| peer.standing == PeerStanding::Guest).count()
     }
 
-    /// Also true if the member's key is unknown.
+    /// Whether `key` is the member's known key. Any key passes if none is known.
     fn is_proven(&self, id: NodeId, key: Option<PublicKey>) -> bool {
         self.keys.get(&id).is_none_or(|known| key == Some(*known))
     }
 }
 
+/// Whether an address led to another member than the expected one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Misdirected {
     Yes,
     No,
 }
 
+/// Whether two addresses lead to the same port, with or without TLS.
 fn is_same(one: &str, other: &str) -> bool {
     (host_port(one), is_secured(one)) == (host_port(other), is_secured(other))
 }
@@ -1061,8 +1182,10 @@ impl PeerState {
         self.incoming.iter().any(Option::is_some)
     }
 
-    /// If a copy dials while another process is connected, that one has to show that it still runs.
-    /// It loses its snapshots connection, which consensus does not need, and must open it again.
+    /// Looks up a dialer that claims to be this peer.
+    ///
+    /// If a copy dials while another process is connected, that process has to show that it still
+    /// runs. It loses its snapshots connection, which consensus does not need, and must reopen it.
     fn known(&mut self, hello: &Hello, here: SocketAddr) -> Known {
         let known = self.met.known(hello, here, self.is_connected());
         if matches!(known, Known::OlderImage(_))
@@ -1075,25 +1198,30 @@ impl PeerState {
         known
     }
 
+    /// Whether the peer was met at this address, or is listed there.
     fn is_at(&self, address: IpAddr) -> bool {
         let listed = || self.addresses.iter().filter_map(|listed| host_port(listed).parse().ok());
         self.sites.contains(&Some(address))
             || listed().any(|listed: SocketAddr| site(listed.ip()) == address)
     }
 
-    /// A peer that is listed with TLS is not dialled without.
+    /// Whether the peer may be dialled at `address`. A peer that is listed with TLS is never
+    /// dialled without it.
     fn may_be_at(&self, address: &str) -> bool {
         is_secured(address) || !self.addresses.iter().any(|address| is_secured(address))
     }
 
+    /// The addresses that the peer advertises.
     fn advertised(&self) -> impl Iterator<Item = &String> {
         self.shown.addresses.iter().filter(|address| self.may_be_at(address))
     }
 
+    /// Whether the peer's advertised addresses replace those in the member list.
     fn has_moved(&self) -> bool {
         self.shown.replace(&self.addresses)
     }
 
+    /// Wakes the connection's task if the socket does not accept everything.
     fn write(&mut self, class: ConnectionClass) {
         let Some(open) = &mut self.open[class as usize] else {
             return;
@@ -1114,8 +1242,8 @@ impl PeerState {
         }
     }
 
-    /// Closes the connections with a clone, and all incoming ones except `number`, which revealed
-    /// it.
+    /// Closes the connections with the process of a clone. Connections from the peer are reopened,
+    /// except for the one with this number, which has just revealed the clone.
     fn disconnect(&mut self, clone: u64, number: u64) {
         for place in &mut self.incoming {
             if let Some(other) = place.take_if(|connection| connection.number != number) {
@@ -1133,13 +1261,15 @@ impl PeerState {
         }
     }
 
-    /// Uses the snapshots connection, because consensus does not need it and transfers can resume.
+    /// Reopens the snapshots connection, so that the peer receives a new hello. Consensus does not
+    /// use this connection, and transfers on it can resume.
     fn say_hello_again(&mut self) {
         if let Some(open) = &mut self.open[ConnectionClass::Snapshots as usize] {
             open.hang_up();
         }
     }
 
+    /// Closes all connections for good.
     fn close(&mut self) {
         self.tasks.drain(..).for_each(|task| task.abort());
         self.incoming.iter_mut().filter_map(Option::take).for_each(|former| former.task.abort());

@@ -1,4 +1,4 @@
-//! Tests of the shared state.
+//! Tests of the shared state that need no connection.
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
@@ -61,7 +61,7 @@ fn a_moved_peer_that_calls_again_is_probed_without_a_pause() {
     });
 }
 
-/// Earlier messages would get a response that cannot be sent.
+/// Earlier messages, such as a rejected command, would get a response that cannot be sent.
 #[test]
 fn a_new_peer_is_heard_once_it_can_be_answered() {
     run(async {
@@ -69,6 +69,7 @@ fn a_new_peer_is_heard_once_it_can_be_answered() {
         let shared = shared(Some(Proof { key, peers: BTreeMap::new(), is_demanded: true }));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a free port");
         let address = listener.local_addr().expect("a bound socket has an address");
+        // No process listens there, so the peer's own connections stay closed.
         shared.add_peer(Peer { id: TWO, addresses: Vec::new() });
         let peer_identity = |class| PeerIdentity {
             member: TWO,

@@ -1,4 +1,5 @@
-//! The codec of admin messages. Configurations are encoded as in the log.
+//! The codec of admin requests and responses. They consist of the fixed part only. Configurations
+//! are encoded as in the log (`docs/log-format.md`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::{
@@ -11,12 +12,14 @@ use super::decode::Fields;
 use super::{DecodeError, EncodeError};
 use crate::{AdminError, AdminRequest, AdminResponse, ConfigurationTag, PeerMessage};
 
-/// The limit on the members and addresses in a request. It does not apply to responses.
+/// The most bytes of members and addresses in one request: 256 members with a few addresses of
+/// common length each. The limit does not apply to responses.
 pub const MEMBERSHIP_BYTES_MAX: usize = 64 << 10;
 
-/// Boot ID, number and choice.
+/// The bytes before a configuration: boot ID, number, choice.
 const QUESTION_BYTES: usize = 24;
 
+/// The numbers of the request variants, then those of the response variants.
 mod choice {
     pub(super) const CHANGE_MEMBERS: u8 = 0;
     pub(super) const TRANSFER: u8 = 1;
@@ -25,7 +28,8 @@ mod choice {
     pub(super) const REFUSED: u8 = 2;
 }
 
-/// Whether the lists are sorted, and the change is within all limits.
+/// Whether the requested membership can be encoded: its lists are sorted and within their limits,
+/// and so are its addresses.
 #[must_use]
 pub fn fits(change: &MemberChange) -> bool {
     let sorted = |list: &[NodeId]| list.windows(2).all(|pair| pair[0] < pair[1]);
@@ -37,10 +41,11 @@ pub fn fits(change: &MemberChange) -> bool {
         && change.addresses.len() <= CONFIGURATION_MEMBERS_MAX
         && addresses.clone().all(|addresses| addresses.len() <= MEMBER_ADDRESSES_MAX)
         && addresses.flatten().all(|address| address.len() <= ADDRESS_BYTES_MAX)
-        // A joint configuration has the voters twice.
+        // In a joint configuration, an entry has the voters twice.
         && bytes + 2 * 8 * lists <= MEMBERSHIP_BYTES_MAX
 }
 
+/// Encodes the fixed part of an admin request or response.
 pub(super) fn encode(message: &PeerMessage) -> Result<Bytes, EncodeError> {
     let mut out = BytesMut::with_capacity(256);
     match message {
@@ -62,10 +67,12 @@ fn put_number(boot_id: u64, number: u64, out: &mut BytesMut) {
     out.put_u64_le(number);
 }
 
+/// A byte for the choice, one for a detail, and six zeros.
 fn put_choice(choice: u8, detail: u8, out: &mut BytesMut) {
     put_based_choice(choice, detail, ConfigurationTag::ANY, out);
 }
 
+/// The same, but the last four bytes are the configuration tag of a change.
 fn put_based_choice(choice: u8, detail: u8, tag: ConfigurationTag, out: &mut BytesMut) {
     out.put_u8(choice);
     out.put_u8(detail);
@@ -113,6 +120,7 @@ fn put_answer(response: &AdminResponse, out: &mut BytesMut) -> Result<(), Encode
     Ok(())
 }
 
+/// Decodes the fixed part of an admin request.
 pub(super) fn ask(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     let (boot_id, number) = (fields.u64()?, fields.u64()?);
     let (choice, detail) = (fields.u8()?, fields.u8()?);
@@ -149,6 +157,7 @@ pub(super) fn ask(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     Ok(PeerMessage::AdminRequest { boot_id, number, request })
 }
 
+/// Decodes the fixed part of an admin response.
 pub(super) fn answer(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeError> {
     let (boot_id, number) = (fields.u64()?, fields.u64()?);
     let (choice, detail) = (fields.u8()?, fields.u8()?);

@@ -1,4 +1,4 @@
-//! Decoding.
+//! Decoding: everything is verified, and payloads are not copied.
 
 use bytes::Bytes;
 use jangada_entry::{Entry, EntryType, ProposalId, decode_configuration};
@@ -18,23 +18,24 @@ use crate::{ForwardRefusal, PeerMessage, Proposal};
 /// A decoded message header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// In bytes, including the header.
+    /// The message's length in bytes, including the header.
     pub length: u32,
-    /// The type number.
+    /// The number of its type.
     pub kind: u8,
-    /// The Raft group.
+    /// The Raft group of the message.
     pub group: u64,
-    /// The fixed part's length in bytes.
+    /// The length of the fixed part in bytes.
     pub fixed: u32,
-    /// CRC-32C of the preceding fields and the fixed part.
+    /// CRC-32C of the header, up to this field, and the fixed part.
     pub crc: u32,
 }
 
 impl Header {
-    /// Checks the lengths, but not the checksum.
+    /// Decodes a header and checks its lengths. [`decode`] verifies the checksum, once the fixed
+    /// part has arrived.
     ///
     /// # Errors
-    /// The header is invalid.
+    /// What is wrong with the bytes.
     pub fn decode(bytes: &[u8]) -> Result<Header, DecodeError> {
         let Some(bytes) = bytes.first_chunk::<HEADER_BYTES>() else {
             return Err(DecodeError::Short);
@@ -56,14 +57,16 @@ impl Header {
     }
 }
 
+/// CRC-32C of a header, except for the checksum field, and of the fixed part after it.
 pub(super) fn head_crc(head: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head[..HEADER_BYTES - 4]), &head[HEADER_BYTES..])
 }
 
-/// Decodes and verifies one complete message. Payloads share the memory of `bytes`.
+/// Decodes and verifies one complete message of `group`, including its header. Entries and
+/// proposals share the memory of `bytes`.
 ///
 /// # Errors
-/// The message is invalid.
+/// What is wrong with the bytes.
 pub fn decode(group: u64, mut bytes: Bytes) -> Result<PeerMessage, DecodeError> {
     let header = Header::decode(&bytes)?;
     let fixed_end = HEADER_BYTES + header.fixed as usize;
@@ -88,6 +91,7 @@ pub fn decode(group: u64, mut bytes: Bytes) -> Result<PeerMessage, DecodeError> 
     Ok(message)
 }
 
+/// Decodes a message of type `kind` from its fixed part and its payloads, and consumes both.
 fn decode_body(
     kind: u8,
     group: u64,
@@ -161,6 +165,7 @@ fn decode_body(
     Ok(PeerMessage::Raft(message))
 }
 
+/// Decodes an append, and checks that its entries have the log IDs of its range (invariant 3).
 fn append(
     group: u64,
     fields: &mut Fields<'_>,
@@ -198,6 +203,7 @@ fn append(
     })
 }
 
+/// Decodes the log IDs of an append, and checks that they are consistent.
 fn range(fields: &mut Fields<'_>) -> Result<LogIdRange, DecodeError> {
     let prev = fields.log_id()?;
     let last = fields.index()?;
@@ -208,7 +214,7 @@ fn range(fields: &mut Fields<'_>) -> Result<LogIdRange, DecodeError> {
     if count > (ENTRIES_MAX as u64) {
         return Err(DecodeError::Count(count));
     }
-    // The claimed count is untrusted.
+    // Allocates for the bytes that are there, and not for the claimed number.
     let mut term_starts = Vec::with_capacity((runs as usize).min(fields.0.len() / RUN_BYTES));
     for _ in 0..runs {
         term_starts.push(TermStart { term: fields.term()?, first: fields.index()? });
@@ -217,6 +223,7 @@ fn range(fields: &mut Fields<'_>) -> Result<LogIdRange, DecodeError> {
     if range.is_well_formed() { Ok(range) } else { Err(DecodeError::Range) }
 }
 
+/// Decodes an acknowledgement, or a conflict with its hint.
 fn append_response(fields: &mut Fields<'_>) -> Result<AppendResponse, DecodeError> {
     let term = fields.term()?;
     let conflict = fields.flag()?;
@@ -239,10 +246,11 @@ fn append_response(fields: &mut Fields<'_>) -> Result<AppendResponse, DecodeErro
     })
 }
 
+/// Decodes forwarded proposals, and verifies the checksum of each payload.
 fn forward(fields: &mut Fields<'_>, payloads: &mut Bytes) -> Result<PeerMessage, DecodeError> {
     let count = fields.count()?;
     fields.zero(4)?;
-    // The claimed count is untrusted.
+    // Allocates for the bytes that are there, and not for the claimed number.
     let mut proposals = Vec::with_capacity(count.min(fields.0.len() / PROPOSAL_BYTES));
     for _ in 0..count {
         let kind = EntryType::of(fields.u8()?)?;
@@ -293,6 +301,7 @@ fn read_index_response(fields: &mut Fields<'_>) -> Result<PeerMessage, DecodeErr
     Ok(PeerMessage::ReadIndexResponse { number, index: None })
 }
 
+/// Decodes the entries for a log repair, which must be consecutive from the first requested one.
 fn frames_response(
     group: u64,
     fields: &mut Fields<'_>,
@@ -322,6 +331,7 @@ fn frames_response(
     Ok(PeerMessage::EntriesResponse { first, begins, entries })
 }
 
+/// The remaining bytes of a fixed part.
 pub(super) struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -351,6 +361,7 @@ impl Fields<'_> {
         std::mem::take(&mut self.0)
     }
 
+    /// Skips reserved bytes, which must be zero.
     pub(super) fn zero(&mut self, bytes: usize) -> Result<(), DecodeError> {
         for _ in 0..bytes {
             if self.u8()? != 0 {
@@ -360,6 +371,7 @@ impl Fields<'_> {
         Ok(())
     }
 
+    /// A number that counts up from 0 or 1.
     pub(super) fn number(&mut self) -> Result<u64, DecodeError> {
         let number = self.u64()?;
         if number > NUMBER_MAX {
@@ -376,6 +388,7 @@ impl Fields<'_> {
         self.number().map(Index)
     }
 
+    /// A byte string after its length, which is at most `max`.
     pub(super) fn bytes(&mut self, max: usize) -> Result<Bytes, DecodeError> {
         let length = self.u32()? as usize;
         if length > max {
@@ -390,6 +403,7 @@ impl Fields<'_> {
         Ok(LogId { index: self.index()?, term: self.term()? })
     }
 
+    /// The nonce of a recovery, if any bytes remain.
     fn recovering(&mut self) -> Result<Option<RecoveryNonce>, DecodeError> {
         if self.0.is_empty() {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! Encoding.
+//! Encoding: header and fixed part are written, payloads are shared.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use jangada_entry::Entry;
@@ -12,16 +12,16 @@ use super::{
 };
 use crate::{PeerMessage, Proposal};
 
-/// An encoded message: `head`, then `slices`.
+/// An encoded message: `head`, followed by all `slices`.
 #[derive(Clone, Debug)]
 pub struct Encoded {
     /// The header and the fixed part.
     pub head: Bytes,
-    /// The payloads, not copied.
+    /// The payloads, sharing the message's memory.
     pub slices: Vec<Bytes>,
 }
 
-/// A message's size in bytes.
+/// The size of a message's parts in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Size {
     /// The fixed part.
@@ -31,7 +31,7 @@ pub struct Size {
 }
 
 impl Size {
-    /// The size including the header.
+    /// The size of the whole message, including its header.
     #[must_use]
     pub fn total(self) -> usize {
         HEADER_BYTES + self.fixed + self.payload
@@ -41,7 +41,7 @@ impl Size {
 /// Encodes a message for `group`.
 ///
 /// # Errors
-/// The message is too large or inconsistent.
+/// The message exceeds a limit or contradicts itself.
 pub fn encode(group: u64, message: &PeerMessage) -> Result<Encoded, EncodeError> {
     let size = measure(message)?;
     let mut head = BytesMut::with_capacity(HEADER_BYTES + size.fixed);
@@ -49,13 +49,14 @@ pub fn encode(group: u64, message: &PeerMessage) -> Result<Encoded, EncodeError>
     Ok(Encoded { head: head.freeze(), slices: payloads(message).cloned().collect() })
 }
 
-/// Validates a message, and returns its size.
+/// Checks whether a message can be sent, and returns its size.
 ///
 /// # Errors
-/// The message is too large or inconsistent.
+/// The message exceeds a limit or contradicts itself.
 ///
 /// # Panics
-/// On a [`Message::AppendRequest`], which must be sent as [`PeerMessage::Append`].
+/// If the message is a [`PeerMessage::Raft`] with a [`Message::AppendRequest`], which must be sent
+/// as [`PeerMessage::Append`].
 pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
     let fixed = match message {
         PeerMessage::Raft(message) => raft_bytes(message),
@@ -80,6 +81,7 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
         PeerMessage::ReadIndexRequest { .. } | PeerMessage::HashRequest { .. } => 8,
         PeerMessage::HashResponse { .. } | PeerMessage::HashDiffers { .. } => 16,
         PeerMessage::ReadIndexResponse { .. } => 24,
+        // Rare, so the cost of encoding it twice does not matter.
         PeerMessage::AdminRequest { .. } | PeerMessage::AdminResponse { .. } => {
             super::admin::encode(message)?.len()
         }
@@ -94,10 +96,11 @@ pub fn measure(message: &PeerMessage) -> Result<Size, EncodeError> {
     Ok(Size { fixed, payload })
 }
 
-/// Appends the header and the fixed part. The [`payloads`] must follow.
+/// Appends header and fixed part to `out`. `size` is the result of [`measure`] for the same
+/// message. The [`payloads`] must follow.
 ///
 /// # Panics
-/// If `size` is not this message's [`measure`].
+/// If `size` does not belong to the message.
 pub fn encode_head(group: u64, message: &PeerMessage, size: Size, out: &mut BytesMut) {
     let start = out.len();
     let length = u32::try_from(size.total()).expect("messages are bounded by measure");
@@ -183,12 +186,14 @@ fn kind_of(message: &PeerMessage) -> u8 {
     }
 }
 
+/// The size of the fixed part of a consensus message. It must match what [`put_raft`] writes.
 fn raft_bytes(message: &Message) -> usize {
     match message {
         Message::TimeoutNow(_) => 8,
         Message::PreVoteRequest(_) => 24,
         Message::VoteRequest(_) | Message::VoteResponse(_) => 32,
         Message::PreVoteResponse(_) => 16,
+        // The fields of a recovery are at the end, and only present if there is one.
         Message::Heartbeat(heartbeat) => 24 + heartbeat.recover_to.map_or(0, |_| 16),
         Message::HeartbeatResponse(response) => 16 + response.recovering.map_or(0, |_| 8),
         Message::AppendResponse(response) => 40 + response.recovering.map_or(0, |_| 8),
@@ -246,6 +251,7 @@ fn put_raft(message: &Message, out: &mut BytesMut) {
     }
 }
 
+/// Writes the fixed part of an append: term, commit index and the log IDs of its entries.
 fn put_append(request: &AppendRequest, out: &mut BytesMut) {
     let range = &request.range;
     out.put_u64_le(request.term.0);
@@ -261,6 +267,7 @@ fn put_append(request: &AppendRequest, out: &mut BytesMut) {
     }
 }
 
+/// Writes the description of each forwarded proposal. The payloads follow the fixed part.
 fn put_proposals(proposals: &[Proposal], out: &mut BytesMut) {
     out.put_u32_le(u32::try_from(proposals.len()).expect("bounded by measure"));
     out.put_u32_le(0);
@@ -300,6 +307,7 @@ fn check_count(count: usize) -> Result<(), EncodeError> {
     Ok(())
 }
 
+/// Invariant 3 for the sender.
 fn check_entries(range: &LogIdRange, entries: &[Entry]) -> Result<(), EncodeError> {
     if entries.len() > ENTRIES_MAX {
         return Err(EncodeError::Entries(entries.len()));
@@ -314,6 +322,7 @@ fn check_entries(range: &LogIdRange, entries: &[Entry]) -> Result<(), EncodeErro
     Ok(())
 }
 
+/// The entries of a response are consecutive, and start with the first requested one.
 fn check_follow(first: LogId, entries: &[Entry]) -> Result<(), EncodeError> {
     if entries.len() > ENTRIES_MAX {
         return Err(EncodeError::Entries(entries.len()));
@@ -326,6 +335,7 @@ fn check_follow(first: LogId, entries: &[Entry]) -> Result<(), EncodeError> {
     Ok(())
 }
 
+/// Iterates over the log IDs of a range, in order.
 pub(super) struct Names<'a> {
     log_id: LogId,
     more: &'a [jangada_raft::TermStart],
@@ -337,6 +347,7 @@ impl<'a> Names<'a> {
         Names { log_id, more: &range.term_starts }
     }
 
+    /// The caller must stop at the end of the range.
     pub(super) fn next(&mut self) -> LogId {
         self.log_id.index = Index(self.log_id.index.0 + 1);
         if let Some((start, rest)) = self.more.split_first()

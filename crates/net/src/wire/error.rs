@@ -1,21 +1,21 @@
-//! Errors of the codec.
+//! Why a message cannot be sent, and why bytes are not a message.
 
 use jangada_entry::{ConfigurationError, EntryError};
 use jangada_raft::{LogId, Term};
 
 use super::{ENTRIES_MAX, MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX, PROPOSALS_MAX};
 
-/// Why a message cannot be sent.
+/// Why a message cannot be sent. This is always the caller's error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum EncodeError {
     /// More entries than [`ENTRIES_MAX`].
     Entries(usize),
-    /// More items than [`PROPOSALS_MAX`].
+    /// More proposals or sequence numbers than [`PROPOSALS_MAX`].
     Proposals(usize),
-    /// More bytes than [`PAYLOAD_BYTES_MAX`].
+    /// More bytes of payloads than [`PAYLOAD_BYTES_MAX`].
     Payload(usize),
-    /// The entries do not match the range.
+    /// The entries do not have the log IDs of the range.
     LogIds,
     /// The membership exceeds a limit.
     Membership,
@@ -57,50 +57,51 @@ impl std::fmt::Display for EncodeError {
 
 impl std::error::Error for EncodeError {}
 
-/// Why bytes are not a valid message. This closes the connection.
+/// Why bytes are not a valid message of this version. The connection is then closed, because the
+/// bytes that follow cannot be trusted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// The message is truncated.
+    /// Fewer bytes than the header or the fixed part requires.
     Short,
-    /// The message has excess bytes.
+    /// More bytes than the parts of the message need.
     Long,
     /// The message length is out of range.
     Length(u32),
-    /// The fixed part's length is out of range.
+    /// The length of the fixed part is out of range.
     FixedLength(u32),
-    /// The header's checksum does not match.
+    /// The checksum of header and fixed part does not match.
     Checksum,
-    /// An unknown message type.
+    /// A type that this version does not know.
     Kind(u8),
-    /// Reserved bits are set.
+    /// A flag or a reserved byte is set that this version does not use.
     Reserved,
     /// The message belongs to another group.
     Group {
-        /// This member's group.
+        /// The group of this member.
         ours: u64,
-        /// The message's group.
+        /// The group of the message.
         theirs: u64,
     },
-    /// A number above [`super::NUMBER_MAX`].
+    /// An index, term or number above [`super::NUMBER_MAX`].
     Number(u64),
-    /// An unknown enumeration value.
+    /// An enumeration byte has an unknown value.
     Choice(u8),
-    /// Too many items.
+    /// More items than the limit for their type.
     Count(u64),
-    /// The range of entries is inconsistent.
+    /// The range of entries is inconsistent, or terms decrease along it.
     Range,
-    /// A conflict hint is not before the rejected entry.
+    /// The hint of a rejected append is not before the rejected entry.
     Hint,
     /// An entry is corrupt.
     Entry(EntryError),
-    /// A configuration is invalid.
+    /// A configuration among the entries is invalid.
     Configuration(ConfigurationError),
-    /// An entry does not match the range.
+    /// An entry does not have the log ID that the range requires.
     LogId {
-        /// From the range.
+        /// The log ID in the range.
         expected: LogId,
-        /// From the entry.
+        /// The log ID in the entry.
         found: LogId,
     },
     /// A forwarded proposal is corrupt.

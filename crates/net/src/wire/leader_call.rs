@@ -1,4 +1,4 @@
-//! The codec of leader calls.
+//! The codec of leader calls and their responses, which have only a fixed part.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -6,10 +6,13 @@ use super::decode::Fields;
 use super::{DecodeError, EncodeError};
 use crate::{LeaderCallRejection, PeerMessage};
 
-/// The limit on a request or response.
+/// The most bytes of a request or response. This is enough for about a thousand small requests
+/// together, and little compared with the entries on the same connection.
 pub const LEADER_CALL_BYTES_MAX: usize = 256 << 10;
 
+/// Marks a response that has the application's bytes.
 const ANSWERED: u8 = 0;
+/// Marks a response that has only a [`LeaderCallRejection`].
 const REFUSED: u8 = 1;
 
 pub(super) fn fixed_bytes(message: &PeerMessage) -> Result<usize, EncodeError> {

@@ -1,4 +1,4 @@
-//! The codec of snapshot messages.
+//! The codec of messages about snapshots.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -7,12 +7,17 @@ use super::encode::put_log_id;
 use super::{DecodeError, EncodeError, RECORD_BYTES_MAX, RESUME_BYTES_MAX, kind};
 use crate::{SnapshotChunk, SnapshotMessage, SnapshotMeta, SnapshotRefusal};
 
+/// The bytes of a chunk's fixed part before its token.
 const CHUNK_BYTES: usize = 40;
 
+/// The bytes of a snapshot's metadata before its record.
 const HEAD_BYTES: usize = 24;
 
+/// Chunk flag: the snapshot's metadata follows the resume token.
 const HAS_HEAD: u8 = 1;
+/// Chunk flag: this chunk ends the snapshot.
 const IS_LAST: u8 = 2;
+/// Chunk flag: the transfer continues what the receiver has staged. Only valid with metadata.
 const RESUMES: u8 = 4;
 
 pub(super) fn kind_of(message: &SnapshotMessage) -> u8 {
@@ -27,6 +32,7 @@ pub(super) fn kind_of(message: &SnapshotMessage) -> u8 {
     }
 }
 
+/// The size of a message's fixed part. Fails if a token or a record exceeds its limit.
 pub(super) fn fixed_bytes(message: &SnapshotMessage) -> Result<usize, EncodeError> {
     Ok(match message {
         SnapshotMessage::Wanted { .. } => 8,
@@ -156,6 +162,7 @@ pub(super) fn decode(
     })
 }
 
+/// Decodes a chunk, and verifies the checksum of its payload.
 fn chunk(fields: &mut Fields<'_>, payloads: &mut Bytes) -> Result<SnapshotChunk, DecodeError> {
     let (transfer, term, number) = (fields.number()?, fields.term()?, fields.number()?);
     let flags = fields.u8()?;

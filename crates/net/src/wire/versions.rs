@@ -1,26 +1,28 @@
 //! Converts messages between protocol versions.
 //!
-//! There is only one version so far. For tests, the feature `next-wire` adds another.
+//! There is only one version so far. To test the conversion, the feature `next-wire` adds an
+//! incompatible one: type numbers are 64 higher, and the bytes of the group are reversed. It is
+//! used only if the [`Identity`](crate::handshake::Identity) supports it.
 
 use bytes::{Bytes, BytesMut};
 
 use super::{DecodeError, EncodeError, HEADER_BYTES, decode, encode};
 use crate::PeerMessage;
 
-/// The oldest supported protocol version.
+/// The oldest protocol version that this build supports.
 pub const OLDEST_VERSION: u16 = 1;
 
-/// The newest supported protocol version.
+/// The newest protocol version that this build supports.
 pub const NEWEST_VERSION: u16 = 1;
 
 /// The next version, for tests.
 #[cfg(any(test, feature = "next-wire"))]
 pub const NEXT_VERSION: u16 = NEWEST_VERSION + 1;
 
-/// Encodes a complete message in `version`.
+/// Encodes a complete message in `version`, which both sides must support.
 ///
 /// # Errors
-/// The message is too large or inconsistent.
+/// The message exceeds a limit or contradicts itself.
 pub fn encode_as(version: u16, group: u64, message: &PeerMessage) -> Result<Bytes, EncodeError> {
     let encoded = encode(group, message)?;
     let mut bytes = BytesMut::from(&encoded.head[..]);
@@ -32,13 +34,14 @@ pub fn encode_as(version: u16, group: u64, message: &PeerMessage) -> Result<Byte
 /// Decodes one complete message of `version`.
 ///
 /// # Errors
-/// The message is invalid.
+/// What is wrong with the bytes.
 pub fn decode_as(version: u16, group: u64, bytes: Bytes) -> Result<PeerMessage, DecodeError> {
     let mut bytes = BytesMut::from(bytes);
     take_from_version(version, &mut bytes)?;
     decode(group, bytes.freeze())
 }
 
+/// Converts header and fixed part from the newest version to `version`.
 pub(crate) fn put_in_version(version: u16, head: &mut [u8]) {
     #[cfg(any(test, feature = "next-wire"))]
     if version == NEXT_VERSION {
@@ -47,6 +50,7 @@ pub(crate) fn put_in_version(version: u16, head: &mut [u8]) {
     assert!(head.len() >= HEADER_BYTES && version > 0, "a head of some version");
 }
 
+/// Converts a message from `version` to the newest version.
 pub(crate) fn take_from_version(version: u16, message: &mut [u8]) -> Result<(), DecodeError> {
     #[cfg(any(test, feature = "next-wire"))]
     if version == NEXT_VERSION {
@@ -61,8 +65,10 @@ mod next {
     use super::super::decode::head_crc;
     use super::{DecodeError, HEADER_BYTES};
 
+    /// The difference between the type numbers.
     const KIND_BIT: u8 = 64;
 
+    /// Converts from the newest version to the next one, or back.
     pub(super) fn turn(head: &mut [u8]) {
         head[4] ^= KIND_BIT;
         head[8..16].reverse();
@@ -78,7 +84,7 @@ mod next {
         let fixed = u32::from_le_bytes([header[16], header[17], header[18], header[19]]) as usize;
         let crc = [header[20], header[21], header[22], header[23]];
         let head = message.get_mut(..HEADER_BYTES + fixed).ok_or(DecodeError::Short)?;
-        // Checked first, because the conversion computes a new checksum.
+        // The conversion computes a new checksum, so corruption must be detected before.
         if head_crc(head).to_le_bytes() != crc {
             return Err(DecodeError::Checksum);
         }
@@ -120,6 +126,8 @@ mod tests {
         }
     }
 
+    /// The bytes of a message between members that support versions up to `dialer` and `acceptor`.
+    /// Returns them with the negotiated version.
     fn spoken(dialer: u16, acceptor: u16) -> (u16, Vec<u8>) {
         let (one, two) = (identity(1, dialer), identity(2, acceptor));
         let mut outgoing = Outgoing::dial(

@@ -1,4 +1,4 @@
-//! Admin messages.
+//! Admin requests and responses, for the codec's tests.
 
 use jangada_net::wire::{self, DecodeError, EncodeError};
 use jangada_net::{AdminError, AdminRequest, AdminResponse, ConfigurationTag, PeerMessage};
@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::{GROUP, raw, whole, words};
 
+/// Sorted IDs without duplicates.
 fn ids() -> impl Strategy<Value = Vec<NodeId>> {
     prop::collection::btree_set(any::<u64>(), 0..5)
         .prop_map(|ids| ids.into_iter().map(NodeId).collect())
@@ -64,7 +65,7 @@ pub(crate) fn answer() -> impl Strategy<Value = PeerMessage> {
 #[test]
 fn malformed_admin_messages_are_rejected() {
     let cases = [
-        // A transfer without a target, but with a target ID.
+        // Boot ID, number, choice and detail: a transfer without a target that has a target ID.
         (raw(15, &words(&[1, 1, 1, 7]), &[]), DecodeError::Reserved),
         (raw(15, &words(&[1, 1, 0x0201]), &[]), DecodeError::Choice(2)),
         (raw(15, &words(&[1, 1, 9]), &[]), DecodeError::Choice(9)),
@@ -100,7 +101,7 @@ fn a_membership_beyond_its_bounds_is_neither_sent_nor_taken() {
     for change in [unsorted, far, many.clone()] {
         assert_eq!(wire::measure(&of(change)), Err(EncodeError::Membership));
     }
-    // As a request, the same configuration is too large.
+    // Each part is within its limits, but the whole is too large.
     let answer = PeerMessage::AdminResponse {
         boot_id: 1,
         number: 1,

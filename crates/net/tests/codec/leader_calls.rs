@@ -1,4 +1,4 @@
-//! Leader calls.
+//! Leader calls and their responses, for the codec's tests.
 
 use bytes::Bytes;
 use jangada_net::wire::{self, DecodeError, EncodeError, LEADER_CALL_BYTES_MAX};

@@ -1,4 +1,5 @@
-//! Changes of peers, and member list requests.
+//! Peers that are added, moved and removed while the transport runs, and member list requests of
+//! new servers.
 
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ fn a_peer_is_added_moves_and_is_let_go() {
         one.until_open(2, 1).await;
         two.until_open(1, 1).await;
 
+        // The peer stops, and restarts at another address.
         two.transport.stop();
         drop(two);
         one.until_down(2, 1).await;
@@ -31,6 +33,7 @@ fn a_peer_is_added_moves_and_is_let_go() {
         let two = Member::start(config(2, vec![peer(1, one_address)]), two);
         one.transport.set_peers(vec![peer(2, two_address)], vec![]);
         one.until_open(2, 2).await;
+        // Without addresses, the peer keeps its old ones.
         one.transport.set_peers(vec![Peer { id: NodeId(2), addresses: vec![] }], vec![]);
         one.send(2, &heartbeat(2)).expect("its connections are open");
         one.transport.flush();
@@ -46,6 +49,7 @@ fn an_unknown_member_is_dialled_at_the_address_it_advertises() {
     run(async {
         let (one, one_address) = listener();
         let (two, two_address) = listener();
+        // Its flags contain the address, but not the member ID.
         let seeds = vec![two_address.to_string()];
         let one = Member::start(TransportConfig { seeds, ..config(1, vec![]) }, one);
         let mut unheard = config(2, vec![peer(1, one_address)]);

@@ -1,4 +1,4 @@
-//! Members under hostile traffic.
+//! Members that communicate while other programs send anything to their ports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +14,8 @@ use crate::common::heartbeat;
 use crate::member::{Member, config, listener, peer, run};
 use crate::strangers::{KEYS, script};
 
+/// Each case starts two members, which takes longer than most tests. Set `PROPTEST_CASES` for more
+/// cases.
 fn cases() -> ProptestConfig {
     let config = ProptestConfig::default();
     ProptestConfig { cases: config.cases.div_ceil(16), ..config }
@@ -42,6 +44,7 @@ proptest! {
             for script in scripts {
                 let mut stranger = TcpStream::connect(two_at).await.expect("the member listens");
                 for bytes in script {
+                    // The member may have closed the connection.
                     let _ = stranger.write_all(&bytes).await;
                     tokio::task::yield_now().await;
                 }

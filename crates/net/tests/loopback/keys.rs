@@ -1,4 +1,4 @@
-//! Members that prove their identity.
+//! Members that prove their identity, and what other programs can and cannot do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,6 +41,7 @@ fn members_learn_one_anothers_keys_and_demand_them() {
             (Some(keys), None)
         );
 
+        // Another program replaces the second member, with another key or as an earlier version.
         two.transport.stop();
         drop(two);
         one.until_down(2, 1).await;
@@ -54,6 +55,7 @@ fn members_learn_one_anothers_keys_and_demand_them() {
     });
 }
 
+/// A rolling upgrade: one side has no key, and either side may dial.
 #[test]
 fn an_earlier_version_is_welcome_while_its_member_has_shown_no_key() {
     run(async {
@@ -129,6 +131,7 @@ fn an_unknown_member_is_introduced_by_a_peer() {
     });
 }
 
+/// A welcome tells the member's incarnation.
 #[test]
 fn a_guest_is_welcome_only_if_it_responds_at_the_address_that_it_claims() {
     run(async {
@@ -152,6 +155,7 @@ fn a_guest_is_welcome_only_if_it_responds_at_the_address_that_it_claims() {
     });
 }
 
+/// The stranger has no key, and listens where the member's flags or its member list name a peer.
 #[test]
 fn a_stranger_at_the_address_of_a_stopped_or_former_member_is_no_guest() {
     for (voters, has_key) in [(&[1][..], false), (&[1, 2, 3], true)] {
@@ -164,7 +168,7 @@ fn a_stranger_at_the_address_of_a_stopped_or_former_member_is_no_guest() {
             of_one.limits.handshake_timeout = Duration::from_secs(1);
             let one = Member::start(of_one, one);
             one.transport.set_member_list(list_of(voters));
-            // Until then, every guest is rejected, and no event marks the end.
+            // Before this time has passed, the member rejects every guest, and no event marks it.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let mut config = config(9, vec![peer(1, one_at)]);
             config.advertised.addresses = vec![stale.to_string()];

@@ -1,4 +1,4 @@
-//! Members for the tests.
+//! Members for the tests: one transport each, on loopback, in one thread.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -19,6 +19,7 @@ use crate::common::GROUP;
 
 pub(crate) const CLUSTER: u64 = 0xC1;
 
+/// Far longer than any test needs. It only ends a test that hangs.
 const HANG: Duration = Duration::from_secs(60);
 
 pub(crate) fn run(test: impl Future<Output = ()>) {
@@ -104,6 +105,7 @@ impl Member {
         self.until(|events| times <= downs(events, peer)).await;
     }
 
+    /// Waits for a rejection whose reason contains `words`. Returns the reason.
     pub(crate) async fn until_refused(&self, words: &str) -> String {
         let find = |events: &[TransportEvent]| {
             events.iter().find_map(|event| match event {
@@ -153,6 +155,7 @@ pub(crate) fn downs(events: &[TransportEvent], peer: u64) -> usize {
     events.iter().filter(down).count()
 }
 
+/// Two members that know each other's address, and these addresses.
 pub(crate) fn acquainted() -> [(Member, SocketAddr); 2] {
     let (one, one_address) = listener();
     let (two, two_address) = listener();
@@ -161,6 +164,7 @@ pub(crate) fn acquainted() -> [(Member, SocketAddr); 2] {
     [(one, one_address), (two, two_address)]
 }
 
+/// Two members with all connections open in both directions.
 pub(crate) async fn pair() -> (Member, Member) {
     let [(one, _), (two, _)] = acquainted();
     one.until_open(2, 1).await;

@@ -8,6 +8,7 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 
+/// What happens to new connections.
 #[derive(Clone, Copy)]
 enum Mode {
     Relay,
@@ -15,6 +16,7 @@ enum Mode {
     Close,
 }
 
+/// Its tasks end with the test's runtime.
 pub(crate) struct Proxy {
     address: SocketAddr,
     mode: Rc<Cell<Mode>>,
@@ -47,10 +49,12 @@ impl Proxy {
         self.address
     }
 
+    /// Drops every connection.
     pub(crate) fn cut(&self) {
         self.relays.borrow_mut().drain(..).for_each(|relay| relay.abort());
     }
 
+    /// Relays new connections to another target.
     pub(crate) fn lead_to(&self, target: SocketAddr) {
         self.target.set(target);
     }
@@ -59,10 +63,12 @@ impl Proxy {
         self.mode.set(Mode::Relay);
     }
 
+    /// Accepts new connections, but relays nothing.
     pub(crate) fn swallow(&self) {
         self.mode.set(Mode::Swallow);
     }
 
+    /// Closes new connections.
     pub(crate) fn close(&self) {
         self.mode.set(Mode::Close);
     }
@@ -72,6 +78,7 @@ async fn relay(mut stream: TcpStream, target: SocketAddr, mode: Mode) {
     match mode {
         Mode::Relay => {
             if let Ok(mut other) = TcpStream::connect(target).await {
+                // Either end may break, which the test notices.
                 let _ = copy_bidirectional(&mut stream, &mut other).await;
             }
         }

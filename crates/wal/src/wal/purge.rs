@@ -1,4 +1,4 @@
-//! Log purging.
+//! Purges the start of the log, by whole segments.
 
 use jangada_raft::{Configuration, HardState, Index, LogId};
 
@@ -9,13 +9,16 @@ use crate::layout::segment_name;
 use crate::recover::SegmentLocation;
 
 impl<D: Disk> Wal<D> {
-    /// Releases entries up to and including `up_to`, by whole segments. Returns the new base.
+    /// Releases entries up to and including `up_to`, by whole segments. Returns the new base, which
+    /// is the entry before the log's first.
     ///
-    /// If the log lacks `up_to` (after a snapshot, §7), it is durably reset to start there with
-    /// `configuration`.
+    /// The log may lack `up_to`, because a snapshot that reaches further was restored (§7). Then
+    /// all entries are dropped, and the log is reset to start after it with `configuration` in
+    /// force, durably on return.
     ///
     /// # Errors
-    /// [`WalError::Full`] (the log is unchanged) or [`WalError::Io`].
+    /// [`WalError::Full`] if a segment is needed and there is no space; the log is then unchanged.
+    /// [`WalError::Io`] if the disk fails.
     pub fn purge(
         &mut self,
         up_to: LogId,
@@ -49,6 +52,7 @@ impl<D: Disk> Wal<D> {
         Ok(self.state.base)
     }
 
+    /// Releases the `count` oldest segments, durably.
     pub(super) fn release_first(&mut self, count: usize) -> Result<(), WalError> {
         let released: Vec<SegmentLocation> = self.segments.drain(..count).collect();
         if released.is_empty() {
@@ -59,12 +63,15 @@ impl<D: Disk> Wal<D> {
                 return Err(self.poison(error));
             }
         }
+        // Their files can be reused, so new segments may be possible on a full disk.
         self.retry_space();
         self.disk.sync_directory().map_err(|error| self.poison(error))
     }
 
-    /// The first segment to keep, and the new base. Searches from the end, since a segment may
-    /// start before its predecessor.
+    /// The first segment to keep, and the log's new base, if anything can be purged.
+    ///
+    /// It is the newest segment that starts at or before `up_to`. Where entries were dropped, a
+    /// segment may start before its predecessor. But no segment after this one starts before it.
     fn purge_point(&self, up_to: Index) -> Option<(usize, LogId)> {
         let keep = self.segments.iter().rposition(|segment| segment.start.index <= up_to)?;
         (keep > 0).then(|| (keep, self.segments[keep].start))

@@ -1,4 +1,4 @@
-//! Reads and verifies entries.
+//! Reads entries, and verifies each against its checksums and its log ID.
 
 use std::io;
 
@@ -14,15 +14,15 @@ use crate::layout::{Lsn, segment_name};
 use crate::state::{BatchLocation, LogState};
 
 impl<D: Disk> Wal<D> {
-    /// Reads `from..=last` up to `bytes_max`, but at least one entry. Stops before an entry known
-    /// to be corrupt.
+    /// Reads and verifies entries from `from` up to `last`: as many as fit into `bytes_max`, but at
+    /// least one. Stops before the first entry that is known to be corrupt.
     ///
     /// # Errors
-    /// [`WalError::Faulty`] if the first entry is known to be corrupt, [`WalError::Corruption`] or
-    /// [`WalError::Io`].
+    /// [`WalError::Faulty`] if the first entry is known to be corrupt. [`WalError::Corruption`] if
+    /// an entry turns out to be corrupt. [`WalError::Io`] if the disk fails.
     ///
     /// # Panics
-    /// If the range is outside the log.
+    /// If the log does not hold all of `from..=last`.
     pub fn read(&self, from: Index, last: Index, bytes_max: u64) -> Result<Vec<Entry>, WalError> {
         self.usable()?;
         assert!(self.state.base.index < from && from <= last, "the entries lie within the log");
@@ -53,6 +53,7 @@ impl<D: Disk> Wal<D> {
         Ok(entries)
     }
 
+    /// `index` must be in the log.
     pub(super) fn summary_of(&self, index: Index) -> Result<Summary, WalError> {
         let place = self.state.batches_from(index).next().expect("the entry is in a batch");
         let list = if place.segment == self.active().number {
@@ -82,13 +83,16 @@ impl<D: Disk> Wal<D> {
     }
 }
 
+/// The entries to read from one batch.
 struct Span {
     first: Index,
     last: Index,
     bytes_max: u64,
+    /// Whether the first entry is read regardless of its size.
     one_at_least: bool,
 }
 
+/// Reads and verifies the entries of the last batch, to be written again.
 pub(super) fn copy_of<D: Disk>(
     disk: &D,
     state: &LogState,
@@ -107,12 +111,14 @@ pub(super) fn copy_of<D: Disk>(
     })
 }
 
+/// Reads a batch header; `None` if it is corrupt.
 fn list_of<F: File>(file: &F, place: &BatchLocation) -> io::Result<Option<BatchHeader>> {
     let mut list = vec![0; place.header_bytes as usize];
     file.read_at(place.list_at, &mut list)?;
     Ok(BatchHeader::decode(&list))
 }
 
+/// Reads and verifies a span of one batch, with one read for the header and one for the entries.
 fn read_span<F: File>(
     file: &F,
     place: &BatchLocation,

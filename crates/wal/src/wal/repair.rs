@@ -1,8 +1,10 @@
 //! Replaces corrupt entries, or drops them.
 //!
-//! Invariant: a crash leaves the old entries or a complete repaired set. Repairs are not in place,
-//! because the page cache cannot write part of an unreadable region. The tail is copied to a new
-//! segment, which is named once it is durable.
+//! Invariant: at any crash point, the log has either the old entries, with the log IDs of the
+//! corrupt ones, or a complete set of valid ones. Repairs do not happen in place: an unreadable
+//! sector makes its neighbours unreadable, too, and the page cache cannot write part of it.
+//! Instead, all entries from the first corrupt one on are copied to a new segment, which gets its
+//! file name once it is durable.
 
 use jangada_entry::Entry;
 use jangada_raft::{Index, LogId};
@@ -16,13 +18,17 @@ use crate::layout::{Lsn, segment_name};
 use crate::recover::SegmentLocation;
 use crate::state::LogState;
 
+/// The bytes of entries at which a copied batch ends. It bounds the memory for copying the tail.
 const COPY_BYTES: u64 = 8 << 20;
 
+/// The most entries in a copied batch, which bounds the size of its header.
 const COPY_ENTRIES: usize = 1 << 14;
 
-/// Two headers without their lists, and four sectors of padding.
+/// Disk space of a batch in addition to its entries and 48 bytes for each: two headers without
+/// their lists, and the padding of four sectors.
 const BATCH_OVERHEAD_BYTES: u64 = 4096;
 
+/// A segment that is being written and has no file name yet.
 struct Copy<'a, F: File> {
     file: &'a F,
     opening: Vec<u8>,
@@ -34,21 +40,24 @@ struct Copy<'a, F: File> {
 }
 
 impl<D: Disk> Wal<D> {
-    /// The entries with corrupt payloads, in order.
+    /// The entries with corrupt payloads, in order. [`Wal::read`] does not return them.
     #[must_use]
     pub fn faulty(&self) -> Vec<LogId> {
         self.state.faulty().iter().map(|index| self.state.log_id_at(*index)).collect()
     }
 
-    /// Replaces corrupt entries, durably once all replacements have arrived. Ignores other entries.
-    /// Returns how many are missing.
+    /// Replaces corrupt entries by the given ones, and ignores others. Once the last replacement
+    /// has arrived, the log is written, and is valid and durable on return. Until then,
+    /// replacements are held in memory. Returns the number of missing entries.
     ///
     /// # Errors
-    /// [`WalError::NotTheEntry`] and [`WalError::Full`] leave the log unchanged. Also
-    /// [`WalError::Corruption`] and [`WalError::Io`].
+    /// [`WalError::NotTheEntry`] if an entry differs from the lost one. [`WalError::Full`] if there
+    /// is no space for the copy, which the next call tries again. Both leave the log unchanged.
+    /// [`WalError::Corruption`] if more entries turn out to be corrupt. [`WalError::Io`] if the
+    /// disk fails.
     ///
     /// # Panics
-    /// If a batch is not durable yet.
+    /// If a batch is not durable yet (log invariant 1).
     pub fn repair(&mut self, entries: &[Entry]) -> Result<usize, WalError> {
         self.usable()?;
         assert!(self.pending == Pending::Nothing, "log invariant 1");
@@ -72,14 +81,16 @@ impl<D: Disk> Wal<D> {
         Ok(missing)
     }
 
-    /// Durably truncates the log before the first corrupt entry, and marks it as
-    /// [`crate::Recovered::recovering`]. Returns the last entry.
+    /// Drops the corrupt entries: the log ends before the first of them. The member must recover
+    /// the entries that it may have acknowledged ([`crate::Recovered::recovering`]). Durable on
+    /// return. Returns the log's last entry.
     ///
     /// # Errors
-    /// [`WalError::Full`] (the log is unchanged) or [`WalError::Io`].
+    /// [`WalError::Full`] if there is no space for a segment; the log is then unchanged.
+    /// [`WalError::Io`] if the disk fails.
     ///
     /// # Panics
-    /// If a batch is not durable yet.
+    /// If a batch is not durable yet (log invariant 1).
     pub fn give_up_faulty(&mut self) -> Result<LogId, WalError> {
         if let Some(first) = self.state.faulty().front().copied() {
             self.mark(true, first.previous())?;
@@ -87,14 +98,15 @@ impl<D: Disk> Wal<D> {
         Ok(self.state.last_log_id())
     }
 
-    /// Durably clears the recovering mark. The member must durably hold all entries of a leader
-    /// that has since confirmed its leadership.
+    /// The member has recovered: it durably holds all entries of a leader that has confirmed its
+    /// leadership since. Removes the log's mark, durably on return.
     ///
     /// # Errors
-    /// [`WalError::Full`] (the log is unchanged) or [`WalError::Io`].
+    /// [`WalError::Full`] if there is no space for a segment; the log is then unchanged.
+    /// [`WalError::Io`] if the disk fails.
     ///
     /// # Panics
-    /// If a batch is not durable yet.
+    /// If a batch is not durable yet (log invariant 1).
     pub fn end_recovering(&mut self) -> Result<(), WalError> {
         if !self.state.recovering {
             return self.usable();
@@ -102,6 +114,8 @@ impl<D: Disk> Wal<D> {
         self.mark(false, self.state.last)
     }
 
+    /// Starts a segment that says whether the member must recover, and drops the entries after
+    /// `after`.
     fn mark(&mut self, recovering: bool, after: Index) -> Result<(), WalError> {
         self.usable()?;
         assert!(self.pending == Pending::Nothing, "log invariant 1");
@@ -115,6 +129,7 @@ impl<D: Disk> Wal<D> {
         self.sync()
     }
 
+    /// Copies the entries from the first corrupt one on to a new segment.
     fn rewrite_tail(&mut self) -> Result<(), WalError> {
         let first = *self.state.faulty().front().expect("an entry is corrupt");
         let beginning = SegmentChain {
@@ -150,6 +165,7 @@ impl<D: Disk> Wal<D> {
             Ok(self.disk.sync_directory()?)
         });
         if let Err(error) = named {
+            // It is partly written, so it is no longer a prepared segment.
             self.recycled.push(spare.name);
             return Err(match error {
                 WalError::Io(error) => self.poison(error),
@@ -167,7 +183,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// An upper bound.
+    /// An upper bound for the disk space of the entries from `first` on.
     fn tail_bytes(&self, first: Index) -> u64 {
         let frames: u64 = self.state.batches_from(first).map(|batch| batch.entries_bytes).sum();
         let entries = self.state.last.0 - first.previous().0;
@@ -175,6 +191,7 @@ impl<D: Disk> Wal<D> {
         frames + 48 * entries + BATCH_OVERHEAD_BYTES * batches
     }
 
+    /// Copies the entries from `first` on, with the replacements.
     fn copy_tail(
         &self,
         first: Index,
@@ -206,6 +223,7 @@ impl<D: Disk> Wal<D> {
 }
 
 impl<F: File> Copy<'_, F> {
+    /// Writes `entries` as the next batch of the copy, and adds it to `state`.
     fn batch(&mut self, entries: &[Entry], state: &mut LogState) -> Result<(), WalError> {
         let opening = std::mem::take(&mut self.opening);
         let offset = self.end + opening.len() as u64;

@@ -1,7 +1,9 @@
-//! Resets the log after a snapshot (§7), or to an earlier term.
+//! Resets the log to start after a snapshot (§7), or for a member that continues alone in an
+//! earlier term.
 //!
-//! Old segments are released only when the new one is durable, so a crash leaves the old log or the
-//! new one.
+//! Invariant: at any crash point, the directory has the complete old log or the complete new one.
+//! The new log is a segment that restates the whole current state. The old segments are released
+//! only when this segment and its name are durable.
 
 use std::mem::replace;
 
@@ -17,27 +19,31 @@ use crate::options::Entropy;
 use crate::recover::{Recovered, Report};
 use crate::state::LogState;
 
-/// The new start of a log.
+/// The new start of a log that is reset to a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogReset {
-    /// The snapshot's last entry.
+    /// The last entry that the snapshot covers. The state machine holds it durably.
     pub log_id: LogId,
     /// The configuration in force there.
     pub configuration: Configuration,
-    /// The term must not be below that of `log_id`.
+    /// The current term and vote. The term is not below that of `log_id`.
     pub hard_state: HardState,
-    /// New metadata.
+    /// The member's metadata, if it changes.
     pub metadata: Option<Bytes>,
 }
 
 impl<D: Disk> Wal<D> {
-    /// Durably drops every entry. The snapshot must already be installed durably.
+    /// Drops every entry. The log continues after the snapshot's last entry, durably on return.
+    /// Install the snapshot durably before: the next opening expects the state machine to have
+    /// applied at least that entry.
     ///
     /// # Errors
-    /// [`WalError::Io`] poisons the log. Other errors leave it unchanged.
+    /// [`WalError::Full`] if there is no space for a segment, and [`WalError::MetadataTooLarge`]:
+    /// the log is then unchanged. [`WalError::Io`] if the disk fails.
     ///
     /// # Panics
-    /// If the reset violates log invariant 1, 2 or 3.
+    /// If the previous batch is not durable yet (log invariant 1), the log ID is before the log or
+    /// has a later term than `hard_state` (2), or term or vote go back (3).
     pub fn reset_to_snapshot(&mut self, reset: &LogReset) -> Result<(), WalError> {
         self.usable()?;
         assert!(self.pending == Pending::Nothing, "log invariant 1");
@@ -62,15 +68,16 @@ impl<D: Disk> Wal<D> {
         self.release_first(self.segments.len() - 1)?;
         self.sync()
     }
-    /// Durably sets term and vote back under a new incarnation. Keeps the entries after `applied`,
-    /// which must be durably applied.
+    /// Sets term and vote back to `hard_state`, under a new incarnation, which the promises of the
+    /// old one do not bind. Keeps the entries after `applied`, which the state machine holds
+    /// durably. Durable on return.
     ///
-    /// The switch is atomic: it leaves a gap in the segment numbers, and recovery ignores segments
-    /// before a gap.
+    /// The new segment leaves a gap in the segment numbers. Recovery uses only segments after the
+    /// last gap, so a crash leaves the old log or the new one.
     ///
     /// # Errors
-    /// If the entries exceed one batch, or the disk is full or fails. The log is then unchanged,
-    /// and must be reopened.
+    /// If those entries do not fit into one batch, there is no space, or the disk fails. The log on
+    /// disk is then unchanged, and must be opened again.
     ///
     /// # Panics
     /// If entries are corrupt or lost, or the last one has a later term than `hard_state`.

@@ -1,4 +1,4 @@
-//! Starts segments.
+//! Starts segments: at opening, and when a batch does not fit or drops entries.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,6 +17,7 @@ use crate::recover::SegmentLocation;
 use crate::segment::SegmentHeader;
 use crate::state::LogState;
 
+/// The fields of a segment header that link it to its predecessor.
 pub(super) struct SegmentChain {
     pub(super) number: u64,
     pub(super) start: LogId,
@@ -25,6 +26,7 @@ pub(super) struct SegmentChain {
     pub(super) previous_crc: u32,
 }
 
+/// The parts of a [`Wal`] that do not depend on the contents of the log.
 pub(super) struct Setting<D> {
     pub(super) disk: D,
     pub(super) options: Options,
@@ -34,7 +36,8 @@ pub(super) struct Setting<D> {
 }
 
 impl<D: Disk> Wal<D> {
-    /// The segment is named only once it is durable, so a crash leaves all of it or nothing.
+    /// Starts a segment at opening. It gets its name only when it is complete and durable, so a
+    /// crash leaves either the whole segment or none.
     pub(super) fn begin(
         setting: Setting<D>,
         state: LogState,
@@ -101,6 +104,8 @@ impl<D: Disk> Wal<D> {
         Ok(wal)
     }
 
+    /// Starts a segment with `batch`, which does not fit into the active one or drops entries. The
+    /// next sync makes both the contents and the name durable.
     pub(super) fn roll(
         &mut self,
         batch: &Batch<'_>,
@@ -150,7 +155,8 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Removes a segment whose first write failed, which recovery could mistake for the log's end.
+    /// Removes a segment whose first batch could not be written. Otherwise, recovery could mistake
+    /// it for the end of the log, and ignore later batches in the active segment.
     pub(super) fn unroll(&mut self, name: &str, error: io::Error) -> WalError {
         match WalError::from(error) {
             WalError::Full => {}
@@ -165,6 +171,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
+/// The header of the batch that [`Wal::begin`] writes together with the segment header.
 fn first_batch(segment: &SegmentHeader, entries: &[Entry]) -> BatchHeader {
     BatchHeader {
         salt: segment.salt,
@@ -180,6 +187,7 @@ fn first_batch(segment: &SegmentHeader, entries: &[Entry]) -> BatchHeader {
     }
 }
 
+/// The header of a new segment. The caller sets `capacity` once it has a file.
 pub(super) fn segment_header(
     state: &LogState,
     identity: Identity,

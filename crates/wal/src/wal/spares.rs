@@ -1,4 +1,7 @@
-//! Prepared segments.
+//! Prepared segments, and released files that can become such.
+//!
+//! On a full disk, a member still needs log entries to free space, such as a compaction. The last
+//! spare is therefore reserved for essential batches, and ordinary ones are rejected before that.
 
 use std::io;
 
@@ -10,37 +13,46 @@ use crate::preallocate::{
     PIECE_BYTES_MAX, Preallocation, Prepared, SegmentSource, Spare, SpareRequest,
 };
 
-/// Batches between attempts to make a spare on a full disk. The log has no clock.
+/// An attempt to make a spare writes up to a segment of zeros, and the log has no clock, so it
+/// counts batches between attempts. A write that needs a segment makes its own attempt.
 const RETRY_BATCHES: u32 = 256;
 
-/// One segment holds enough essential batches to free space.
+/// Segments reserved for essential batches. One holds enough no-ops, compactions and deletions to
+/// free space.
 const RESERVED: usize = 1;
 
-/// Released segments that wait to become spares. Filling one takes half the time of a new file.
+/// The most released files that are kept for reuse; further ones are removed. Filling a released
+/// file with zeros takes half as long as filling a new one.
 const RECYCLED_MAX: usize = 2;
 
-/// A spare is filled in pieces of this many batches, so it outruns the log but hardly delays it.
+/// The size of a piece of zeros, as a multiple of the last batch. Preallocation thus stays ahead of
+/// the log, while its syncs hardly delay the log's own.
 const PIECE_BATCHES: u64 = 4;
 
+/// The smallest piece, which bounds the number of syncs for one spare when batches are small.
 const PIECE_BYTES_MIN: u64 = 256 << 10;
 
 impl<D: Disk> Wal<D> {
-    /// Whether the log can grow. A shortage shows before the active segment is full.
+    /// Whether the disk has space for the log to grow. A lack of space shows before the active
+    /// segment is full, when the segment after the next one cannot be made. It also shows when a
+    /// write waits for a segment.
     #[must_use]
     pub fn space(&self) -> Space {
         if self.starved || self.is_at_its_reserve() { Space::Reserve } else { Space::Plenty }
     }
 
+    /// Whether the only prepared segment is the last one for which there is space.
     pub(super) fn is_at_its_reserve(&self) -> bool {
         self.short && self.spares.len() <= RESERVED
     }
 
-    /// Lets the next [`Wal::preallocation`] retry at once.
+    /// There may be space again: the next [`Wal::preallocation`] makes an attempt. Without this
+    /// call, the log tries only from time to time, because it has no clock.
     pub fn retry_space(&mut self) {
         self.batches_until_retry = 0;
     }
 
-    /// The number of prepared segments.
+    /// The number of prepared segments. With none and a full disk, the next roll fails.
     #[must_use]
     pub fn spares_ready(&self) -> usize {
         self.spares.len()
@@ -58,7 +70,9 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// The next background job, if any. Returns no other until [`Wal::prepared`] has its result.
+    /// A job for a background thread, if there is one: prepares segments, and removes files that
+    /// are no longer needed. At most one is in progress, until its result is passed to
+    /// [`Wal::prepared`].
     pub fn preallocation(&mut self) -> Option<Preallocation> {
         if self.preparing || self.poisoned || self.batches_until_retry > 0 {
             return None;
@@ -75,10 +89,11 @@ impl<D: Disk> Wal<D> {
         Some(Preallocation { remove, make })
     }
 
-    /// Accepts a [`Preallocation`]'s result.
+    /// Accepts the result of the [`Preallocation`] in progress.
     ///
     /// # Errors
-    /// [`WalError::Full`] (the log continues) or [`WalError::Io`].
+    /// [`WalError::Full`] if not even the smallest segment fits. The log continues with the
+    /// segments that it has. [`WalError::Io`] if the disk failed: the log is poisoned.
     pub fn prepared(&mut self, prepared: Prepared) -> Result<(), WalError> {
         self.preparing = false;
         let bytes_min = sectors(self.options.segment_bytes_min);
@@ -102,6 +117,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// Describes the next spare. If none is ready, it is filled in the largest pieces.
     pub(super) fn next_make(&mut self) -> SpareRequest {
         let batch_bytes = self.state.batches.iter().next_back().map_or(0, |it| it.entries_bytes);
         let piece_bytes = (PIECE_BATCHES * batch_bytes).next_power_of_two();
@@ -114,12 +130,15 @@ impl<D: Disk> Wal<D> {
         SpareRequest { name, bytes: self.segment_bytes, origin, piece_bytes }
     }
 
+    /// A name that no file has had since the log was opened.
     pub(super) fn new_spare_name(&mut self) -> String {
         self.spare_number += 1;
         spare_name(self.spare_number)
     }
 
-    /// Makes a segment at once if no spare fits. An ordinary write never takes the last spare.
+    /// A prepared segment of at least `needed` bytes. If there is none, the smallest sufficient one
+    /// is made at once, since a write waits for it. An ordinary write does not take the last
+    /// prepared one.
     pub(super) fn take_spare(
         &mut self,
         needed: u64,
@@ -141,7 +160,7 @@ impl<D: Disk> Wal<D> {
             let spare = self.spares.remove(at);
             return match self.disk.open(&spare.name) {
                 Ok(file) => Ok((spare, file)),
-                // An operator has deleted it to free space.
+                // An operator has deleted it to free space. It held no entries.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     self.try_take_spare(needed, weight)
                 }
@@ -160,6 +179,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
+    /// Removes a file from the log. Under its new name, it can become a spare or be removed.
     pub(super) fn release(&mut self, name: String) -> io::Result<()> {
         let spare = self.new_spare_name();
         match self.disk.rename(&name, &spare) {
@@ -175,7 +195,8 @@ pub(super) fn is_spare(name: impl AsRef<str>) -> bool {
     spare_number(name.as_ref()).is_some()
 }
 
-/// A write waits, so this prefers a small new file. On a full disk, it reuses a released one.
+/// Prepares a segment while a write waits: a new and small file, which is quickly filled. On a full
+/// disk, it reuses a released file, which may need no new space.
 pub(super) fn make_now<D: Disk>(
     disk: &D,
     name: String,
@@ -188,6 +209,7 @@ pub(super) fn make_now<D: Disk>(
         Ok(made) => return Ok(made),
         Err(error) => error,
     };
+    // A partial file would use scarce space. If removing it fails, the next opening finds it.
     let _ = disk.remove(&make.name);
     if !is_full(&error) {
         return Err(error);

@@ -1,4 +1,4 @@
-//! Corrupts each part of a log.
+//! Corrupts each part of a log, and checks what opening returns.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,7 @@ use crate::support::{
     command, commands, configuration, configuration_entry, identity, log_id, options, vote,
 };
 
+/// A log of four segments, with a configuration in the first and metadata in the third.
 pub(crate) struct Truth {
     pub(crate) state: State,
     pub(crate) entries: Vec<Entry>,
@@ -20,7 +21,7 @@ pub(crate) struct Truth {
     pub(crate) metadata: Bytes,
     pub(crate) hard_state: HardState,
     pub(crate) last_batch: u64,
-    /// File name, used bytes and preceding index.
+    /// The segments' file names, their used bytes, and the last index before each.
     pub(crate) segments: Vec<(String, usize, u64)>,
 }
 
@@ -73,7 +74,9 @@ pub(crate) fn truth() -> Truth {
 pub(crate) enum Outcome {
     Whole,
     Purged,
+    /// The last batch is gone.
     Shorter,
+    /// Corruption, or a gap, above the applied index.
     Refused,
 }
 
@@ -82,6 +85,7 @@ impl Truth {
         self.entries.len() as u64
     }
 
+    /// Opens a corrupt copy, and checks that no wrong entry is returned.
     pub(crate) fn open(&self, corrupted: &State, applied: u64, what: &str) -> Outcome {
         let disk = FaultDisk::new(corrupted.clone());
         disk.record();
@@ -134,9 +138,13 @@ impl Truth {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Way {
+    /// All entries that the state machine lacks are there.
     Whole,
+    /// The last batch is gone.
     Shorter,
+    /// Some entries are corrupt, with known log IDs.
     Repaired,
+    /// Some entries are lost, without known log IDs.
     Recovered,
 }
 
@@ -146,6 +154,8 @@ impl Truth {
         LastApplied { applied: log_id(applied, applied.min(1)), configuration }
     }
 
+    /// Repairs a corrupt copy. No wrong entry may appear on the way, and all must be there in the
+    /// end.
     pub(crate) fn way_back(&self, corrupted: &State, applied: u64, what: &str) -> Way {
         let disk = FaultDisk::new(corrupted.clone());
         let open = |seed: u64| {
@@ -174,6 +184,7 @@ impl Truth {
             }
         };
         if way == Way::Recovered {
+            // The mark survives a restart, and later writes.
             drop(wal);
             let (log, recovered) = open(3);
             assert!(recovered.recovering, "{what}");
@@ -201,6 +212,7 @@ impl Truth {
         way
     }
 
+    /// Every entry in the log is an original one, and the missing ones are known.
     fn check_progress(
         &self,
         wal: &Wal<FaultDisk>,
@@ -228,6 +240,7 @@ impl Truth {
     }
 }
 
+/// Returns how often each repair was needed.
 pub(crate) fn each_way_back(tried: &mut u64) -> BTreeMap<Way, u64> {
     let truth = truth();
     let mut seen = BTreeMap::new();
@@ -258,7 +271,8 @@ pub(crate) fn each_way_back(tried: &mut u64) -> BTreeMap<Way, u64> {
     seen
 }
 
-/// Truncates a log without votes, since a vote may be lost with the tail.
+/// A log without votes loses the rest of a file. Votes may be lost with it, so they are withheld in
+/// the highest term that is found.
 pub(crate) fn lost_votes(tried: &mut u64) {
     let disk = FaultDisk::new(State::default());
     let (mut wal, _) = Wal::create(disk.clone(), options(1), identity(), configuration())
@@ -296,9 +310,10 @@ pub(crate) fn lost_votes(tried: &mut u64) {
     }
 }
 
+/// In bytes; small enough to hit every field.
 const BITS_STEP: usize = 3;
 
-/// Counts complete, rejected and purged logs.
+/// Returns how often the log was complete, rejected or purged.
 pub(crate) fn each_flipped_bit(tried: &mut u64) -> [u64; 3] {
     let truth = truth();
     let mut seen = [0; 3];
@@ -308,12 +323,14 @@ pub(crate) fn each_flipped_bit(tried: &mut u64) -> [u64; 3] {
             let mut corrupted = truth.state.clone();
             corrupted.contents(name)[at] ^= 1 << (at % 8);
             let what = |applied: u64| format!("bit in byte {at} of {name}, applied {applied}");
-            // Never a torn write, because a flipped bit leaves no sector blank.
+            // Nothing is applied: the corruption is repaired or rejected. It is never truncated,
+            // because a flipped bit leaves no sector blank.
             match truth.open(&corrupted, 0, &what(0)) {
                 Outcome::Whole => seen[0] += 1,
                 Outcome::Refused => seen[1] += 1,
                 other => panic!("{}: {other:?}", what(0)),
             }
+            // Everything is applied: a single flipped bit never stops the member.
             match truth.open(&corrupted, truth.last(), &what(truth.last())) {
                 Outcome::Whole => {}
                 Outcome::Purged => seen[2] += 1,
@@ -324,6 +341,7 @@ pub(crate) fn each_flipped_bit(tried: &mut u64) -> [u64; 3] {
     seen
 }
 
+/// Returns how often each outcome occurred.
 pub(crate) fn each_lost_sector(tried: &mut u64) -> BTreeMap<String, u64> {
     let truth = truth();
     let mut seen = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Crash points, and the model of the log.
+//! The crash points of short histories, and the model of the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,15 +15,23 @@ use crate::support::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Operation {
     Small,
+    /// Appends three entries over several sectors.
     Large,
     Vote,
+    /// A new term that drops the last two entries and appends one.
     Drop,
+    /// A configuration and a note.
     Configure,
+    /// Everything so far is durably applied, and the log is purged up to there.
     Purge,
     Prepare,
+    /// The process ends and opens the log again.
     Reopen,
+    /// A snapshot was installed, and the log is reset to start after it.
     Reset,
+    /// The process ends, the payload of an entry is corrupted, and the log is opened again.
     CorruptPayload,
+    /// The same, but with both headers of a batch and its entries.
     CorruptHeader,
     Repair,
     GiveUp,
@@ -41,15 +49,18 @@ pub(crate) const ALL: [Operation; 9] =
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Model {
     pub(crate) hard_state: HardState,
-    /// Term and payload size by index; size 0 for a configuration.
+    /// Term and payload size of each entry ever written and not dropped; 0 bytes for a
+    /// configuration.
     pub(crate) entries: BTreeMap<u64, (u64, usize)>,
     pub(crate) configurations: BTreeMap<u64, Configuration>,
     pub(crate) metadata: Bytes,
     pub(crate) applied: u64,
+    /// The last entry of the newest installed snapshot, and the configuration there.
     pub(crate) base: LogId,
     pub(crate) base_configuration: Option<Configuration>,
     pub(crate) faulty: BTreeSet<u64>,
     pub(crate) recovering: bool,
+    /// Whether anything was corrupted so far, which reports may mention.
     pub(crate) is_corrupted: bool,
 }
 
@@ -97,6 +108,7 @@ impl Model {
         }
     }
 
+    /// A snapshot is installed. It ends within the log, in another term, or after its end.
     fn begin_reset(&mut self) {
         let (last, term) = (self.last(), self.hard_state.term.0);
         let index = if self.applied + 3 <= last { last - 1 } else { last + 3 };
@@ -109,12 +121,14 @@ impl Model {
         self.metadata = Bytes::from(format!("base {index}"));
     }
 
+    /// The entry whose payload is corrupted next, if the state machine lacks any.
     fn victim(&self) -> Option<u64> {
         let index = self.last().checked_sub(1)?;
         let fit = self.applied < index && !self.configurations.contains_key(&index);
         (fit && self.entries.contains_key(&index)).then_some(index)
     }
 
+    /// The model after an operation, and where its entries begin.
     pub(crate) fn after(&self, operation: Operation) -> (Model, u64) {
         let mut next = self.clone();
         let last = self.last();
@@ -245,6 +259,7 @@ pub(crate) enum Effort {
     Many,
 }
 
+/// All combinations for few unsynced sectors, and a selection for more.
 pub(crate) fn fates(count: usize, effort: Effort, dice: &mut Dice) -> Vec<Vec<Fate>> {
     let mut sets = Vec::new();
     if count <= 3 && effort == Effort::Many {
@@ -290,6 +305,7 @@ pub(crate) fn fates(count: usize, effort: Effort, dice: &mut Dice) -> Vec<Vec<Fa
     sets
 }
 
+/// Counts what happened, so that a test that tried nothing fails.
 #[derive(Default, Debug)]
 pub(crate) struct Tally {
     pub(crate) states: u64,
@@ -301,19 +317,25 @@ pub(crate) struct Tally {
     pub(crate) reopened: u64,
 }
 
+/// The possible logs after a power failure during an operation. The last one is the operation's
+/// result.
 fn outcomes(before: &Model, after: &Model, operation: Operation) -> Vec<Model> {
     let mut found = before.clone();
     if operation == BeginAnew {
+        // The state machine is ahead of the old log, which is reset when it is opened.
         found = Model { metadata: before.metadata.clone(), ..after.clone() };
         found.hard_state = before.hard_state;
         if found.hard_state.term < after.base.term {
             found.hard_state = HardState { term: after.base.term, vote: None };
         }
     }
+    // The state machine may have lost its last entries, but it holds at least those that were ever
+    // purged.
     found.applied = after.applied;
     vec![found, after.clone()]
 }
 
+/// `whole` says whether all remaining sectors are complete.
 pub(crate) fn check(
     left: &State,
     allowed: &[Model],
@@ -341,6 +363,7 @@ pub(crate) fn check(
     let report = &recovered.report;
     let corrupted = report.purged.is_some() || report.lost.is_some() || report.faulty > 0;
     if corrupted && !whole {
+        // A disk that leaves garbage after a power failure may make the last batch look corrupt.
         let marked = recovered.recovering || !recovered.faulty.is_empty();
         assert!(
             marked || report.purged.is_some() || report.reset.is_some(),
@@ -363,7 +386,8 @@ pub(crate) fn check(
     }
 }
 
-/// Once opening has returned, the recovered state must survive the next crash.
+/// The recovered state must survive the next crash. An unacknowledged batch may still be lost in a
+/// power failure until the opening has returned.
 pub(crate) fn check_again(
     disk: &FaultDisk,
     allowed: &[Model],
@@ -434,6 +458,7 @@ pub(crate) fn crash(history: &[Operation], effort: Effort, tally: &mut Tally, di
     let created_here = history.is_empty();
     for (step, state) in states.iter().enumerate() {
         let what = |how: &str| format!("{history:?}, killed after step {step}, {how}");
+        // Each state is the result of a completed operation, or one in the middle of an operation.
         let returned = step + 1 == states.len();
         let allowed = if returned { &allowed[allowed.len() - 1..] } else { &allowed[..] };
         let killed = state.after_kill();
@@ -450,6 +475,7 @@ pub(crate) fn crash(history: &[Operation], effort: Effort, tally: &mut Tally, di
     }
 }
 
+/// Returns the disk's states during the last operation, and the allowed models.
 fn run_history(history: &[Operation]) -> (Vec<State>, Vec<Model>) {
     let disk = FaultDisk::new(State::default());
     let mut model = Model::default();
@@ -521,8 +547,9 @@ pub(crate) fn corrupted_histories(tally: &mut Tally) {
     }
 }
 
-/// Kills the process before a release is durable. The next opening reuses a released file, and then
-/// the power fails.
+/// Segments are released, and the process is killed before that is durable. On a full disk, the
+/// next opening reuses one of their files, and then the power fails. The old log must be intact,
+/// because a power failure is never mistaken for corruption.
 pub(crate) fn released_segments(tally: &mut Tally) {
     for history in
         [&[Large, Large, Purge][..], &[Large, Large, Large, Purge], &[Large, Large, BeginAnew]]
@@ -591,6 +618,7 @@ pub(crate) fn chosen_histories(tally: &mut Tally) {
     }
 }
 
+/// Returns how many failures occurred.
 pub(crate) fn failed_syncs() -> u64 {
     let mut failures = 0;
     for first in ALL {
@@ -603,6 +631,7 @@ pub(crate) fn failed_syncs() -> u64 {
     failures
 }
 
+/// Fails the n-th sync of the last operation. Returns whether there was one.
 pub(crate) fn fail_sync(history: &[Operation], syncs: u64) -> bool {
     let disk = FaultDisk::new(State::default());
     let (mut wal, _) = Wal::create(disk.clone(), options(1), identity(), configuration())

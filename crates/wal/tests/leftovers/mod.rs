@@ -1,4 +1,4 @@
-//! Stale bytes after a log's end.
+//! Bytes of an earlier or another log after the end of a log.
 
 use jangada_raft::Index;
 use jangada_wal::inspect::inspect;
@@ -6,6 +6,7 @@ use jangada_wal::{Batch, Disk, File, MemoryDisk, Wal};
 
 use crate::support::{commands, configuration, identity, options, term};
 
+/// A log of several segments. The power fails before the last batch is written.
 pub(crate) fn log(seed: u64) -> (MemoryDisk, u64) {
     let disk = MemoryDisk::new();
     let (mut wal, _) = Wal::create(disk.clone(), options(seed), identity(), configuration())
@@ -33,7 +34,8 @@ pub(crate) fn segments(disk: &MemoryDisk) -> Vec<String> {
     names.into_iter().filter(|name| name.starts_with("segment-")).collect()
 }
 
-/// A recycled file may lose its zeros and show old bytes.
+/// A disk that lost the zeros of a recycled file may show bytes of another segment, an earlier
+/// state or another log.
 pub(crate) fn behind_the_end(tried: &mut u64) {
     let (disk, last) = log(1);
     let (other, _) = log(2);

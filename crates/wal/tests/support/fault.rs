@@ -1,4 +1,4 @@
-//! A disk that simulates power failures.
+//! A disk that returns every state that a power failure may leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -38,6 +38,7 @@ pub(crate) enum Fault {
     Full(u64),
     /// The n-th write from now reports a full disk after writing everything.
     FullLate(u64),
+    /// No file can grow.
     FullForGood,
 }
 
@@ -85,7 +86,8 @@ impl State {
         self.changes.len()
     }
 
-    /// The bits of `names` select the surviving name changes.
+    /// `fates` decides about the unsynced sectors, and the bits of `names` select the surviving
+    /// name changes.
     pub(crate) fn after_power_cut(&self, fates: &[Fate], names: u32) -> State {
         let mut state = self.clone();
         for inode in &mut state.inodes {
@@ -131,6 +133,7 @@ impl State {
         state.settled()
     }
 
+    /// All writes remain, with the same durability as before.
     pub(crate) fn after_kill(&self) -> State {
         self.clone()
     }
@@ -181,6 +184,7 @@ impl FaultDisk {
         durable[at] ^= 1;
     }
 
+    /// Records the current state and those after each change.
     pub(crate) fn record(&self) {
         let mut inner = self.inner();
         inner.history = Some(vec![inner.state.clone()]);
@@ -215,6 +219,7 @@ impl FaultDisk {
         if inner.broken { Err(io::Error::other("the disk is broken")) } else { Ok(()) }
     }
 
+    /// How many bytes of a write are done, if it does not succeed.
     fn write_fault(&self, bytes: usize, grows: bool) -> Option<usize> {
         let mut inner = self.inner();
         if inner.fault == Some(Fault::FullForGood) {

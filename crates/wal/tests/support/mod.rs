@@ -1,4 +1,4 @@
-//! Test helpers.
+//! Helpers for the log's tests: entries, and a log in memory.
 
 #![allow(dead_code)]
 
@@ -18,6 +18,7 @@ pub(crate) fn configuration() -> Configuration {
     Configuration::of_voters([NodeId(1), NodeId(2), NodeId(3)])
 }
 
+/// Small segments, so that short histories fill them.
 pub(crate) fn options(seed: u64) -> Options {
     Options { segment_bytes_min: 4096, segment_bytes_max: 16384, spares: 1, seed: Some(seed) }
 }
@@ -34,6 +35,7 @@ pub(crate) fn vote(term: u64, vote: u64) -> HardState {
     HardState { term: Term(term), vote: Some(NodeId(vote)) }
 }
 
+/// A command with a payload that is unique to its log ID.
 pub(crate) fn command(index: u64, term: u64, payload_bytes: usize) -> Entry {
     let mut buffer = EntryBuilder::buffer(payload_bytes);
     let mut state = index.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (term << 32);
